@@ -12,17 +12,23 @@ import os
 import signal
 import socket
 import sys
+from asyncio.subprocess import Process
 from collections.abc import Callable, Mapping, Sequence
 from typing import IO, Any
 
-from p2prl import exits
+import psutil
+
+from p2prl import exits, warm_start
 from p2prl.errors import P2prlError
 from p2prl.paths import Home
 from p2prl.pipes import AsyncPipe, BlockingPipe, PipeClosed
+from p2prl.warm_start import Forked
 
 NO_MEMORY = "memory ran out; free some, or run a recipe with a smaller model"
 NOTICES = ("Beat", "Planned")  # names of records that answer no request
 MAX_LOG_BYTES = 8 * 2**20
+MAX_LATE = 10  # times its timeout, for a child that gets little of the processor
+STANDS = 0.01  # a child that uses less of a processor than this waits for something
 START = -1  # the id of the first reply
 START_PATIENCE_S = 0.5  # for a child that is stopped at its start: it has nothing to lose, and may not listen yet
 
@@ -52,13 +58,13 @@ class Child:
         self.module, self._args, self._reply_type = module, tuple(args), reply_type
         self._name = "the " + module.rpartition(".")[2].replace("_", " ")  # for messages
         self._environ, self._stderr, self._patience_s = dict(environ), stderr, patience_s
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: Process | Forked | None = None
         self._pipe: AsyncPipe | None = None
         self._reader: asyncio.Task | None = None
         self._ending: asyncio.Task[ChildDied] | None = None  # of the last process
         self._waiting: dict[int, asyncio.Future] = {}
         self._ids = itertools.count()
-        self._heard_at = 0.0  # event loop's time of the last record
+        self._heard = 0.0, 0.0  # event loop's time at the last record, and the processor time that the child had used
         self.num_starts = 0
         self.on_death: Callable[[str], None] = lambda why: None  # called when no request was waiting
         self.on_notice: Callable[[Any], None] = lambda notice: None
@@ -77,11 +83,7 @@ class Child:
         self._ending = None
         ours, theirs = socket.socketpair()
         with theirs:
-            self._process = await asyncio.create_subprocess_exec(
-                sys.executable, "-P", "-m", self.module, str(theirs.fileno()), *self._args,
-                pass_fds=(theirs.fileno(),), env={**os.environ, **self._environ}, stdin=asyncio.subprocess.DEVNULL,
-                stdout=self._stderr, stderr=self._stderr, start_new_session=True,
-            )  # fmt: skip
+            self._process = await self._spawn(theirs.fileno())
         self.num_starts += 1
         try:
             self._pipe = await AsyncPipe.open(ours, self._reply_type)
@@ -91,10 +93,25 @@ class Child:
             await self._end("was stopped at its start", patience_s=START_PATIENCE_S)
             raise
 
+    async def _spawn(self, pipe: int) -> Process | Forked:
+        environ = {**os.environ, **self._environ}
+        brings_modules = "PYTHONPATH" in self._environ
+        if warm_start.SOCKET in environ and self.module in warm_start.MODULES and not brings_modules:
+            output = self._stderr if isinstance(self._stderr, int) else (self._stderr or sys.stderr).fileno()
+            with contextlib.suppress(OSError):  # it may have ended
+                return await warm_start.fork(
+                    environ[warm_start.SOCKET], self.module, self._args, environ, (pipe, output)
+                )
+        return await asyncio.create_subprocess_exec(
+            sys.executable, "-P", "-m", self.module, str(pipe), *self._args, pass_fds=(pipe,), env=environ,
+            stdin=asyncio.subprocess.DEVNULL, stdout=self._stderr, stderr=self._stderr, start_new_session=True,
+        )  # fmt: skip
+
     async def request(self, make: Callable[[int], object], *, timeout_s: float) -> Any:
         """Send `make(id)`, return the reply with that id. Raises ChildDied, and P2prlError for a `Failed` reply.
 
-        The child is ended when it says nothing at all for `timeout_s`; at long work it sends `Beat`s.
+        The child is ended when it says nothing at all for `timeout_s`, or longer on a busy machine: see `hangs`. At long work
+        it sends `Beat`s.
         """
         if not self.alive:
             if self._pipe is None and self._ending is None:
@@ -114,16 +131,17 @@ class Child:
     async def _exchange(self, number: int, record: object | None, timeout_s: float) -> Any:
         loop, pipe = asyncio.get_running_loop(), self._pipe
         assert pipe is not None
-        future, begun = loop.create_future(), loop.time()
+        future, begun = loop.create_future(), (loop.time(), self._cpu_s())
         self._waiting[number] = future
         try:
             if record is not None:
                 await pipe.send(record)
             while not future.done():
-                left_s = max(begun, self._heard_at) + timeout_s - loop.time()
-                if left_s <= 0:
-                    raise PipeClosed(f"did not answer within {timeout_s:.0f} s")
-                await asyncio.wait([future], timeout=left_s)
+                heard_at, heard_cpu_s = max(begun, self._heard)
+                silent_s = loop.time() - heard_at
+                if hangs(silent_s, self._cpu_s() - heard_cpu_s, timeout_s):
+                    raise PipeClosed(f"did not answer within {silent_s:.0f} s")
+                await asyncio.wait([future], timeout=max(timeout_s - silent_s, timeout_s / 10))
             return future.result()
         except PipeClosed as error:
             future.cancel()  # the reply will not be read
@@ -136,7 +154,7 @@ class Child:
         try:
             while True:
                 reply = await self._pipe.receive()
-                self._heard_at = asyncio.get_running_loop().time()
+                self._heard = asyncio.get_running_loop().time(), self._cpu_s()
                 kind, number = type(reply).__name__, getattr(reply, "id", START)
                 if kind in NOTICES:
                     self.on_notice(reply)
@@ -148,6 +166,12 @@ class Child:
             if self._process is not None:  # `stop` and a missed deadline take the process away first
                 await self._end(str(error), unasked=True)
 
+    def _cpu_s(self) -> float:
+        try:
+            return sum(psutil.Process(self.pid).cpu_times()[:2]) if self.pid else 0.0
+        except psutil.Error:  # it has just ended
+            return 0.0
+
     async def _end(self, why: str, *, unasked: bool = False, patience_s: float | None = None) -> ChildDied:
         """End the process, which did `why`; a second call gets the first one's reason."""
         if self._process is not None:
@@ -157,7 +181,7 @@ class Child:
         assert self._ending is not None
         return await asyncio.shield(self._ending)  # which goes on where the caller is cancelled
 
-    async def _bury(self, process: asyncio.subprocess.Process, why: str, unasked: bool, patience_s: float) -> ChildDied:
+    async def _bury(self, process: Process | Forked, why: str, unasked: bool, patience_s: float) -> ChildDied:
         pipe, self._pipe = self._pipe, None
         if pipe is not None:
             pipe.close()
@@ -183,6 +207,15 @@ class Child:
             if not future.done():
                 future.set_exception(died)
         return died
+
+
+def hangs(silent_s: float, cpu_s: float, timeout_s: float) -> bool:
+    """Whether a child that has said nothing for `silent_s`, and used so much processor time since then, is stuck.
+
+    One that works on a busy machine is late, and a new one would be later: only its own processor time counts.
+    """
+    is_late = timeout_s <= silent_s < MAX_LATE * timeout_s and silent_s * STANDS < cpu_s < timeout_s
+    return silent_s >= timeout_s and not is_late
 
 
 def open_log(home: Home) -> IO[bytes]:

@@ -77,7 +77,9 @@ class RolloutSection(Section):
     large. nf4: 4 bits, for recipes that admit them."""
     adapters: Literal["merged", "name"] = "merged"
     """How vLLM loads LoRA versions. merged: into its weights, as the learner has them; name: as adapters, faster."""
-
+    memory: Size = 0
+    """The most memory that the engine may take, like "8GB", which leaves room on the GPU for other programs or a second
+    node; 0: most of what is free."""
     gpus: Literal["one", "all"] = "one"
     """all: each GPU of this machine writes answers; a model that is too large for one lies on several."""
 
@@ -85,6 +87,8 @@ class RolloutSection(Section):
 class LearnerSection(Section):
     gpus: Literal["one", "all"] = "one"
     """all: this machine's GPUs compute each training step together."""
+    lead: bool = True
+    """false: only compute gradients in a leader's committee, which needs a third of a leader's memory."""
     keep: Literal["sample", "all"] = "sample"
     """all: the groups of each training step of this node go into an archive, for `p2prl data export`."""
 

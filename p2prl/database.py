@@ -22,7 +22,7 @@ MEMORY = Path(":memory:")
 QUICK_CHECK_BYTES = 64 * 2**20  # a larger file is read when it is used: checking it would hold up the start
 
 BROKEN = ("malformed", "not a database", "disk I/O error")  # what sqlite says of a file that is not whole
-SALVAGED = (("manifests", 5), ("addresses", 2))  # table, columns
+SALVAGED = (("manifests", 5), ("addresses", 3))  # table, columns
 
 MIGRATIONS: tuple[str, ...] = (
     """
@@ -46,6 +46,19 @@ MIGRATIONS: tuple[str, ...] = (
     """
     ALTER TABLE groups ADD COLUMN swarm BLOB NOT NULL DEFAULT x'';
     UPDATE groups SET swarm = substr(body, 10, 32);
+    """,
+    # Addresses of before may be of any swarm.
+    """
+    ALTER TABLE addresses RENAME TO old_addresses;
+    CREATE TABLE addresses (
+        number INTEGER PRIMARY KEY AUTOINCREMENT, address TEXT NOT NULL, swarm BLOB NOT NULL DEFAULT x'',
+        UNIQUE (address, swarm)
+    );
+    INSERT INTO addresses (number, address) SELECT number, address FROM old_addresses;
+    DROP TABLE old_addresses;
+    """,
+    """
+    CREATE INDEX groups_read ON groups (trained, step, reward_mean, maker, id); -- has all that `GroupTable.sample` sorts by
     """,
 )
 

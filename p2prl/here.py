@@ -54,7 +54,16 @@ class Here:
     @property
     def offers_to_learn(self) -> bool:
         """Whether this node learns when it may. A founder's roster can name it at any time."""
-        return self.config.node.role in ("full", "learner") and self.recipe.may_learn(self.me)
+        return self._has_learner and self.config.learner.lead and self.recipe.may_learn(self.me)
+
+    @property
+    def offers_to_help(self) -> bool:
+        """Whether this node computes gradients for a leader that gives it a seat in its committee."""
+        return self._has_learner and self.recipe.learner.committee > 1
+
+    @property
+    def _has_learner(self) -> bool:
+        return self.config.node.role in ("full", "learner")
 
     @property
     def can_learn(self) -> bool:

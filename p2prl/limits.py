@@ -23,6 +23,7 @@ SPAN = re.compile(
 DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)")
 AMOUNT = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([kMGT]i?)?B?(/s)?\s*")
 UNITS = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40}
+MIN_PLAIN_BYTES = 1000  # fewer without a unit are a unit forgotten
 SECONDS = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 OFF = ("", "off")
 
@@ -45,7 +46,7 @@ HELP = {  # limit -> what it does, an example
     "hours": ("Work only at these times.", "mon-fri 22:00-07:00, sat-sun"),
     "idle": ("Work only when this machine was left alone for so long.", "10m"),
     "battery": ("What to do on battery: rest or work.", "rest"),
-    "share": ("Use processor and GPU only for this share of the time: less power, heat and noise.", "50%"),
+    "share": ("Work for this share of the time: less power and heat.", "50%"),
     "temperature": ("Rest while the processor or GPU is over so many degrees Celsius.", "80"),
     "daily_traffic": ("Rest for the day after so much traffic.", "2GB"),
     "monthly_traffic": ("Rest for the month after so much traffic.", "50GB"),
@@ -107,23 +108,29 @@ def changed(limits: Limits, changes: dict[str, str]) -> Limits:
     if unknown := changes.keys() - HELP.keys():
         raise ConfigError(f"there is no limit {sorted(unknown)[0]!r}. There are: {', '.join(HELP)}")
     texts = {name: " ".join(text.split()) for name, text in changes.items()}
-    made = msgspec.structs.replace(limits, **{name: "" if text in OFF else text for name, text in texts.items()})
+    made = msgspec.structs.replace(
+        limits, **{name: "" if text.lower() in OFF else text for name, text in texts.items()}
+    )
     made = msgspec.structs.replace(made, hours=made.hours.lower(), battery=made.battery.lower() or "work")
     check(made)
+    for name in sorted(changes.keys() & {"daily_traffic", "monthly_traffic"}):
+        if (text := getattr(made, name)) and not parse_bytes(text):
+            raise ConfigError(f"with a traffic of {text} the node would never work. For no limit, write off")
     return made
 
 
 def paused(limits: Limits, time: str, now: float, zone: tzinfo | None = None) -> Limits:
     """Return the limits with a pause: "2h", "until 22:00", or "" until the user resumes. Raises ConfigError."""
-    clock = " ".join(time.split()).removeprefix("until ")
+    text = " ".join(time.split())
+    clock = text.removeprefix("until ")
     if not clock:
         until = FOREVER
-    elif ":" in clock:
+    elif ":" in clock or clock != text:
         start = _minutes(clock)
         until = _opens_at((Span(frozenset(range(7)), start, start + 1),), int(now // 60), zone) or FOREVER
     else:
         until = now + parse_duration(clock)
-    if FOREVER > until > now + MAX_PAUSE_S:
+    if clock and until > now + MAX_PAUSE_S:
         raise ConfigError("a pause of more than a year is no pause. Without a time, it lasts until `p2prl resume`")
     return msgspec.structs.replace(limits, paused_until=until)
 
@@ -177,6 +184,8 @@ def parse_bytes(text: str, example: str = "20GB") -> float:
     found = AMOUNT.fullmatch(text)
     if found is None or (found[3] and "/s" not in example):
         raise ConfigError(f"{text!r} is not understood. Write it like {example}")
+    if not found[2] and 0 < float(found[1]) < MIN_PLAIN_BYTES:
+        raise ConfigError(f"{text!r} has no unit. Write it like {example}")
     return float(found[1]) * UNITS[found[2] or ""]
 
 

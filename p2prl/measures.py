@@ -24,6 +24,7 @@ class Measures:
         self.metrics = metrics
         self._totals: dict[Counter, int] = {}
         self.learn_speed = 0  # tokens a second, see `records.PeerInfo`
+        self.step_began_at: float | None = None  # while this node computes a training step
 
     def refresh(self, status: Status, traffic: Traffic, buffered: int, capacity: int) -> None:
         """Update the metrics from the status."""

@@ -45,10 +45,12 @@ def num_trained(shape: Shape, learner: LearnerSection) -> int:
     return shape.num_layers * sum(rank * sum(matrices[name]) for name in learner.lora.targets if name in matrices)
 
 
-def learner_parts(shape: Shape, learner: LearnerSection, num_tokens: int, num_drawn: int = 0) -> Parts:
+def learner_parts(
+    shape: Shape, learner: LearnerSection, num_tokens: int, num_drawn: int = 0, leads: bool = True
+) -> Parts:
     """Return the memory of a step whose passes have `num_tokens` tokens, when it needs most: in its second pass.
 
-    `num_drawn` of them are of answers; 0: nearly all.
+    `num_drawn` of them are of answers; 0: nearly all. Only a learner that `leads` has the optimiser.
     """
     trained = num_trained(shape, learner)
     lasting, passing = _activation_bytes(shape, learner)
@@ -60,7 +62,7 @@ def learner_parts(shape: Shape, learner: LearnerSection, num_tokens: int, num_dr
     return Parts(
         weights=weights,
         gradients=GRADIENT_BYTES * trained,
-        optimiser=OPTIMISER_BYTES * trained,
+        optimiser=OPTIMISER_BYTES * trained * leads,
         activations=num_tokens * lasting + max(0, num_tokens * passing - logits),  # logits come before the layers' turn
         logits=logits,
     )

@@ -14,6 +14,7 @@ from p2prl.clock import Clock
 from p2prl.errors import PeerError
 from p2prl.events import Ring
 from p2prl.peers.faults import ORDINARY, Faults
+from p2prl.typed import as_typed
 
 Write = Callable[[str, str, dict[str, object]], None]  # level, event, values
 
@@ -58,6 +59,7 @@ class NodeLog:
 
     def notice(self, code: str, message: str, fix: str, level: str = "warning") -> None:
         """Show a problem in the status until `clear(code)`; log it the first time."""
+        message, fix = as_typed(message), as_typed(fix)
         known = self.notices.get(code)
         if known is None:
             self.events.publish("health", {"code": code, "message": message, "fix": fix})
@@ -66,7 +68,7 @@ class NodeLog:
 
     def found(self, code: str, message: str, fix: str) -> None:
         """Keep a notice that comes before the log file is open; `tell_found` logs it later."""
-        self.notices[code] = Notice("warning", message, fix, self._clock.unix())
+        self.notices[code] = Notice("warning", as_typed(message), as_typed(fix), self._clock.unix())
 
     def tell_found(self) -> None:
         for code, notice in self.notices.items():

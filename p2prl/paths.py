@@ -11,6 +11,8 @@ from pathlib import Path
 
 import platformdirs
 
+from p2prl.typed import program
+
 
 @dataclass(frozen=True)
 class Home:
@@ -37,8 +39,8 @@ class Home:
 
     @property
     def command(self) -> str:
-        """The start of a command for this home, as the user types it: `bin/p2prl` names itself in P2PRL_COMMAND."""
-        return shlex.join([os.environ.get("P2PRL_COMMAND") or "p2prl", *self.options])
+        """The start of a command for this home, as the user types it."""
+        return shlex.join([program(), *self.options])
 
     @property
     def options(self) -> tuple[str, ...]:
@@ -65,6 +67,11 @@ class Home:
     def datasets(self) -> Path:
         """Data files that recipes name. The user puts them there."""
         return self.config / "datasets"
+
+    @property
+    def data(self) -> Path:
+        """Data files of the swarm's recipe that came from peers."""
+        return self.cache / "data" / self.swarm
 
     @property
     def last_recipe(self) -> Path:
@@ -128,8 +135,18 @@ class Home:
         return self.state / "node.db"
 
     @property
+    def own_manifests(self) -> Path:
+        """Old manifests that name this node's work, as evidence of its credit."""
+        return self.state / f"credit-{self.swarm}.manifests"
+
+    @property
     def checkpoints(self) -> Path:
         return self.state / "checkpoints" / self.swarm
+
+    @property
+    def evaluated(self) -> Path:
+        """Answers of evaluated versions to the first held-out prompts, for people to compare."""
+        return self.state / "evaluated" / self.swarm
 
     @property
     def archive(self) -> Path:

@@ -90,6 +90,11 @@ class Recipe(Section):
         """The most tokens of answers that a version learns from."""
         return self.learner.groups_per_step * self.sampling.group_size * self.longest_answer
 
+    @property
+    def needs_base(self) -> bool:
+        """Whether a learner needs the weights of version 0 beside those that it trains."""
+        return self.learner.training == "lora" or bool(self.objective.kl_base)
+
     def may_learn(self, peer_id: str) -> bool:
         """Whether the recipe lets this peer lead. `Rosters.may_learn` asks the founder's roster too."""
         return not self.learner.learners or peer_id in self.learner.learners

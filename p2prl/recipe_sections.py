@@ -101,6 +101,21 @@ class SamplingSection(Section):
     draws: Literal["free", "dictated"] = "free"
     """dictated: the random number of each token follows from the swarm, its maker and the group, so that learners find out
     who types, copies or picks answers instead of drawing them."""
+    by_difficulty: bool = False
+    """Draw solved prompts a quarter as often as others, and hard ones twice as often; in a mix, solved and hard members.
+    This has no effect on a single environment that generates its prompts."""
+    hard_group_size: Annotated[int, Field(ge=0, le=256)] = 0
+    """How many answers are drawn for a hard prompt, with `by_difficulty`; 0: as many as for others."""
+
+    @property
+    def max_group_size(self) -> int:
+        return self.hard_group_size or self.group_size
+
+    @model_validator(mode="after")
+    def _hard_groups_are_larger(self) -> "SamplingSection":
+        if self.hard_group_size and (not self.by_difficulty or self.hard_group_size < self.group_size):
+            raise ValueError("hard_group_size needs by_difficulty = true, and must be at least group_size")
+        return self
 
     @property
     def is_dictated(self) -> bool:
@@ -124,19 +139,34 @@ class ObjectiveSection(Section):
     clip: Annotated[float | None, BeforeValidator(lambda value: None if value == "none" else value)] = 0.2
     """Write "none" for no clip. Objectives without this option ignore it, and `baseline` too."""
     baseline: Literal["mean", "min_variance"] = "mean"
-    step_size: Literal["sequence", "weights", "none"] = "sequence"
-    """The factor of the learning rate: the effective sample size of raw ratios, that of the final weights, or nothing."""
+    step_size: Literal["sequence", "segments", "weights", "none"] = "sequence"
+    """The factor of the learning rate: the effective sample size of whole answers' ratios, of the ratios of segments of
+    16 tokens, of the final weights, or nothing. With long answers take segments, which mean the same at every length."""
     step_power: Annotated[float, Field(gt=0, le=4)] = 1.0
     """The learning rate is scaled by (effective sample size / that of fresh data) to this power. VCPO: 0.5."""
     step_unsolved: bool = True
-    """Scale the learning rate by the share of groups not yet solved, too; in a solved group all answers have reward 1.
-    This has no effect on a task whose rewards never reach 1."""
+    """Scale the learning rate by the share of groups not yet solved, too."""
+    solved: Literal["one", "best"] = "one"
+    """A group is solved when all its answers have reward 1, or the best reward of their step: for tasks that never give 1."""
+    reward_noise: Annotated[float, Field(ge=0, le=0.5)] = 0.0
+    """A reward that is lower by up to this much counts as solved, too."""
+    kl_base: Annotated[float, Field(ge=0, le=100)] = 0.0
+    """The weight of a penalty on the KL divergence from version 0, per token. It costs one more forward pass."""
+    entropy_floor: Annotated[float, Field(ge=0, le=20)] = 0.0
+    """A penalty raises the entropy of tokens that have less than this, in nats, so that the policy goes on exploring."""
+    entropy_weight: Annotated[float, Field(gt=0, le=100)] = 0.05
+    """The weight of that penalty."""
     prox: Literal["none", "a3po", "recompute"] = "none"
     """The proximal policy that decoupled_ppo and m2po need: interpolated by age, or a forward pass before the step."""
     options: Annotated[
         dict[Name, Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool], Field(max_length=32)
     ] = {}
     """All other options of the objective, like { cap = 5.0, dual_clip = "none" }. They override `clip`, `baseline`."""
+
+    def solved_from(self, best_reward: float) -> float:
+        """Return the lowest reward of a solved group, in a step with this best reward. Noise around 0 solves nothing."""
+        top = best_reward if self.solved == "best" and best_reward > 2 * self.reward_noise else 1.0
+        return top - self.reward_noise
 
 
 class LoraSection(Section):
@@ -179,6 +209,8 @@ class LearnerSection(Section):
     """Compute layers again in the backward pass instead of storing activations: a third slower, far less memory."""
     committee: Annotated[int, Field(ge=1, le=16)] = 1
     """How many learners compute gradients for each version. The leader alone has the optimiser."""
+    members: Literal["roster", "any"] = "roster"
+    """roster: only peers that may lead compute gradients. any: other peers get the committee's remaining seats."""
     part_share: Annotated[float, Field(gt=0, le=1)] = 0.01
     """The share of a gradient, its largest entries, that a learner of a committee sends. Not used with committee = 1."""
     part_bits: Annotated[int, Field(ge=3, le=8)] = 4
@@ -210,6 +242,8 @@ class EvalSection(Section):
     """Versions between evaluations."""
     nodes: Annotated[int, Field(ge=0, le=15)] = 2
     """How many nodes try such a version beside the leader."""
+    average: Annotated[int, Field(ge=1, le=16)] = 1
+    """Above 1, the leader also evaluates the mean weights of the last so many versions, which it keeps on disk until then."""
     sets: Annotated[tuple[MixMember, ...], Field(max_length=4)] = ()
     """More tasks to try it on, such as { name = "reasoning_gym:chain_sum", version = "..." }; the weight is not used."""
 

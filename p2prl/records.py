@@ -11,9 +11,11 @@ from msgspec import Meta
 
 WIRE_SCHEMAS = (4,)  # that this release speaks; a new one is for changes that earlier releases can't skip
 PIECE_BYTES = 4 * 2**20
+MAX_DIFFICULTY_BYTES = 4096
 
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
 PeerId = Annotated[str, Meta(min_length=46, max_length=64, pattern=r"^[1-9A-HJ-NP-Za-km-z]+$")]
+Tag = Annotated[bytes, Meta(min_length=8, max_length=8)]  # stands for a peer, see `credit.tag_of`
 Address = Annotated[str, Meta(max_length=512)]
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 Token = Annotated[int, Meta(ge=0, lt=2**31)]
@@ -26,9 +28,6 @@ Tokens = Annotated[tuple[Token, ...], Meta(max_length=2**17)]
 
 class Wire(msgspec.Struct, frozen=True, array_like=True):
     """Base class of every record that leaves the process."""
-
-
-# -- versions and weights -------------------------------------------------------------------------------------------
 
 
 class Version(Wire, frozen=True, order=True):
@@ -62,6 +61,8 @@ class PartReceipt(Wire, frozen=True):
     member: PeerId
     part_hash: Hash
     num_groups: Annotated[int, Meta(ge=1, le=1024)]
+    speed: Count = 0  # tokens a second, as the leader measured it; 0: not known
+    checked: bool = False  # the leader computed it again
 
 
 class Manifest(Wire, frozen=True):
@@ -88,9 +89,10 @@ class Manifest(Wire, frozen=True):
     metrics: Annotated[dict[Name, float], Meta(max_length=64)]
     published_at: float  # unix seconds, the learner's clock
     roster: Count = 0  # number of the roster that the learner knew; 0 in a swarm without a founder
-    makers: Annotated[tuple[Annotated[bytes, Meta(min_length=8, max_length=8)], ...], Meta(max_length=1024)] = ()
+    makers: Annotated[tuple[Tag, ...], Meta(max_length=1024)] = ()
     parts: Annotated[tuple[PartReceipt, ...], Meta(max_length=1024)] = ()
     fresh_ess: Annotated[dict[Name, FreshEss], Meta(max_length=8)] = {}
+    difficulty: Annotated[bytes, Meta(max_length=MAX_DIFFICULTY_BYTES)] = b""  # see `groups.difficulty`
 
 
 class Sampling(Wire, frozen=True):
@@ -175,9 +177,6 @@ class GroupHeader(Wire, frozen=True):
     reward_mean: float
 
 
-# -- gossip and control ---------------------------------------------------------------------------------------------
-
-
 class Announcement(Wire, frozen=True):
     """Announces one maker's new groups to the leader and the standby. They download them from `maker` or another holder."""
 
@@ -191,6 +190,7 @@ class Lease(Wire, frozen=True):
     `sequence` rises with every lease. `manifest_id` is 32 zero bytes while the head is the base model. `standby` keeps a
     warm learner, to lead next. With `resigns`, the leader can't go on: the standby may ask for votes at once. `allowance` is
     how many thousandths of a group one maker may have in flight, and `new_allowance` the same for a new key; 0: no limit.
+    `num_nodes` is the size of the swarm as the leader counts it; 0: unknown.
     """
 
     term: Count
@@ -204,6 +204,8 @@ class Lease(Wire, frozen=True):
     resigns: bool = False
     allowance: Count = 0
     new_allowance: Count = 0
+    num_nodes: Count = 0
+    members: Annotated[tuple[Tag, ...], Meta(max_length=32)] = ()  # of the leader's committee
 
 
 class RosterLearner(Wire, frozen=True):
@@ -278,6 +280,7 @@ class PeerInfo(Wire, frozen=True):
     wire_schemas: Annotated[tuple[Count, ...], Meta(max_length=8)]
     learn_speed: Count = 0  # tokens a second; planned, until it is measured; 0: not known
     uplink: Count = 0  # bytes a second to the internet, measured or the user's cap; 0: not known
+    can_help: bool = False  # as a member of a committee, which needs less memory than a leader
 
 
 class Hello(Wire, frozen=True):

@@ -42,6 +42,7 @@ class Rosters:
         self._until: dict[str, int] = {}
         self._stopped: tuple[Set[str], Hash] = frozenset(), b""  # learners that others stopped, and where to go on from
         self._named: Set[str] = frozenset()
+        self._founders_start = b""  # also while the learners go on from another version
         self._read_at = 0  # change time of the file
         self.on_change: Callable[[], None] = lambda: None
         self.look()
@@ -83,6 +84,10 @@ class Rosters:
 
     def goes_on_from(self, manifest_id: bytes) -> bool:
         return self.newest is not None and self.newest.go_on_from == manifest_id
+
+    def needs(self, manifest_id: bytes) -> bool:
+        """Whether every node must keep this manifest, since no version counts without it."""
+        return self.goes_on_from(manifest_id) or manifest_id == self._founders_start
 
     @property
     def number(self) -> int:
@@ -130,7 +135,7 @@ class Rosters:
         write_roster(self._path, data)
         if self.newest is not None and self.newest.since != roster.since:  # the founder chose a version
             self._stopped = frozenset(), b""
-        self.sealed, self.mark = data, mark
+        self.sealed, self.mark, self._founders_start = data, mark, roster.go_on_from
         self._named = frozenset(learner.peer_id for learner in roster.learners)
         self._use(roster)
         self.on_change()

@@ -1,10 +1,8 @@
 """Records of the control API: what a node tells the page, the command line and the demo about itself.
 
 In: `node/snapshot.py` fills them. Out: JSON over HTTP and in events, which the command line decodes with these types.
-
 Invariants: every field has a default, unknown fields are ignored and no field is renamed within a schema number, so that
-a command line and a daemon of different releases understand each other. Text from peers is not escaped here. Times are
-RFC 3339 UTC, or unix seconds where the comment says so.
+different releases understand each other. Peers' text is not escaped. Times are RFC 3339 UTC unless a comment says unix.
 """
 
 import math
@@ -12,6 +10,8 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 
 import msgspec
+
+from p2prl.step_records import LearnerRow
 
 SCHEMA = 1
 
@@ -90,6 +90,7 @@ class GivenStatus(Record, frozen=True, kw_only=True):
 
 class TrainingStatus(Record, frozen=True, kw_only=True):
     step: int = 0
+    next_s: float | None = None  # since when this node computes the next step
     reward_mean: float | None = None  # of the last step
     reward_first: float | None = None  # of the oldest answers
     reward_last: float | None = None  # of as many of the newest
@@ -99,14 +100,13 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     eval_nodes: int = 0  # that measured it
     eval_spread: float = 0.0  # between the highest and the lowest reward that they found
     eval_base: float | None = None  # eval_reward before any training
-    eval_sets: dict[
-        str, tuple[float | None, float | None]
-    ] = {}  # reward on the recipe's sets, now and before any training
+    eval_average: float | None = None  # eval_reward of the mean weights of the last versions
+    eval_sets: dict[str, tuple[float | None, float | None]] = {}  # rewards on the recipe's sets: now, before training
     num_groups: int = 0
     buffered: int = 0
     refused: dict[str, int] = {}  # groups of all makers that this node refused, by reason
     last: dict[str, float] = {}  # metrics of the last step
-    learners: dict[str, int] = {}  # groups of the last versions by the peer that computed their gradient
+    learners: dict[str, LearnerRow] = {}  # by peer
 
 
 class TrafficStatus(Record, frozen=True, kw_only=True):
@@ -211,6 +211,7 @@ class VersionRow(Record, frozen=True, kw_only=True):
     state_bytes: int = 0  # 0: its state is not here
     held_bytes: int = 0
     kept: str = ""  # why something of it is here
+    reward: float | None = None  # on held-out tasks, if it was tried
     holders: tuple[str, ...] = ()  # peers whose newest version it is
 
 
@@ -227,6 +228,7 @@ class AwaitedRow(Record, frozen=True, kw_only=True):
 class WeightsReport(Record, frozen=True, kw_only=True):
     schema: int = SCHEMA
     head: str = ""
+    best: tuple[str, float] | None = None  # of the trained versions kept here, with its held-out reward
     full_bytes: int = 0  # of the base model's weights
     held_bytes: int = 0
     budget_bytes: int = 0

@@ -6,7 +6,7 @@ from p2prl.records import Content, Count, FreshEss, Group, Hash, Version
 
 
 class DeltaBase(msgspec.Struct, frozen=True):
-    """A version to make a delta from, and its state file."""
+    """A version to make a delta from or to audit under, and its state file."""
 
     version: Version
     path: str
@@ -37,6 +37,7 @@ class StepInput(msgspec.Struct, frozen=True):
     anchor: bool = False
     parts: tuple[PartFile, ...] = ()
     fresh_ess: dict[str, FreshEss] = {}  # as the parent has it
+    chances: dict[Hash, float] = {}  # of each group's prompt to be drawn, over its chance in an even lottery
 
 
 class StepReport(msgspec.Struct, frozen=True):
@@ -56,3 +57,13 @@ class StepReport(msgspec.Struct, frozen=True):
     wall_s: float
     log_ratios: tuple[tuple[float, ...], ...]
     fresh_ess: dict[str, FreshEss] = {}
+
+
+class LearnerRow(msgspec.Struct, frozen=True):
+    """One learner's work on the last steps, for the status. `checked` of its `parts` were computed again."""
+
+    groups: int = 0
+    share: float = 0.0
+    tokens_per_s: int = 0
+    parts: int = 0
+    checked: int = 0

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable
 import msgspec
 
 from p2prl.clock import Clock
+from p2prl.errors import P2prlError
 from p2prl.node_log import NodeLog
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
@@ -65,7 +66,7 @@ class Supervisor:
             except asyncio.CancelledError:
                 raise
             except Exception as caught:  # noqa: BLE001  # the supervisor: whatever happened, the node goes on
-                error = f"{type(caught).__name__}: {caught}"
+                error = str(caught) if isinstance(caught, P2prlError) else f"{type(caught).__name__}: {caught}"
                 self._log.error(f"loop {name} failed", why=error[:500])
                 self._log.debug("traceback", exc=traceback.format_exc()[-4000:])
             lasted_s = self._clock.monotonic() - started

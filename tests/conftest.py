@@ -11,11 +11,13 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from p2prl import confine
+from p2prl.warm_start import WarmStart
 from tests import pythons
 
 BALLAST = "ballast"
@@ -87,6 +89,13 @@ class SmallDisk:
 
     def unmount(self) -> None:
         subprocess.run(["umount", "--lazy", self.path], check=True)
+
+
+@pytest.fixture(scope="session")
+def warm_start() -> Iterator[WarmStart]:
+    """Lets the nodes of all tests start their engines and learners from one process, as those of a demo do."""
+    with closing(WarmStart()) as warm_start:
+        yield warm_start
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ def of_type(info: msgspec.inspect.Type) -> st.SearchStrategy[Any]:
             high = info.le if info.le is not None else info.lt - 1 if info.lt is not None else 2**63 - 1
             return st.integers(low, high)
         case msgspec.inspect.FloatType():
-            return st.floats(allow_nan=False)  # nan != nan would spoil every comparison
+            return st.floats(info.ge, info.le, allow_nan=False)  # nan != nan would spoil every comparison
         case msgspec.inspect.BoolType():
             return st.booleans()
         case msgspec.inspect.BytesType():

@@ -13,28 +13,39 @@ from p2prl.cli.render import echo
 from p2prl.environments.shown import Reading, Written
 
 
+class Titled(msgspec.Struct, frozen=True):
+    title: str = ""  # of the recipe
+
+
 @click.command()
 @click.option("--best", "order", flag_value="best", help="Show the groups with the highest mean reward first.")
 @click.option("--worst", "order", flag_value="worst", help="Show those with the lowest first.")
 @click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="Only answers of version N.")
+@click.option("--beside", type=click.IntRange(min=0), metavar="N", help="Compare with version N on held-out prompts.")
 @click.option("--peer", default="", metavar="PEER", help="Only those of the peer whose id or name begins so.")
-@click.option("--task", default="", metavar="TEXT", help="Only tasks whose name or text contains this.")
+@click.option("--task", default="", metavar="TEXT", help="Only groups with this in the task or an answer.")
 @click.option("--count", default=4, show_default=True, type=click.IntRange(1, 64), help="How many prompts.")
 @reading
 def answers(
-    ctx: click.Context, order: str | None, step: int | None, peer: str, task: str, count: int, as_json: bool
-) -> None:
+    ctx: click.Context, order: str | None, step: int | None, beside: int | None, peer: str, task: str, count: int,
+    as_json: bool,
+) -> None:  # fmt: skip
     """Read answers that the model was trained on, the newest first, and what each one was worth.
 
     Learners keep up to 64 groups of each version, for as long as there is room. Other nodes ask the leader.
+
+    --beside 0 shows what the model answered before the training, and what it answers now, prompt by prompt.
     """
+    if beside is not None and (order or peer):
+        raise click.UsageError("--beside shows fixed prompts: leave out --best, --worst and --peer", ctx)
     query = {"order": order or "newest", "peer": peer, "task": task, "limit": count}
-    if step is not None:
-        query["step"] = step
+    query |= {name: value for name, value in (("step", step), ("beside", beside)) if value is not None}
     found = daemon_of(ctx).read("/api/v1/answers", Reading, **query)
     if wants_json(ctx, as_json):
         print_json({"schema": 1} | msgspec.to_builtins(found))
         return
+    if title := daemon_of(ctx).read("/api/v1/recipe", Titled).title:
+        echo(f"This swarm learns: {title}", err=True)
     if found.groups:
         from p2prl.cli.generate import printer
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 @click.argument("step", required=False, type=click.IntRange(min=0), metavar="[VERSION]")
 @click.pass_context
 def chat(ctx: click.Context, step: int | None) -> None:
-    """Talk to a version of the model: the number of its step, by default the newest. 0 is the model before any training.
+    """Talk to a version of the model: its step, by default the newest good one. 0 is the model before any training.
 
     The model knows what was said before; an empty line begins anew. Ctrl-D ends the chat.
     """
@@ -37,10 +37,11 @@ def chat(ctx: click.Context, step: int | None) -> None:
     from p2prl.cli.export import base_of
     from p2prl.cli.versions import read_versions
     from p2prl.models.load import load_tokenizer
+    from p2prl.recipe import title_of
 
     home = home_of(ctx)
     versions = read_versions(home)
-    version = versions.version(versions.head.step if step is None else step)
+    version = versions.version(versions.preferred() if step is None else step)
     settings, _ = configs.load(home.config_file, os.environ, [])
     base = base_of(versions)  # the engine needs it for any version
     tokenizer = load_tokenizer(versions.recipe.model.source, home.models)
@@ -53,9 +54,11 @@ def chat(ctx: click.Context, step: int | None) -> None:
         engine = _engine(versions, settings, child_log)
         try:
             echo(f"loading version {version} of {versions.recipe.name}", err=True)
+            if title := title_of(versions.recipe_text):
+                echo(f"It learns: {title}", err=True)
             runner.run(engine.start(tokenizer.stop_ids, tokenizer.pad_id))
             runner.run(engine.load(weights, version))
-            _talk(runner, engine, tokenizer, version)
+            _talk(runner, engine, tokenizer, version, remembers=not versions.recipe.model.source.startswith("builtin:"))
         finally:
             runner.run(engine.stop())
 
@@ -77,7 +80,10 @@ class _Log:
         echo(": ".join([event, *map(str, values.values())]), err=True)
 
 
-def _talk(runner: asyncio.Runner, engine: "EngineClient", tokenizer: "Tokenizer", version: "Version") -> None:
+def _talk(
+    runner: asyncio.Runner, engine: "EngineClient", tokenizer: "Tokenizer", version: "Version", remembers: bool = True
+) -> None:
+    """Answer each line. The built-in model knows single sums only, so it gets no earlier lines."""
     from p2prl.rollout.messages import Outdated
 
     said: list[int] = []
@@ -102,5 +108,5 @@ def _talk(runner: asyncio.Runner, engine: "EngineClient", tokenizer: "Tokenizer"
             continue
         assert not isinstance(drawn, Outdated), "nobody else changes this engine's version"
         answer = drawn.completions[0][0]
-        said = [*prompt, *answer.token_ids]
+        said = [*prompt, *answer.token_ids] if remembers else []
         echo(tokenizer.decode(answer.token_ids) + " ..." * (answer.finish_reason == "length"))

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from p2prl.errors import NoDaemon, P2prlError, Refused
+from p2prl.errors import ConfigError, NoDaemon, P2prlError, Refused
 from p2prl.paths import Home
 
 TIMEOUT_S = 10.0
@@ -85,7 +85,10 @@ class Daemon:
     def _ask(self, method: str, path: str, query: dict[str, object], body: bytes | None) -> bytes:
         with self._open(method, path, query, body, TIMEOUT_S) as reply:
             try:
-                return reply.read(MAX_REPLY_BYTES)
+                data = reply.read(MAX_REPLY_BYTES)
+                if reply.length:  # with a limit, `read` takes a closed connection for the end
+                    raise http.client.IncompleteRead(data)
+                return data
             except (OSError, http.client.HTTPException):
                 raise P2prlError("the node ended its reply too early; it may be stopping. See: p2prl logs") from None
 
@@ -139,4 +142,6 @@ def _refusal(status: int, body: bytes) -> P2prlError:
         text = error["message"] + (f". {error['hint']}" if error.get("hint") else "")
     except (msgspec.DecodeError, KeyError):
         text = f"HTTP status {status}"
+    if status == 422:
+        return ConfigError(text)
     return Refused(f"the node refused: {text}") if status in (401, 403) else P2prlError(f"the node answered: {text}")

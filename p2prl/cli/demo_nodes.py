@@ -25,6 +25,7 @@ from p2prl.limits import Limits
 from p2prl.paths import Home
 from p2prl.pause import save_limits
 from p2prl.status import Status, StepRow
+from p2prl.warm_start import WarmStart
 
 START_S = 120.0
 STOP_S = 30.0
@@ -75,6 +76,7 @@ class DemoNodes:
     def __init__(self, num_nodes: int, recipe: str, seed: int | None) -> None:
         self._root, self._recipe = Path(tempfile.mkdtemp(prefix="p2prl-demo-")), recipe
         self._read_end, self._write_end = os.pipe()
+        self._warm_start = WarmStart()
         self._page, self._new_login_at = "", 0.0
         self.nodes = [DemoNode(Home.locate(self._root / f"node{index}")) for index in range(num_nodes)]
         for index, node in enumerate(self.nodes if seed is not None else ()):
@@ -162,4 +164,5 @@ class DemoNodes:
                 process.kill()
                 process.wait()
         os.close(self._read_end)
+        self._warm_start.close()
         shutil.rmtree(self._root, ignore_errors=True)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2prl.cli.demo_nodes import SILENT
-from p2prl.cli.render import echo, plain, reward, size, span
+from p2prl.cli.render import echo, learner_lines, plain, reward, size, span
 from p2prl.status import Status
 
 if TYPE_CHECKING:
@@ -32,6 +32,10 @@ class Seen(msgspec.Struct, frozen=True):
     @property
     def furthest(self) -> Status:
         return max(self.statuses, key=lambda status: status.training.step)
+
+    @property
+    def learners(self) -> list[str]:
+        return learner_lines(self.furthest, {status.node.peer_id: status.node.name for status in self.statuses})
 
     @property
     def reward(self) -> float:
@@ -104,7 +108,7 @@ def table_of(seen: Seen) -> "Table":
         f"reward {reward(training.reward_first)} -> {reward(training.reward_last)} of {seen.target:g}  "
         f"{'#' * done}{'.' * (BAR_CHARS - done)}  {training.step} versions in {span(seen.elapsed_s)}"
     )
-    caption = "\n".join((f"page: {seen.page}", *seen.notes[-4:]))
+    caption = "\n".join((*map(escape, seen.learners), f"page: {seen.page}", *seen.notes[-4:]))
     table = Table(
         title=title, caption=caption, title_justify="left", caption_justify="left", title_style="bold", box=None
     )

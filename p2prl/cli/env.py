@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 TIMEOUT_S = 600
 T = TypeVar("T")
 set_option = click.option(
-    "--set", "given", multiple=True, metavar="KEY=VALUE", help="Set a parameter, written as in TOML."
+    "--param", "--set", "given", multiple=True, metavar="KEY=VALUE", help="Set a parameter, written as in TOML."
 )
 
 

@@ -178,7 +178,8 @@ def request_of(
     recipe = versions.recipe
     training = training_of(
         version,
-        [manifest for manifest in versions.chain if manifest.version.step <= version.step],
+        [manifest for manifest in versions.history() if manifest.version.step <= version.step],
+        versions.scores(),
         swarm=recipe.swarm_id.hex(),
         recipe_name=recipe.name,
         recipe_text=versions.recipe_text,

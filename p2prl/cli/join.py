@@ -6,7 +6,6 @@ In: what the user typed, the home's cards. Out: a recipe in the home, and peers 
 import asyncio
 import os
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import NamedTuple
@@ -17,16 +16,19 @@ import msgspec
 from p2prl import codec
 from p2prl import config as configs
 from p2prl import recipe as recipes
+from p2prl.cli.learners import helpers
 from p2prl.cli.reading import choose_recipe
 from p2prl.cli.render import echo
 from p2prl.clock import day
 from p2prl.config import NodeConfig
-from p2prl.errors import ConfigError, PeerError
+from p2prl.errors import ConfigError, P2prlError, PeerError
 from p2prl.identity import Identity, unique_name
+from p2prl.owned_folder import OwnedFolder
 from p2prl.paths import Home
 from p2prl.peers import recipe_exchange
+from p2prl.peers.addresses import check, is_public, tcp_endpoint
 from p2prl.peers.invites import SCHEME, Invite, parse_invite
-from p2prl.peers.reach import describe_reach
+from p2prl.peers.reach import MAX_ASKED, describe_reach
 from p2prl.peers.transport import Transport
 from p2prl.recipe import Recipe
 from p2prl.records import Roster
@@ -120,8 +122,8 @@ def create_home(home: Home) -> None:
     if not home.identity.exists():
         Identity.create(home.identity)
         echo(
-            f"Created this node's identity, {home.identity}. Back the file up: peers trust your node by it, and nobody "
-            "can restore it.",
+            f"Your node has a new key, {home.identity}. Nothing to do now: a copy of the file lets another machine go on as "
+            "this node, with the trust that it has earned.",
             err=True,
         )
 
@@ -129,10 +131,10 @@ def create_home(home: Home) -> None:
 def join_swarm(home: Home, way: Way, settings: NodeConfig) -> str:
     """Return the file of the swarm's recipe. Before the first join, say what the user gets into."""
     invite, reach = way.invite, "not known yet"
-    path = home.recipes / f"{invite.swarm_id.hex()[:16]}.toml"
+    path = joined_recipe(home, invite.swarm_id)
     found = recipe_exchange.known_recipe(invite, home)
     if found is None:
-        with tempfile.TemporaryDirectory(prefix="p2prl-") as folder:  # a mistyped invite must leave no key behind
+        with OwnedFolder() as folder:  # a mistyped invite must leave no key behind
             found, reach = asyncio.run(_fetch(Path(folder) / "identity", way, settings))
     recipe = recipes.parse(found, "its recipe")
     if way.founder and recipe.learner.founder != way.founder:
@@ -145,6 +147,11 @@ def join_swarm(home: Home, way: Way, settings: NodeConfig) -> str:
     return str(path)
 
 
+def joined_recipe(home: Home, swarm: bytes) -> Path:
+    """Return the file of a swarm's recipe that came from its peers."""
+    return home.recipes / f"{swarm.hex()[:16]}.toml"
+
+
 def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> str:
     """Say in five lines who rules a swarm, and what it gets from this machine."""
     founder, learners = recipe.learner.founder, recipe.learner.learners
@@ -152,8 +159,8 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> s
     return (
         f"Joining the swarm {recipe.name}.\n"
         f"  founder:             {unique_name(founder) if founder else 'none, it is a swarm among friends'}\n"
-        f"  changes the model:   {by if founder or learners else 'every member'}\n"
-        "  other peers see:     this machine's network address, the node's name, its answers with their log-probs\n"
+        f"  changes the model:   {by + helpers(recipe) if founder or learners else 'every member'}\n"
+        "  other peers see:     this machine's network address, the node's name, the answers that it writes\n"
         f"  stored here:         answers in {home.state}, versions of the model in {home.cache} (at most "
         f"{settings.storage.cache / 1e9:.3g} GB)\n"
         f"  others can reach it: {reach}"
@@ -174,6 +181,40 @@ async def _fetch(file: Path, way: Way, settings: NodeConfig) -> tuple[str, str]:
 
     text = await recipe_exchange.fetch_recipe(transport, way.invite, lambda text: echo(text, err=True), then=ask)
     return text, reach
+
+
+def peers_outside(home: Home, through: str | None) -> tuple[str, ...]:
+    """Return the addresses of an invite, or one address, or by default some public ones of known swarms."""
+    from p2prl.cli.swarms import known_cards
+
+    if through:
+        return parse_invite(through).peers if through.startswith(SCHEME) else (check(through),)
+    return tuple(filter(is_public, (each.card.addresses[0] for each in known_cards(home))))[:MAX_ASKED]
+
+
+def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
+    """Listen on the node's port for a moment, and say whether one of these peers can reach the port."""
+    later = f"`{home.command} status` on that node says whether others can reach it, once a peer has joined."
+
+    async def ask(file: Path) -> str:
+        from p2prl.node.build import make_transport
+
+        transport = make_transport(Identity.create(file), file, configs.load(home.config_file, os.environ, ())[0], b"")
+        await transport.start()
+        try:
+            for report in await asyncio.gather(*map(transport.dial, addresses)):
+                if report.peer:
+                    said = await describe_reach(transport, report.peer)
+                    return f"The peer at {tcp_endpoint(report.address)[0]} can reach this machine: {said}."
+            return f"No peer outside answers, so this machine's port was not tried. {later}"
+        finally:
+            await transport.stop()
+
+    try:
+        with OwnedFolder() as folder:
+            return asyncio.run(ask(Path(folder) / "identity")) if addresses else later
+    except P2prlError as error:
+        return f"This machine's port was not tried: {error}. {later}"
 
 
 async def check_learners(transport: Transport, peer: str, way: Way) -> None:

@@ -11,41 +11,52 @@ from p2prl.recipe import Recipe
 from p2prl.roster import Rosters
 
 
-def describe(recipe: Recipe, rosters: Rosters) -> str:
-    """Say in a few lines who may change the model of this swarm."""
+def helpers(recipe: Recipe) -> str:
+    """Return the words for those who change the model beside its learners, or ""."""
+    is_open = recipe.learner.committee > 1 and recipe.learner.members == "any"
+    return ", and any member that computes gradients for them" * is_open
+
+
+def describe(recipe: Recipe, rosters: Rosters, *, is_guest: bool = False) -> str:
+    """Say who may change the model of this swarm. A guest, who came by an invite, gets no advice for founders."""
     if not recipe.learner.founder:
         if recipe.learner.learners:
-            return f"Only the {len(recipe.learner.learners)} learners that the recipe names can change the model."
-        return (
-            "This swarm is among friends: every member can change the model. Before strangers join, found one\nwhere only "
-            "learners of your choice can: p2prl swarm create RECIPE"
-        )
-    text = "In this swarm only learners that the founder names can change the model."
+            num = len(recipe.learner.learners)
+            return f"Only the {num} learners that the recipe names can change the model{helpers(recipe)}."
+        text = "This swarm is among friends: every member can change the model."
+        advice = " Before strangers join, found one where only learners of your choice can: p2prl swarm create RECIPE"
+        return text + advice * (not is_guest)
+    text = f"In this swarm only learners that the founder names can change the model{helpers(recipe)}."
     if rosters.newest is None:
         return f"{text} Their list comes from the first peer that answers."
     learners, last = rosters.learners(), day(rosters.until())
     if not learners:
-        return f"{text} Nobody is one now, so the model stays as it is."
+        return (
+            f"{text} Nobody is one now, so the model stays as it is.\n"
+            "The founder gives them more time with: p2prl swarm roster --renew"
+        )
     if len(learners) > 2:
         return f"{text} There are {len(learners)}, the last one until {last}."
     if len(learners) == 2:
         return (
-            f"{text} There are 2, until {last}. Each\nchecks the other's versions and warns of bad ones; with a third one, "
+            f"{text} There are 2, until {last}. Each checks the other's versions and warns of bad ones; with a third one, "
             "two can stop one that publishes them."
         )
     return (
-        f"{text} There is one, until {last}, with\nno successor: while that machine is off, nobody trains. "
-        "Nor does it have a second opinion: nobody checks its versions.\n"
-        "The founder names another one with: p2prl swarm roster --add PEER"
+        f"{text} There is one, until {last}, with no successor: while that machine is off, nobody trains. "
+        "Nor does it have a second opinion: nobody checks its versions."
+        + " The founder names another one with: p2prl swarm roster --add PEER"
+        * (not is_guest)
     )
 
 
 def table(rosters: Rosters) -> str:
     """List the learners, one a line."""
     learners = () if rosters.newest is None else rosters.newest.learners
-    now = time.time()
-    return "\n".join(
-        f"  {each.peer_id}  {friendly_name(each.peer_id)}, "
-        f"{'until' if each.expires_at > now else 'no longer since'} {day(each.expires_at)}"
-        for each in learners
-    )
+    return "\n".join(f"  {each.peer_id}  {friendly_name(each.peer_id)}, {_time(each.expires_at)}" for each in learners)
+
+
+def _time(expires_at: int) -> str:
+    if not expires_at:
+        return "revoked"
+    return f"{'until' if expires_at > time.time() else 'no longer since'} {day(expires_at)}"

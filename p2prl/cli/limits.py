@@ -57,8 +57,11 @@ def limits(ctx: click.Context, as_json: bool, **options: str | None) -> None:
     if wants_json(ctx, as_json):
         print_json(now)
         return
-    rows = [(each.name.replace("_", "-"), each.value or "off", each.note or each.text) for each in now.limits]
+    rows = [(each.name.replace("_", "-"), each.value or "off", each.text) for each in now.limits]
     echo(table(("LIMIT", "VALUE", "MEANING"), rows))
+    for each in now.limits:
+        if each.note and each.value:
+            echo(f"{each.name.replace('_', '-')}: {each.note}")
     if now.rests:
         echo(f"The node rests: {now.rests}.")
 
@@ -72,11 +75,13 @@ def _tell(
         return decode(daemon.get(path) if body is None else daemon.post(path, body), LimitsReport)
     except NoDaemon:
         home = home_of(ctx)
-        if not home.state.is_dir():
+        if home.options and not home.state.is_dir():  # a mistyped --home must not seem to pause a node
             raise
         made = change(read_limits(home.limits_file))
         if body is not None:
+            home.create()
             save_limits(home.limits_file, made)
+            echo("No node is running now. This counts from its next start.", err=True)
         return report(made, rest=rules.decide(made, rules.Facts(), clock.time()))
 
 

@@ -18,7 +18,8 @@ import click
 
 from p2prl import __version__
 from p2prl.errors import P2prlError
-from p2prl.foreign_text import cut, escape
+from p2prl.foreign_text import cut
+from p2prl.typed import as_typed, program
 
 SUMMARIES = {
     "Swarm": {
@@ -80,6 +81,14 @@ class Invocation:
     json: bool = False
 
 
+class HelpFormatter(click.HelpFormatter):
+    def getvalue(self) -> str:
+        return as_typed(super().getvalue())
+
+
+click.Context.formatter_class = HelpFormatter
+
+
 class LazyGroup(click.Group):
     """Imports a command when it is used; turns errors into a line of text and an exit code."""
 
@@ -102,7 +111,7 @@ class LazyGroup(click.Group):
     ) -> NoReturn:
         try:
             extra["standalone_mode"] = False
-            code = super().main(args, prog_name or "p2prl", **extra)
+            code = super().main(args, prog_name or program(), **extra)
             sys.exit(code if isinstance(code, int) else 0)
         except (click.Abort, KeyboardInterrupt):
             sys.exit(INTERRUPTED)
@@ -126,8 +135,9 @@ class LazyGroup(click.Group):
 
 def _fail(message: str, exit_code: int) -> NoReturn:
     """Print an error, which may quote a peer. Later lines are indented, so that none of them looks like one of ours."""
-    lines = [escape(cut(line, MAX_LINE_CHARS)) for line in message.split("\n")]
-    click.echo("error: " + "\n  ".join(lines), err=True)
+    from p2prl.cli.render import echo
+
+    echo("error: " + "\n  ".join(cut(line, MAX_LINE_CHARS) for line in message.split("\n")), err=True)
     sys.exit(exit_code)
 
 

@@ -80,6 +80,8 @@ def new(
     found = _find(ctx, origin or (FOR_HUB if (model or "").startswith("hf:") else FOR_BUILTIN))
     made = _write(ctx, path, found, {"name": name, "environment": task}, model, cards, given)
     echo(f"Wrote {path} (swarm id {made.swarm_id.hex()}).")
+    if made.swarm_id == found[0].swarm_id:
+        echo(f"It has the settings of the recipe {found[0].name}: nodes that know that one show its name.", err=True)
     if tries:
         _try(ctx, path)
         return
@@ -102,6 +104,11 @@ def _write(
     document.update({key: value for key, value in values.items() if value is not None})
     if model is not None:
         check_source(model)
+    if values["environment"] is not None and before.objective.step_unsolved:  # a task may be long, or never give 1
+        for key, value in (("step_size", "segments"), ("solved", "best")):
+            document.setdefault("objective", {}).setdefault(key, value)
+    if parse_params(given).get("objective.name", before.objective.name) != before.objective.name:
+        document.get("objective", {}).pop("options", None)  # they belong to the old objective
     _set(document, given)
     if cards is not None:
         model = _fit(ctx, recipes.parse(tomlkit.dumps(document), str(path)), document, model, cards)
@@ -111,11 +118,11 @@ def _write(
         if prepared.files:
             document["model"]["files"] = prepared.files
     text = tomlkit.dumps(document)
-    if model is not None or values["environment"] is not None:
+    if model not in (None, before.model.source) or values["environment"] is not None:
         text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # a comment at the top is on the old model and task
         text = f"# {_title(recipes.parse(text, str(path)))}\n{text}"
     made = recipes.parse(text, str(path))
-    if made.objective != before.objective:
+    if made.objective != before.objective and given:
         asyncio.run(try_objective(made))
     try:
         with path.open("x", encoding="utf-8") as file:

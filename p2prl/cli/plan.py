@@ -48,6 +48,8 @@ def plan(
     if as_table:
         echo(cards_table(chosen))
         return
+    if model is None and not int(chosen.model.hash, 16):
+        raise ConfigError(f"{chosen.name} is a template without a model. Name one: --model hf:Qwen/Qwen3-0.6B")
     shape = find_shape(model or chosen.model.source, home.models)
     if gpu_memory is not None:
         made = make_plan(chosen, shape, imagine(gpu_memory, gpus), Wish(splits=True))
@@ -91,7 +93,7 @@ def plan_text(made: "MachinePlan") -> str:
         f"{made.recipe}: {millions:,.{0 if millions > 10 else 1}f}M parameters, {made.training} training, on {where}",
         f"  generates  {f'no: {made.no_engine}' if made.no_engine else draws}",
         f"  learns     {f'no: {made.no_learner}' if made.no_learner else learns}",
-        f"  role       {made.role}",
+        f"  role       {made.role}" + ", as a member of the committee: too small to lead" * made.only_helps,
         "",
     ]
     names = made.engine_memory.__struct_fields__

@@ -4,7 +4,7 @@ In: a recipe's name or file. Out: text or JSON.
 """
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -68,9 +68,7 @@ def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
     if wants_json(ctx, as_json):
         print_json({"schema": 1, "swarm": found.swarm_id.hex(), "recipe": values})
         return
-    import tomlkit
-
-    echo(f"# swarm id {found.swarm_id.hex()}\n{tomlkit.dumps(_without_none(values))}", nl=False)
+    echo(f"# swarm id {found.swarm_id.hex()}\n{_explained(found, _without_none(values))}", nl=False)
 
 
 @recipe.command()
@@ -95,7 +93,7 @@ def check(ctx: click.Context, name: str, as_json: bool) -> None:
     for member in found.eval.sets:  # a node would go on without one that is gone
         task_section(ctx, member.name, member.params)
     asyncio.run(_check_prompts(found, home))
-    warnings = _warnings(found)
+    warnings = _warnings(found, home)
     if wants_json(ctx, as_json):
         answer = {"environment": reply_of(drawn), "warnings": [*drawn.problems, *warnings]}
         print_json({"schema": 1, "swarm": found.swarm_id.hex(), **answer})
@@ -129,7 +127,7 @@ def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
     return recipes.find(name, (home_of(ctx).recipes,))
 
 
-def _warnings(found: "Recipe") -> list[str]:
+def _warnings(found: "Recipe", home: "Home") -> list[str]:
     """Describe what runs here and may not run on another machine."""
     warnings = []
     if found.model.source.startswith("folder:"):
@@ -142,10 +140,29 @@ def _warnings(found: "Recipe") -> list[str]:
             )
         if kind == "dataset" and rest.startswith(("/", "~")):
             warnings.append(
-                f"{member.name} is a path of this machine: write the file's name alone, and put the file into the "
-                "datasets folder of every node"
+                f"{member.name} is a path of this machine: write the file's name alone, and put the file into "
+                f"{home.datasets}, from where members get it"
             )
     return warnings
+
+
+def _explained(recipe: "Recipe", values: dict[str, Any]) -> str:
+    """Return the values as TOML, with the meaning of each key behind it."""
+    import tomlkit
+    from tomlkit.items import AoT, Table
+
+    from p2prl.sections import Section
+
+    text = tomlkit.parse(tomlkit.dumps(values))
+    for name, section in recipe:
+        table = text.item(name) if isinstance(section, Section) and name in text else None
+        if not isinstance(table, Table):
+            continue
+        for key, field in type(section).model_fields.items():
+            item = cast("Any", table.value.item(key)) if key in table else None
+            if field.description and item is not None and not isinstance(item, AoT | Table):
+                item.comment(" ".join(field.description.split()))
+    return tomlkit.dumps(text)
 
 
 def _without_none(value: Any) -> Any:

@@ -3,6 +3,7 @@
 In: what the user typed. Out: sections of the recipe; ConfigError with what to correct.
 """
 
+import shutil
 import sys
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,8 @@ import click
 
 from p2prl.cli.env import ask
 from p2prl.cli.reading import home_of
+from p2prl.cli.render import echo
+from p2prl.environments.rows import DATA_ENDINGS
 from p2prl.errors import ConfigError
 
 FOR_HUB, FOR_BUILTIN = "smollm2-chain-sum", "addition"  # recipes to start from
@@ -26,12 +29,27 @@ def check_source(source: str) -> None:
         raise ConfigError(f"the model source {source!r} holds control characters. Correct it")
 
 
+def _kept(name: str, folder: Path) -> str:
+    """Copy a data file of the user to where nodes look for it, and return its environment; any other name as it is."""
+    path = Path(name).expanduser()
+    if path.suffix not in DATA_ENDINGS or not path.is_file():
+        return name
+    target = folder / path.name
+    if target.is_file() and target.read_bytes() != path.read_bytes():
+        raise ConfigError(f"{target} exists, and is another file. Give yours another name")
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    shutil.copyfile(path, target)
+    echo(f"Copied your file to {target}.", err=True)
+    return f"dataset:{path.name}"
+
+
 def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[str, Any]:
     """Return the recipe's section for an environment: its full name, its version, a data file's hash."""
     from p2prl.environments import env_tools
     from p2prl.environments.spec import Member, Spec
     from p2prl.recipe import data_folders
 
+    name = _kept(name, home_of(ctx).datasets)
     spec = Spec((Member(name, params=params),), folders=tuple(map(str, data_folders((home_of(ctx).datasets,)))))
     shown = ask(ctx, env_tools.ShowQuestion(spec, 1), env_tools.ShowAnswer)
     section: dict[str, Any] = {"name": shown.name}

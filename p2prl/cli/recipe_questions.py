@@ -21,6 +21,7 @@ MODELS = (
     ("HuggingFaceTB/SmolLM2-135M-Instruct", "learns on computers without a GPU"),
     ("Qwen/Qwen3-0.6B", "wants a GPU with 8 GB"),
     ("Qwen/Qwen3-1.7B", "wants a GPU with 16 GB"),
+    ("builtin:addition", "the tiny model of the demo, which only adds: to try all this in a minute"),
 )
 LARGE, SMALL = "qwen-five-tasks", "school-maths"  # recipes to start from
 FEW = 3e8  # parameters, up to which SMALL suits a model better
@@ -53,7 +54,7 @@ def ask_wishes(ctx: click.Context, name: str | None, out: Path | None) -> Wishes
     from p2prl.models.shape import find_shape
 
     echo(
-        "Four questions, then the model tries some tasks. Enter takes what is in [brackets]; Ctrl-C ends this.",
+        "A few questions, then the model tries some tasks. Enter takes what is in [brackets]; Ctrl-C ends this.",
         err=True,
     )
     try:
@@ -90,10 +91,12 @@ def _ask_model(ctx: click.Context) -> str:
 
     def check(answer: str) -> str:
         name = MODELS[int(answer) - 1][0] if answer in map(str, range(1, len(MODELS) + 1)) else answer
+        if name.isdigit():
+            raise ConfigError(f"choose a number from 1 to {len(MODELS)}, or write a name like OWNER/NAME")
         source = name if ":" in name else f"hf:{name}"
         check_source(source)
         size = find_shape(source, home_of(ctx).models).size
-        echo(f"{name} has {size / 1e6:,.0f}M parameters.", err=True)
+        echo(f"{name} has {size / 1e6:,.{int(size < 1e7)}f}M parameters.", err=True)
         return source
 
     echo(
@@ -117,14 +120,18 @@ def _ask_task(ctx: click.Context) -> tuple[str, dict[str, Any]]:
             name, *given = shlex.split(answer)
         except ValueError as error:
             raise ConfigError(f"{answer!r} can't be read: {error}") from None
+        if any("=" not in each for each in given):
+            raise ConfigError(f"there is no task {answer!r}. Write its name, and then what it takes, like digits=3")
         params = checked_params(parse_params(given))
         section = task_section(ctx, name, params)
-        if section["name"].startswith("reasoning_gym:") and not params.keys() & {"template", "extract", "score"}:
+        is_plain = section["name"].partition(":")[0] in ("reasoning_gym", "dataset")
+        if is_plain and not params.keys() & {"template", "extract", "score"}:
             section["params"] = params | TAGGED
         return (FOR_HUB if "score" in params else LARGE), section
 
     echo(
-        "\nWhat shall it learn? One of these, or any task of `p2prl env list`, like: leg_counting max_animals=3",
+        "\nWhat shall it learn? One of these, or any task of `p2prl env list`, like: leg_counting max_animals=3\n"
+        'Or a file of yours, like: questions.jsonl, with lines like {"question": "...", "answer": "..."}',
         err=True,
     )
     _list(tuple((text,) for text, _, _ in TASKS))

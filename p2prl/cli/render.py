@@ -3,13 +3,18 @@
 In: records, in which peers chose some of the words. Out: lines without control characters.
 """
 
-from collections.abc import Callable, Sequence
+import re
+import shutil
+import sys
+import textwrap
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 
 import click
 
 from p2prl.foreign_text import cut, escape
 from p2prl.status import PeerRow, Status
+from p2prl.typed import as_typed
 
 MAX_CELL_CHARS = 64
 REACH = {"yes": "; others can reach it", "no": "; others reach it through relays alone"}
@@ -17,7 +22,25 @@ REACH = {"yes": "; others can reach it", "no": "; others reach it through relays
 
 def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
     """Print text that may hold a stranger's words. Every command prints through this."""
-    click.echo(escape(text, keep="\n"), err=err, nl=nl)
+    text = as_typed(escape(text, keep="\n"))
+    if (sys.stderr if err else sys.stdout).isatty():
+        width = shutil.get_terminal_size().columns
+        text = "\n".join(fold(line, width) for line in text.split("\n"))
+    click.echo(text, err=err, nl=nl)
+
+
+def fold(line: str, width: int) -> str:
+    """Break a long line between words; what follows stands below the text, not below its label.
+
+    One with an address that is too long, or with a comment, stays whole, so that it can be copied.
+    """
+    if len(line) <= width or "# " in line or max(map(len, line.split()), default=0) >= width:
+        return line
+    label = re.match(r" *(?:\S+ )*\S+ {2,}(?=\S)| *", line)
+    indent = label.end() if label and label.end() <= width // 3 else 0
+    return textwrap.fill(
+        line, width, subsequent_indent=" " * indent, break_on_hyphens=False, replace_whitespace=False, tabsize=1
+    )
 
 
 def plain(text: object) -> str:
@@ -73,22 +96,24 @@ def status_text(status: Status, now: datetime) -> str:
     node, swarm, given, training, rates = status.node, status.swarm, status.given, status.training, status.rates
     policy, codes = status.policy, ", ".join(reason.replace("_", " ") for reason in status.state.reasons)
     reasons = status.state.why or codes
+    next_step = f"; computing the next step, for {span(training.next_s)} so far" if training.next_s else ""
     running = span((now - datetime.fromisoformat(node.started_at)).total_seconds()) if node.started_at else "-"
     relayed = f" ({swarm.peers_relayed} relayed)" if swarm.peers_relayed else ""
     refused = ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(given.refused.items()))
     rewards = ((training.reward_mean, "in the last step"), (training.reward_first, "at the start"),
                (training.reward_last, "lately"), (training.eval_reward, "on held-out tasks"),
-               (training.eval_base, "there before training"),
+               (training.eval_average, "there with averaged weights"), (training.eval_base, "there before training"),
                *((now, f"on {name}") for name, (now, _) in training.eval_sets.items()))  # fmt: skip
     rows = {
         "state": status.state.now + (f" ({reasons})" if reasons else "")
                  + ("; this node leads the training" if swarm.role == "leader" else ""),
-        "model": f"version {policy.version or '-'} ({f'{policy.behind} behind' if policy.behind else 'up to date'}); "
-                 f"the swarm's newest is {swarm.policy_version or '-'}",
+        "model": (f"version {policy.version} ({f'{policy.behind} behind' if policy.behind else 'up to date'})"
+                  if policy.version else "none writes answers here")
+                 + f"; the swarm's newest is {swarm.policy_version or '-'}",
         "training": f"{_count(training.step, 'step')} on {_count(training.num_groups, 'group')} of answers; "
-                    f"{training.buffered} more are waiting",
+                    f"{training.buffered} more are waiting" + next_step,
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
-        "you gave": f"{_count(given.groups, 'group')} of answers: {given.admitted} accepted, {given.waiting} waiting, "
+        "you gave": f"{_count(given.groups, 'group')} of answers: {given.admitted} accepted, {given.waiting} not used yet, "
                     f"refused: {refused or 'none'}",
         "speed": f"writing {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
@@ -100,11 +125,23 @@ def status_text(status: Status, now: datetime) -> str:
         f"{plain(node.name)} ({short(plain(node.peer_id))}) in swarm {plain(swarm.recipe)} ({plain(swarm.id[:8])}), "
         f"p2prl {plain(status.version)}, running for {running}",
         *(f"{name:<10}{escape(text)}" for name, text in rows.items()),
+        *(f"learner   {line}" for line in learner_lines(status)),
     ]
     for item in status.health:
         mark, fix = "x" if item.level == "error" else "!", f"; {item.fix}" if item.fix else ""
         lines.append(f"  {mark} {escape(item.message + fix)}")
     return "\n".join(lines)
+
+
+def learner_lines(status: Status, names: Mapping[str, str] | None = None) -> list[str]:
+    """Return a line for each learner of a committee, on its work in the last versions."""
+    names = names or {status.node.peer_id: "this node"}
+    return [
+        f"{plain(names.get(peer) or short(peer))}: {row.share:.0%} of the groups, {row.tokens_per_s} tokens/s, "
+        f"{row.checked} of {_count(row.parts, 'part')} checked"
+        for peer, row in status.training.learners.items()
+        if row.parts
+    ]
 
 
 def _count(number: int, noun: str) -> str:

@@ -94,7 +94,7 @@ def run(
 
 async def _serve(home: Home, setup: "Setup", parent_pipe: int | None) -> str:
     """Run the node. Returns the swarm that its user wants to join next, or ""."""
-    from p2prl.cli.join import check_swarm, list_swarms
+    from p2prl.cli.join import check_swarm, joined_recipe, list_swarms
     from p2prl.cli.learners import describe
     from p2prl.logs import Logs
     from p2prl.node.build import open_node
@@ -105,7 +105,7 @@ async def _serve(home: Home, setup: "Setup", parent_pipe: int | None) -> str:
     node = await open_node(home, settings, recipe)
     here = node.parts.here
     serve_recipe(here, text)
-    echo(describe(recipe, here.rosters), err=True)
+    echo(describe(recipe, here.rosters, is_guest=joined_recipe(home, recipe.swarm_id).exists()), err=True)
     log = Logs(settings.log.level, file=home.log_file, ring=here.log.events)
     node.control.logs_source, node.control.origins, node.control.title = log, origins, title_of(text)
     node.control.list_swarms, node.control.check_swarm = partial(list_swarms, home), partial(check_swarm, home)

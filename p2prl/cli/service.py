@@ -10,6 +10,7 @@ import plistlib
 import shutil
 import subprocess
 import sys
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from hashlib import blake2b
@@ -25,6 +26,8 @@ from p2prl.paths import Home
 
 HOPELESS = "2 5 7"  # exit codes after which a new start would fail too
 STOP_S = 90  # a node finishes its work within 60 s
+START_S = 60.0  # a slow machine loads libraries for half a minute
+FOLDERS = ("XDG_CONFIG_HOME", "XDG_STATE_HOME", "XDG_CACHE_HOME")  # the service has no shell that sets them
 UNIT = """\
 [Unit]
 Description=p2prl, a node that trains language models with others
@@ -66,7 +69,11 @@ def install(ctx: click.Context) -> None:
         raise ConfigError(f"a node runs in this home already (pid {pid}). Stop it first: {home.command} stop")
     except NoDaemon:
         pass  # as it should be
-    echo(manager.install(command_of(home)))
+    message = manager.install(command_of(home))
+    echo("Starting the node, which can take a minute ...", err=True)
+    if not wait_for_node(home, manager):
+        message += f"\nThe node is still starting, after {START_S:.0f} s."
+    echo(message)
     echo(
         f"  what it does:   {home.command} status\n"
         f"  when it works:  {home.command} limits\n"
@@ -82,15 +89,33 @@ def remove(ctx: click.Context) -> None:
     if not manager.file.exists():
         raise ConfigError("no service is installed for this home")
     manager.stop()
-    manager.remove()
-    echo(f"Removed {manager.file}. The node no longer starts by itself.")
+    left = manager.remove()
+    echo(f"Removed {manager.file}. The node no longer starts by itself.{left}")
+
+
+def wait_for_node(home: Home, manager: "Manager") -> bool:
+    """Return whether the node answers in time. Where it gave up, remove the service again and raise what the node said."""
+    deadline = time.monotonic() + START_S
+    while True:
+        try:
+            Daemon.find(home)
+            return True
+        except NoDaemon:
+            if (said := manager.last_words()) is not None:
+                manager.stop()
+                manager.remove()
+                raise ConfigError(f"the node can't start, so no service was installed. It says: {said}") from None
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(0.5)
 
 
 def command_of(home: Home) -> tuple[str, ...]:
     """Return the command that starts the node, with absolute paths."""
     typed = shutil.which(os.environ.get("P2PRL_COMMAND", "")) or ""
     start = (str(Path(typed).absolute()),) if typed else (sys.executable, "-P", "-m", "p2prl")
-    return (*start, *home.options, "run")
+    folders = [f"{name}={value}" for name in FOLDERS if (value := os.environ.get(name))]
+    return (*(("/usr/bin/env", *folders) if folders else ()), *start, *home.options, "run")
 
 
 def manager_of(home: Home) -> "Manager":
@@ -117,7 +142,12 @@ class Manager(ABC):
     def stop(self) -> None: ...
 
     @abstractmethod
-    def remove(self) -> None: ...
+    def remove(self) -> str:
+        """Take away what `install` made; return what is left for the user to do, or ""."""
+
+    def last_words(self) -> str | None:
+        """Return what the node said before it ended for good; None while it runs, or starts again."""
+        return None
 
 
 class Systemd(Manager):
@@ -134,35 +164,51 @@ class Systemd(Manager):
         except P2prlError as error:
             raise ConfigError(
                 f"your own systemd does not answer, as in a container or after `su`: {error}. Log in as this user, and try "
-                "again"
+                "again. In WSL, write systemd=true below [boot] in /etc/wsl.conf, then: wsl --shutdown"
             ) from None
         line = " ".join(map(quote, command))
         self.file.parent.mkdir(parents=True, exist_ok=True)
         self.file.write_text(UNIT.format(command=line, hopeless=HOPELESS, stop_s=STOP_S))
         if not self._lingers():
             _run("loginctl", "enable-linger", check=False)
-            if self._lingers():
-                self._made_linger.touch()
+            self._made_linger.touch()  # also when an administrator has to do it, as the message below says
         self._control("daemon-reload")
-        self._control("enable", "--now", self.name)
+        self._control("enable", "--now", str(self.file))  # by its path: systemd may know another XDG_CONFIG_HOME
         if self._lingers():
-            return "The node runs, and starts with this machine from now on."
+            return "The node starts with this machine from now on."
         return (
-            "The node runs, and starts when you log in. To start it with the machine, an administrator must type: "
-            f"loginctl enable-linger {getpass.getuser()}"
+            "The node starts when you log in, and stops when you log out. To let it run always, an administrator must type: "
+            f"sudo loginctl enable-linger {getpass.getuser()}"
         )
 
     def stop(self) -> None:
         self._control("stop", self.name, check=False)  # fails where no systemd of this user runs, and so no service
 
-    def remove(self) -> None:
+    def remove(self) -> str:
         self._control("disable", self.name, check=False)
         self.file.unlink()
         self._control("daemon-reload", check=False)
         self._control("reset-failed", self.name, check=False)  # there is nothing to reset where it never failed
+        left = ""
         if self._made_linger.exists() and not any(self.file.parent.glob("p2prl*.service")):
-            _run("loginctl", "disable-linger")
+            _run("loginctl", "disable-linger", check=False)
             self._made_linger.unlink()
+            if self._lingers():
+                command = f"sudo loginctl disable-linger {getpass.getuser()}"
+                left = f"\nYour other services still start without a login. An administrator can end that: {command}"
+        for folder in (self.file.parent, self.file.parent.parent):
+            if folder.is_dir() and not any(folder.iterdir()):
+                folder.rmdir()
+        return left
+
+    def last_words(self) -> str | None:
+        show = ("systemctl", "--user", "show", self.name, "--value", "-p")
+        if _run(*show, "ActiveState", check=False) != "failed":
+            return None
+        start = _run(*show, "InvocationID", check=False)
+        return _run(
+            "journalctl", "--user", "-q", "-o", "cat", "-n", "5", f"_SYSTEMD_INVOCATION_ID={start}", check=False
+        )
 
     def _lingers(self) -> bool:
         return _run("loginctl", "show-user", getpass.getuser(), "-p", "Linger", "--value", check=False) == "yes"
@@ -189,13 +235,14 @@ class Launchd(Manager):
         self.file.parent.mkdir(parents=True, exist_ok=True)
         self.file.write_bytes(plistlib.dumps(agent))
         _run("launchctl", "bootstrap", self.domain, str(self.file))
-        return "The node runs, and starts when you log in."
+        return "The node starts when you log in."
 
     def stop(self) -> None:
         _run("launchctl", "bootout", f"{self.domain}/{self.name}", check=False)  # fails when it is not loaded
 
-    def remove(self) -> None:
+    def remove(self) -> str:
         self.file.unlink()
+        return ""
 
 
 def quote(word: str) -> str:

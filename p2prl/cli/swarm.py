@@ -18,7 +18,7 @@ import tomlkit
 from p2prl import codec
 from p2prl import recipe as recipes
 from p2prl.cli.founder import DAY_S, days_option, founded, founder_key, key_option, recipe_option
-from p2prl.cli.join import create_home
+from p2prl.cli.join import check_reach, create_home, peers_outside
 from p2prl.cli.learners import describe, table
 from p2prl.cli.new_recipe import as_new
 from p2prl.cli.reading import home_of, print_json, reading, wants_json
@@ -62,13 +62,16 @@ swarm.add_command(page)
 @click.argument("recipe")
 @click.option("--name", help="The swarm's name. Default: the recipe's, and two words.")
 @click.option("--learner", "learners", multiple=True, metavar="PEER", help="A learner's peer id. Default: this node.")
+@click.option(
+    "--through", metavar="INVITE", help="A peer outside that tries this machine's port. Default: one of a known swarm."
+)
 @days_option
 @key_option
 @out_option
 @click.pass_context
 def create(
     ctx: click.Context, recipe: str, name: str | None, learners: tuple[str, ...], days: int, key: Path | None,
-    out: Path | None,
+    out: Path | None, through: str | None,
 ) -> None:  # fmt: skip
     """Found a swarm that trains RECIPE, with this node as its learner.
 
@@ -77,7 +80,7 @@ def create(
     home = home_of(ctx)
     before, document = as_new(recipes.find(recipe, (home.recipes,)))
     _check_peers(learners)
-    key = key or home.founder
+    key, outside = key or home.founder, peers_outside(home, through) if through or not learners else ()
     if not learners or key == home.founder:
         create_home(home)
     founder = Identity.load(key) if key.exists() else Identity.create(key)
@@ -104,7 +107,7 @@ def create(
         "Back the key up: whoever has it says who may change the model, and nobody can restore it.\n"
         f"{describe(made, rosters)}\n"
         "Keep one node running at an address that all can reach: strangers find the swarm by it, and members behind two "
-        f"routers reach each other through it. `{home.command} status` there says whether peers outside can reach it."
+        f"routers reach each other through it.\n{check_reach(home, outside)}"
     )
 
 
@@ -138,6 +141,12 @@ def roster(
             raise ConfigError(f"this roster is not of the founder of {recipe.name}: {error}") from None
         text = "Took" if taken in (Taken.NEW, Taken.TWIN) else "This roster is not newer than"
         echo(f"{text} roster {rosters.number}.", err=True)
+        if taken is Taken.TWIN:
+            echo(
+                "The founder signed two different rosters with that number. All nodes use the one that is shown here; to be "
+                f"sure what counts, sign another: {home.command} swarm roster --renew",
+                err=True,
+            )
     if add or renew or step:
         _check_peers(add)
         until, start = time.time() + days * DAY_S, _manifest_id(home, recipe, step) if step else None

@@ -95,7 +95,7 @@ def _members(home: Home, swarm: bytes) -> list[tuple[str, str, str]]:
 
 def _role(role: str, leads: bool) -> str:
     words = {"full": "writes answers", "rollout": "writes answers", "learner": "trains", "relay": "passes data on"}
-    return "leads the training" if leads else words.get(role, "")
+    return "leads the training" if leads else (words | {"resting": "rests"}).get(role, "")
 
 
 def _held_out(chain: tuple[Manifest, ...]) -> list[Point]:

@@ -5,7 +5,6 @@ In: the home's cards. Out: a table within three seconds, or JSON. `p2prl run` jo
 
 import asyncio
 import http.client
-import tempfile
 import time
 import urllib.error
 import urllib.request
@@ -20,8 +19,9 @@ from p2prl.errors import ConfigError
 from p2prl.foreign_text import cut
 from p2prl.identity import Identity, unique_name
 from p2prl.node.swarm_news import Found, ask_swarms
+from p2prl.owned_folder import OwnedFolder
 from p2prl.paths import Home
-from p2prl.peers.cards import HEAD, MAX_TEXT_BYTES, RELEASED, Cards, Listed, cards_in
+from p2prl.peers.cards import HEAD, MAX_TEXT_BYTES, Cards, Listed, cards_in, released
 
 MAX_ASKED = 32
 DOWNLOAD_S = 10.0
@@ -81,8 +81,7 @@ def read_source(source: str) -> str:
 def known_cards(home: Home) -> list[Listed]:
     """Return the cards that are not out of date: the user's, the release's, then those from peers."""
     now = time.time()
-    released = [listed for text in RELEASED for listed in cards_in(text, 0.0) if listed.card.expires_at > now]
-    cards = [*Cards(home.cards).all(now), *released, *Cards(home.passed_cards).all(now)]
+    cards = [*Cards(home.cards).all(now), *released(now), *Cards(home.passed_cards).all(now)]
     newest = {(each.swarm, each.founder): each for each in sorted(cards, key=lambda each: each.card.made_at)}
     return [newest[key] for key in dict.fromkeys((each.swarm, each.founder) for each in cards)]
 
@@ -108,9 +107,7 @@ def look(home: Home) -> list[Found]:
 async def _ask(cards: list[Listed]) -> list[Found]:
     from p2prl.peers.libp2p.transport import Libp2pTransport  # imports hivemind
 
-    with tempfile.TemporaryDirectory(
-        prefix="p2prl-"
-    ) as folder:  # a passing key: looking around leaves no trace of ours
+    with OwnedFolder() as folder:  # for a passing key: looking around leaves no trace of ours
         file = Path(folder) / "identity.key"
         transport = Libp2pTransport(Identity.create(file), file, host="127.0.0.1", prefix="", relay=False)
         await transport.start()
@@ -121,13 +118,13 @@ async def _ask(cards: list[Listed]) -> list[Found]:
 
 
 def swarms_text(found: list[Found], known: frozenset[str], now: float) -> str:
-    """Return a table, and below it why a swarm does not answer."""
+    """Return a table, and below it why a swarm does not answer. No card can hold our mark: names have no parentheses."""
     rows = []
     for each in found:
         card, founder = each.listed.card, each.listed.founder
         last = span(now - each.published_at) + " ago" if each.published_at else "-"
         rows.append((
-            card.name, unique_name(founder) + " (ok)" * (founder in known), card.model or "-",
+            card.name, "(ok) " * (founder in known) + unique_name(founder), card.model or "-",
             each.num_nodes if each.lives else "-", reward(each.reward), last if each.lives else "no answer",
             size(card.memory_bytes) if card.memory_bytes else "-",
         ))  # fmt: skip

@@ -38,15 +38,16 @@ def track(ctx: click.Context, kind: str, project: str, once: bool) -> None:
     TRACKIO_SPACE_ID.
     """
     home = home_of(ctx)
-    run = run_of(home, project)
     while True:
+        run = run_of(home, project)
         try:
             tracker = open_tracker(kind, run)
             try:
                 follow(home, tracker, once)
             finally:
                 tracker.close()
-            return
+            if once:
+                return
         except P2prlError:
             raise
         except Exception as error:  # noqa: BLE001  # of another project's client: any kind
@@ -69,7 +70,8 @@ def run_of(home: Home, project: str) -> Run:
 
 
 def follow(home: Home, tracker: Tracker, once: bool) -> None:
-    """Send every step that the tracker lacks; then, unless `once`, new ones for ever."""
+    """Send every step that the tracker lacks; then, unless `once`, new ones until the node changes its swarm."""
+    recipe = home.last_recipe.read_bytes()
     last, rows, node = tracker.last_step, all_steps(home), {}
     while True:
         for row in rows:
@@ -81,6 +83,8 @@ def follow(home: Home, tracker: Tracker, once: bool) -> None:
             return
         sleep(POLL_S)
         rows, node = newest_steps(home)
+        if home.last_recipe.read_bytes() != recipe:
+            return
         if rows and rows[0].step > last + 1:  # the node does not remember that many
             rows = [*all_steps(home), *rows]
 
@@ -90,7 +94,7 @@ def all_steps(home: Home) -> list[StepRow]:
     from p2prl.cli.versions import read_versions
     from p2prl.versions.step_row import step_row
 
-    return [step_row(manifest) for manifest in read_versions(home).chain]
+    return [step_row(manifest) for manifest in read_versions(home).history()]
 
 
 def newest_steps(home: Home) -> tuple[list[StepRow], dict[str, float]]:

@@ -18,10 +18,13 @@ from p2prl import codec
 from p2prl.database import mark
 from p2prl.errors import BadRecord, ConfigError, PeerError, StoreError, WrongSwarm
 from p2prl.paths import Home
-from p2prl.recipe import Recipe, parse
+from p2prl.recipe import Recipe, find, parse
 from p2prl.records import Hash, Manifest, Version
 from p2prl.versions.best import find_best
 from p2prl.versions.chain import WeightSource, cheapest, sources_of
+from p2prl.versions.credit import kept_in
+from p2prl.versions.evaluation import scores_by_step
+from p2prl.versions.journal import Journal, Row
 from p2prl.versions.table import GOOD_STEP, HEAD
 from p2prl.versions.transfer.partial import content_path
 
@@ -33,7 +36,7 @@ class Versions:
     home: Home  # of the recipe's swarm
     recipe: Recipe
     recipe_text: str
-    chain: tuple[Manifest, ...]  # the head's, oldest first; most old ones are missing where a node joined late
+    chain: tuple[Manifest, ...]  # the head's, oldest first; of old versions only the milestones
     ids: Mapping[int, Hash] = field(default_factory=dict)  # of the chain's manifests, by step
 
     @property
@@ -43,6 +46,18 @@ class Versions:
     @property
     def head(self) -> Version:
         return self.chain[-1].version if self.chain else self.base
+
+    def history(self) -> list[Manifest]:
+        """Return the chain together with the older manifests that this node kept, oldest first."""
+        found = {each.version.step: each for each in (*kept_in(self.home.own_manifests), *self.chain)}
+        return [found[step] for step in sorted(found) if step <= self.head.step]
+
+    def rows(self) -> Iterator[Row]:
+        """Yield the manifests of `history` as their learners sealed them, the chain's first."""
+        with _reading(self.home.database) as connection:
+            on_chain = set(self.ids.values())
+            yield from (Row(*row) for row in connection.execute("SELECT * FROM manifests") if row[0] in on_chain)
+        yield from Journal(self.home.own_manifests).rows()
 
     def version(self, step: int) -> Version:
         """Return the version of a step. Raises ConfigError when it isn't known here."""
@@ -118,17 +133,15 @@ class Versions:
                 states.add(version.hash)  # ends the search for its children here
         return found
 
+    def scores(self) -> dict[int, float]:
+        """Return the rewards on held-out tasks, by step, as far as they are known here."""
+        kept = find_best(self.home.states)
+        return scores_by_step(self.history()) | ({kept.version.step: kept.reward} if kept else {})
+
     def best(self) -> tuple[int, float]:
         """Return the step with the highest reward on held-out tasks, among those whose weights are here, and the reward."""
-        measured = {
-            int(each.metrics["eval_step"]): each.metrics["eval_reward"]
-            for each in self.chain
-            if {"eval_step", "eval_reward"} <= each.metrics.keys()
-        }
-        here = set(self.steps_here())
-        found = [(reward, step) for step, reward in measured.items() if step in here]
-        if kept := find_best(self.home.states):
-            found.append((kept.reward, kept.version.step))
+        here = {*self.steps_here(), *([kept.version.step] if (kept := find_best(self.home.states)) else [])}
+        found = [(reward, step) for step, reward in self.scores().items() if step in here]
         if not found:
             raise StoreError(
                 "no version whose weights are here was tried on held-out tasks; choose one with --version. There are: "
@@ -156,11 +169,14 @@ class Versions:
         }
 
 
-def read_versions(home: Home) -> Versions:
-    """Read a home. Raises ConfigError if no node ever ran there, StoreError for files that can't be read."""
-    last = home.state / "last-recipe.toml"
+def read_versions(home: Home, name: str = "") -> Versions:
+    """Read a home, for the recipe `name` or the one that ran last.
+
+    Raises ConfigError if no node ever ran there, StoreError for files that can't be read.
+    """
+    last = home.last_recipe
     try:
-        text = last.read_text("utf-8")
+        text = find(name, (home.recipes,))[1] if name else last.read_text("utf-8")
     except FileNotFoundError:
         raise ConfigError(f"no node ever ran in {home.state}: there are no versions. Begin with: p2prl run") from None
     except (OSError, UnicodeDecodeError) as error:
@@ -225,6 +241,7 @@ def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.Sealed[Manifest]
     """Read the manifests from the head down."""
     try:
         with _reading(database) as connection:
+            connection.execute("BEGIN")  # one state of the chain, which a running node thins
             found = connection.execute(HEAD, (mark("head", swarm),)).fetchone()
             manifest_id = bytes(found[0]) if found else codec.ZERO_HASH
             while manifest_id != codec.ZERO_HASH:

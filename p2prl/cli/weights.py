@@ -18,6 +18,7 @@ from p2prl.cli.reading import home_of, json_option, print_json, reading, wants_j
 from p2prl.cli.render import echo, size
 from p2prl.errors import ConfigError, HomeLocked, StoreError
 from p2prl.paths import Home
+from p2prl.versions.best import find_best
 
 if TYPE_CHECKING:
     from p2prl.cli.versions import Versions
@@ -75,11 +76,15 @@ def _list(ctx: click.Context, as_json: bool) -> None:
         files = f"{awaited.whole.num_files} of {_count(awaited.total.num_files, 'file')}"
         num_bytes = f"{size(awaited.here_bytes)} of {size(awaited.total.num_bytes)}"
         echo(f"waiting for {awaited.version}: {files} here, {num_bytes}")
+    scores = versions.scores()
+    if best := find_best(versions.home.states):
+        echo(f"best trained version {best.version}, reward {best.reward:.3f}; to save it: p2prl export DIR --best")
     for each in here:
+        score = f", reward {scores[each.version.step]:.3f} on held-out tasks" if each.version.step in scores else ""
         state = [f"state {size(each.state_bytes)}"] if each.state_bytes else []
         deltas = [part for part in each.parts if part.is_held and part.kind == "delta"]
         files = ", ".join([*state, *(f"delta from {part.base_step} {size(part.num_bytes)}" for part in deltas)])
-        echo(f"{each.version.step:>8}  {each.version!s:<20} {files}: {each.kept}")
+        echo(f"{each.version.step:>8}  {each.version!s:<20} {files}: {each.kept}{score}")
     echo(f"{0:>8}  {versions.base!s:<20} the base model, in {versions.home.models}")
     for files, what in (
         (found.ahead, "of versions that this node does not follow yet"),

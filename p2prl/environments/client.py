@@ -33,9 +33,11 @@ class EnvironmentClient:
     """Implements `ports.EnvironmentPort`."""
 
     def __init__(self, recipe: Recipe, home: Home, stderr: IO[bytes] | None = None) -> None:
-        spec = spec_of(recipe.environment, data_folders((home.datasets,)), recipe.eval.sets)
+        spec = spec_of(
+            recipe.environment, data_folders((home.of(recipe.swarm_id).data, home.datasets)), recipe.eval.sets
+        )
         # The process may still judge a group for a task that was cancelled.
-        self._patience_s = TIMEOUT_S + group_s(recipe.sampling.group_size)
+        self._patience_s = TIMEOUT_S + group_s(recipe.sampling.max_group_size)
         stop = msgspec.json.encode(recipe.sampling.stop).decode()
         args = (recipe.model.source, str(home.models), msgspec.json.encode(spec).decode(), stop)
         module = "p2prl.environments.environment_process"

@@ -30,6 +30,8 @@ class Parts(NamedTuple):
 
 def runs_of(segments: Sequence[Segment]) -> tuple[int, ...]:
     """Return the lengths of drawn and given parts, drawn ones first (0 if an answer begins with given tokens)."""
+    if len(segments) == 1 and segments[0].drawn:
+        return (segments[0].num_tokens,)  # nearly always
     runs, drawn = [0], True
     for segment in segments:
         if segment.drawn != drawn:

@@ -24,6 +24,7 @@ from p2prl.environments.confinement import restrict
 from p2prl.environments.guarded import RewardFailed
 from p2prl.environments.judge import Judge
 from p2prl.environments.messages import Failed, Ready, Request, Result
+from p2prl.environments.mixture import period_of
 from p2prl.environments.spec import Spec, decode, open_environment
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.foreign_text import escape_output
@@ -69,7 +70,12 @@ def _start(
     if spec.rules.max_turns > 1:
         tokenizer.encode_turn("1", tokenizer.stop_ids[0])  # and if its template takes no second turn
     ready = Ready(
-        tokenizer.hash, environment.version, environment.num_prompts, tuple(tokenizer.stop_ids), tokenizer.pad_id
+        tokenizer.hash,
+        environment.version,
+        environment.num_prompts,
+        tuple(tokenizer.stop_ids),
+        tokenizer.pad_id,
+        period_of(environment),
     )
     return judge, ready
 

@@ -125,11 +125,14 @@ class Judge:
 
     def _judged(self, item: JudgeItem) -> Judgement:
         name = f"{self._environment.member(item.index).name}: " if self._names_member else ""
-        rewards, details, num_slow = [], [], 0
+        rewards, details, num_slow, known = [], [], 0, dict[Any, tuple[float, str]]()
         for place in range(len(item.answers)):
+            same = tuple(each[place : place + 1] for each in (item.answers, item.runs, item.finishes))
             try:
-                with self._within(ANSWER_S):
-                    reward, detail = self._answer(item, place, num_slow)
+                if same not in known or num_slow >= MAX_SLOW_ANSWERS:
+                    with self._within(ANSWER_S):
+                        known[same] = self._answer(item, place, num_slow)
+                reward, detail = known[same]
             except RewardFailed as error:
                 reward, detail = 0.0, str(error)
                 num_slow += isinstance(error, RanTooLong)

@@ -87,6 +87,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
     num_prompts: int | None
     stop_ids: tuple[int, ...]
     pad_id: int
+    period: int | None = None  # see `mixture.period_of`
 
 
 class Failed(msgspec.Struct, frozen=True, tag=True):

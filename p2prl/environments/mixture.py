@@ -33,9 +33,7 @@ class Mixture:
         self.version = text if len(text) <= _MAX_VERSION_CHARACTERS else f"mixture=={digest}"
 
     def member(self, index: int) -> Environment:
-        digest = blake2b(b"%d" % index, digest_size=6, person=b"p2prl mixture").digest()
-        drawn = int.from_bytes(digest) / 2**48 * self._bounds[-1]
-        return self.members[min(bisect_right(self._bounds, drawn), len(self.members) - 1)]
+        return self.members[member_number(index, self._bounds)]
 
     def prompt(self, index: int) -> str:
         member, own = member_of(self, index)
@@ -44,6 +42,18 @@ class Mixture:
     def reward(self, index: int, answer: str | Sequence[str]) -> tuple[float, str]:
         member, own = member_of(self, index)
         return member.reward(own, answer)
+
+
+def member_number(index: int, bounds: Sequence[float]) -> int:
+    """Return the number of the member that `index` falls to. `bounds` are the running sums of the weights."""
+    digest = blake2b(b"%d" % index, digest_size=6, person=b"p2prl mixture").digest()
+    return min(bisect_right(bounds, int.from_bytes(digest) / 2**48 * bounds[-1]), len(bounds) - 1)
+
+
+def period_of(environment: Environment) -> int | None:
+    """Return after how many indices the training prompts repeat; None for a generator or several members."""
+    is_wrapped = isinstance(environment, Mixture) and len(environment.members) == 1
+    return (member_of(environment, 0)[0] if is_wrapped else environment).num_prompts
 
 
 def member_of(environment: Environment, index: int) -> tuple[Environment, int]:

@@ -18,7 +18,7 @@ import msgspec
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.mixture import Mixture, converses
 from p2prl.environments.protocol import Environment
-from p2prl.environments.registry import load_environment
+from p2prl.environments.registry import full_name, load_environment
 from p2prl.errors import ConfigError
 from p2prl.foreign_text import quote
 from p2prl.releases import UPDATE, too_old_for
@@ -86,7 +86,11 @@ def open_environment(spec: Spec, python: str = "", *, strict: bool = True) -> En
 
 
 def _open(member: Member, spec: Spec, strict: bool) -> Environment:
-    found = load_environment(member.name, member.params, [Path(folder) for folder in spec.folders])
+    folders = [Path(folder) for folder in spec.folders]
+    if strict and not member.params.get("hash") and full_name(member.name, folders).startswith("dataset:"):
+        # Before the file is read: a stranger's recipe may name any.
+        raise ConfigError(f"{quote(member.name)} has no hash in the recipe; `p2prl env show NAME` prints it")
+    found = load_environment(member.name, member.params, folders)
     if strict:
         _check_sameness(member, found, spec.same_python)
     return found
@@ -132,8 +136,6 @@ def _check_sameness(member: Member, environment: Environment, same_python: str) 
         raise ConfigError(
             f'{quote(member.name)} has no version in the recipe; write version = "{environment.version}" beside its name'
         )
-    if getattr(environment, "data_hash", "") and not member.params.get("hash"):
-        raise ConfigError(f"{quote(member.name)} has no hash in the recipe; `p2prl env show NAME` prints it")
     unsafe = getattr(environment, "unsafe", "")
     if unsafe and not same_python:
         raise ConfigError(

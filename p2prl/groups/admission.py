@@ -45,7 +45,8 @@ REASONS: dict[str, str] = {
     "bad_turns": "It has more turns, or more text from the environment between them, than the recipe allows.",
     "bad_logprobs": "Its log-probs are missing, not finite, above 0, or not 0 for the environment's tokens.",
     "unknown_version": "It was drawn under weights that this node does not know.",
-    "too_old": "All of its tokens are older than the recipe's max age.",
+    "too_old": "Its tokens are older than the recipe's max age, or later ones are older than its first.",
+    "weights_gone": "The learner no longer has the weights that drew it, and can't check its draws.",
     "duplicate": "The group is here already.",
     "counter_reused": "Its maker used this counter for another group before.",
     "wrong_prompt": "Its prompt differs from the one that the environment gives here.",
@@ -74,6 +75,8 @@ class AdmissionRules(msgspec.Struct, frozen=True):
     vocab_size: int | None = None
     turns: TurnRules = ONE_TURN
     precisions: tuple[str, ...] = (*WIDE, "int8")
+    is_dictated: bool = False
+    hard_group_size: int = 0
 
 
 class Knowledge(msgspec.Struct, frozen=True):
@@ -81,13 +84,15 @@ class Knowledge(msgspec.Struct, frozen=True):
 
     `age_of(version)`: age in optimiser steps, None for an unknown version. `seen(id)`: whether the group is here already.
     `group_at(maker, counter)`: id of the maker's group with that counter. `lottery(maker, version, counter)`: index of the
-    prompt that the maker had to answer.
+    prompt that the maker had to answer. `group_size(version, index)`: the number of answers that this prompt must have, None
+    without the version's difficulty table; left out where all groups have one size.
     """
 
     age_of: Callable[[Version], int | None]
     seen: Callable[[bytes], bool]
     group_at: Callable[[str, int], bytes | None]
     lottery: Callable[[str, Version, int], int]
+    group_size: Callable[[Version, int], int | None] | None = None
 
 
 def rules_of(
@@ -109,6 +114,8 @@ def rules_of(
         vocab_size=vocab_size,
         turns=TurnRules(recipe.environment.max_turns, recipe.environment.max_given_tokens),
         precisions=recipe.sampling.precisions,
+        is_dictated=recipe.sampling.is_dictated,
+        hard_group_size=recipe.sampling.hard_group_size,
     )
 
 
@@ -116,16 +123,16 @@ def max_bytes(rules: AdmissionRules) -> int:
     """Return the largest size of a sealed group under these rules. Larger groups are not pulled."""
     given = rules.turns.max_given_tokens if rules.turns.max_turns > 1 else 0
     answer = ANSWER_BYTES + TOKEN_BYTES * (rules.turns.max_turns * rules.sampling.max_new_tokens + given)
-    return min(limit_of(Group), PROMPT_BYTES + rules.group_size * answer)
+    return min(limit_of(Group), PROMPT_BYTES + (rules.hard_group_size or rules.group_size) * answer)
 
 
 def examine(group: Group, group_id: bytes, signer: str, rules: AdmissionRules, known: Knowledge) -> str:
     """Return the reason to refuse the group, "" when its rewards can be recomputed. Cheap checks come first."""
     return (
         _wrong_terms(group, signer, rules)
-        or _already_here(group, group_id, known)
+        or already_here(group, group_id, known)
         or _wrong_age(group, rules, known)
-        or _wrong_draw(group, known)
+        or _wrong_draw(group, rules, known)
         or _wrong_answers(group, rules)
     )
 
@@ -170,14 +177,14 @@ def _wrong_terms(group: Group, signer: str, rules: AdmissionRules) -> str:
         return "wrong_sampling"
     if (precision := precision_of(group.engine)) and precision not in rules.precisions:
         return "wrong_precision"
-    if len(group.trajectories) != rules.group_size:
+    if len(group.trajectories) not in (rules.group_size, rules.hard_group_size or rules.group_size):
         return "wrong_size"
     if not math.isfinite(group.made_at):
         return "bad_clock"
     return "" if _in_vocabulary(group.prompt_ids, rules) and group.prompt_ids else "bad_tokens"
 
 
-def _already_here(group: Group, group_id: bytes, known: Knowledge) -> str:
+def already_here(group: Group, group_id: bytes, known: Knowledge) -> str:
     if known.seen(group_id):
         return "duplicate"
     held = known.group_at(group.maker, group.counter)
@@ -185,15 +192,23 @@ def _already_here(group: Group, group_id: bytes, known: Knowledge) -> str:
 
 
 def _wrong_age(group: Group, rules: AdmissionRules, known: Knowledge) -> str:
-    ages = [known.age_of(version) for version in group.versions]
-    if any(age is None for age in ages):
+    ages = [age for version in group.versions if (age := known.age_of(version)) is not None]
+    if len(ages) < len(group.versions):
         return "unknown_version"
-    return "too_old" if min(age for age in ages if age is not None) > rules.max_age else ""
+    # A step leaves out tokens with too old a stamp, and each first version gives another prompt and other dice.
+    goes_back = any(version.step < group.versions[0].step for version in group.versions)
+    hides_tokens = rules.is_dictated and (goes_back or max(ages) > rules.max_age)
+    return "too_old" if hides_tokens or min(ages) > rules.max_age else ""
 
 
-def _wrong_draw(group: Group, known: Knowledge) -> str:
+def _wrong_draw(group: Group, rules: AdmissionRules, known: Knowledge) -> str:
+    size = known.group_size(group.versions[0], group.prompt_index) if known.group_size else rules.group_size
+    if size is None:
+        return "unknown_version"
     drawn = known.lottery(group.maker, group.versions[0], group.counter)
-    return "" if group.prompt_index == drawn else "bad_lottery"
+    if group.prompt_index != drawn:
+        return "bad_lottery"
+    return "" if len(group.trajectories) == size else "wrong_size"
 
 
 def _wrong_answers(group: Group, rules: AdmissionRules) -> str:
@@ -205,20 +220,20 @@ def _wrong_answers(group: Group, rules: AdmissionRules) -> str:
         completion = trajectory.completion
         runs = runs_of(completion.segments)
         reason = (
-            _wrong_segments(completion)
+            _wrong_segments(completion, runs)
             or _wrong_turns(completion, runs, rules)
             or _wrong_tokens(completion, runs, rules)
             or _wrong_logprobs(completion, runs)
         )
         if reason:
             return reason
-    return ""
+    together = b"".join(trajectory.completion.logprobs for trajectory in group.trajectories)
+    return "" if are_logprobs(together) else "bad_logprobs"
 
 
-def _wrong_segments(completion: Completion) -> str:
+def _wrong_segments(completion: Completion, runs: tuple[int, ...]) -> str:
     segments = completion.segments
-    covered = sum(segment.num_tokens for segment in segments)
-    if not segments or segments[0].version != 0 or covered != len(completion.token_ids):
+    if not segments or segments[0].version != 0 or sum(runs) != len(completion.token_ids):
         return "bad_segments"
     return ""
 
@@ -227,7 +242,9 @@ def _wrong_turns(completion: Completion, runs: tuple[int, ...], rules: Admission
     """Check that the environment's tokens lie between drawn ones, and name the version of the tokens before them."""
     if not runs[0] or len(runs) % 2 == 0 or len(runs) // 2 >= rules.turns.max_turns:
         return "bad_turns"
-    if len(runs) > 1 and sum(runs[1::2]) > rules.turns.max_given_tokens:
+    if len(runs) == 1:
+        return ""
+    if sum(runs[1::2]) > rules.turns.max_given_tokens:
         return "bad_turns"
     both = zip(completion.segments, completion.segments[1:], strict=False)
     return "" if all(part.drawn or part.version == before.version for before, part in both) else "bad_segments"
@@ -236,6 +253,8 @@ def _wrong_turns(completion: Completion, runs: tuple[int, ...], rules: Admission
 def _wrong_tokens(completion: Completion, runs: tuple[int, ...], rules: AdmissionRules) -> str:
     if not _in_vocabulary(completion.token_ids, rules):
         return "bad_tokens"
+    if len(runs) == 1:
+        return _wrong_end(completion.token_ids, completion.finish_reason, rules)
     *before, last = parts_of(completion.token_ids, runs).drawn
     ends = [_wrong_end(turn, "stop", rules) for turn in before]
     return next(filter(None, [*ends, _wrong_end(last, completion.finish_reason, rules)]), "")
@@ -246,7 +265,7 @@ def _wrong_end(tokens: tuple[int, ...], reason: str, rules: AdmissionRules) -> s
     longest = rules.sampling.max_new_tokens
     if len(tokens) > longest:
         return "too_long"
-    if any(token in rules.stop_ids for token in tokens[:-1]):
+    if not rules.stop_ids.isdisjoint(tokens[:-1]):
         return "bad_finish"
     if tokens[-1] in rules.stop_ids:
         return "" if reason == "stop" else "bad_finish"
@@ -257,7 +276,7 @@ def _wrong_end(tokens: tuple[int, ...], reason: str, rules: AdmissionRules) -> s
 
 def _wrong_logprobs(completion: Completion, runs: tuple[int, ...]) -> str:
     data, begin = completion.logprobs, 0
-    if not logprobs_ok(data, len(completion.token_ids)):
+    if len(data) != 4 * len(completion.token_ids):
         return "bad_logprobs"
     for number, length in enumerate(runs):
         if number % 2 and any(data[4 * begin : 4 * (begin + length)]):
@@ -270,11 +289,9 @@ def _in_vocabulary(tokens: tuple[int, ...], rules: AdmissionRules) -> bool:
     return rules.vocab_size is None or max(tokens, default=0) < rules.vocab_size
 
 
-def logprobs_ok(data: bytes, num_tokens: int) -> bool:
-    """Whether these are `num_tokens` little-endian float32 log-probs, finite and not above 0."""
-    if len(data) != 4 * num_tokens:
-        return False
+def are_logprobs(data: bytes) -> bool:
+    """Whether these are little-endian float32 log-probs, finite and not above 0."""
     values = array("f", data)
     if sys.byteorder == "big":
         values.byteswap()
-    return all(math.isfinite(value) and value <= MAX_LOGPROB for value in values)
+    return math.isfinite(sum(values)) and max(values, default=0.0) <= MAX_LOGPROB

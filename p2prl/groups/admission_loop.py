@@ -55,12 +55,21 @@ class AdmissionLoop:
             age_of=versions.age_of,
             seen=groups.was_judged,
             group_at=groups.at_counter,
-            lottery=lambda maker, version, counter: prompt_index(maker, version, counter, rules.num_prompts),
+            lottery=self._lottery,
+            group_size=self._group_size,
         )
         self.max_bytes = admission.max_bytes(rules)
         self._unknown = UnknownVersions(here, learn)
         self._held: dict[asyncio.Task, None] = {}
         self._arrived: asyncio.Queue[Arrived] = asyncio.Queue(MAX_ARRIVED)
+
+    def _lottery(self, maker: str, version: Version, counter: int) -> int:
+        return prompt_index(maker, version, counter, self._rules.num_prompts, self._groups.difficulty(version).tickets)
+
+    def _group_size(self, version: Version, index: int) -> int | None:
+        """Return None for a version that may be invented: `age_of` takes any old step for a forgotten one."""
+        is_known = self._versions.tree.find(version) is not None and self._groups.knows_difficulty(version)
+        return self._groups.difficulty(version).group_size(index) if is_known else None
 
     async def take(self, peer: str, data: bytes) -> None:
         """Queue a group that `peer` sent; waits while the queue is full."""
@@ -107,13 +116,13 @@ class AdmissionLoop:
             if reason:
                 self._refuse(arrived, admission.refusal(sealed.id, reason))
             else:
-                self._verdicts.took(sealed.signer, sealed.record.counter)
+                self._verdicts.took(sealed.signer, sealed.record.counter, sealed.record.versions[0].step)
                 examined.append(arrived)
         if not examined:
             return
         try:
             judgements = await self._environment.judge([arrived.sealed.record for arrived in examined])
-            self._conclude(examined, judgements)
+            await self._conclude(examined, judgements)
         except P2prlError as error:  # the environment failed, or the disk
             self._groups.let_come_again([arrived.sealed.id for arrived in examined])
             if isinstance(error, StoreError):
@@ -122,10 +131,13 @@ class AdmissionLoop:
             return
         self._peers.save_reputations()
 
-    def _conclude(self, examined: Sequence[Arrived], judgements: Sequence[Judgement]) -> None:
+    async def _conclude(self, examined: Sequence[Arrived], judgements: Sequence[Judgement]) -> None:
         for arrived, judgement in zip(examined, judgements, strict=True):
+            await asyncio.sleep(0)  # saving a large group takes a moment too
             sealed = arrived.sealed
             verdict = admission.conclude(sealed.record, sealed.id, judgement)
+            if reason := admission.already_here(sealed.record, sealed.id, self._known):  # earlier in this batch
+                verdict = admission.refusal(sealed.id, reason)
             if verdict.admitted:
                 self._groups.admit(sealed.record, sealed.id, arrived.data)
                 self._tell(arrived, verdict)

@@ -10,15 +10,15 @@ with its maker's signature; long texts are cut. Texts are foreign: whoever shows
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 
 from p2prl import codec
-from p2prl.environments.shown import Answer, Reading, Shown, Turn, Written, cut_middle, shown_answers
-from p2prl.errors import P2prlError, PeerError
+from p2prl.environments.shown import Reading, Written
+from p2prl.errors import PeerError
+from p2prl.groups.evaluated import MAX_BYTES, Evaluated, read_evaluated, shown_group
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.ledger import Groups, reward_mean
 from p2prl.groups.table import ORDERS, SAMPLE
@@ -29,10 +29,10 @@ from p2prl.peers.ledger import Peers
 from p2prl.ports import EnvironmentPort
 from p2prl.records import Count, Group, Hash, Name, Wire
 
-METHOD = "sample"
+METHOD, EVALUATED = "sample", "evaluated"
 ASK_S = 5.0  # for the leader's whole answer
 SEARCH_S, MAX_SEARCHED = 5.0, 1024  # for texts among groups that are here
-MAX_CHARACTERS = 20_000  # of a prompt or a turn
+MAX_CHARACTERS, MAX_PAGE_CHARACTERS = 20_000, 2**21  # of a prompt or a turn; about as many of all that is shown at once
 
 
 class SampleRequest(Wire, frozen=True):
@@ -45,6 +45,12 @@ class SampleRequest(Wire, frozen=True):
 
 class SampleReply(Wire, frozen=True):
     ids: Annotated[tuple[Hash, ...], Meta(max_length=SAMPLE)]
+
+
+class EvaluatedRequest(Wire, frozen=True):
+    """Asks for the held-out answers of the evaluated version nearest to `step`."""
+
+    step: Count
 
 
 class Answers:
@@ -60,6 +66,7 @@ class Answers:
         self._here, self._peers, self._leadership = here, peers, leadership
         self._groups, self._exchange, self._environment = groups, exchange, environment
         here.transport.serve(METHOD, self._on_request)
+        here.transport.serve_stream(EVALUATED, self._serve_evaluated)
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         return codec.encode(SampleReply(self._own(codec.decode(body, SampleRequest))))
@@ -79,16 +86,54 @@ class Answers:
             try:
                 async with asyncio.timeout(ASK_S):
                     sealed = await self._ask(leader, request, SAMPLE if task else limit)
-                return Reading(leader, "", await self._written(sealed, task, limit))
+                return await self._reading(leader, "", sealed, task, limit)
             except (PeerError, TimeoutError):
                 note = "the leader did not answer, so these are groups of this node alone"
         ids = self._own(request, MAX_SEARCHED if task else SAMPLE)
         sealed = [body for group_id in ids if (body := self._groups.body(group_id))]
-        return Reading(self._here.me, note, await self._written(sealed, task, limit))
+        return await self._reading(self._here.me, note, sealed, task, limit)
+
+    async def compare(self, step: int | None, beside: int, task: str, limit: int) -> Reading:
+        """Return pairs of groups: the answers of two evaluated versions to one held-out prompt. None is the newest."""
+        one, other = [await self._evaluated(each) for each in (beside, 2**53 if step is None else step)]
+        if one is None or other is None or one.version == other.version:
+            return Reading(note="only evaluated versions can be compared, and no two of them are near these numbers")
+        others = {group.shown.index: group for group in other.written()}
+        wanted = (group for group in one.written() if task.casefold() in group.shown.prompt.casefold())
+        pairs = [(group, others[group.shown.index]) for group in wanted if group.shown.index in others]
+        is_exact = beside == one.version.step and step in (None, other.version.step)
+        note = "" if is_exact else "these are the nearest versions that were evaluated"
+        return Reading(other.maker, note, tuple(group for pair in pairs[:limit] for group in pair))
+
+    async def _evaluated(self, step: int) -> Evaluated | None:
+        """Return the answers of the version nearest to `step`, of those that this node and the leader have."""
+        here, leader = self._here, self._leadership.leader
+        found = [await asyncio.to_thread(read_evaluated, here.home.evaluated, step)]
+        if leader not in ("", here.me):
+            try:
+                async with asyncio.timeout(ASK_S / 2):
+                    body = codec.encode(EvaluatedRequest(step))
+                    items = [item async for item in here.transport.stream(leader, EVALUATED, body, max_bytes=MAX_BYTES)]
+                found += [codec.decode(item, Evaluated, limit=MAX_BYTES) for item in items[:1]]
+            except (PeerError, TimeoutError) as error:  # it may be of an older release
+                here.log.debug("the leader sent no evaluated answers", why=str(error)[:200])
+        return min(filter(None, found), key=lambda each: abs(each.version.step - step), default=None)
+
+    async def _serve_evaluated(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
+        step = codec.decode(body, EvaluatedRequest).step
+        if found := await asyncio.to_thread(read_evaluated, self._here.home.evaluated, step):
+            yield codec.encode(found)
 
     def _names(self) -> dict[str, str]:
         """Return the names of this node and its peers, by id."""
         return {self._here.me: self._here.name} | {peer: info.name for peer, info in self._peers.infos().items()}
+
+    async def _reading(self, source: str, note: str, bodies: Sequence[bytes], task: str, limit: int) -> Reading:
+        """Return what is found among the groups, with a note where a search may have missed some."""
+        found = await self._written(bodies, task, limit)
+        if task and len(found) < limit and len(bodies) >= SAMPLE and not note:
+            note = f"{len(found)} found among at most {len(bodies)} groups; name a version or a peer to search others"
+        return Reading(source, note, found)
 
     async def _ask(self, leader: str, request: SampleRequest, most: int) -> list[bytes]:
         reply = codec.decode(await self._here.transport.call(leader, METHOD, codec.encode(request)), SampleReply)
@@ -97,34 +142,18 @@ class Answers:
     async def _written(self, bodies: Sequence[bytes], task: str, limit: int) -> tuple[Written, ...]:
         """Return the first `limit` groups with these texts; an empty `task` fits all."""
         names, found, until = self._names(), [], self._here.now() + SEARCH_S
+        most = min(MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * self._here.recipe.sampling.max_group_size))
         for body in bodies:
             if len(found) == limit or self._here.now() > until:
                 break
             sealed = codec.unseal(body, Group, self._here.swarm, owner=lambda group: group.maker)
             group = sealed.record
-            shown = await self._shown(group)
+            shown = await shown_group(self._environment, group, most)
             about = [group.environment, shown.prompt, *(answer.detail for answer in shown.answers)]
+            about += [turn.text for answer in shown.answers for turn in answer.turns]
             if task and not any(task.casefold() in text.casefold() for text in about):
                 continue
             version, name = group.versions[0], names.get(group.maker) or friendly_name(group.maker)
             at = group.made_at if math.isfinite(group.made_at) else 0.0
             found.append(Written(str(version), version.step, group.maker, name, at, reward_mean(group), shown))
         return tuple(found)
-
-    async def _shown(self, group: Group) -> Shown:
-        """Return the texts of a group, or why there are none."""
-        try:
-            (prompt,) = await self._environment.prompts([group.prompt_index])
-            answers = await shown_answers(self._environment, group.trajectories, group.versions)
-        except P2prlError as error:
-            return Shown(group.prompt_index, "", error=str(error))
-        return Shown(group.prompt_index, cut_middle(prompt.text, MAX_CHARACTERS), tuple(map(_cut, answers)))
-
-
-def _cut(answer: Answer) -> Answer:
-    return msgspec.structs.replace(answer, turns=tuple(map(_cut_turn, answer.turns)))
-
-
-def _cut_turn(turn: Turn) -> Turn:
-    text = cut_middle(turn.text, MAX_CHARACTERS)
-    return turn if text == turn.text else Turn(text, turn.drawn)

@@ -28,10 +28,10 @@ from p2prl.versions.ledger import Versions
 
 ANNOUNCE = "announce"  # a call; a topic among releases before 0.2
 HEADERS_PER_ANNOUNCEMENT = 8
-AGAIN_S = 15.0  # between two announcements of the same waiting groups
+AGAIN_S, MAX_AGAIN_S = 15.0, 120.0  # between two announcements of the same waiting groups, doubled with each
 RETRY_S = 2.0  # after an announcement that did not arrive
 TICK_S = 0.25
-DIGEST_S = 3.0
+DIGEST_S, DIGEST_BYTES_PER_S = 3.0, 500  # a long digest is sent less often
 PULL_LIMIT = 256
 PULL_S = 60.0  # timeout of one request for bodies
 MAX_ASKED = 64  # peers that a new leader asks for digests at once
@@ -77,6 +77,7 @@ class GroupExchange:
         self._wake = asyncio.Event()
         self._tasks: dict[asyncio.Task, None] = {}
         self._random = random.Random(here.me)
+        self._again_s, self._digest_at = AGAIN_S, 0.0
         self._asked_term = 0  # the last term that we led and in which we asked all peers for digests
         self._judges = frozenset[str]()  # peers that know of our groups
         if here.can_learn:
@@ -97,7 +98,8 @@ class GroupExchange:
             now = here.now()
             if now >= self._groups.announce_at:
                 fresh_s = AGAIN_S / 2 if self._groups.announce_at else 0.0
-                self._groups.announce_at = now + AGAIN_S * self._random.uniform(0.75, 1.25)
+                self._again_s = min(2 * self._again_s, MAX_AGAIN_S)
+                self._groups.announce_at = now + self._again_s * self._random.uniform(0.75, 1.25)
                 self._announce_again(fresh_s)
             if now >= next_digest or self._is_new_leader():
                 next_digest = now + DIGEST_S
@@ -116,7 +118,12 @@ class GroupExchange:
 
     def announce(self, headers: Sequence[GroupHeader], judges: AbstractSet[str] | None = None) -> None:
         """Announce groups of this node to the peers that judge them, the leader and the standby."""
-        for judge in sorted(self._judges if judges is None else judges):
+        self._again_s = AGAIN_S
+        self._groups.announce_at = min(self._groups.announce_at, self._here.now() + AGAIN_S)
+        self._tell(headers, self._judges if judges is None else judges)
+
+    def _tell(self, headers: Sequence[GroupHeader], judges: AbstractSet[str]) -> None:
+        for judge in sorted(judges):
             self._start(self._announce(judge, headers), f"announce groups to {judge}")
 
     async def _announce(self, judge: str, headers: Sequence[GroupHeader]) -> None:
@@ -141,7 +148,8 @@ class GroupExchange:
     def _announce_again(self, fresh_s: float) -> None:
         """Announce the waiting groups but those of the last `fresh_s` seconds, which were announced when they were made."""
         now = self._here.unix()  # a group from the future means that the clock was set back
-        self.announce([row.header for row in self._groups.waiting() if not now - fresh_s < row.made_at <= now])
+        older = [row.header for row in self._groups.waiting() if not now - fresh_s < row.made_at <= now]
+        self._tell(older, self._judges)
 
     def _on_gossip(self, publisher: str, data: bytes) -> None:
         sealed = codec.unseal(data, Announcement, self._here.swarm, owner=lambda record: record.maker)
@@ -212,13 +220,14 @@ class GroupExchange:
 
     def _exchange_digests(self) -> None:
         """Ask two random peers for groups that we missed; a new leader asks all. Other nodes need no groups."""
-        if not self._leadership.stands_by():
+        if not self._leadership.stands_by() or (self._here.now() < self._digest_at and not self._is_new_leader()):
             return
         others = self._peers.others()
         chosen = others[:MAX_ASKED] if self._is_new_leader() else self._random.sample(others, min(2, len(others)))
         if self._leadership.leads:
             self._asked_term = self._leadership.term
         body = codec.encode(DigestRequest(self._groups.digest()[:MAX_PREFIXES]))
+        self._digest_at = self._here.now() + len(body) / DIGEST_BYTES_PER_S
         for peer in chosen:  # in parallel: a silent peer delays no other
             self._start(self._ask_digest(peer, body), f"digest of {peer}")
 

@@ -14,10 +14,11 @@ from dataclasses import dataclass, field
 from p2prl import codec
 from p2prl.database import Database
 from p2prl.errors import BadRecord, PeerError
+from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.pull_queue import Judge, Owner, Pull, PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
 from p2prl.here import Here
-from p2prl.records import Announcement, Group, GroupHeader, Hash
+from p2prl.records import Announcement, Group, GroupHeader, Hash, Version
 from p2prl.versions.ledger import Versions
 
 MAX_REASONS = 64  # different reasons for refusals that the leader may name
@@ -42,6 +43,7 @@ class Groups:
         self._here, self._versions = here, versions
         self._table, self._queue = GroupTable(database, here.swarm), PullQueue()
         self.counts = Counts()
+        self.period: int | None = None  # of the prompts, once the environment has started
         # Whether we share the allowance of new makers, until the leader's verdicts say it.
         self.is_new_maker = bool(here.rosters.founder) and not here.can_learn
         self.ready = asyncio.Event()  # set when there is more to train on
@@ -55,6 +57,26 @@ class Groups:
         """Drop waiting groups that another release made and this one can't read."""
         unread = [row.id for row in self._table.to_train() if self._read(row.id) is None]
         self.drop(unread, "unread")
+
+    # -- the lottery ------------------------------------------------------------------------------------------------
+
+    def knows_difficulty(self, version: Version) -> bool:
+        """Whether this node can tell which prompts are drawn under a version."""
+        return not self._here.recipe.sampling.by_difficulty or not version.step or self._table_of(version) is not None
+
+    def difficulty(self, version: Version) -> Difficulty:
+        """Return a version's table; without its manifest, one in which no prompt was seen."""
+        return Difficulty(self._here.recipe, self.period, self._table_of(version) or b"")
+
+    def chances(self, group_ids: Sequence[Hash], groups: Sequence[Group]) -> dict[Hash, float]:
+        """Return `StepInput.chances`."""
+        tables = {version: self.difficulty(version) for version in {group.versions[0] for group in groups}}
+        found = (tables[group.versions[0]].chance(group.prompt_index) for group in groups)
+        return dict(zip(group_ids, found, strict=True))
+
+    def _table_of(self, version: Version) -> bytes | None:
+        manifest = self._versions.manifest(self._versions.tree.find(version) or b"")
+        return None if manifest is None else manifest.difficulty
 
     # -- groups made here -------------------------------------------------------------------------------------------
 
@@ -226,7 +248,9 @@ class Groups:
 
     async def prune(self) -> None:
         """Delete bodies that are no longer needed."""
-        await asyncio.to_thread(self._table.prune, MAX_BODIES_BYTES, self._here.unix() - KEEP_BODIES_S)
+        learner, older_than = self._here.recipe.learner, self._here.unix() - KEEP_BODIES_S
+        num_young = 2 * (learner.max_age + 1) * learner.max_groups
+        await asyncio.to_thread(self._table.prune, MAX_BODIES_BYTES, older_than, num_young)
 
 
 def header_of(group: Group, group_id: Hash, num_bytes: int) -> GroupHeader:

@@ -6,6 +6,7 @@ Held-out indices (`HELD_OUT_FROM` and up) are never drawn: they are for evaluati
 """
 
 import struct
+from collections.abc import Callable
 
 import msgspec
 from blake3 import blake3
@@ -14,16 +15,26 @@ from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.records import Group, Version
 
 NUMBER_BYTES = 4
+MAX_TICKETS = 8
 _RULE = b"p2prl lottery 1\0"
 _DRAWS = b"p2prl draws 1\0"
 _NUMBERS = struct.Struct("<QQQ")
 
 
-def prompt_index(maker: str, version: Version, counter: int, num_prompts: int | None = None) -> int:
-    """Return the index of the prompt, below `num_prompts` (None: any training index)."""
-    return int.from_bytes(_digest(_RULE, maker, version, counter)[:16], "little") % min(
-        num_prompts or HELD_OUT_FROM, HELD_OUT_FROM
-    )
+def prompt_index(
+    maker: str, version: Version, counter: int, num_prompts: int | None = None,
+    tickets: Callable[[int], int] = lambda index: MAX_TICKETS,
+) -> int:  # fmt: skip
+    """Return the index of the prompt, below `num_prompts` (None: any training index).
+
+    Its chance is in proportion to its `tickets`, from 1 to MAX_TICKETS: indices are drawn until one wins.
+    """
+    digest = _digest(_RULE, maker, version, counter)
+    while True:
+        index = int.from_bytes(digest[:16], "little") % min(num_prompts or HELD_OUT_FROM, HELD_OUT_FROM)
+        if digest[16] % MAX_TICKETS < tickets(index):
+            return index
+        digest = blake3(digest).digest()
 
 
 class Numbers(msgspec.Struct, frozen=True):

@@ -8,19 +8,20 @@ its answers nor on the speed of its maker. Each group has one place in a random 
 step, groups that arrive young would have more draws than others. A batch has at most `groups_per_step` groups, each once; at
 most half of them come from one peer when three or more peers have groups; none is older than `max_age`. The order of the
 entries does not matter. At most a quarter comes from new peers, however many these are, unless no other peer has had groups
-for `longest_wait_s`: keys cost nothing.
+for `longest_wait_s`: keys cost nothing. New peers take turns in that quarter, so a flood of groups keeps no newcomer out.
 
 With `max_beside`, groups without a gradient come on top of these, as many as the order has beside them. So a step still sees
 how many of all groups are solved.
 """
 
-from collections import Counter
-from collections.abc import Iterable, Sequence
+import itertools
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 from blake3 import blake3
 
-from p2prl.leadership.allowance import NEW_PARTS
+from p2prl.peers.limits import NEW_PARTS
 from p2prl.recipe import Recipe
 from p2prl.records import Group
 
@@ -37,6 +38,7 @@ class Entry(msgspec.Struct, frozen=True):
     admitted_at: float
     teaches: bool = True  # its answers have different rewards
     is_new: bool = False  # few groups of its maker were checked so far
+    queued: int = 0  # place of a new maker in the queue of them all
 
     @property
     def source(self) -> str:
@@ -99,7 +101,7 @@ def choose(
         return Choice((), dropped, rules.longest_wait_s)
     usable.sort(key=lambda entry: blake3(secret + entry.id).digest())
     counted = [entry for entry in usable if entry.teaches or not rules.max_beside]
-    batch = _fair(counted, rules.groups_per_step)
+    batch = _fair(_new_first(counted), rules.groups_per_step)
     waited_s = now - max(since, min(entry.admitted_at for entry in usable))
     is_full = len(batch) == rules.groups_per_step and not all(entry.is_new for entry in batch)
     if not is_full and waited_s < rules.longest_wait_s:
@@ -108,7 +110,17 @@ def choose(
         until = usable.index(batch[-1]) if len(batch) < len(counted) else len(usable)
         beside = [entry for entry in usable[:until] if not entry.teaches]
         batch += _fair(beside, rules.max_beside)
+        if num_proven := sum(not entry.is_new for entry in batch):
+            places = itertools.count()
+            batch = [entry for entry in batch if not entry.is_new or next(places) < num_proven // (NEW_PARTS - 1)]
     return Choice(tuple(entry.id for entry in batch), dropped, 0.0)
+
+
+def _new_first(ordered: list[Entry]) -> list[Entry]:
+    """Return the groups of new makers, one of each in turn, and then all others."""
+    rounds = defaultdict[str, Iterator[int]](itertools.count)
+    new = sorted((each for each in ordered if each.is_new), key=lambda each: (next(rounds[each.maker]), each.queued))
+    return [*new, *(each for each in ordered if not each.is_new)]
 
 
 def _fair(ordered: list[Entry], limit: int) -> list[Entry]:

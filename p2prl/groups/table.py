@@ -21,7 +21,7 @@ from p2prl.records import Group, GroupHeader, Version
 RESERVED = 64  # counters reserved by one write to the disk
 SAMPLE = 64
 MAX_SAMPLED, MAX_SAMPLE_BYTES = 4096, 128 * 2**20  # of all versions
-MAX_TRAINED = 500_000  # ids of trained groups that are remembered
+MAX_TRAINED = 50_000  # ids of trained groups that are remembered, unless younger groups can still be trained on
 STATES = ("own", "held", "admitted", "refused", "dropped")  # "trained" is a mark of its own; "held": older releases
 UNUSED = ("own", "admitted")  # states in which a step may use a group
 ORDERS = {  # of the sample
@@ -173,11 +173,11 @@ class GroupTable:
             StoredGroup(row[0], row[1], row[2], Version(row[3], row[4], row[5]), bool(row[6]), *row[7:]) for row in rows
         ]
 
-    def prune(self, max_bytes: int, older_than: float) -> int:
+    def prune(self, max_bytes: int, older_than: float, num_young: int = 0) -> int:
         """Delete finished groups from before `older_than`, except the sample, then more until `max_bytes` are left.
 
         Trained groups go first, then refused and dropped ones, then admitted ones; the oldest first. Our groups that wait
-        for the learner stay. Return the number of deleted groups.
+        for the learner stay, and so do the ids of the last `num_young` trained groups. Return the number of deleted groups.
         """
         done = "trained = 1 OR state IN ('refused', 'dropped', 'held')"
         with self._db.transaction():
@@ -200,7 +200,7 @@ class GroupTable:
                     gone.append(group_id)
             self._db.run_each("DELETE FROM groups WHERE rowid = ?", going)
             newest = "SELECT COALESCE(MAX(number), 0) FROM trained"
-            self._db.run(f"DELETE FROM trained WHERE number <= ({newest}) - ?", (MAX_TRAINED,))
+            self._db.run(f"DELETE FROM trained WHERE number <= ({newest}) - ?", (max(MAX_TRAINED, num_young),))
             pruned = before - self._count("groups")
         for group_id in gone:
             self._unused.pop(group_id, None)

@@ -7,7 +7,7 @@ maker delays no other.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from p2prl import codec
 from p2prl.errors import PeerError
@@ -19,9 +19,10 @@ from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.here import Here
 from p2prl.leadership.ledger import Leadership
 from p2prl.peers.ledger import Peers
-from p2prl.records import Group, Hash, Verdict, Wire
+from p2prl.records import Group, Hash, Verdict, Version, Wire
 from p2prl.supervisor import end_tasks
 
+WARN_EVERY = 50  # groups that could not be audited
 BATCH = 160  # verdicts in one call: they fit, however long their reasons are
 
 
@@ -35,7 +36,7 @@ class VerdictBatch(Wire, frozen=True):
 class Verdicts:
     def __init__(self, here: Here, peers: Peers, leadership: Leadership, groups: Groups) -> None:
         self._here, self._peers, self._leadership, self._groups = here, peers, leadership, groups
-        self._logprobs, self._audits = LogprobCheck(), Audits(here.identity.sign(b"p2prl audits 1\0" + here.swarm))
+        self._logprobs, self.audits = LogprobCheck(), Audits(here.identity.sign(b"p2prl audits 1\0" + here.swarm))
         self._counters = CounterCheck()
         self._waiting: dict[str, list[Verdict]] = {}
         self._calls: dict[str, asyncio.Task] = {}
@@ -45,12 +46,13 @@ class Verdicts:
         await end_tasks([*self._calls.values()])
 
     def is_new(self, maker: str) -> bool:
-        """Whether the maker shares a corner with all new keys: few of its groups were checked, or it chooses its prompts."""
-        return self._peers.is_new(maker) or (self._peers.is_stranger(maker) and self._counters.are_chosen(maker))
+        """Whether the maker shares a corner with all new keys: it is one, failed an audit, or chooses its prompts."""
+        is_odd = self.audits.is_doubted(maker) or self._counters.are_chosen(maker)
+        return self._peers.is_new(maker) or (self._peers.is_stranger(maker) and is_odd)
 
-    def took(self, maker: str, counter: int) -> None:
-        """Note the counter of a group that keeps to the rules."""
-        self._counters.add(maker, counter)
+    def took(self, maker: str, counter: int, step: int) -> None:
+        """Note the counter and the first version of a group that keeps to the rules."""
+        self._counters.add(maker, counter, step)
 
     def judged(self, maker: str, verdict: Verdict) -> None:
         """Count the verdict for the maker's reputation, and send it to the maker if we lead."""
@@ -77,24 +79,29 @@ class Verdicts:
         self.judged(maker, refusal(group_id, "unlikely_draws"))
         self._refuse_all(maker, "unlikely_draws")
 
-    def to_audit(self, batch: Mapping[Hash, Group]) -> dict[Hash, Group]:
-        """Return the groups of a batch whose draws must be checked before it is trained on."""
+    def to_audit(
+        self, batch: Mapping[Hash, Group], parent: Hash, is_here: Callable[[Version], bool]
+    ) -> dict[Hash, Group]:
+        """Return the groups of a batch whose draws must be checked before a step from `parent` trains on it."""
         if not self._here.recipe.sampling.is_dictated:
             return {}
         return {
             group_id: group
             for group_id, group in batch.items()
-            if group.maker != self._here.me and self._audits.is_due(group.maker, group_id)
+            if group.maker != self._here.me
+            and self.audits.is_due(group.maker, group_id, parent, all(map(is_here, group.versions)))
         }
 
-    def audited(self, maker: str, group_id: Hash, evidence: Sequence[float]) -> bool:
-        """Take the evidence against each answer of a group; return whether the group can be trained on."""
-        reason = self._audits.audited(maker, group_id, evidence)
+    def audited(self, maker: str, group_id: Hash, evidence: Sequence[float], is_exact: bool) -> None:
+        """Take the evidence against each answer of a group. `is_exact`: it was found under the group's own versions."""
+        reason = self.audits.audited(maker, group_id, evidence, is_exact)
         if reason:
             self.refuse(maker, group_id, reason)
         if reason == "undrawn_maker":
             self._refuse_all(maker, reason)
-        return not reason
+        if reason == "weights_gone" and self._groups.counts.refused_here[reason] % WARN_EVERY == 0:
+            fix = "if this goes on, raise storage.cache: audits need the weights of the last max_age versions"
+            self._here.log.warning("groups are dropped: the weights that drew them are not here", fix=fix)
 
     def _refuse_all(self, maker: str, reason: str) -> None:
         """Refuse the maker's pending groups."""

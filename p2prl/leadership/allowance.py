@@ -17,16 +17,17 @@ from typing import NamedTuple, Self
 
 import msgspec
 
+from p2prl.peers.limits import NEW_PARTS
 from p2prl.recipe_sections import LearnerSection
 from p2prl.records import Lease
 
-NEW_PARTS = 4  # new makers together have one of so many parts of a step
 THOUSANDTHS = 1000  # in a lease
 IN_FLIGHT = 3  # steps' worth of groups at first: in the step, ready for the next one, being drawn
 SPARE = 1 / 30  # of a step for each version of max_age: of the groups that are passed over, few then grow too old
 TREND = 0.5
 YOUNG = 1.5  # where groups have two thirds of max_age when they are trained on, more of them would only grow too old
 MAX_CHANGE = 0.5
+GROWTH = 4
 FIRST_S = 10.0  # a group is taken to be in flight for so long before the first one was
 
 
@@ -51,7 +52,7 @@ class Found(msgspec.Struct, frozen=True):
 
     `spare` is the number of groups beyond the `wanted` ones of a step, below 0 where some were missing, and `before` that
     number at the last step. `age` is the mean number of versions between the drawing of a group and its training. `waited` is
-    the time that the learner waited for groups, in steps.
+    the time that the learner waited for groups, in steps. `expired` groups grew too old since the last step.
     """
 
     spare: float
@@ -59,6 +60,7 @@ class Found(msgspec.Struct, frozen=True):
     wanted: float
     age: float
     waited: float = 0.0
+    expired: int = 0
 
 
 def first(learner: LearnerSection, num_makers: int) -> Allowance:
@@ -67,20 +69,29 @@ def first(learner: LearnerSection, num_makers: int) -> Allowance:
     return Allowance(each, each / NEW_PARTS)
 
 
+def with_floor(allowance: Allowance, learner: LearnerSection, num_makers: int) -> Allowance:
+    """Leave each maker its share of one step: makers that ignore their allowance must not talk that of all others down."""
+    share = min(learner.max_in_flight, learner.groups_per_step / num_makers)
+    return Allowance(max(allowance.proven, share), max(allowance.new, share / NEW_PARTS))
+
+
 def after_step(each: float, found: Found, max_age: int) -> float:
     """Return what one maker may have in flight from now on.
 
     A change has its effect after about `age` versions. So it is made in parts, and it is smaller while the groups to spare
-    are getting fewer already. A learner that waits as long as it steps needs twice as many groups.
+    are getting fewer already. That never raises the allowance: where groups come in bursts, they get fewer at most steps. A
+    learner that waits as long as it steps needs twice as many groups.
     """
     delay = 1 + found.age
     goal = found.wanted * min(1.0, SPARE * max_age)
-    expected = max(found.spare + TREND * delay * min(0.0, found.spare - found.before), -found.wanted)
+    expected = max(found.spare + TREND * delay * min(0.0, found.spare - found.before), min(found.spare, goal))
     in_flight = found.wanted * (1 + delay) + max(0.0, found.spare)
     change = (goal - expected) / in_flight / (2 * delay)
     if found.spare < 0:
         room = max(0.0, 1 - YOUNG * found.age / max_age)
         change = room * max(change, found.waited / delay)
+    elif found.spare > 0:
+        change -= min(1.0, found.expired / found.wanted) / delay
     return each * (1 + max(-MAX_CHANGE, min(change, MAX_CHANGE)))
 
 
@@ -91,6 +102,8 @@ class Demand:
         self._learner = learner
         self._found: Allowance | None = None  # groups to spare when the learner was free, of proven and of new makers
         self._before = Allowance(0.0, 0.0)
+        self._expired = set[bytes]()
+        self._waits_since: float | None = None
 
     def free(self, num_proven: int, num_new: int) -> None:
         """Take the numbers of groups that a step may use. Only the first call after a step counts, before any waiting."""
@@ -98,12 +111,33 @@ class Demand:
             wanted = self._learner.groups_per_step
             self._found = Allowance(num_proven - wanted, num_new - wanted / NEW_PARTS)
 
+    def expired(self, group_ids: Iterable[bytes]) -> None:
+        """Count groups of proven makers that grew too old while they waited."""
+        self._expired.update(group_ids)
+
+    def after_wait(self, before: Allowance, wait_s: float, now: float) -> Allowance | None:
+        """Return GROWTH times the allowance when no group has come for as long as the learner waits for a full step.
+
+        The first allowance follows from the number of members, which false keys can make as large as they like. `wait_s` is
+        how long the learner would wait now.
+        """
+        if wait_s < self._learner.longest_wait_s:
+            self._waits_since = None  # there are some groups
+            return None
+        since = self._waits_since = now if self._waits_since is None else self._waits_since
+        if now - since <= self._learner.longest_wait_s:
+            return None
+        self._waits_since = now
+        return Allowance(*(min(GROWTH * max(each, 1 / THOUSANDTHS), self._learner.max_in_flight) for each in before))
+
     def after_step(self, before: Allowance, ages: Iterable[int], waited: float) -> Allowance:
         """Return the allowance after a step on groups of these ages, for which the learner waited so many steps' time."""
+        self._waits_since = None
         found, last, age = self._found or self._before, self._before, fmean(ages)
         self._found, self._before = None, found
         learner, wanted = self._learner, self._learner.groups_per_step
-        proven = after_step(before.proven, Found(found.proven, last.proven, wanted, age, waited), learner.max_age)
+        supply, self._expired = Found(found.proven, last.proven, wanted, age, waited, len(self._expired)), set()
+        proven = after_step(before.proven, supply, learner.max_age)
         new = after_step(before.new, Found(found.new, last.new, wanted / NEW_PARTS, age, waited), learner.max_age)
         least = 1 / THOUSANDTHS
         proven = max(least, min(proven, learner.max_in_flight))

@@ -45,7 +45,7 @@ from p2prl.leadership.ballot import (
 )
 from p2prl.leadership.rank import electorate, jitter, rank_of_lease
 from p2prl.records import Lease, VoteRequest
-from p2prl.versions.version_tree import MAX_TERM
+from p2prl.versions.child_check import MAX_TERM
 
 KEPT_LEASES = 8
 MAX_JUMP = 1024  # an unproven term may be this far above those that we voted for, followed or verified

@@ -2,10 +2,14 @@
 
 In: our leases, while we lead. Out: gossip on two topics. Leases of other leaders go to the handler.
 
-In a swarm without a founder each member may vote, so all hear each lease.
+In a swarm without a founder each member may vote, so all hear each lease. Leases for everybody are most of an idle node's
+traffic, so they are compressed against what the receiver knows: the swarm and the publisher.
 """
 
-from p2prl.errors import PeerError
+import zlib
+
+from p2prl import codec
+from p2prl.errors import BadRecord, PeerError
 from p2prl.here import Here
 from p2prl.peers.transport import TopicHandler
 from p2prl.records import Lease
@@ -21,7 +25,7 @@ class LeaseTopics:
         self._hears_all = False
         self._told: tuple[Lease, float] | None = None  # the last lease for everybody, and when it was sent
         if here.rosters.founder:
-            here.transport.subscribe(EVERYBODY, handler)
+            here.transport.subscribe(EVERYBODY, lambda peer, data: handler(peer, unpacked(data, here.swarm, peer)))
         self.look()
 
     def look(self) -> None:
@@ -33,15 +37,28 @@ class LeaseTopics:
 
     async def publish(self, lease: Lease, sealed: bytes) -> None:
         """Publish our lease. A failure is logged."""
-        topics, now = [VOTERS], self._here.now()
+        topics, now = {VOTERS: sealed}, self._here.now()
         if self._here.rosters.founder and (self._told is None or is_news(*self._told, lease, now)):
             self._told = lease, now
-            topics.append(EVERYBODY)
-        for topic in topics:
+            topics[EVERYBODY] = packed(sealed, self._here.swarm, self._here.me)
+        for topic, data in topics.items():
             try:
-                await self._here.transport.publish(topic, sealed)
+                await self._here.transport.publish(topic, data)
             except PeerError as error:
                 self._here.log.blame(error)
+
+
+def packed(sealed: bytes, swarm: bytes, publisher: str) -> bytes:
+    writer = zlib.compressobj(wbits=-9, zdict=swarm + publisher.encode())
+    return writer.compress(sealed) + writer.flush()
+
+
+def unpacked(data: bytes, swarm: bytes, publisher: str) -> bytes:
+    """Return a sealed lease, cut off where it is too long. Raises BadRecord."""
+    try:
+        return zlib.decompressobj(-9, swarm + publisher.encode()).decompress(data, codec.limit_of(Lease) + 1)
+    except zlib.error as error:
+        raise BadRecord(f"sent a damaged lease: {error}", peer=publisher) from None
 
 
 def is_news(told: Lease, told_at: float, lease: Lease, now: float) -> bool:

@@ -15,7 +15,7 @@ from p2prl.database import Database, mark
 from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
 from p2prl.here import Here
 from p2prl.leadership import ballot, election
-from p2prl.leadership.allowance import Allowance, first
+from p2prl.leadership.allowance import Allowance, first, with_floor
 from p2prl.leadership.lease_topics import LeaseTopics
 from p2prl.leadership.rank import rank
 from p2prl.leadership.withheld import Seen, Withheld
@@ -23,10 +23,12 @@ from p2prl.peers.ledger import Peers
 from p2prl.records import Lease, Vote, VoteReply, VoteRequest
 from p2prl.supervisor import end_tasks
 from p2prl.versions.bounds import DELTA_SHARE
+from p2prl.versions.credit import tag_of
 from p2prl.versions.ledger import Versions
 
 TICK_S = 0.25
 ALONE_S = 30.0  # without a lease, before this node's owner is told
+NO_LEARNER, NONE_IS_ABLE = "no_learner", "none_is_able"  # notices: none is heard; no member could be one
 SILENT_S = 10.0  # a round of votes takes 2 s and a lease expires after 3.5 s: by then the current term is known
 
 
@@ -43,8 +45,10 @@ class Leadership:
         self._lease: Lease | None = None  # the newest one of the leader that we follow
         self._withheld = Withheld()
         self._ranked: tuple[object, tuple[str, ...]] = None, ()  # the state of peers and roster, and its candidates
-        self._token_bytes = DELTA_SHARE * versions.max_bytes / here.recipe.step_tokens
+        share = DELTA_SHARE[here.recipe.learner.training]
+        self._token_bytes = share * versions.max_bytes / here.recipe.step_tokens
         self.votes: tuple[bytes, ...] = ()  # for the term that we lead or led last
+        self.members: tuple[bytes, ...] = ()  # tags of the committee: of the newest lease, or for our own
         self._can_start = False  # whether our learner can start
         self._allowance: Allowance | None = None  # of the newest lease that we followed, or for our own
         self.lag_s = 0.0  # delay of our event loop; set by the supervisor
@@ -92,10 +96,9 @@ class Leadership:
         standby = election.standby(self._election, self.candidates())
         return frozenset(peer for peer in (self.leader, standby) if peer)
 
-    def helpers(self) -> tuple[str, ...]:
-        """Return the ablest peers beside the leader, which compute gradients for it: as many as the recipe says."""
-        others = [peer for peer in self.candidates() if peer != self.leader] if self.leader else []
-        return tuple(others[: self._here.recipe.learner.committee - 1])
+    def is_seated(self, peer: str) -> bool:
+        """Whether the peer is a member of the leader's committee. Members stay while the next leader is elected."""
+        return tag_of(peer) in self.members
 
     def stand(self, can_start: bool) -> None:
         """Be a candidate for the lead, or not: a leader must be able to start its learner."""
@@ -107,7 +110,12 @@ class Leadership:
 
     def allow(self, allowance: Allowance) -> None:
         """Set what our next leases say."""
-        self._allowance = allowance
+        self._allowance = with_floor(allowance, self._here.recipe.learner, self._peers.num_members())
+
+    def is_far_ahead(self) -> bool:
+        """Whether the leader would refuse groups of this node's head as too old."""
+        ahead = self._lease.head.step - self._versions.head.step if self._lease else 0
+        return self.leader not in ("", self._here.me) and ahead > self._here.recipe.learner.max_age
 
     def lags(self, lag_s: float) -> None:
         """Take note of how late our own event loop runs: missing renewals may then wait in our sockets."""
@@ -126,13 +134,15 @@ class Leadership:
 
     def _tell_of_silence(self, began: float) -> None:
         """Say that no learner is heard. Peers that show a newcomer an old swarm can't sign its learners' leases."""
-        heard_at = self._election.lease_at
-        if self._here.can_learn or self._here.now() - (began if heard_at is None else heard_at) < ALONE_S:
-            self._here.log.clear("no_learner")
+        heard_at, rosters = self._election.lease_at, self._here.rosters
+        is_over = rosters.newest is not None and not rosters.learners()  # which has a notice of its own
+        is_known = is_over or self._here.can_learn or NONE_IS_ABLE in self._here.log.notices
+        if is_known or self._here.now() - (began if heard_at is None else heard_at) < ALONE_S:
+            self._here.log.clear(NO_LEARNER)
             return
         text = "no learner of this swarm is heard, so this node may have an old version of the model"
         fix = "it goes on by itself when one is heard; if it lasts, ask another member for an invite"
-        self._here.log.notice("no_learner", text, fix)
+        self._here.log.notice(NO_LEARNER, text, fix)
 
     def _look_for_versions(self) -> None:
         """Stop following a leader if nobody can get its versions. Another one is then elected."""
@@ -197,11 +207,12 @@ class Leadership:
             case ballot.BecomeLeader(_, votes):
                 self.votes = votes
             case ballot.Renew(term, sequence, resigns):
-                versions = self._versions
+                versions, peers = self._versions, self._peers
+                peers.num_told = 0  # we lead: we count
                 manifest_bytes = len(versions.sealed(versions.head_id) or b"")
                 head = versions.head, versions.head_id, manifest_bytes, versions.num_groups
-                allowed = self.allowance().in_lease()
-                lease = Lease(term, self._here.me, sequence, *head, self._election.standby, resigns, *allowed)
+                last = *self.allowance().in_lease(), peers.num_members(), self.members
+                lease = Lease(term, self._here.me, sequence, *head, self._election.standby, resigns, *last)
                 self._sealed_lease = self._here.seal(lease)
                 self._start(self._topics.publish(lease, self._sealed_lease), "renew the lease")
             case _:
@@ -231,8 +242,8 @@ class Leadership:
         is_proven = self._versions.is_of(lease.manifest_id, lease.term, lease.leader)
         self._decide(ballot.LeaseHeard(lease, is_proven))
         if (self.term, self.leader, self._election.sequence) != before and self.leader == lease.leader:
-            self._sealed_lease, self._lease = data, lease
-            self._allowance = Allowance.of(lease)
+            self._sealed_lease, self._lease, self.members = data, lease, lease.members
+            self._allowance, self._peers.num_told = Allowance.of(lease), lease.num_nodes
         self._versions.heard_of(lease.manifest_id, lease.leader)
 
     def _unsealed(self, data: bytes) -> Lease:

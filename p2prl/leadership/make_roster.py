@@ -28,13 +28,17 @@ def make_roster(
 ) -> Roster:
     """Return the roster after `before`. With `until`, all learners of today and those in `add` get that time.
 
+    Where there is none today, and none is added, those get it whose time ended last: the founder is late.
     `go_on_from` gives up all versions after that one.
     """
     number = 1 if before is None else before.number + 1
     times = {} if before is None else {learner.peer_id: learner.expires_at for learner in before.learners}
     if until:
-        times |= dict.fromkeys([peer for peer, expires_at in times.items() if expires_at > now], int(until))
-    times |= dict.fromkeys(add, int(until)) | {peer: min(times.get(peer, 0), int(now)) for peer in revoke}
+        today = [peer for peer, expires_at in times.items() if expires_at > now]
+        last = max(times.values(), default=0)
+        late = [peer for peer, expires_at in times.items() if expires_at == last > 0]
+        times |= dict.fromkeys(today if today or add else late, int(until))
+    times |= dict.fromkeys(add, int(until)) | dict.fromkeys(revoke, 0)  # whatever the time is on the founder's clock
     start, since = (bytes(32), 0) if before is None else (before.go_on_from, before.since)
     if go_on_from is not None:
         start, since = go_on_from, number

@@ -62,6 +62,7 @@ class SecondOpinion:
         self._newest: dict[str, tuple[Opinion, float]] = {}  # by judge, with the time at which it was heard
         self._sure: dict[tuple[str, str], tuple[Opinion, bytes]] = {}  # by judge and learner, as sealed
         self._good_step = -1  # as it was saved last
+        self._scored_since = self._since
         if here.rosters.founder:
             here.transport.subscribe(TOPIC, self._on_opinion)
             for data in self._saved():
@@ -125,6 +126,9 @@ class SecondOpinion:
     def _conclude(self) -> None:
         """Stop learners that two others are sure of, and tell this node's owner of a doubt."""
         rosters, log, now = self._here.rosters, self._here.log, self._here.now()
+        if self._scored_since != self._since:  # the founder chose a version
+            self._scored_since, self._versions.scores.agreed = self._since, None
+            self._versions.scores.forget()
         self._sure = {name: each for name, each in self._sure.items() if each[0].since == self._since}
         self._newest = {
             judge: (opinion, at)
@@ -135,7 +139,10 @@ class SecondOpinion:
         doubts = [each for each, _ in self._newest.values() if each.num_doubtful and rosters.may_learn(each.learner)]
         self._versions.scores.is_doubted = bool(doubts)
         accused = {each.learner for each in doubts}
-        good = max((each.agreed_step for judge, (each, _) in self._newest.items() if judge not in accused), default=0)
+        agreed = [(each.agreed_step, each.agreed) for judge, (each, _) in self._newest.items() if judge not in accused]
+        good, good_id = max(agreed, default=(0, b""))
+        manifest = self._versions.manifest(good_id) if doubts else None
+        self._versions.scores.preferred = manifest and manifest.version
         self._save_good_step(good if doubts else -1)
         if not doubts:
             log.clear(NOTICE)

@@ -12,37 +12,26 @@ from pathlib import Path
 
 import msgspec
 import torch
-from blake3 import blake3
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from p2prl.errors import StoreError
+from p2prl.learner.checkpoint_files import KEEP, RULE, Manifest, hash_of, paths_of, prune
 from p2prl.learner.optimiser import Moments
 from p2prl.learner.policy import Policy
 from p2prl.models.state import commit
 from p2prl.records import Version
 
-KEEP = 2
 MAX_BEHIND = 100
-_RULE = 1
 
 Found = tuple[Version, dict[str, Tensor], Moments]
-
-
-class Manifest(msgspec.Struct, frozen=True):
-    rule: int
-    version: Version
-    data: str  # file name
-    data_hash: str
-    saved_at: float
 
 
 def save(policy: Policy, folder: Path, now: float, keep: int = KEEP) -> Path:
     """Write a checkpoint, delete the oldest over `keep`, and return the manifest's path."""
     version = policy.version
-    stem = f"{version.step:010d}-{version.hash.hex()[:16]}"
-    data, manifest = folder / f"{stem}.safetensors", folder / f"{stem}.json"
+    data, manifest = paths_of(folder, version)
     staged = folder / ".staged"  # a killed process leaves one at most
     moments = policy.optimiser.moments
     tensors = {f"master/{name}": master for name, master in policy.masters.items()}
@@ -54,16 +43,16 @@ def save(policy: Policy, folder: Path, now: float, keep: int = KEEP) -> Path:
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         save_file({name: value.detach().cpu().contiguous() for name, value in tensors.items()}, staged)
-        digest = _file_hash(staged)
+        digest = hash_of(staged)
         manifest.unlink(missing_ok=True)  # an older one of this very version describes other bytes
         commit(staged, data)
-        staged.write_bytes(msgspec.json.encode(Manifest(_RULE, version, data.name, digest, now)))
+        staged.write_bytes(msgspec.json.encode(Manifest(RULE, version, data.name, digest, now)))
         commit(staged, manifest)
     except (OSError, SafetensorError) as error:  # safetensors raises its own when the disk is full
         raise StoreError(f"can't write a checkpoint in {folder}: {error}; free some space") from error
     finally:
         staged.unlink(missing_ok=True)
-        _prune(folder, keep)
+        prune(folder, keep)
     return manifest
 
 
@@ -104,7 +93,7 @@ def _newest(policy: Policy, folder: Path, wanted: Callable[[Version], bool]) -> 
 
 def _load(policy: Policy, folder: Path, manifest: Manifest) -> Found:
     path = folder / Path(manifest.data).name
-    if manifest.rule != _RULE or _file_hash(path) != manifest.data_hash:
+    if manifest.rule != RULE or hash_of(path) != manifest.data_hash:
         raise StoreError("its data is not what its manifest says")
     masters: dict[str, Tensor] = {}
     moments: Moments = {}
@@ -120,6 +109,8 @@ def _load(policy: Policy, folder: Path, manifest: Manifest) -> Found:
     for name, shape in policy.shapes.items():
         if name not in masters or masters[name].shape != shape:
             raise StoreError(f"it is of another model: {name!r} is missing or has another shape")
+        if moments:
+            _check_moments(moments.get(numbers[name], {}), masters[name])
     return manifest.version, masters, moments
 
 
@@ -137,16 +128,11 @@ def _set_aside(manifest: Path, why: str) -> str:
     return f"checkpoint {manifest.stem} is corrupt ({why}); renamed to {aside.name}"
 
 
-def _prune(folder: Path, keep: int) -> None:
-    """Delete manifests first: data without a manifest is never loaded."""
-    manifests = sorted(folder.glob("*.json"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
-    for path in manifests[keep:]:
-        path.unlink(missing_ok=True)
-    kept = {path.stem for path in manifests[:keep]}
-    for path in folder.glob("*.safetensors"):
-        if path.stem not in kept and ".corrupt-" not in path.name:
-            path.unlink(missing_ok=True)
-
-
-def _file_hash(path: Path) -> str:
-    return blake3(max_threads=blake3.AUTO).update_mmap(path).hexdigest()
+def _check_moments(state: dict[str, Tensor], master: Tensor) -> None:
+    """Raise StoreError for values that would spoil every step. A checkpoint may come from another peer."""
+    wanted = {"step": (), "exp_avg": master.shape, "exp_avg_sq": master.shape}
+    if {key: value.shape for key, value in state.items()} != wanted:
+        raise StoreError("its moments don't fit the model")
+    are_finite = all(value.dtype == torch.float32 and value.isfinite().all() for value in (master, *state.values()))
+    if not are_finite or state["step"] < 1 or (state["exp_avg_sq"] < 0).any():
+        raise StoreError("it has impossible values")

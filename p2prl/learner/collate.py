@@ -8,13 +8,14 @@ turns; an answer whose parts contradict each other is left out, never its group;
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import numpy
 import torch
 from torch import Tensor
 
 from p2prl.errors import LearnerError
+from p2prl.learner.shared_prompt import cheaper_passes
 from p2prl.objectives.batch import Batch
 from p2prl.records import Completion, Group
 from p2prl.step_records import StepInput
@@ -43,15 +44,20 @@ class Rows:
     temperature: Tensor  # float [B]
     batch: Batch
     num_dropped: int  # answers that contradict themselves
+    chances: dict[int, float] = field(default_factory=dict)  # `StepInput.chances`, by the group's number
 
     def only(self, chosen: Tensor) -> "Rows":
         """Return the rows without the answers that are not `chosen` (bool [B]); statistics are still those of all."""
         return replace(self, batch=replace(self.batch, mask=self.batch.mask & chosen[:, None]))
 
-    def micro_batches(self, budget: int) -> list[Tensor]:
+    def micro_batches(self, budget: int, shares_prompts: bool = False) -> list[Tensor]:
         """Return the numbers of the live rows (long [N]), at most `budget` padded tokens at a time."""
         live = self.batch.live.nonzero().flatten()
-        return [live[numbers] for numbers in micro_batches(self.length[live].tolist(), budget)]
+        group, prompt, length = (each[live].tolist() for each in (self.batch.group, self.prompt_length, self.length))
+        passes = micro_batches(length, budget)
+        if shares_prompts:
+            passes = cheaper_passes(passes, budget, group, prompt, length)
+        return [live[numbers] for numbers in passes]
 
     def group_batches(self, budget: int, enough: int) -> list[list[Tensor]]:
         """Return micro-batches of whole groups: of one where it has `enough` tokens.
@@ -114,6 +120,7 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
         temperature=torch.tensor([group.sampling.temperature for _, group, _ in rows], dtype=torch.float32),
         batch=batch.prepare(),
         num_dropped=sum(len(group.trajectories) for group in step.groups) - len(rows),
+        chances={number: step.chances.get(name, 1.0) for number, name in enumerate(step.group_ids)},
     )
 
 

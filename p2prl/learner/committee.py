@@ -1,16 +1,17 @@
 """Shares the work on one version's gradient among learners: the leader gives lots, collects their parts and checks some.
 
-In: the groups of a step; calls of other learners, see `helper`. Out: the files of all parts.
+In: the groups of a step; calls of members, see `helper`. Out: the members, for the lease; the files of all parts.
 
-Invariants: `lots.decide` takes every decision. Parts are files, and no file is read or written on the event loop. The leader
-downloads no more than a part can have. It chooses which parts to compute again when it has them.
+Invariants: `Seats` and `Lots` take the decisions. Parts are files, and no file is read or written on the event loop. The
+leader downloads no more than a part can have. It chooses which parts to compute again when it has them.
 """
 
 import asyncio
 import contextlib
+import math
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
 
 import msgspec
@@ -19,18 +20,25 @@ from p2prl import codec
 from p2prl.errors import BadRecord, PeerError
 from p2prl.here import Here
 from p2prl.leadership.ledger import Leadership
-from p2prl.learner import lots
-from p2prl.learner.helper import Compute, download, folder_for, named_by_hash
-from p2prl.learner.lot_messages import LOT, PART, WAIT_S, Lot, LotRequest, PartOffer
+from p2prl.leadership.rank import rank
+from p2prl.learner.helper import Compute, Helper
+from p2prl.learner.lot_messages import BUSY, HELD, LOT, PART, WAIT_S, GroupIds, HeldLots, Lot, LotRequest, PartOffer
+from p2prl.learner.lots import Lots
+from p2prl.learner.part_exchange import download
+from p2prl.learner.part_size import gradient_bytes
+from p2prl.learner.seats import Seats
 from p2prl.peers.ledger import Peers
 from p2prl.records import Group, Hash, PartReceipt
-from p2prl.step_records import PartFile, StepInput
+from p2prl.step_records import LearnerRow, PartFile, StepInput
 from p2prl.supervisor import end_tasks
+from p2prl.versions.credit import tag_of
 from p2prl.versions.ledger import Versions
+from p2prl.versions.step_row import learner_rows
 
 TICK_S = 0.2
-FIRST_PARTS = 2  # of each learner, which are all computed again
-CHECKED_SHARE = 0.05  # of the later ones
+SEAT_S = 1.0
+SILENT_S = 4.0  # without a call of a member, until its lots go to others
+HELD_S = 1.0  # that a new leader waits to hear which lots the members have
 Check = Callable[[StepInput], Awaitable[str]]  # compute the lot of a part again; return what is wrong with the part
 
 
@@ -43,144 +51,199 @@ class Gathered(msgspec.Struct, frozen=True):
 
 
 class Committee:
-    def __init__(self, here: Here, peers: Peers, versions: Versions, leadership: Leadership) -> None:
+    def __init__(self, here: Here, peers: Peers, versions: Versions, leadership: Leadership, helper: Helper) -> None:
         self._here, self._peers, self._versions, self._leadership = here, peers, versions, leadership
-        self._round: lots.Round | None = None
+        self._helper, self._lots, self._seats = helper, Lots(here.me), Seats(here.recipe.learner.committee - 1)
         self._step: StepInput | None = None  # while its round is open
-        self._files: dict[
-            tuple[str, int], Path
-        ] = {}  # parts that are here, by learner and lot; their hashes are the names
-        self._barred: set[str] = set()  # learners that sent a part that can't be used
-        self._num_parts: Counter[str] = Counter()  # by learner, since the start
-        self._random = random.Random(here.identity.sign(b"p2prl parts 1\0" + here.swarm))  # nobody else can foresee it
-        self._folder = here.home.parts  # of the round
+        self._parent_id, self._term = b"", 0  # of the last round
+        self._inherited: dict[GroupIds, str] = {}
+        self._files: dict[GroupIds, Path] = {}  # of the parts that count; their hashes are the names
+        self._heard: dict[str, float] = {}
+        self._random = random.Random(here.identity.sign(b"p2prl parts 1\0" + peers.boot_id))  # no peer can foresee it
         self._changed = asyncio.Event()
-        self._pulls: dict[tuple[str, int], asyncio.Task] = {}
-        here.transport.serve(LOT, self._on_lot)
-        here.transport.serve(PART, self._on_part)
+        self._pulls: list[asyncio.Task] = []
+        for method, handler in ((LOT, self._on_lot), (PART, self._on_part), (BUSY, self._on_busy)):
+            here.transport.serve(method, handler)
 
     # -- the leader -------------------------------------------------------------------------------------------------
 
-    async def gather(self, step: StepInput, compute: Compute, check: Check) -> tuple[Gathered, ...]:
-        """Return the parts of a step: of all groups but those in bad parts; () when the round came to nothing."""
-        me, versions, parent_id = self._here.me, self._versions, self._versions.head_id
-        self._files.clear()
-        self._pulls.clear()
-        self._folder = await asyncio.to_thread(folder_for, self._here.home.parts, parent_id)
-        sizes = [(group_id, _num_tokens(group)) for group_id, group in zip(step.group_ids, step.groups, strict=True)]
-        self._round, self._step = lots.begin(self._round, me, parent_id, sizes), step
+    async def run(self) -> None:
+        """Keep the seats filled while this node leads."""
+        leadership = self._leadership
+        while True:
+            if leadership.leads:
+                ranked = self._eligible()
+                self._seats.fill(ranked, {*filter(leadership.is_seated, ranked)}, self._here.now())
+                leadership.members = tuple(map(tag_of, self._seats.members))
+            await asyncio.sleep(SEAT_S)
+
+    def _eligible(self) -> list[str]:
+        """Return the peers that may have a seat: the roster, proven peers, new ones; each by speed and uplink."""
+        here, learner, live, speeds = self._here, self._here.recipe.learner, self._peers.live(), self._lots.speeds()
+        infos = {
+            peer: msgspec.structs.replace(info, can_learn=True, learn_speed=speeds.get(peer, info.learn_speed))
+            for peer, info in self._peers.infos().items()
+            if info.can_help and peer in live and (learner.members == "any" or here.rosters.may_learn(peer))
+        }
+        part_bytes = gradient_bytes(self._versions.max_bytes // 2, learner.part_share, learner.part_bits)
+        ranked = rank(infos, here.swarm, learner.committee * part_bytes / here.recipe.step_tokens)
+        honest = (peer for peer in ranked if not self._peers.is_quarantined(peer))
+        return sorted(honest, key=lambda peer: (not here.rosters.may_learn(peer), self._peers.is_new(peer)))
+
+    async def inherit(self, batch: tuple[Hash, ...], waiting: Callable[[], Collection[Hash]]) -> tuple[Hash, ...]:
+        """Return the batch; in a term's first step, with the lots that members have from the last leader.
+
+        Only peers that may lead are asked: a stranger could choose what is trained on.
+        """
+        here, leadership = self._here, self._leadership
+        if not batch or not here.offers_to_help or self._term == leadership.term:
+            return batch
+        self._term, self._inherited = leadership.term, {}
+        rows = learner_rows(self._versions.history())
+        self._seats.num_parts |= Counter({peer: row.parts for peer, row in rows.items()})
+        peers = [peer for peer in self._eligible() if leadership.is_seated(peer) and here.rosters.may_learn(peer)]
+        held = [self._helper.held(self._versions.head_id), *await asyncio.gather(*map(self._held_by, peers))]
+        free, taken = {*waiting()}, list[Hash]()
+        for peer, lots in zip((here.me, *peers), held, strict=True):
+            self._lots.expect(peer, rows.get(peer, LearnerRow()).tokens_per_s)
+            for lot in lots:
+                if 0 < len(lot) == len(free & {*lot}) <= here.recipe.learner.max_groups - len(taken):
+                    self._inherited[lot], self._heard[peer] = peer, here.now()
+                    free, taken = free - {*lot}, [*taken, *lot]
+        return tuple(dict.fromkeys((*taken, *batch)))[: max(len(batch), len(taken))]
+
+    async def _held_by(self, peer: str) -> tuple[GroupIds, ...]:
+        body = codec.encode(LotRequest(self._versions.head_id))
         try:
-            while not self._round.is_over:
-                self.wake()
-                if versions.head_id != parent_id or not self._leadership.leads:
-                    return ()
-                if (number := self._next_lot(me)) is None:
-                    await self._wait(TICK_S)
-                    continue
-                path = self._folder / str(number)
-                if not await compute(_lot_of(step, self._round.lots[number].group_ids), path):
-                    return ()
-                self._arrived(me, number, await asyncio.to_thread(named_by_hash, path))
-            parts = tuple(self._gathered(number, lot) for number, lot in enumerate(self._round.lots))
+            return codec.decode(await self._here.transport.call(peer, HELD, body, timeout_s=HELD_S), HeldLots).lots
+        except PeerError as error:
+            self._here.log.blame(error, peer)
+            return ()
+
+    async def gather(self, step: StepInput, compute: Compute, check: Check) -> tuple[Gathered, ...]:
+        """Return the parts of a step: of all groups but those of liars; () when the round came to nothing."""
+        sizes = dict(zip(step.group_ids, map(_num_tokens, step.groups), strict=True))
+        self._lots.begin(sizes, self._inherited, self._here.now())
+        self._step, self._parent_id = step, self._versions.head_id
+        self._inherited, self._files, self._pulls = {}, {}, []
+        try:
+            if not await self._work(step, compute):
+                return ()
         finally:
             self._step = None
-            await end_tasks(self._pulls.values())
-        faults = {number: await check(with_parts(step, [parts[number]])) for number in self._to_check(parts)}
+            await end_tasks(self._pulls)
+        if num := sum(work.is_inherited for work in self._lots.lots.values()):
+            self._here.log.info("took over lots of the last leader", lots=num)
+        parts = [self._gathered(lot, work.done_by) for lot, work in self._lots.lots.items()]
+        faults = {n: await check(with_parts(step, [part])) for n, part in enumerate(parts) if part.receipt.checked}
         return self.refuse(parts, {number: why for number, why in faults.items() if why})
 
-    def _to_check(self, parts: Sequence[Gathered]) -> list[int]:
-        """Choose parts of other learners to compute again: the first ones of each, then a few at random."""
-        chosen = []
-        for number, part in enumerate(parts):
-            if (member := part.receipt.member) != self._here.me:
-                if self._num_parts[member] < FIRST_PARTS or self._random.random() < CHECKED_SHARE:
-                    chosen.append(number)
-                self._num_parts[member] += 1
-        return chosen
+    async def _work(self, step: StepInput, compute: Compute) -> bool:
+        """Compute lots until all parts are here; return False if the step can't be made."""
+        me = self._here.me
+        self._wake()
+        while not self._lots.is_over:
+            if self._versions.head_id != self._parent_id or not self._leadership.leads:
+                return False
+            if not (lot := self._next_lot(me)):
+                await self._wait()
+            elif path := await self._helper.part(self._parent_id, lot_of(step, lot), compute):
+                self._lots.offer(me, lot, self._here.now())
+                self._arrived(me, lot, path)
+            else:
+                return False
+        return True
+
+    def _gathered(self, lot: GroupIds, peer: str) -> Gathered:
+        is_stranger = not self._here.rosters.may_learn(peer)
+        checked = peer != self._here.me and self._seats.is_to_check(peer, is_stranger, self._random.random())
+        path, speed = self._files[lot], self._lots.speeds().get(peer, 0)
+        receipt = PartReceipt(peer, bytes.fromhex(path.name), len(lot), speed, checked)
+        return Gathered(receipt, lot, PartFile(str(path), len(lot)))
 
     def refuse(self, parts: Sequence[Gathered], faults: dict[int, str]) -> tuple[Gathered, ...]:
-        """Return the parts without those that can't be used; their learners get no more work before the next start."""
-        for number, why in faults.items():
-            if (member := parts[number].receipt.member) != self._here.me:
-                self._barred.add(member)
-                self._here.log.blame(BadRecord(f"sent a part that can't be used: {why}", peer=member))
-        return tuple(part for number, part in enumerate(parts) if number not in faults)
+        """Blame the members whose parts are at fault, and return the parts of the others."""
+        liars = {parts[number].receipt.member: why for number, why in faults.items()}
+        for peer, why in liars.items():
+            if peer != self._here.me:
+                self._seats.sent_false_part(peer)
+                self._here.log.blame(BadRecord(f"sent a part that can't be used: {why}", peer=peer))
+        return tuple(part for part in parts if part.receipt.member not in liars)
 
-    def wake(self) -> None:
-        """Look again at what there is to do."""
+    def published(self, parts: Sequence[PartReceipt], step_s: float, waited_s: float) -> None:
+        """Note a new version, and send the waiting members to fetch it."""
+        self._seats.after_step({part.member for part in parts}, step_s, waited_s)
+        self._wake()
+
+    def _wake(self) -> None:
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
-    async def _wait(self, seconds: float) -> None:
+    async def _wait(self) -> None:
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._changed.wait(), seconds)
+            async with asyncio.timeout(TICK_S):
+                await self._changed.wait()
 
-    def _next_lot(self, peer: str) -> int | None:
-        self._decide(lots.Gone(self._peers.live()))
-        return self._decide(lots.Asked(peer))
+    def _next_lot(self, peer: str) -> GroupIds:
+        now = self._heard[peer] = self._here.now()
+        for other in sorted(self._lots.busy()):
+            if now - self._heard.get(other, -math.inf) > SILENT_S + self._leadership.lag_s:
+                self._lots.drop(other)
+        return self._lots.ask(peer, now)
 
-    def _decide(self, event: lots.Event) -> int | None:
-        assert self._round is not None
-        self._round, number = lots.decide(self._round, event, self._here.now())
-        return number
+    def _arrived(self, peer: str, lot: GroupIds, path: Path) -> None:
+        if self._lots.arrive(peer, lot, self._here.now()):
+            self._files[lot] = path
+            self._wake()
 
-    def _arrived(self, peer: str, number: int, path: Path) -> None:
-        self._files[peer, number] = path
-        self._decide(lots.Arrived(peer, number))
-        self.wake()
+    # -- calls of members -------------------------------------------------------------------------------------------
 
-    def _gathered(self, number: int, lot: lots.Work) -> Gathered:
-        path, num_groups = self._files[lot.done_by, number], len(lot.group_ids)
-        receipt = PartReceipt(lot.done_by, bytes.fromhex(path.name), num_groups)
-        return Gathered(receipt, lot.group_ids, PartFile(str(path), num_groups))
-
-    # -- calls of other learners ------------------------------------------------------------------------------------
+    async def _on_busy(self, peer: str, body: bytes = b"") -> bytes:
+        self._peers.heard(peer)
+        if peer in self._heard:
+            self._heard[peer] = self._here.now()
+        return b""
 
     async def _on_lot(self, peer: str, body: bytes) -> bytes:
         """Answer with work, or after WAIT_S without."""
         request, ends_at = codec.decode(body, LotRequest), self._here.now() + WAIT_S
-        self._peers.heard(peer)
-        while peer in self._leadership.helpers() and peer not in self._barred and self._leadership.leads:
-            if request.parent_id != self._versions.head_id:
-                break
-            if self._round is not None and (number := self._next_lot(peer)) is not None and self._step is not None:
-                lot = _lot_of(self._step, self._round.lots[number].group_ids)
-                return codec.encode(Lot(number, lot.group_ids, lot.ages))
+        await self._on_busy(peer)
+        if self._seats.gets_lots(peer, request.stops_drawing):
+            self._lots.expect(peer)
+        while self._leadership.leads and peer in self._seats.members and request.parent_id == self._versions.head_id:
+            step = self._step if request.parent_id == self._parent_id else None
+            if step and self._seats.gets_lots(peer, request.stops_drawing) and (lot := self._next_lot(peer)):
+                return codec.encode(Lot(_number(lot), lot, lot_of(step, lot).ages))
             if self._here.now() >= ends_at:
                 break
-            await self._wait(TICK_S)
+            await self._wait()
         return codec.encode(Lot())
 
     async def _on_part(self, peer: str, body: bytes) -> bytes:
-        offer, state = codec.decode(body, PartOffer), self._round
-        self._peers.heard(peer)
-        if state is None or self._step is None or offer.parent_id != state.parent_id:
-            return b""  # too late: the round is over
-        if offer.number >= len(state.lots) or peer not in state.lots[offer.number].begun:
-            raise BadRecord("offered a part that it was not asked for", peer=peer)
+        offer = codec.decode(body, PartOffer)
+        await self._on_busy(peer)
+        if self._step is None or offer.parent_id != self._parent_id or peer not in self._lots.busy():
+            return b""  # too late
+        lot = next((lot for lot in self._lots.lots if _number(lot) == offer.number), ())
         if not offer.num_bytes:
-            self._decide(lots.Failed(peer, offer.number))
-        elif (peer, offer.number) not in self._pulls:
-            pull = asyncio.create_task(self._pull(peer, offer), name=f"pull a part from {peer}")
-            self._pulls[peer, offer.number] = pull
+            self._lots.drop(peer)
+        elif self._lots.offer(peer, lot, self._here.now()):
+            pull = self._pull(peer, lot, offer.part_hash)
+            self._pulls.append(asyncio.create_task(pull, name=f"pull a part from {peer}"))
         return b""
 
-    async def _pull(self, peer: str, offer: PartOffer) -> None:
-        path = self._folder / offer.part_hash.hex()
+    async def _pull(self, peer: str, lot: GroupIds, name: Hash) -> None:
         try:
-            await download(self._here, self._versions, peer, offer.part_hash, path)
+            self._arrived(peer, lot, await download(self._here, self._versions, [peer], self._parent_id, name))
         except PeerError as error:
             self._here.log.blame(error, peer)
-            self._decide(lots.Failed(peer, offer.number))
-            self.wake()
-        else:
-            self._arrived(peer, offer.number, path)
+            self._lots.drop(peer)
 
 
 def with_parts(step: StepInput, parts: Sequence[Gathered]) -> StepInput:
     """Return the step of these parts, with its groups in their order."""
     picked = [group_id for part in parts for group_id in part.group_ids]
-    return msgspec.structs.replace(_lot_of(step, picked), parts=tuple(part.file for part in parts))
+    return msgspec.structs.replace(lot_of(step, picked), parts=tuple(part.file for part in parts))
 
 
 def computed_by(peer: str, receipts: Sequence[PartReceipt], num_groups: int) -> list[bool]:
@@ -190,7 +253,8 @@ def computed_by(peer: str, receipts: Sequence[PartReceipt], num_groups: int) -> 
     return [receipt.member == peer for receipt in receipts for _ in range(receipt.num_groups)]
 
 
-def _lot_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
+def lot_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
+    """Return a step with some of its groups."""
     places = {group_id: place for place, group_id in enumerate(step.group_ids)}
     picked = [places[group_id] for group_id in group_ids]
     return msgspec.structs.replace(
@@ -199,6 +263,11 @@ def _lot_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
         group_ids=tuple(group_ids),
         ages=tuple(step.ages[place] for place in picked),
     )
+
+
+def _number(lot: GroupIds) -> int:
+    """Return the number of a lot, which is the same under every leader."""
+    return int.from_bytes(codec.content_hash(b"".join(lot))[:6])
 
 
 def _num_tokens(group: Group) -> int:

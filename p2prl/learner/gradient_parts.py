@@ -25,7 +25,7 @@ class Part:
 
     gradient: list[Tensor] = field(default_factory=list)
     ess: EssState = NO_ANSWERS  # of the importance ratios
-    ess_weights: EssState = NO_ANSWERS  # of the weights that the objective used
+    ess_weights: EssState = NO_ANSWERS  # of the weights that the objective used, or of the ratios of segments
     num_answers: int = 0
     num_tokens: int = 0
     num_groups: int = 0
@@ -33,6 +33,8 @@ class Part:
     maxima: dict[str, float] = field(default_factory=dict)
     faults: tuple[str, ...] = ()  # why the step must be skipped
     log_ratios: tuple[tuple[int, float], ...] = ()  # (group's place in the step, log ratio)
+    lowest: tuple[tuple[float, float], ...] = ()  # (a group's lowest reward, its prompt's chance)
+    share: float = 1.0  # of the entries of each lot's gradient that were kept
 
 
 def merge(parts: Sequence[Part]) -> Part:
@@ -55,6 +57,7 @@ def merge(parts: Sequence[Part]) -> Part:
         },
         faults=tuple(fault for part in parts for fault in part.faults),
         log_ratios=tuple(pair for part in parts for pair in part.log_ratios),
+        lowest=tuple(pair for part in parts for pair in part.lowest),
     )
 
 

@@ -1,93 +1,103 @@
-"""Computes lots for the leader. The standby also repeats the leader's steps, so that it has the optimiser when it leads.
+"""Computes lots for the leader, as a member of its committee.
 
-In: lots, by call; manifests with parts. Out: parts, as files that others download; the steps that led to the head.
+In: lots, by call. Out: parts, as files that others download.
 
-Invariant: no file is read or written on the event loop. The parts of the last two steps stay.
+Invariant: a part belongs to a version, not to a leader. A lot is computed once, however many leaders give it.
 """
 
 import asyncio
-import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from blake3 import blake3
-
 from p2prl import codec
-from p2prl.errors import BadRecord, P2prlError, PeerError, Unreachable
+from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.ledger import Groups
 from p2prl.here import Here
 from p2prl.leadership.ledger import Leadership
-from p2prl.learner.lot_messages import GRADIENT, LOT, PART, WAIT_S, Lot, LotRequest, PartOffer, PartRequest
-from p2prl.learner.part_size import max_part_bytes
-from p2prl.records import Group, Hash
-from p2prl.step_records import PartFile, StepInput
-from p2prl.versions.ledger import Versions
+from p2prl.learner import lot_messages as wire
+from p2prl.learner.checkpoint_files import hash_of
+from p2prl.learner.lot_messages import GroupIds, HeldLots, Lot, LotRequest, PartOffer
+from p2prl.learner.part_exchange import folder_for
+from p2prl.records import Group, Hash, Version
+from p2prl.step_records import StepInput
+from p2prl.supervisor import end_tasks
+from p2prl.turns import Turns
 
-IDLE_S = 0.2
-ITEM_BYTES = 2**20 - 1
+BUSY_S = 1.0  # between two signs of life
 GROUPS_AT_ONCE = 64
 Compute = Callable[[StepInput, Path], Awaitable[bool]]  # write the part of a lot; False where its groups can't be used
 
 
 class Helper:
     def __init__(
-        self, here: Here, versions: Versions, leadership: Leadership, groups: Groups, exchange: GroupExchange
+        self, here: Here, leadership: Leadership, groups: Groups, exchange: GroupExchange, turns: Turns
     ) -> None:
-        self._here, self._versions, self._leadership = here, versions, leadership
-        self._groups, self._exchange = groups, exchange
-        here.transport.serve_stream(GRADIENT, self._serve_gradient)
+        self._here, self._leadership, self._groups = here, leadership, groups
+        self._exchange, self._turns = exchange, turns
+        self._parent_id = b""
+        self._parts: dict[Lot, Path | None] = {}  # on that version; None until the lot is computed
+        here.transport.serve(wire.HELD, self._on_held)
 
-    async def help(self, parent_id: Hash, compute: Compute) -> None:
-        """Ask the leader for a lot, compute it, and offer the part."""
+    async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
+        """Ask the leader for a lot, compute it, and offer the part. Return whether there was one."""
+        reply = await self._call(wire.LOT, LotRequest(parent_id, self._turns.shared), wire.WAIT_S + 3)
+        leader, signs = self._leadership.leader, asyncio.create_task(self._say_busy(), name="signs of life")
+        try:
+            if reply and (lot := codec.decode(reply, Lot)).group_ids:
+                await self._deliver(lot, parent_id, parent, compute)
+                return True
+        except PeerError as error:
+            self._here.log.blame(error, leader)
+        finally:
+            await end_tasks([signs])
+        return False
+
+    async def _deliver(self, lot: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
+        groups = await self.fetch(self._leadership.leader, lot.group_ids)
+        if [len(group.versions) for group in groups] != [len(ages) for ages in lot.ages]:
+            raise BadRecord("sent ages that don't fit the groups of a lot")
+        async with self._turns.learn():
+            path = await self.part(parent_id, StepInput(groups, lot.group_ids, lot.ages, parent, 0, 1.0), compute)
+        file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)
+        await self._call(wire.PART, PartOffer(parent_id, lot.number, *file))
+
+    async def _say_busy(self) -> None:
+        while True:
+            await asyncio.sleep(BUSY_S)
+            await self._call(wire.BUSY, None)
+
+    async def _call(self, method: str, record: object, timeout_s: float = 2.0) -> bytes:
+        """Return the reply of the peer that leads by now; b"" without one."""
         here, leader = self._here, self._leadership.leader
         try:
-            body = codec.encode(LotRequest(parent_id))
-            lot = codec.decode(await here.transport.call(leader, LOT, body, timeout_s=WAIT_S + 3), Lot)
-            if not lot.group_ids:
-                await asyncio.sleep(IDLE_S)
-                return
-            groups = await self._fetch(leader, lot.group_ids)
-            if [len(group.versions) for group in groups] != [len(ages) for ages in lot.ages]:
-                raise BadRecord("sent ages that don't fit the groups of a lot", peer=leader)
-            offer = PartOffer(parent_id, lot.number)
-            path = await asyncio.to_thread(folder_for, here.home.parts, parent_id) / str(lot.number)
-            try:
-                if await compute(StepInput(groups, lot.group_ids, lot.ages, self._versions.head, 0, 1.0), path):
-                    kept = await asyncio.to_thread(named_by_hash, path)
-                    offer = PartOffer(parent_id, lot.number, bytes.fromhex(kept.name), kept.stat().st_size)
-            except P2prlError:
-                await here.transport.call(leader, PART, codec.encode(offer))
-                raise
-            await here.transport.call(leader, PART, codec.encode(offer))
+            if leader not in ("", here.me):
+                return await here.transport.call(leader, method, codec.encode(record), timeout_s=timeout_s)
         except PeerError as error:
             here.log.blame(error, leader)
-            await asyncio.sleep(IDLE_S)
+        return b""
 
-    async def last_step(self, held: Hash | None) -> StepInput | None:
-        """Return, to the standby, the step that led from `held` to the head; None when it is not to be had."""
-        here, versions = self._here, self._versions
-        manifest = versions.manifest(versions.head_id)
-        if manifest is None or manifest.parent_id != held or not manifest.parts or not self._leadership.stands_by():
-            return None
-        try:
-            groups = await self._fetch(manifest.learner, manifest.group_ids)
-            folder = await asyncio.to_thread(folder_for, here.home.parts, manifest.parent_id)
-            files = []
-            for part in manifest.parts:
-                if not (path := folder / part.part_hash.hex()).is_file():
-                    await download(here, versions, manifest.learner, part.part_hash, path)
-                files.append(PartFile(str(path), part.num_groups))
-        except PeerError as error:
-            here.log.blame(error, manifest.learner)
-            return None
-        ages = tuple(tuple(max(0, (versions.age_of(each) or 0) - 1) for each in group.versions) for group in groups)
-        version = manifest.version
-        return StepInput(
-            groups, manifest.group_ids, ages, manifest.parent, version.term, manifest.rho_on, parts=tuple(files)
-        )
+    async def part(self, parent_id: Hash, lot: StepInput, compute: Compute) -> Path | None:
+        """Return the file with the part of a lot; None where its groups can't be used."""
+        if parent_id != self._parent_id:
+            self._parent_id, self._parts = parent_id, {}
+        key = Lot(0, lot.group_ids, lot.ages)
+        if (path := self._parts.setdefault(key, None)) is None or not path.is_file():
+            path = await asyncio.to_thread(folder_for, self._here.home.parts, parent_id) / "staged"
+            if not await compute(lot, path):
+                return None
+            path = self._parts[key] = path.rename(path.with_name(await asyncio.to_thread(hash_of, path)))
+        return path
 
-    async def _fetch(self, leader: str, group_ids: tuple[Hash, ...]) -> tuple[Group, ...]:
+    def held(self, parent_id: Hash) -> tuple[GroupIds, ...]:
+        """Return the lots on this version that are computed here, or were."""
+        return tuple(lot.group_ids for lot in self._parts)[: wire.MAX_LOTS] if parent_id == self._parent_id else ()
+
+    async def _on_held(self, peer: str, body: bytes) -> bytes:
+        self._here.rosters.check(peer, "asks for lots")
+        return codec.encode(HeldLots(self.held(codec.decode(body, LotRequest).parent_id)))
+
+    async def fetch(self, leader: str, group_ids: tuple[Hash, ...]) -> tuple[Group, ...]:
         """Return groups from this node's disk or from the leader."""
         found = {name: data for name in group_ids if (data := self._groups.body(name)) is not None}
         lacking = [name for name in group_ids if name not in found]
@@ -96,43 +106,5 @@ class Helper:
                 found[codec.sealed_id(data)] = data
         if found.keys() != {*group_ids}:
             raise Unreachable("did not send the groups of a step", peer=leader)
-        return tuple(codec.unseal(found[name], Group, self._here.swarm).record for name in group_ids)
-
-    async def _serve_gradient(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
-        name = codec.decode(body, PartRequest).part_hash.hex()
-        path = next(self._here.home.parts.glob(f"*/{name}"), None)
-        try:
-            if path is None:
-                raise FileNotFoundError
-            with path.open("rb", buffering=0) as file:
-                while item := await asyncio.to_thread(file.read, ITEM_BYTES):
-                    yield item
-        except OSError:
-            raise Unreachable("this node does not have that part") from None
-
-
-def folder_for(parts: Path, parent_id: Hash) -> Path:
-    """Return the folder for the parts of one step, and remove those of earlier steps but the last."""
-    folder = parts / parent_id.hex()
-    if not folder.is_dir():
-        for old in sorted(parts.iterdir(), key=lambda path: path.stat().st_mtime_ns)[:-1]:
-            shutil.rmtree(old, ignore_errors=True)
-        folder.mkdir()
-    return folder
-
-
-def named_by_hash(path: Path) -> Path:
-    """Rename a part's file to its hash."""
-    return path.rename(path.with_name(blake3(max_threads=blake3.AUTO).update_mmap(path).hexdigest()))
-
-
-async def download(here: Here, versions: Versions, peer: str, name: Hash, path: Path) -> None:
-    """Get a part, of which only the size and the hash are checked, to `path`, which ends in its hash."""
-    learner = here.recipe.learner
-    max_bytes = max_part_bytes(versions.max_bytes // 2, learner.part_share, learner.part_bits)
-    staged = path.with_name(f"{peer}-{path.name}")
-    with staged.open("wb", buffering=0) as file:
-        async for item in here.transport.stream(peer, GRADIENT, codec.encode(PartRequest(name)), max_bytes=max_bytes):
-            await asyncio.to_thread(file.write, item)
-    if (await asyncio.to_thread(named_by_hash, staged)).name != path.name:
-        raise BadRecord("sent another part than it named", peer=peer)
+        sealed = (codec.unseal(found[name], Group, self._here.swarm, owner=lambda one: one.maker) for name in group_ids)
+        return tuple(each.record for each in sealed)

@@ -8,7 +8,7 @@ Invariant: a request that fails gets a reply with the reason, and the policy is 
 import itertools
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,11 +20,13 @@ from p2prl.accelerator import is_out_of_memory
 from p2prl.errors import LearnerError, P2prlError
 from p2prl.learner import checkpoint, messages, part_file
 from p2prl.learner.changes import ChangeFinder
+from p2prl.learner.checkpoint_files import has_after
 from p2prl.learner.collate import BadGroups, Rows, collate
 from p2prl.learner.draw_check import check_draws
 from p2prl.learner.fresh_ess import measure_rho_on
 from p2prl.learner.gradient_parts import Part, by_group
 from p2prl.learner.objective_options import recipe_objective
+from p2prl.learner.old_weights import OldWeights
 from p2prl.learner.pass_size import PassSize, long_enough_for
 from p2prl.learner.policy import HalfStep, Policy
 from p2prl.learner.step import Step, apply_part, compute_part
@@ -35,7 +37,7 @@ from p2prl.step_records import StepInput, StepReport
 
 T = TypeVar("T")
 NO_MEMORY = "the learner's memory ran out; free some, or run with --role rollout"
-MANY_CLIPPED = 0.25  # of the fresh answers
+MANY_CLIPPED = 0.5  # of the fresh answers
 CLIP_NOTE_STEPS = 100  # between two notes on it
 
 
@@ -50,15 +52,16 @@ class Learner:
             most = min(most, long_enough_for(policy.module, policy.work_device.type))
         self.ranks = policy.ranks
         self.pass_size = PassSize(checkpoints, policy.work_device.type, most)
-        self._repeated = -math.inf  # step of the last version from which another learner's step was repeated
+        self._repeated = -math.inf  # step of the last version at which the optimiser was the leader's
         self._has_followed = False
         self._clip_note_at = 0  # no note on clipping before this step
 
     def handle(self, request: messages.Request) -> messages.Reply:
         match request:
-            case messages.Follow(id, path, version, step):
-                notes = [] if step is None else self._repeat(step)
-                return messages.Followed(id, version, (*notes, *self._follow(Path(path), version)))
+            case messages.Follow(id, path, version, steps, copied) if steps or copied:
+                return messages.Followed(id, version, tuple(self._repeat(steps, copied, Path(path), version)))
+            case messages.Follow(id, path, version):
+                return messages.Followed(id, version, tuple(self._follow(Path(path), version)))
             case messages.Train(id, step):
                 return self._train(id, step)
             case messages.Compute(id, lot, path):
@@ -67,8 +70,8 @@ class Learner:
             case messages.Check(id, lot, path):
                 self._check(lot, Path(path))
                 return messages.Computed(id)
-            case messages.Audit(id, step):
-                return messages.Audited(id, self._audit(step))
+            case messages.Audit(id, step, states):
+                return self._audit(id, step, OldWeights(self._policy, states))
             case messages.Checkpoint(id):
                 checkpoint.save(self._policy, self._checkpoints, time.time())
                 return messages.Checkpointed(id, self._policy.version)
@@ -83,33 +86,39 @@ class Learner:
         if restored is not None:
             notes.append(f"{version}: optimiser taken from the checkpoint")
         else:
-            self._policy.follow(path, version, keeps_optimiser=version.step - self._repeated <= checkpoint.MAX_BEHIND)
+            is_near = 0 <= version.step - self._repeated <= checkpoint.MAX_BEHIND
+            self._policy.follow(path, version, keeps_optimiser=is_near)
             if not self._has_followed:  # after a restart an older checkpoint may still have useful moments
                 older, more = checkpoint.restore_moments(self._policy, self._checkpoints)
                 notes += more
                 if older is not None:
                     notes.append(f"{version}: optimiser taken from the checkpoint of {older}")
-        self._has_followed = True
+        # A node that rebuilds its newest weights passes older versions on the way to its checkpoints.
+        self._has_followed |= not has_after(self._checkpoints, version)
         return notes
 
-    def _repeat(self, step: StepInput) -> list[str]:
-        """Make another learner's step, to have its optimiser. `_follow` then mends what machines round differently."""
-        policy = self._policy
+    def _repeat(self, steps: Sequence[StepInput], copied: Version | None, path: Path, version: Version) -> list[str]:
+        """Make the leader's steps, to have its optimiser. Where machines round differently, the published version wins."""
+        policy, recipe = self._policy, self._recipe
+        notes = checkpoint.restore_newest(policy, self._checkpoints, copied)[1] if copied else []
         try:
-            if step.parent == policy.version:
-                with policy.at_work():
-                    apply_part(
-                        policy, part_file.merge_files(policy, step, self._recipe.learner), self._recipe, step.rho_on
-                    )
-                self._repeated, self._has_followed = step.parent.step, True
-        except part_file.BadParts as error:
-            return [f"the step from {step.parent} can't be repeated: {error}"]
-        return []
+            with policy.at_work():
+                for step in steps if steps and steps[0].parent == policy.version else ():
+                    policy.version = step.parent
+                    apply_part(policy, part_file.merge_files(policy, step, recipe.learner), recipe, step.rho_on)
+        except (part_file.BadParts, BadGroups, OSError) as error:
+            notes.append(f"the step from {policy.version} can't be repeated: {error}")
+        finally:
+            policy.follow(path, version, keeps_optimiser=True)
+        self._repeated, self._has_followed = version.step, True
+        return notes
 
-    def _audit(self, step: StepInput) -> tuple[tuple[float, ...], ...]:
+    def _audit(self, number: int, step: StepInput, old: OldWeights) -> messages.Audited:
         self._check_parent(step)
         with self._policy.at_work():
-            return self._in_memory(lambda recipe: check_draws(self._policy, step, recipe, self._recipe.swarm_id))
+            found = self._in_memory(lambda recipe: check_draws(self._policy, step, recipe, self._recipe.swarm_id, old))
+        versions = {version for group in step.groups for version in group.versions}
+        return messages.Audited(number, found, tuple(each for each in versions if old.nearest(each).hash != each.hash))
 
     def _check_parent(self, step: StepInput) -> None:
         held = self._policy.version

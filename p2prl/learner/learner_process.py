@@ -74,9 +74,9 @@ def main(fd: int) -> int:
         num_ranks = team.size if team else setup.num_ranks or max(1, torch.cuda.device_count())
         if setup.rank and team:  # the first process may be gone in the middle of a step, and its machine with it
             cluster.on_hangup(pipe.detach(), lambda: os._exit(1))
+        setup = msgspec.structs.replace(setup, num_ranks=num_ranks)
         if setup.rank or num_ranks == 1:
             return serve(pipe, setup, None)
-        setup = msgspec.structs.replace(setup, num_ranks=num_ranks)
         others = OtherRanks(setup, team)
         try:
             return serve(pipe, msgspec.structs.replace(setup, place=others.place), others)

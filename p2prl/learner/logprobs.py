@@ -1,4 +1,4 @@
-"""Log-probs of the answers' tokens under the policy in training, and under a proximal policy before it.
+"""Log-probs of the answers' tokens under the policy in training, under a proximal policy before it, and under version 0.
 
 In: a policy, rows, which of them. Out: log-probs and entropies [N, A], 0 where the mask is off; `prox_logp` [B, A],
 without gradient, for objectives that bound their step by it.
@@ -6,6 +6,8 @@ without gradient, for objectives that bound their step by it.
 Invariant: at ages 0 and 1 the interpolated proximal policy is the sampler.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 import torch
@@ -46,13 +48,42 @@ def interpolate_prox(batch: Batch, logp: Tensor) -> Batch:
     return replace(batch, prox_logp=share * q + (1 - share) * p)
 
 
-@torch.no_grad()
 def recompute_prox(policy: Policy, rows: Rows, budget: int) -> Rows:
     """Add the parent's log-probs as proximal policy, in micro-batches of at most `budget` padded tokens.
 
     The whole batch gets them before it is split, so that m2po can rank all of its tokens.
     """
-    prox = torch.zeros(rows.batch.mask.shape)
-    for picked in rows.micro_batches(budget):
-        prox[picked] = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp.cpu()
-    return replace(rows, batch=replace(rows.batch, prox_logp=prox).prepare())
+    return replace(rows, batch=replace(rows.batch, prox_logp=all_logprobs(policy, rows, budget)).prepare())
+
+
+def with_base(policy: Policy, rows: Rows, budget: int) -> Rows:
+    """Add the log-probs of version 0."""
+    with _as_base(policy):
+        return replace(rows, batch=replace(rows.batch, base_logp=all_logprobs(policy, rows, budget)))
+
+
+@torch.no_grad()
+def all_logprobs(policy: Policy, rows: Rows, budget: int) -> Tensor:
+    """Return the log-probs [B, A] of all rows, on the CPU."""
+    found = torch.zeros(rows.batch.mask.shape)
+    for picked in rows.micro_batches(budget, policy.shares_prompts):
+        found[picked] = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp.cpu()
+    return found
+
+
+@contextmanager
+def _as_base(policy: Policy) -> Iterator[None]:
+    """Within, the module runs on version 0. Its weights take half of the memory that the gradient takes afterwards."""
+
+    def put(values: list[Tensor]) -> None:
+        for parameter, value in zip(policy.trained, values, strict=True):
+            parameter.data = value
+        for adapter in policy.adapters.values():
+            adapter.update()
+
+    own = dict(zip(policy.shapes, (each.data for each in policy.trained), strict=True))
+    try:
+        put([torch.zeros_like(each) if policy.adapters else policy.bases[name].to(each) for name, each in own.items()])
+        yield
+    finally:
+        put(list(own.values()))

@@ -1,7 +1,8 @@
 """The records that the leader and the other learners exchange about one step's gradient. No torch, no I/O.
 
 A lot is some whole groups of the step; a part is the gradient of a lot, with all that the leader needs besides. A learner
-calls `lot` for work, and `part` when it has done it; the leader pulls the part's file by the stream `gradient`.
+calls `lot` for work, `busy` while it computes, and `part` when it is done; the leader pulls the part's file by the stream
+`gradient`. A new leader calls `held`. The standby calls `checkpoint`, and pulls its file by the stream `optimiser`.
 """
 
 from typing import Annotated
@@ -10,9 +11,11 @@ from msgspec import Meta
 
 from p2prl.records import Count, Hash, Name, Version, Wire
 
-LOT, PART, GRADIENT = "lot", "part", "gradient"  # names of the calls and of the stream
+LOT, BUSY, PART, HELD, CHECKPOINT = "lot", "busy", "part", "held", "checkpoint"
+GRADIENT, OPTIMISER = "gradient", "optimiser"
 WAIT_S = 2.0  # that the leader keeps an idle learner waiting for work
 MAX_LOT = 256  # groups
+MAX_LOTS = 64  # that a member brings to a new leader
 GroupIds = Annotated[tuple[Hash, ...], Meta(max_length=MAX_LOT)]
 
 
@@ -20,6 +23,13 @@ class LotRequest(Wire, frozen=True):
     """Asks for work on the version whose manifest is `parent_id`, which the caller has loaded."""
 
     parent_id: Hash
+    stops_drawing: bool = False  # for a lot: the caller's engine and learner take turns on one GPU
+
+
+class HeldLots(Wire, frozen=True):
+    """The lots on the requested version that a member has computed, or is computing."""
+
+    lots: Annotated[tuple[GroupIds, ...], Meta(max_length=MAX_LOTS)]
 
 
 class Lot(Wire, frozen=True):

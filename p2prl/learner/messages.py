@@ -6,7 +6,7 @@ In: `Setup` first, then requests with an id. Out: `Ready` first, then one reply 
 import msgspec
 
 from p2prl.records import Hash, Version
-from p2prl.step_records import StepInput, StepReport
+from p2prl.step_records import DeltaBase, StepInput, StepReport
 
 # Of the learner process: glibc gives large tensors back at once, which takes a fifth less memory and little time.
 ENVIRON = {"MALLOC_MMAP_THRESHOLD_": str(2**20), "MALLOC_TRIM_THRESHOLD_": str(2**20)}
@@ -34,12 +34,16 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
 
 
 class Follow(msgspec.Struct, frozen=True, tag=True):
-    """Load the version whose weights are at `path`. With the step that made it, the optimiser goes on."""
+    """Load the version whose weights are at `path`. With the `steps` that led to it, the optimiser goes on.
+
+    `copied` names a checkpoint of the leader to begin with.
+    """
 
     id: int
     path: str
     version: Version
-    step: StepInput | None = None
+    steps: tuple[StepInput, ...] = ()
+    copied: Version | None = None
 
 
 class Train(msgspec.Struct, frozen=True, tag=True):
@@ -66,10 +70,11 @@ class Check(msgspec.Struct, frozen=True, tag=True):
 
 
 class Audit(msgspec.Struct, frozen=True, tag=True):
-    """Find out whether the answers of a step's groups were drawn as the recipe dictates, by the loaded version."""
+    """Find out whether the answers of a step's groups were drawn as the recipe dictates. `states`: of older versions."""
 
     id: int
     step: StepInput
+    states: tuple[DeltaBase, ...] = ()
 
 
 class Checkpoint(msgspec.Struct, frozen=True, tag=True):
@@ -105,10 +110,11 @@ class Trained(msgspec.Struct, frozen=True, tag=True):
 
 
 class Audited(msgspec.Struct, frozen=True, tag=True):
-    """The evidence against each answer, by group; see `draw_check`."""
+    """The evidence against each answer, by group; see `draw_check`. Other weights stood in for the `missing` versions."""
 
     id: int
     evidence: tuple[tuple[float, ...], ...]
+    missing: tuple[Version, ...] = ()
 
 
 class Untrainable(msgspec.Struct, frozen=True, tag=True):

@@ -11,7 +11,7 @@ import torch
 
 from p2prl.errors import BatchError, ConfigError
 from p2prl.learner.logprobs import interpolate_prox
-from p2prl.objectives.batch import Batch
+from p2prl.objectives.batch import Batch, segment_log_ratio
 from p2prl.objectives.objective import Objective
 from p2prl.objectives.registry import find_objective
 from p2prl.recipe import Recipe
@@ -20,6 +20,8 @@ from p2prl.recipe import Recipe
 def recipe_objective(recipe: Recipe) -> Objective:
     section = recipe.objective
     found = find_objective(section.name)
+    if section.step_size == "segments":
+        found = found.with_log_weights(lambda batch, logp, _: segment_log_ratio(batch, logp))
     own = {"clip": section.clip, "baseline": section.baseline, "max_length": recipe.most_drawn}
     given = {name: None if value == "none" else value for name, value in section.options.items()}
     return found.with_options({name: value for name, value in own.items() if name in found.options} | given)

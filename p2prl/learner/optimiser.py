@@ -10,6 +10,7 @@ lies halfway between two bf16 numbers: there it may be off by one unit in the la
 """
 
 from collections.abc import Iterator, Mapping
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -33,11 +34,14 @@ class HalfStep(LearnerError):
 class Optimiser:
     def __init__(self, trained: Mapping[str, Tensor], learner: LearnerSection, device: torch.device) -> None:
         self._trained, self._learner, self._device = trained, learner, device
-        self._rest = {
-            name: torch.zeros(value.shape, dtype=torch.int16, device=device) for name, value in trained.items()
-        }
         self._averages: dict[str, tuple[Tensor, Tensor]] = {}  # none before the first step
         self.num_steps = 0
+
+    @cached_property
+    def _rest(self) -> dict[str, Tensor]:
+        """Allocated at its first use: a member of a committee makes no steps."""
+        zeros = partial(torch.zeros, dtype=torch.int16, device=self._device)
+        return {name: zeros(value.shape) for name, value in self._trained.items()}
 
     def master(self, name: str) -> Tensor:
         """Return a copy of a float32 master, on the parameter's device."""

@@ -9,7 +9,6 @@ import os
 import socket
 import subprocess
 import sys
-import tempfile
 from contextlib import suppress
 
 import msgspec
@@ -18,6 +17,7 @@ from p2prl.errors import LearnerError
 from p2prl.learner import messages
 from p2prl.learner.cluster import Cluster, on_hangup
 from p2prl.learner.optimiser import HalfStep
+from p2prl.owned_folder import OwnedFolder
 from p2prl.pipes import BlockingPipe, PipeClosed
 
 END_S = 5.0  # for a process to end by itself
@@ -26,7 +26,7 @@ END_S = 5.0  # for a process to end by itself
 class OtherRanks:
     def __init__(self, setup: messages.Setup, cluster: Cluster | None) -> None:
         """Start them, or wait for those that torchrun started. `setup` is the first one's."""
-        self._folder = tempfile.TemporaryDirectory(prefix="p2prl-learner-")
+        self._folder = OwnedFolder()
         self._processes: list[subprocess.Popen] = []
         self._is_ending = False
         if cluster is None:

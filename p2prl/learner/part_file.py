@@ -28,6 +28,7 @@ from p2prl.learner.part_check import difference
 from p2prl.learner.part_size import HEADER_BYTES
 from p2prl.learner.policy import Policy
 from p2prl.learner.step_metrics import summary
+from p2prl.objectives.batch import num_segments
 from p2prl.objectives.ess import EssState
 from p2prl.recipe_sections import LearnerSection
 from p2prl.step_records import StepInput
@@ -78,23 +79,22 @@ def merge_files(policy: Policy, step: StepInput, learner: LearnerSection) -> Par
     if bad:
         raise BadParts(bad)
     merged = merge(parts)
-    return replace(merged, gradient=gradient if merged.num_answers else [])
+    return replace(merged, gradient=gradient if merged.num_answers else [], share=learner.part_share)
 
 
 def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: LearnerSection) -> None:
     """Compare a part with the one that was computed here. Raises BadParts, with the part as number 0."""
-    again = path.with_name(f"{path.name}-again")
-    write(again, mine, lot, learner)
-    rows, found = collate(lot, learner.max_age, policy.vocab_size), []
+    if mine.faults:
+        raise LearnerError(mine.faults[0])
+    gradient = [torch.zeros_like(value) for value in mine.gradient]
+    if mine.gradient:
+        sparse_gradient.thin(mine.gradient, learner.part_share, learner.part_bits)
     try:
-        for each in (path, again):
-            gradient = [torch.zeros(shape, device=policy.device) for shape in policy.shapes.values()]
-            found.append(replace(_read(each, lot, rows, gradient, learner), gradient=gradient))
-        wrong = difference(*found)
+        theirs = _read(path, lot, collate(lot, learner.max_age, policy.vocab_size), gradient, learner)
+        is_wide = learner.compute == "float32" and not policy.adapters
+        wrong = difference(replace(theirs, gradient=gradient), mine, is_wide)
     except BadRecord as error:
         wrong = str(error)
-    finally:
-        again.unlink()
     if wrong:
         raise BadParts({0: wrong})
 
@@ -132,5 +132,6 @@ def _check(head: PartHead, part: Part, rows: Rows) -> None:
         raise BadRecord("it has numbers that are not finite")
     top, total, squares, num = head.ess_weights
     is_possible = math.isfinite(top) and 1 <= squares <= total + _ROUNDING <= num + 2 * _ROUNDING
-    if num != part.num_answers or not (is_possible or (top, total, squares) == (-math.inf, 0, 0)):
+    counts = part.num_answers, int(num_segments(rows.batch).sum())
+    if num not in counts or not (is_possible or (top, total, squares) == (-math.inf, 0, 0)):
         raise BadRecord("its effective sample size is impossible")

@@ -16,7 +16,12 @@ def num_sent(num_values: int, share: float) -> int:
 
 def max_part_bytes(num_values: int, share: float, bits: int) -> int:
     """Return the limit for the bytes of a part."""
+    return HEADER_BYTES + gradient_bytes(num_values, share, bits)
+
+
+def gradient_bytes(num_values: int, share: float, bits: int) -> int:
+    """Return the most bytes of a thinned gradient."""
     num = num_sent(num_values, share)
     density = min(1.0, num / max(1, num_values))
     of_places = -math.log2(density) + 1.5  # bits an entry; 1.44 for places at random
-    return HEADER_BYTES + math.ceil(_SLACK * num * (of_places + bits + 0.2) / 8)
+    return math.ceil(_SLACK * num * (of_places + bits + 0.2) / 8)

@@ -58,16 +58,16 @@ class Policy:
         ranks: Ranks | None = None,
         packs: bool = False,
     ) -> None:
-        """`bases`: the module's weights, where another copy lies, for LoRA. `device`: see `at_work`. `packs`: see `adapt`."""
+        """`bases`: the module's weights, where another copy lies. `device`: see `at_work`. `packs`: see `adapt`."""
         self.module, self.version, self._learner = module, version, learner
-        self.ranks = ranks or Ranks()
+        self.ranks, self.bases = ranks or Ranks(), bases or {}
         embeddings: Any = module.get_input_embeddings()  # pyright: ignore[reportCallIssue]
         self.vocab_size: int = embeddings.num_embeddings
+        self._takes_positions = "logits_to_keep" in inspect.signature(module.forward).parameters
         # False where each row must be one whole answer, as score norms need, or where layers keep no keys and values.
-        self.shares_prompts = not learner.gradient_checkpointing
+        self.shares_prompts = self._takes_positions and not learner.gradient_checkpointing
         if learner.gradient_checkpointing:
             _checkpoint_layers(module)
-        self._takes_positions = "logits_to_keep" in inspect.signature(module.forward).parameters
         self.adapters: dict[str, Adapter] = {}
         # The roundings of the masters, under their names in the version's file; backward passes leave gradients there.
         self._trained: dict[str, torch.nn.Parameter] = dict(module.named_parameters())
@@ -76,7 +76,7 @@ class Policy:
             for value in module.parameters():
                 value.copy_(value.bfloat16())
         if lora is not None:
-            self.adapters = adapt(module, lora, bases or {}, packs)
+            self.adapters = adapt(module, lora, self.bases, packs)
             self._trained = {name + half: value for name, each in self.adapters.items() for half, value in each.halves}
         self._take_float32_gradients()
         self.head = Head(module)
@@ -97,8 +97,8 @@ class Policy:
         source, version = recipe.model.source, Version(0, 0, bytes.fromhex(recipe.model.hash))
         module = load_narrow(source, cache)
         packs = device == "cuda" and source.endswith(ROUNDED) and find_spec("bitsandbytes") is not None
-        bases = map_state(prepare(source, cache, lambda _: None).weights) if lora_of(recipe.learner) else None
-        if device == "cuda" and bases is None:
+        bases = map_state(prepare(source, cache, lambda _: None).weights) if recipe.needs_base else None
+        if device == "cuda" and not lora_of(recipe.learner):
             num_values = sum(value.numel() for value in module.parameters())
             state_bytes = OPTIMISER_BYTES / (ranks.count if ranks else 1)
             rests |= torch.cuda.mem_get_info()[0] < (BYTES + state_bytes) * num_values

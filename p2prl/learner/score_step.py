@@ -45,7 +45,7 @@ def scored_step(
         norm[rows], logp[rows] = done.norms.to(norm.dtype), done.logp.to(logp.dtype)
 
     leaf = logp.clone().requires_grad_()
-    loss, metrics = loss_of(replace(batch, score_norm=norm), leaf)
+    loss, metrics = loss_of(replace(batch, score_norm=norm, entropy=entropy), leaf)
     loss.backward()
     assert leaf.grad is not None and done is not None
     weight = leaf.grad.sum(1) / batch.length

@@ -6,6 +6,7 @@ Invariant: values and gradients are those of one plain pass over whole rows, up 
 prompt's keys and values don't depend on what follows, and the gradients of all its answers add up in them.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -13,6 +14,28 @@ from torch import Tensor
 
 _MIN_COLUMNS = 16
 _MIN_SAVING = 0.25  # of all tokens; below it the second pass costs more than it saves
+_KEYS_AND_VALUES = 0.1  # of a token's memory in a pass: each answer has a copy of its prompt's
+
+
+def cheaper_passes(
+    given: list[list[int]], budget: int, group: Sequence[int], prompt: Sequence[int], length: Sequence[int]
+) -> list[list[int]]:
+    """Return passes that keep the rows of a group together, unless the `given` ones have fewer tokens."""
+
+    def tokens(rows: list[int]) -> float:
+        shared, whole = min(prompt[row] for row in rows) - 1, len(rows) * max(length[row] for row in rows)
+        saved = (len(rows) - len({group[row] for row in rows})) * shared
+        pays = shared >= _MIN_COLUMNS and saved >= _MIN_SAVING * whole
+        return whole - pays * (1 - _KEYS_AND_VALUES) * saved
+
+    if len(given) < 2 or max(prompt) <= _MIN_COLUMNS:
+        return given
+    passes: list[list[int]] = []
+    for row in sorted(range(len(group)), key=lambda row: (prompt[row], group[row], -length[row])):
+        if not passes or tokens([*passes[-1], row]) > budget:
+            passes.append([])
+        passes[-1].append(row)
+    return min(given, passes, key=lambda each: sum(map(tokens, each)))
 
 
 def distinct_rows(ids: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:

@@ -3,8 +3,9 @@
 In: the tensors of a gradient; to decode, bytes from any peer. Out: bytes; a gradient to which they were added.
 
 The tensors are one long row of values. Of these, `share` are sent: gaps between their places and their signs as in a
-version's delta, magnitudes as multiples of a step, which is common to BLOCK entries. Nothing is held back for a later
-gradient: what is left out would be the gradient of an older policy, and that made training worse.
+version's delta, magnitudes as multiples of a step, which is common to BLOCK entries. Entries that round to 0 are left out.
+Nothing is held back for a later gradient: what is left out would be the gradient of an older policy, and that made
+training worse.
 
 Invariants: whatever the bytes, `add` adds finite numbers at existing places, each at most once, or raises BadRecord; it
 allocates by what the recipe allows, not by what the bytes claim.
@@ -44,21 +45,35 @@ def encode(gradient: Sequence[Tensor], share: float, bits: int) -> bytes:
 
 def add(data: memoryview, gradient: Sequence[Tensor], share: float, bits: int) -> None:
     """Add an encoded gradient to `gradient`, which a BadRecord leaves partly changed."""
-    ends = np.cumsum([value.numel() for value in gradient])
-    left, before = num_sent(int(ends[-1]), share), -1
+    num_values = sum(value.numel() for value in gradient)
+    left, before = num_sent(num_values, share), -1
     while data:
         (num,) = _HEAD.unpack(take(data, _HEAD.size))
         if not 0 < num <= min(left, _RUN):
             raise BadRecord("a part has more entries than the recipe allows")
         places, values, data = _decode_run(data[_HEAD.size :], num, before, 2 ** (bits - 1) - 1)
         left, before = left - num, int(places[-1])
-        if before >= ends[-1]:
+        if before >= num_values:
             raise BadRecord("a part has an entry past the end of the gradient")
-        bounds = np.searchsorted(places, [0, *ends])
-        for number in np.flatnonzero(np.diff(bounds)):
-            of_tensor, flat = slice(bounds[number], bounds[number + 1]), gradient[number].view(-1)
-            index = torch.from_numpy(places[of_tensor] - (ends[number] - len(flat))).to(flat.device)
-            flat[index] += torch.from_numpy(values[of_tensor]).to(flat.device)
+        _add_at(gradient, places, values)
+
+
+def thin(gradient: Sequence[Tensor], share: float, bits: int) -> None:
+    """Leave of a gradient what `encode` and `add` would, in place."""
+    places, values = _largest(gradient, num_sent(sum(value.numel() for value in gradient), share))
+    for value in gradient:
+        value.zero_()
+    steps, magnitudes = _rounded(values, 2 ** (bits - 1) - 1)
+    _add_at(gradient, places, np.sign(values) * np.repeat(steps, BLOCK)[: len(values)] * magnitudes)
+
+
+def _add_at(gradient: Sequence[Tensor], places: np.ndarray, values: np.ndarray) -> None:
+    ends = np.cumsum([value.numel() for value in gradient])
+    bounds = np.searchsorted(places, [0, *ends])
+    for number in np.flatnonzero(np.diff(bounds)):
+        of_tensor, flat = slice(bounds[number], bounds[number + 1]), gradient[number].view(-1)
+        index = torch.from_numpy(places[of_tensor] - (ends[number] - len(flat))).to(flat.device)
+        flat[index] += torch.from_numpy(values[of_tensor]).to(flat.device)
 
 
 # -- choice ---------------------------------------------------------------------------------------------------------
@@ -102,27 +117,42 @@ def _keys(values: Tensor) -> Tensor:
 # -- bytes ----------------------------------------------------------------------------------------------------------
 
 
-def _encode_run(places: np.ndarray, before: int, values: np.ndarray, top: int) -> bytes:
-    gaps = np.diff(places, prepend=before) - 1
-    if gaps.max() > delta_integers.MAX_NUMBER:
-        raise LearnerError("the gradient has more than 2**31 zeros in a row, which can't be sent")
+def _rounded(values: np.ndarray, top: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the step of each block, and the magnitudes as its multiples."""
     steps = np.maximum.reduceat(np.abs(values), np.arange(0, len(values), BLOCK)) / np.float32(top)
     steps = np.maximum(steps, np.finfo(np.float32).tiny)
-    magnitudes = np.rint(np.abs(values) / np.repeat(steps, BLOCK)[: len(values)]).astype(np.uint8)
-    symbols, bits = delta_integers.symbols_of(gaps, values < 0)
-    coded = delta_entropy.encode(np.concatenate([symbols, magnitudes]), _contexts(len(places)), 2)
-    return _HEAD.pack(len(places)) + steps.astype("<f4").tobytes() + coded + bits
+    return steps, np.rint(np.abs(values) / np.repeat(steps, BLOCK)[: len(values)]).astype(np.uint8)
+
+
+def _encode_run(places: np.ndarray, before: int, values: np.ndarray, top: int) -> bytes:
+    steps, magnitudes = _rounded(values, top)
+    kept = magnitudes > 0
+    kept[::BLOCK] = kept[-1] = True  # no block is empty, and the next run begins at the last place
+    counts = np.add.reduceat(kept, np.arange(0, len(kept), BLOCK), dtype=np.int64)
+    gaps = np.diff(places[kept], prepend=before) - 1
+    if gaps.max() > delta_integers.MAX_NUMBER:
+        raise LearnerError("the gradient has more than 2**31 zeros in a row, which can't be sent")
+    symbols, bits = delta_integers.symbols_of(gaps, values[kept] < 0)
+    coded = delta_entropy.encode(np.concatenate([symbols, magnitudes[kept]]), _contexts(len(gaps)), 2)
+    blocks = steps.astype("<f4").tobytes() + (counts - 1).astype(np.uint8).tobytes()
+    return _HEAD.pack(len(places)) + blocks + coded + bits
 
 
 def _decode_run(data: memoryview, num: int, before: int, top: int) -> tuple[np.ndarray, np.ndarray, memoryview]:
     num_steps = -(-num // BLOCK)
     steps = np.frombuffer(take(data, 4 * num_steps), "<f4").astype(np.float32)
-    symbols, data = delta_entropy.decode(data[4 * num_steps :], _contexts(num), 2)
+    counts = np.frombuffer(take(data[4 * num_steps :], num_steps), np.uint8).astype(np.int64) + 1
+    if counts.sum() > num:
+        raise BadRecord("a part has more entries than it says")
+    num = int(counts.sum())
+    symbols, data = delta_entropy.decode(data[5 * num_steps :], _contexts(num), 2)
     gaps, is_negative, data = delta_integers.numbers_of(symbols[:num], data)
     magnitudes = symbols[num:]
-    if magnitudes.max() > top or not (np.isfinite(steps * np.float32(top)) & (steps >= 0)).all():
+    with np.errstate(over="ignore"):  # infinite values are refused here
+        are_finite = np.isfinite(steps * np.float32(top))
+    if magnitudes.max() > top or not (are_finite & (steps >= 0)).all():
         raise BadRecord("a part has a value that is too large")
-    values = np.repeat(steps, BLOCK)[:num] * magnitudes
+    values = np.repeat(steps, counts) * magnitudes
     return before + np.cumsum(gaps + 1), np.where(is_negative, -values, values), data
 
 

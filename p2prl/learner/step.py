@@ -9,6 +9,7 @@ a gradient or a rho that is not finite skips the step, is reported, and leaves t
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -16,19 +17,23 @@ from torch import Tensor
 from p2prl.errors import BatchError
 from p2prl.learner.collate import Rows
 from p2prl.learner.gradient_parts import Part
-from p2prl.learner.logprobs import TokenLogprobs, interpolate_prox, recompute_prox, token_logprobs
+from p2prl.learner.logprobs import TokenLogprobs, interpolate_prox, recompute_prox, token_logprobs, with_base
 from p2prl.learner.objective_options import recipe_objective
 from p2prl.learner.pass_size import long_enough_for
 from p2prl.learner.policy import Policy
 from p2prl.learner.score_norms import ScoreNorms
 from p2prl.learner.score_step import scored_step
 from p2prl.learner.step_metrics import driving_ess, step_metrics, summary, with_sums
-from p2prl.learner.step_size import gradient_factor, remaining_share, unsolved_share
+from p2prl.learner.step_size import gradient_factor, remaining_share, thinned_factor, unsolved_share
 from p2prl.objectives.batch import Batch
 from p2prl.objectives.ess import lr_multiplier, usable_rho_on
-from p2prl.objectives.objective import Loss
+from p2prl.objectives.objective import Loss, Objective, token_mean, within_answer
+from p2prl.objectives.penalties import base_kl, entropy_gap
 from p2prl.recipe import Recipe
+from p2prl.recipe_sections import ObjectiveSection
 from p2prl.records import FreshEss
+
+LossOf = Callable[[Batch, Tensor], Loss]
 
 
 @dataclass(frozen=True)
@@ -49,21 +54,24 @@ def compute_part(policy: Policy, rows: Rows, recipe: Recipe) -> Part:
         return part
     if recipe.objective.prox == "recompute":
         rows = recompute_prox(policy, rows, budget)
+    if recipe.objective.kl_base:
+        rows = with_base(policy, rows, budget)
+    loss_of = partial(_summed_loss, objective, recipe.objective)
+    try:
+        if _skips_equal(objective, recipe):
+            part, rows = _measure_equal(policy, part, rows, recipe, loss_of)
+        return _with_gradient(policy, part, rows, recipe, loss_of)
+    except BatchError as error:  # log-probs that are not finite
+        return replace(part, faults=(str(error),))
 
-    def loss_of(batch: Batch, logp: Tensor) -> Loss:
-        """Return the loss as a sum: its divisor is known when all parts are merged."""
-        if recipe.objective.prox == "a3po":
-            batch = interpolate_prox(batch, logp)
-        loss, metrics = objective(batch, logp)
-        return loss * (batch.num_answers if objective.per == "answer" else batch.num_tokens), metrics
 
-    if recipe.learner.fill_step:
-        part, rows = _measure_equal(policy, part, rows, recipe, loss_of)
+def _with_gradient(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_of: LossOf) -> Part:
+    objective, budget = recipe_objective(recipe), recipe.learner.micro_batch_tokens
     norms = ScoreNorms(policy.module, policy.head) if objective.needs_score_norms else None
     if norms:
         batches = rows.group_batches(budget, long_enough_for(policy.module, policy.device.type))
     else:
-        batches = [[picked] for picked in rows.micro_batches(budget)]
+        batches = [[picked] for picked in rows.micro_batches(budget, policy.shares_prompts)]
     shares_prompts = policy.shares_prompts
     policy.shares_prompts = shares_prompts and norms is None
     policy.zero_gradient()
@@ -73,7 +81,7 @@ def compute_part(policy: Policy, rows: Rows, recipe: Recipe) -> Part:
             batch = rows.batch.split(picked).to(policy.device)
             if norms is None:
                 tokens = token_logprobs(policy, rows, batch, picked)
-                loss = loss_of(batch, tokens.logp)
+                loss = loss_of(replace(batch, entropy=tokens.entropy), tokens.logp)
                 loss[0].backward()
             else:
 
@@ -83,20 +91,41 @@ def compute_part(policy: Policy, rows: Rows, recipe: Recipe) -> Part:
                 tokens, loss = scored_step(norms, run, batch, [len(piece) for piece in pieces], loss_of)
             part = with_sums(part, batch, tokens, loss, objective)
         return replace(part, gradient=policy.take_gradient())
-    except BatchError as error:  # log-probs that are not finite
-        return replace(part, faults=(str(error),))
     finally:
         policy.shares_prompts = shares_prompts
         policy.zero_gradient()
 
 
+def _summed_loss(objective: Objective, section: ObjectiveSection, batch: Batch, logp: Tensor) -> Loss:
+    """Return the loss with the recipe's penalties as a sum: its divisor is known when all parts are merged."""
+    if section.prox == "a3po":
+        batch = interpolate_prox(batch, logp)
+    loss, metrics = objective(batch, logp)
+    loss = loss * (batch.num_answers if objective.per == "answer" else batch.num_tokens)
+    penalties = {}
+    if section.kl_base:
+        penalties["token_kl_base"] = section.kl_base, base_kl(batch, logp)
+    if section.entropy_floor:
+        penalties["token_entropy_gap"] = section.entropy_weight, entropy_gap(batch, logp, section.entropy_floor)
+    for name, (weight, terms) in penalties.items():
+        loss = loss + weight * (within_answer(batch, terms) if objective.per == "answer" else terms).sum()
+        metrics = metrics | {name: token_mean(batch, terms.detach()).item()}
+    return loss, metrics
+
+
+def _skips_equal(objective: Objective, recipe: Recipe) -> bool:
+    """Whether groups with equal rewards get no backward pass: the recipe says so, or they are known to have no gradient."""
+    if recipe.objective.kl_base or recipe.objective.entropy_floor:
+        return False
+    is_default = objective.name == "gepo_vcpo" and not (objective.options["kl"] or objective.needs_score_norms)
+    return is_default or recipe.learner.fill_step
+
+
 @torch.no_grad()
-def _measure_equal(
-    policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_of: Callable[[Batch, Tensor], Loss]
-) -> tuple[Part, Rows]:
+def _measure_equal(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_of: LossOf) -> tuple[Part, Rows]:
     """Measure the groups whose rewards are all equal, and return the rows of the others, which have a gradient."""
     equal, objective = rows.batch.group_spread == 0, recipe_objective(recipe)
-    for picked in rows.only(equal).micro_batches(recipe.learner.micro_batch_tokens):
+    for picked in rows.only(equal).micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts):
         batch = rows.batch.split(picked).to(policy.device)
         tokens = token_logprobs(policy, rows, batch, picked)
         part = with_sums(part, batch, tokens, loss_of(batch, tokens.logp), objective)
@@ -118,8 +147,10 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
     divisor = max(part.num_answers if per == "answer" else part.num_tokens, 1)
     norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in part.gradient]
     norm = math.hypot(*norms) / divisor
-    unsolved = unsolved_share(part.sums.get("solved_groups", 0.0), part.num_groups) if section.step_unsolved else 1.0
+    solved_from = section.solved_from(part.maxima.get("reward_max", 0.0))
+    unsolved = unsolved_share(part.lowest, solved_from) if section.step_unsolved else 1.0
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
+    rate *= thinned_factor(part.share)
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
     skipped = _reason_to_skip(part, rho, norm)
@@ -131,6 +162,7 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
         "lr": rate,
         "lr_multiplier": multiplier,
         "unsolved_multiplier": unsolved,
+        "solved_groups": float(sum(reward >= solved_from for reward, _ in part.lowest)),
         "grad_norm": norm,
         "grad_multiplier": factor,
         "rho_on": rho_on,

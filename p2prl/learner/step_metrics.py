@@ -20,7 +20,7 @@ from p2prl.objectives.ess import EssState
 from p2prl.objectives.objective import Loss, Objective, Per
 from p2prl.recipe import Recipe
 
-_COUNTS = ("equal_reward_groups", "solved_groups", "dropped_answers")
+_COUNTS = ("equal_reward_groups", "dropped_answers")
 _PER_TOKEN = ("kl", "entropy", "age_mean")
 # Shown under one name, whether the objective clips answers or tokens.
 _CLIPS = ("clip_fraction", "clip_fraction_positive", "clip_fraction_negative", "clip_fraction_fresh")
@@ -31,13 +31,12 @@ def summary(rows: Rows) -> Part:
     batch = rows.batch
     live, reward, fresh = batch.live, batch.reward, batch.mask & (batch.age == 0)
     ages = batch.age[batch.mask].double()
-    groups = [reward[live & (batch.group == number)] for number in torch.unique(batch.group[live])]
+    groups = {int(number): reward[live & (batch.group == number)] for number in torch.unique(batch.group[live])}
     sums = {
         "reward_mean": reward[live].double().sum().item(),
         "age_mean": ages.sum().item(),
         "completion_length": float(batch.mask.sum()),
-        "equal_reward_groups": float(sum(bool((values == values[0]).all()) for values in groups)),
-        "solved_groups": float(sum(bool((values == 1).all()) for values in groups)),
+        "equal_reward_groups": float(sum(bool((values == values[0]).all()) for values in groups.values())),
         "dropped_answers": float(rows.num_dropped + int((~live).sum())),
         "fresh_fraction": float((live & (fresh == batch.mask).all(1)).sum()),
         "fresh_tokens": float(fresh.sum()),
@@ -47,7 +46,8 @@ def summary(rows: Rows) -> Part:
         num_tokens=int(batch.mask.sum()),
         num_groups=len(groups),
         sums=sums,
-        maxima={"age_max": ages.max().item()} if ages.numel() else {},
+        maxima={"age_max": ages.max().item(), "reward_max": reward[live].max().item()} if groups else {},
+        lowest=tuple((values.min().item(), rows.chances.get(number, 1.0)) for number, values in groups.items()),
     )
 
 
@@ -80,7 +80,7 @@ def with_ess(part: Part, batch: Batch, logp: Tensor, objective: Objective) -> Pa
 
 def driving_ess(part: Part, recipe: Recipe) -> EssState:
     """Return the effective sample size that the recipe scales the step by."""
-    return part.ess_weights if recipe.objective.step_size == "weights" else part.ess
+    return part.ess_weights if recipe.objective.step_size in ("weights", "segments") else part.ess
 
 
 def step_metrics(part: Part, per: Per) -> dict[str, float]:

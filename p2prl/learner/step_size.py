@@ -1,4 +1,4 @@
-"""Factors that shorten an optimiser step. Pure functions.
+"""Factors on the length of an optimiser step. Pure functions.
 
 In: counts and norms of the merged step. Out: factors of the learning rate, and of the gradient.
 
@@ -7,10 +7,17 @@ with an unusually large gradient makes an unusually long step. `unsolved_share` 
 `objectives.ess.lr_multiplier` has the factor for stale answers.
 """
 
+import math
+from collections.abc import Sequence
 
-def unsolved_share(num_solved: float, num_groups: int) -> float:
-    """Return the share of groups that still have an answer with a reward below 1."""
-    return 1.0 - num_solved / num_groups if num_groups else 1.0
+
+def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
+    """Return the share of prompts that are not solved, from each group's lowest reward and its prompt's chance.
+
+    A group weighs 1 / chance, so the share stays the same when solved prompts are drawn less.
+    """
+    total = sum(1 / chance for _, chance in lowest)
+    return 1.0 - sum(1 / chance for reward, chance in lowest if reward >= solved_from) / total if total else 1.0
 
 
 def remaining_share(step: int, versions: int) -> float:
@@ -22,3 +29,11 @@ def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: floa
     """Return the factor that clips a gradient to `max_norm`, and to `times` the usual norm where both are above 0."""
     limit = min(max_norm, times * usual_norm or max_norm)
     return min(1.0, limit / (norm + 1e-6))
+
+
+def thinned_factor(share: float) -> float:
+    """Return the factor on the rate of a step whose parts have this share of a gradient: 1 for all of it, 2 from 1 % down.
+
+    Adam moves only the values that got a gradient, so a thinned step is shorter. docs/several-learners.md has the runs.
+    """
+    return min(2.0, 1.0 - math.log10(share) / 2)

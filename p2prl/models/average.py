@@ -1,18 +1,20 @@
-"""Average the weights of several versions.
+"""Average the weights of several versions. No torch, so that the daemon can do it in a thread.
 
-In: state files of one model. Out: a state file with the mean of each weight, summed in float64 and rounded once to bf16.
+In: state files of one model. Out: a state file with the mean of each weight, summed in float64 and rounded to bf16.
 
 Steps at a constant learning rate end in a cloud round a good point. The mean of the last versions is nearer to that point.
 """
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-import torch
+import numpy
 
 from p2prl.models.state import Payload, open_state, require_tensors, write_payloads
-from p2prl.models.tensors import payload_of
+
+_SLICE = 2**16  # values at once
 
 
 def write_average(states: Sequence[Path], target: Path) -> bytes:
@@ -28,12 +30,20 @@ def write_average(states: Sequence[Path], target: Path) -> bytes:
             place = places[number]
 
             def read() -> memoryview:
-                total = torch.zeros(place.shape, dtype=torch.float64)
-                for others, data in files:
-                    content = bytearray(data[others[number].begin : others[number].end])
-                    total += torch.frombuffer(content, dtype=torch.bfloat16).reshape(place.shape)
-                return payload_of(place.name, total / len(files)).read()
+                found = numpy.empty(math.prod(place.shape), "<u2")
+                for first in range(0, len(found), _SLICE):
+                    part = found[first : first + _SLICE]
+                    begins = ((data, others[number].begin + 2 * first) for others, data in files)
+                    part[:] = _mean(data[begin : begin + part.nbytes] for data, begin in begins)
+                return found.data.cast("B")
 
             return Payload(place.name, place.shape, read)
 
         return write_payloads(target, [mean(number) for number in range(len(places))], durable=False)
+
+
+def _mean(contents: Iterable[bytes]) -> numpy.ndarray:
+    """Return the bits of the mean of bf16 arrays, rounded to the nearest even."""
+    values = [(numpy.frombuffer(each, "<u2").astype("<u4") << 16).view("<f4") for each in contents]
+    bits = numpy.mean(values, 0, dtype=numpy.float64).astype("<f4").view("<u4")
+    return (bits + 0x7FFF + (bits >> 16 & 1)) >> 16

@@ -10,7 +10,7 @@ numbers that are not finite are left out, the recipe's fence is longer than any 
 import math
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -27,7 +27,7 @@ BAR = 20  # characters, for a reward of 1
 
 
 class Span(msgspec.Struct, frozen=True):
-    """Consecutive versions. `reward`: mean over their answers; `eval_reward`: the last one measured among them."""
+    """Consecutive versions. `reward`: mean over their answers; `eval_reward`: of the last one that was tried."""
 
     first: int
     last: int
@@ -56,6 +56,8 @@ class Training(msgspec.Struct, frozen=True):
     learners: tuple[tuple[str, int], ...]
     makers: tuple[tuple[str, int], ...]
     spans: tuple[Span, ...]
+    eval_reward: float | None = None  # of this very version, on held-out tasks
+    eval_base: float | None = None  # of the model before any training
 
 
 class Facts(msgspec.Struct, frozen=True):
@@ -69,8 +71,11 @@ class Facts(msgspec.Struct, frozen=True):
     num_averaged: int = 1  # versions
 
 
-def training_of(version: Version, chain: Sequence[Manifest], **recipe: str) -> Training:
-    """`chain`: from the first step to the version, as far as known. `recipe`: fields that come from the recipe."""
+def training_of(version: Version, chain: Sequence[Manifest], scores: Mapping[int, float], **recipe: str) -> Training:
+    """`chain`: from the first step to the version, as far as known. `scores`: rewards on held-out tasks by step.
+
+    `recipe`: fields that come from the recipe.
+    """
     steps = Counter(manifest.learner for manifest in chain)
     makers = Counter(tag for manifest in chain for tag in manifest.makers)
     size = max(1, math.ceil(len(chain) / NUM_SPANS))
@@ -83,23 +88,25 @@ def training_of(version: Version, chain: Sequence[Manifest], **recipe: str) -> T
         num_answers=sum(sum(manifest.group_answers) for manifest in chain),
         learners=tuple(sorted(steps.items(), key=lambda item: (-item[1], item[0]))),
         makers=tuple((name_of_digest(tag), number) for tag, number in makers.most_common(MAX_MAKERS)),
-        spans=tuple(_span(chain[begin : begin + size]) for begin in range(0, len(chain), size)),
+        spans=tuple(_span(chain[begin : begin + size], scores) for begin in range(0, len(chain), size)),
+        eval_reward=scores.get(version.step),
+        eval_base=scores.get(0),
         **recipe,
     )
 
 
-def _span(part: Sequence[Manifest]) -> Span:
+def _span(part: Sequence[Manifest], scores: Mapping[int, float]) -> Span:
     pairs = [pair for one in part for pair in zip(one.group_rewards, one.group_answers, strict=False)]
     num_answers = sum(answers for _, answers in pairs)
     total = math.fsum(reward * answers for reward, answers in pairs if math.isfinite(reward))
-    measured = [one.metrics.get("eval_reward", math.nan) for one in part]
+    tried = [one.version.step for one in part if one.version.step in scores]
     return Span(
         first=part[0].version.step,
         last=part[-1].version.step,
         num_groups=sum(len(one.group_ids) for one in part),
         num_answers=num_answers,
         reward=_finite(total / num_answers) if num_answers else None,
-        eval_reward=next((value for value in reversed(measured) if math.isfinite(value)), None),
+        eval_reward=scores[tried[-1]] if tried else None,
         until=_finite(part[-1].published_at),
     )
 

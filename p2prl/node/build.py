@@ -34,6 +34,7 @@ from p2prl.node import disk
 from p2prl.node.base_model import prepare_base
 from p2prl.node.child_processes import make_children
 from p2prl.node.control import Control
+from p2prl.node.data_from_peers import missing, serve_data
 from p2prl.node.loops import Loops
 from p2prl.node.machine_plan import MachinePlan, keep_to, plan_node
 from p2prl.node.model_from_peers import is_wanted, take_from_peers
@@ -195,7 +196,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
     try:
         clock = SystemClock()
         identity, key_file = open_identity(home, recipe)
-        if config.swarm.join and is_wanted(recipe, home):
+        if config.swarm.join and (is_wanted(recipe, home) or missing(recipe, home)):
             inner = make_transport(identity, key_file, config, recipe.swarm_id)
             transport = MeteredTransport(inner, clock, up=config.swarm.up or None, down=config.swarm.down or None)
             await take_from_peers(recipe, home, transport, config.swarm.join)
@@ -223,6 +224,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         parts = open_parts(here, database, model.weights)
         web_socket = listen(config.web.host, config.web.port)
         node = Node(parts, model.vocab_size, database, lock, web_socket, open_log(home), plan)
+        serve_data(here.transport, recipe, home)
         if recipe.model.files:
             folder = model.weights.parent
             serve_model(here.transport, node.loops.follower.weights.served, folder, list_files(folder))

@@ -6,6 +6,8 @@ In: requests from `web/`; one `Status` a second. Out: records, time series, logs
 import asyncio
 from collections.abc import Callable
 
+import msgspec
+
 from p2prl import figures, status
 from p2prl.environments.shown import Reading
 from p2prl.groups.answers import Answers
@@ -14,6 +16,7 @@ from p2prl.node import snapshot
 from p2prl.node.credits import Credits
 from p2prl.node.parts import Parts
 from p2prl.supervisor import Supervisor
+from p2prl.versions.best import find_best
 from p2prl.versions.credit import Credit
 
 LEAVE_S = 10.0  # to finish running work
@@ -24,7 +27,8 @@ class Control:
 
     def __init__(self, parts: Parts, supervisor: Supervisor, stop: Callable[[float], None]) -> None:
         self._parts, self._here, self._supervisor, self.stop = parts, parts.here, supervisor, stop
-        self._series, self._credits = figures.Series(), Credits(parts.versions, parts.here.me)
+        self._series = figures.Series()
+        self._credits = Credits(parts.versions, parts.here.me, parts.here.home.own_manifests)
         self.logs_source: Logs | None = None
         self.find_answers: Callable[[], Answers | None] = lambda: None
         self.origins: dict[str, str] = {}
@@ -44,13 +48,18 @@ class Control:
         return snapshot.peer_rows(self._parts)
 
     def weights(self) -> status.WeightsReport:
-        return snapshot.weights_report(self._parts)
+        report, best = snapshot.weights_report(self._parts), find_best(self._here.home.states)
+        return msgspec.structs.replace(report, best=best and (str(best.version), best.reward))
 
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]:
         return self.logs_source.tail(level, component, since_s, limit) if self.logs_source is not None else []
 
-    async def answers(self, order: str, step: int | None, peer: str, task: str, limit: int) -> Reading:
+    async def answers(
+        self, order: str, step: int | None, peer: str, task: str, limit: int, beside: int | None
+    ) -> Reading:
         answers = self.find_answers()
+        if answers and beside is not None:
+            return await answers.compare(step, beside, task, limit)
         return await answers.read(order, step, peer, task, limit) if answers else Reading(note="the node is starting")
 
     async def credit(self) -> dict[str, Credit]:
@@ -95,5 +104,5 @@ class Control:
             for item in snapshot.find_problems(self._parts, self._supervisor)
         ]
         connected = len(await self._here.transport.peers())
-        checks.append(status.Check(name="peers", message=f"connected to {connected} peers"))
+        checks.append(status.Check(name="peers", message=f"connected to {connected} peer{'s' * (connected != 1)}"))
         return status.DoctorReport(checks=tuple(checks))

@@ -18,6 +18,7 @@ from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.committee import Committee
 from p2prl.learner.helper import Helper
 from p2prl.learner.loop import LearnerLoop
+from p2prl.learner.standby import Standby
 from p2prl.node.parts import Parts
 from p2prl.node.swarm_news import serve_news
 from p2prl.pause import END_S
@@ -52,11 +53,13 @@ class Loops:
     ) -> None:
         self._parts, self._ports, self._threads, self._vocab_size = parts, ports, threads, vocab_size
         here, versions = parts.here, parts.versions
-        self._turns = Turns(has_gpu and here.generates and here.can_learn)
+        self._turns = Turns(has_gpu and here.generates and (here.can_learn or here.offers_to_help))
         self.supervisor = Supervisor(here.clock, here.log)
         records = RecordExchange(here, parts.peers, lambda: versions.head, probe, on_fatal)
         self.peers = PeersLoop(here, parts.peers, records, on_fatal)
         self.follower = Follower(here, parts.peers, versions)
+        self.follower.manifests.chain_check.judges = parts.leadership.judges
+        self.follower.committee = lambda: parts.leadership.members
         self.verdicts = Verdicts(here, parts.peers, parts.leadership, parts.groups)
         self.admission: AdmissionLoop | None = None
         self.exchange: GroupExchange | None = None
@@ -69,6 +72,7 @@ class Loops:
         here, peers, versions, leadership, groups = self._unpacked()
         ports, supervisor, verdicts = self._ports, self.supervisor, self.verdicts
         ready = await ports.environment.start()
+        groups.period = ready.period
         rules = admission.rules_of(
             here.recipe, ready.tokenizer_hash, ready.stop_ids, ready.num_prompts, self._vocab_size
         )
@@ -86,14 +90,8 @@ class Loops:
         supervisor.start("admission", self.admission.run)
         supervisor.start("election", leadership.run)
         shared = self._threads, self._turns
-        if here.offers_to_learn:
-            committee = Committee(here, peers, versions, leadership)
-            helper = Helper(here, versions, leadership, groups, self.exchange)
-            weights, learner = self.follower.weights, ports.learner
-            self.learner = LearnerLoop(
-                here, versions, weights, leadership, groups, verdicts, committee, helper, learner, *shared
-            )
-            supervisor.start("train", partial(self._work, self.learner.run, ports.learner))
+        if here.offers_to_learn or here.offers_to_help:
+            self._start_learner(self.exchange)
         evaluator = Evaluator(
             here, peers, versions, leadership
         )  # also where there is no engine: others try the versions
@@ -111,6 +109,18 @@ class Loops:
         supervisor.start("lag", self._watch_lag)
         supervisor.start("prune", self._prune)
 
+    def _start_learner(self, exchange: GroupExchange) -> None:
+        here, peers, versions, leadership, groups = self._unpacked()
+        helper = Helper(here, leadership, groups, exchange, self._turns)
+        committee = Committee(here, peers, versions, leadership, helper)
+        standby = Standby(here, versions, leadership, groups, helper)
+        owners, process = (versions, self.follower.weights, leadership, groups, self.verdicts), self._ports.learner
+        self.learner = LearnerLoop(here, *owners, committee, helper, standby, process, self._threads, self._turns)
+        self.supervisor.start("train", partial(self._work, self.learner.run, process))
+        if here.offers_to_help:
+            self.supervisor.start("committee", committee.run)
+            self.supervisor.start("standby", standby.run)
+
     async def _work(self, run: Callable[[], Awaitable[None]], process: ChildPort) -> None:
         """Keep a loop running while the node may work. At rest its process ends, so that its memory is free."""
         pause = self._parts.here.pause
@@ -120,7 +130,8 @@ class Loops:
             resting = asyncio.create_task(pause.until(rests=True))
             try:
                 await asyncio.wait({working, resting}, return_when=asyncio.FIRST_COMPLETED)
-                if resting.done():
+                is_urgent = pause.reason == "in_use" and process is self._ports.engine  # a game waits for the GPU
+                if resting.done() and not is_urgent:
                     await asyncio.wait({working}, timeout=GRACE_S)
                 if working.done():
                     await working  # raises its failure

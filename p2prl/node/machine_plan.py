@@ -34,6 +34,7 @@ CHECKPOINT_BYTES = 12  # a trained parameter in a checkpoint: its master and Ada
 KEPT_CHECKPOINTS = 3
 BUS_BYTES = 10e9  # a second between RAM and GPU
 PUBLISH_S = 4.0  # for each GB of a version: hashes and a delta, with two threads
+Fitted = tuple[int, Parts, Parts, str]
 
 
 class Speed(msgspec.Struct, frozen=True):
@@ -99,6 +100,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     no_engine: str
     no_learner: str
     engine: Plan
+    engine_limit: int  # bytes that it must keep to, so that the learner has room beside it; 0: none
     engine_memory: Parts
     learner_memory: Parts
     pass_tokens: int
@@ -111,6 +113,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     disk_bytes: int
     needed_bytes: int  # free memory with which any machine could learn
     learn_speed: int  # tokens a second, 0 where it can't learn
+    only_helps: bool = False  # in a committee: there is no memory for the optimiser
 
     @property
     def role(self) -> str:
@@ -144,26 +147,30 @@ def total_memory(cgroup: Path = CGROUP) -> int:
 def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
     """Plan for this machine."""
     engine, hardware = config.rollout, measure_machine(config)
-    wish = Wish(engine=engine.engine, dtype=engine.dtype, splits=engine.gpus == "all")
+    wish = Wish(engine=engine.engine, dtype=engine.dtype, splits=engine.gpus == "all", max_bytes=engine.memory)
     packs = hardware.machine.device == "cuda" and find_spec("bitsandbytes") is not None
     return make_plan(recipe, msgspec.structs.replace(shape, is_rounded=shape.is_rounded and packs), hardware, wish)
 
 
 def keep_to(plan: MachinePlan, config: NodeConfig) -> NodeConfig:
-    """Give up a role that this machine can't fill, unless the user asked for it.
+    """Give up a role that this machine can't fill, unless the user asked for it, and leave the learner its memory.
 
     Where it can't do anything now, it tries to generate: other programs may free the memory.
     """
-    if "role" in config.node.model_fields_set:
+    if "role" not in config.node.model_fields_set:
+        role = "rollout" if plan.role == "relay" else plan.role
+        config = config.model_copy(update={"node": config.node.model_copy(update={"role": role})})
+    if plan.only_helps and "lead" not in config.learner.model_fields_set:
+        config = config.model_copy(update={"learner": config.learner.model_copy(update={"lead": False})})
+    if not plan.engine_limit or config.node.role != "full":
         return config
-    role = "rollout" if plan.role == "relay" else plan.role
-    return config.model_copy(update={"node": config.node.model_copy(update={"role": role})})
+    return config.model_copy(update={"rollout": config.rollout.model_copy(update={"memory": plan.engine_limit})})
 
 
 def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | None = None) -> MachinePlan:
     wish = msgspec.structs.replace(
         wish or Wish(),
-        group_size=recipe.sampling.group_size,
+        group_size=recipe.sampling.max_group_size,
         max_new_tokens=recipe.longest_answer,
         dictated=recipe.sampling.is_dictated,
         precisions=recipe.sampling.precisions,
@@ -171,15 +178,18 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     sizes = shape.size, shape.num_layers, shape.num_kv_heads, shape.head_dim, shape.max_positions
     shared = shape.num_embedded if shape.is_tied else 0
     model = Model(*sizes, is_folder=shape != BUILTIN, num_shared=shared, num_embedded=shape.num_outside)
-    engine, no_engine = Plan(), ""
-    try:
-        engine = decide(wish, hardware.machine, model)
-    except ConfigError as error:
-        no_engine = str(error)
-    engine_memory = Parts(
-        weights=engine.weights_bytes, cache=engine.cache_bytes, other=overhead(hardware) * bool(engine.engine)
-    )
-    pass_tokens, learner_memory, resting, no_learner = _fit_learner(recipe, shape, hardware, engine_memory)
+    engine, no_engine = _fit_engine(wish, model, hardware)
+    needed, engine_limit = learner_parts(shape, recipe.learner, _least_pass(recipe, shape)).total, 0
+    pass_tokens, learner_memory, resting, no_learner = _fit_learner(recipe, shape, hardware, engine)
+    if no_learner and not no_engine and hardware.machine.device == "cpu":  # an engine with less memory is only slower
+        limit = max(1, hardware.ram_bytes - needed - 2 * overhead(hardware))
+        smaller, too_small = _fit_engine(msgspec.structs.replace(wish, max_bytes=limit), model, hardware)
+        fitted = _fit_learner(recipe, shape, hardware, smaller)
+        if not too_small and not fitted[3]:
+            engine, engine_limit, (pass_tokens, learner_memory, resting, no_learner) = smaller, limit, fitted
+    as_member = _fit_learner(recipe, shape, hardware, engine, leads=False)
+    if only_helps := bool(no_learner) and recipe.learner.committee > 1 and not as_member[3]:
+        pass_tokens, learner_memory, resting, no_learner = as_member
     trained = num_trained(shape, recipe.learner)
     version_bytes = WEIGHT_BYTES * trained
     turn_s = 2 * (resting.total + engine.weights_bytes) / BUS_BYTES if resting.total else 0.0
@@ -192,7 +202,8 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         no_engine=no_engine,
         no_learner=no_learner,
         engine=engine,
-        engine_memory=engine_memory,
+        engine_limit=engine_limit,
+        engine_memory=_engine_parts(engine, hardware),
         learner_memory=learner_memory,
         pass_tokens=pass_tokens,
         resting=resting,
@@ -200,31 +211,46 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         learn_s=learn_s,
         turn_s=turn_s,
         version_bytes=version_bytes,
-        delta_bytes=int(DELTA_SHARE * version_bytes),
+        delta_bytes=int(DELTA_SHARE[recipe.learner.training] * version_bytes),
         disk_bytes=WEIGHT_BYTES * shape.size
         + floor_bytes(version_bytes)
         + KEPT_CHECKPOINTS * CHECKPOINT_BYTES * trained,
-        needed_bytes=learner_parts(shape, recipe.learner, _least_pass(recipe, shape)).total + GPU_OVERHEAD,
+        needed_bytes=needed + GPU_OVERHEAD,
         learn_speed=int(_num_tokens(recipe) / learn_s) if learn_s else 0,
+        only_helps=only_helps,
     )
+
+
+def _fit_engine(wish: Wish, model: Model, hardware: Hardware) -> tuple[Plan, str]:
+    """Return the engine's plan, and "" or why none can run."""
+    try:
+        return decide(wish, hardware.machine, model), ""
+    except ConfigError as error:
+        return Plan(), str(error)
+
+
+def _engine_parts(engine: Plan, hardware: Hardware) -> Parts:
+    other = overhead(hardware) * bool(engine.engine)
+    return Parts(weights=engine.weights_bytes, cache=engine.cache_bytes, other=other)
 
 
 def overhead(hardware: Hardware) -> int:
     return CPU_OVERHEAD if hardware.machine.device == "cpu" else GPU_OVERHEAD
 
 
-def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Parts) -> tuple[int, Parts, Parts, str]:
+def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan, leads: bool = True) -> Fitted:
     """Return the tokens of a pass, the memory for it where it runs and in RAM, and "" or why there is too little."""
     learner, device, other = recipe.learner, hardware.machine.device, overhead(hardware)
-    takes_turns = device != "cpu" and engine.total > 0
+    engine_bytes = _engine_parts(engine, hardware).total
+    takes_turns = device != "cpu" and engine_bytes > 0
     room = hardware.ram_bytes if device == "cpu" else hardware.machine.free_bytes
-    if engine.total:
-        room -= other if takes_turns else engine.total  # an engine that sleeps leaves its context on the GPU
+    if engine_bytes:
+        room -= other if takes_turns else engine_bytes  # an engine that sleeps leaves its context on the GPU
     least = _least_pass(recipe, shape)
     most = min(learner.micro_batch_tokens, long_enough(device, shape.size), _num_tokens(recipe))
     tokens = max(least, most)
     while True:
-        needed = msgspec.structs.replace(learner_parts(shape, learner, tokens), other=other)
+        needed = msgspec.structs.replace(learner_parts(shape, learner, tokens, leads=leads), other=other)
         num_gpus = hardware.num_gpus  # each has all weights, and its part of the optimiser's state
         resting = Parts(weights=num_gpus * needed.weights, optimiser=needed.optimiser) if takes_turns else Parts()
         parts = msgspec.structs.replace(needed, optimiser=0 if takes_turns else needed.optimiser // num_gpus)

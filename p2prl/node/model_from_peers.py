@@ -1,4 +1,4 @@
-"""Take the base model from peers of the swarm, before the node starts.
+"""Take the base model and data files from peers of the swarm, before the node starts.
 
 In: a recipe that names the hash of its model's files, addresses of peers. Out: the model in the home's cache, as
 `models.load.prepare` leaves it, or nothing: then the model comes from its source.
@@ -16,6 +16,7 @@ from pathlib import Path
 from p2prl.errors import ConfigError, PeerError
 from p2prl.foreign_text import escape
 from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, keep_copy, model_folder
+from p2prl.node.data_from_peers import take_data
 from p2prl.node.disk import check_needs, versions_need
 from p2prl.paths import Home
 from p2prl.peers.metered_transport import MeteredTransport
@@ -55,6 +56,9 @@ async def take_from_peers(
     try:
         reports = await transport.join(addresses)
         peers = list(dict.fromkeys([*(each.peer for each in reports if each.peer), *sorted(await transport.peers())]))
+        await take_data(recipe, home, transport, peers, blame, say)
+        if not is_wanted(recipe, home):
+            return False
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.model.files), blame)
         size = files.num_bytes
         check_needs([(home.models, size), versions_need(home.cache, size)])

@@ -32,6 +32,7 @@ def open_parts(here: Here, database: Database, base_path: Path, boot_id: bytes =
     peers = Peers(here, database, boot_id or secrets.token_bytes(8))
     versions = Versions(here, database, base_path)
     restore(here, versions)
+    versions.on_trained = peers.trained
     leadership = Leadership(here, database, peers, versions)
     groups = Groups(here, database, versions)
     if database.notice:

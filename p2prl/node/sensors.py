@@ -34,11 +34,12 @@ THERMOMETERS = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "amdgpu")
 
 
 class CpuTimes(NamedTuple):
-    """Seconds since the machine started; `ours` by process."""
+    """Seconds since the machine started; `ours` by process, `ended` of our processes that are gone."""
 
     whole: float
     busy: float
     ours: dict[int, float]
+    ended: float = 0.0
 
 
 class Sensors:
@@ -55,8 +56,9 @@ class Sensors:
         here = self._here
         try:
             while True:
+                next_at = here.now() + LOOK_S  # nvidia-smi itself watches for a second
                 here.pause.learn(await asyncio.to_thread(self.read, here.pause.limits))
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(max(0.0, next_at - here.now()))
         finally:
             self.save()
 
@@ -85,7 +87,8 @@ class Sensors:
             before, self._cpu, self._cpu_at = self._cpu, measure_cpu(), now
             if others_share(before, self._cpu) > BUSY_CPU:
                 self._used_at, self._used_by = now, "other programs use the processor"
-        if (name := busy_on_gpu(_output("nvidia-smi", "pmon", "-c", "1", "-s", "u"), self._cpu.ours)) is not None:
+        table = _output("nvidia-smi", "pmon", "-c", "1", "-s", "u")
+        if table and (name := busy_on_gpu(table, self._cpu.ours | measure_cpu().ours)) is not None:
             self._used_at, self._used_by = now, f"{name} uses the GPU"
         idle_since = input_ended_at(_output("loginctl", "show-session", "-p", "IdleHint", "-p", "IdleSinceHint"))
         if idle_since is None:
@@ -134,18 +137,21 @@ class Sensors:
 
 def measure_cpu() -> CpuTimes:
     """Read the times of all processors, and those of this process and its children."""
-    times, ours = psutil.cpu_times()._asdict(), {}
+    times, ours, ended = psutil.cpu_times()._asdict(), {}, 0.0
     for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
         with contextlib.suppress(psutil.NoSuchProcess):
             used = process.cpu_times()
             ours[process.pid] = used.user + used.system
+            ended += used.children_user + used.children_system
     whole = sum(value for name, value in times.items() if not name.startswith("guest"))
-    return CpuTimes(whole, whole - times["idle"] - times.get("iowait", 0.0), ours)
+    return CpuTimes(whole, whole - times["idle"] - times.get("iowait", 0.0), ours, ended)
 
 
 def others_share(before: CpuTimes, after: CpuTimes) -> float:
     """Return the share of all processors that other programs used between two measurements."""
     ours = sum(used - before.ours.get(pid, 0.0) for pid, used in after.ours.items())
+    counted = sum(used for pid, used in before.ours.items() if pid not in after.ours)
+    ours += max(0.0, after.ended - before.ended - counted)  # such as the programs that a grader runs
     return (after.busy - before.busy - ours) / max(after.whole - before.whole, 1e-3)
 
 

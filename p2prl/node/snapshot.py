@@ -4,8 +4,6 @@ In: `Parts`, `Loops`. Out: a `Status`, rows of peers, a report on versions, a li
 are made from these records.
 """
 
-import itertools
-from collections import Counter
 from collections.abc import Iterator
 
 import msgspec
@@ -18,11 +16,12 @@ from p2prl.peers.membership import Member
 from p2prl.records import Version
 from p2prl.status import finite, rfc3339
 from p2prl.supervisor import Supervisor
+from p2prl.typed import as_typed
 from p2prl.versions.chain import Needs
 from p2prl.versions.disk_report import Awaited, Holding, holdings
-from p2prl.versions.step_row import groups_by_learner
+from p2prl.versions.evaluation import scores_by_step
+from p2prl.versions.step_row import learner_rows
 
-RECENT_VERSIONS = 32  # that a learner's share of the work is counted over
 MAX_VERSIONS = 32  # in a report, besides older ones that are still on this disk
 FAILURES = {"rollout": "engine_failed", "train": "learner_failed"}  # loop -> code of its failure
 
@@ -123,35 +122,29 @@ def _given(parts: Parts, num_tokens: int) -> status.GivenStatus:
 
 def _training(parts: Parts, metrics: dict[str, float]) -> status.TrainingStatus:
     first, last = parts.versions.tree.first_last_rewards(parts.versions.head_id) or (None, None)
-    evaluations = parts.versions.evaluations
-    evaluation, base = evaluations.newest, (*evaluations.base, *[None] * (1 + evaluations.num_sets))
-    rewards = evaluation.score.rewards[1:] if evaluation else [None] * evaluations.num_sets
+    evaluations, began_at = parts.versions.evaluations, parts.here.measures.step_began_at
+    evaluation, base, unknown = evaluations.newest, evaluations.base, [None] * evaluations.num_sets
+    sets = zip(evaluation.score.sets if evaluation else unknown, base.sets if base else unknown, strict=True)
     return status.TrainingStatus(
         step=parts.versions.head.step,
+        next_s=None if began_at is None else parts.here.now() - began_at,
         reward_mean=metrics.get("reward_mean"),
         reward_first=first,
         reward_last=last,
-        eval_reward=evaluation.score.rewards[0] if evaluation else None,
+        eval_reward=evaluation.score.reward if evaluation else None,
         eval_error=evaluation.score.error if evaluation else None,
         eval_version=str(evaluation.step) if evaluation else "",
         eval_nodes=evaluation.num_nodes if evaluation else 0,
         eval_spread=evaluation.spread if evaluation else 0.0,
-        eval_base=base[0],
-        eval_sets={
-            each.title: (reward, before)
-            for each, reward, before in zip(parts.here.recipe.eval.sets, rewards, base[1:], strict=False)
-        },
+        eval_base=base.reward if base else None,
+        eval_average=evaluations.average,
+        eval_sets={each.title: both for each, both in zip(parts.here.recipe.eval.sets, sets, strict=True)},
         num_groups=parts.versions.num_groups,
         buffered=len(parts.groups.to_train()),
         refused=dict(parts.groups.counts.refused_here),
         last=metrics,
-        learners=_learners(parts),
+        learners=learner_rows(parts.versions.history()),
     )
-
-
-def _learners(parts: Parts) -> Counter[str]:
-    recent = itertools.islice(parts.versions.history(), RECENT_VERSIONS)
-    return sum((groups_by_learner(manifest) for _, manifest in recent), Counter[str]())
 
 
 def find_problems(parts: Parts, supervisor: Supervisor) -> tuple[status.HealthItem, ...]:
@@ -167,7 +160,7 @@ def find_problems(parts: Parts, supervisor: Supervisor) -> tuple[status.HealthIt
             code=FAILURES.get(name, "loop_failed"),
             level="error",
             message=f"the {name} loop failed lately, and starts again by itself: {health.error}",
-            fix="see p2prl logs --level error",
+            fix=as_typed("see p2prl logs --level error"),
             since=rfc3339(health.failed_at),
         )
         for name, health in supervisor.health.items()
@@ -258,6 +251,7 @@ def weights_report(parts: Parts) -> status.WeightsReport:
     files = msgspec.structs.replace(held, parts=arriving)
     found = holdings(chain, files, needs, versions.base, versions.beside())
     peers = {peer: info.held for peer, info in parts.peers.infos().items()}
+    scores = scores_by_step(chain)
     shown = [each for number, each in enumerate(found.versions) if number < MAX_VERSIONS or each.kept]
     return status.WeightsReport(
         head=str(versions.head),
@@ -267,7 +261,7 @@ def weights_report(parts: Parts) -> status.WeightsReport:
         newest=sum(version.step >= versions.head.step for version in peers.values()),
         num_peers=len(peers),
         awaited=_awaited_row(found.awaited),
-        versions=tuple(_version_row(each, peers) for each in shown),
+        versions=tuple(_version_row(each, peers, scores.get(each.version.step)) for each in shown),
     )
 
 
@@ -281,7 +275,7 @@ def _awaited_row(awaited: Awaited | None) -> status.AwaitedRow | None:
     )
 
 
-def _version_row(each: Holding, peers: dict[str, Version]) -> status.VersionRow:
+def _version_row(each: Holding, peers: dict[str, Version], reward: float | None) -> status.VersionRow:
     return status.VersionRow(
         step=each.version.step,
         version=str(each.version),
@@ -293,5 +287,6 @@ def _version_row(each: Holding, peers: dict[str, Version]) -> status.VersionRow:
         state_bytes=each.state_bytes,
         held_bytes=each.held_bytes,
         kept=each.kept,
+        reward=reward,
         holders=tuple(sorted(peer for peer, held in peers.items() if held == each.version)),
     )

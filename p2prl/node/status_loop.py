@@ -5,6 +5,7 @@ In: `Parts` and `Loops`. Out: events for the page, gauges; a pause while the dis
 
 import asyncio
 
+from p2prl.leadership.ledger import NONE_IS_ABLE
 from p2prl.measures import sizes_on_disk
 from p2prl.node import disk
 from p2prl.node.control import Control
@@ -18,7 +19,6 @@ STATUS_S = 1.0
 RATE_S = 60  # rounds over which tokens a second are counted
 DISK_S = 30.0
 MEETING_S = 60.0  # after the start, until this node knows its peers
-NO_LEARNER = "no_learner"
 
 
 class StatusLoop:
@@ -63,11 +63,13 @@ class StatusLoop:
         here, peers = self._parts.here, self._parts.peers
         infos, live, leader = peers.infos(), peers.others(), self._parts.leadership.leader
         if here.offers_to_learn or leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
-            here.log.clear(NO_LEARNER)
+            here.log.clear(NONE_IS_ABLE)
         elif here.now() >= self._look_from:
             size = f"{self._plan.needed_bytes / 1e9:.0f} GB" if self._plan else "more"
-            text = "no machine in this swarm can train its model, so it stays as it is"
-            here.log.notice(NO_LEARNER, text, f"invite one with {size} of free memory, on a GPU or slower in RAM")
+            fix = f"invite one with {size} of free memory, on a GPU or slower in RAM"
+            if self._plan and not self._plan.no_learner and here.recipe.may_learn(here.me):
+                fix = f"this machine could: start its node with --role full, or {fix}"
+            here.log.notice(NONE_IS_ABLE, "no machine in this swarm can train its model, so it stays as it is", fix)
 
     async def watch_disk(self) -> None:
         here, next_sizes = self._parts.here, 0.0

@@ -21,6 +21,7 @@ from p2prl.objectives.groups import all_equal, group_index, group_logsumexp, gro
 RATIO_LIMIT = 60.0
 # Bounds an answer's summed log-prob: times weights and advantages it must stay finite in float32.
 MAX_LOGPROB_SUM = 1e30
+SEGMENT_TOKENS = 16
 _PREPARED: Any = None  # until `prepare` computes it
 
 
@@ -42,6 +43,8 @@ class Batch:
     group_size: Tensor = _PREPARED  # long [B], live answers in the answer's group
     group_spread: Tensor = _PREPARED  # float [B], standard deviation (n - 1) of the group's rewards
     tail_moment: Tensor | None = None  # float [B, T], `tail_moments` of prox_logp; None without it
+    base_logp: Tensor | None = None  # float [B, T], under version 0
+    entropy: Tensor | None = None  # float [B, T], of the policy at each token, without gradient
 
     @property
     def live(self) -> Tensor:
@@ -159,6 +162,22 @@ def sequence_log_ratio(batch: Batch, logp: Tensor) -> Tensor:
 def log_ratio(batch: Batch, logp: Tensor) -> Tensor:
     """l_i of the live answers alone, in float64."""
     return token_log_ratio(batch, logp.detach()).double().sum(1)[batch.live]
+
+
+def segment_log_ratio(batch: Batch, logp: Tensor) -> Tensor:
+    """Sums of p - q over each SEGMENT_TOKENS drawn tokens of the live answers, and over their last ones, in float64.
+
+    The variance of l_i grows with an answer's length; that of a segment does not. A short answer is one segment.
+    """
+    segment = (batch.mask.cumsum(1) - 1).clamp(min=0) // SEGMENT_TOKENS
+    ratios = token_log_ratio(batch, logp.detach()).double()
+    sums = torch.zeros_like(ratios).scatter_add_(1, segment, ratios)
+    return sums[torch.arange(sums.shape[1], device=sums.device) < num_segments(batch)[:, None]]
+
+
+def num_segments(batch: Batch) -> Tensor:
+    """long [B]: the number of segments of each answer."""
+    return -(-batch.mask.sum(1) // SEGMENT_TOKENS)
 
 
 def normalised_advantage(batch: Batch) -> Tensor:

@@ -58,6 +58,12 @@ class Objective:
         changed.options = self._complete(options)
         return changed
 
+    def with_log_weights(self, log_weights: LogWeights) -> "Objective":
+        """Return the objective with other weights for the effective sample size."""
+        changed = copy.copy(self)
+        changed._log_weights = log_weights
+        return changed
+
     @property
     def needs_score_norms(self) -> bool:
         return self._score_norms(self.options) if callable(self._score_norms) else self._score_norms

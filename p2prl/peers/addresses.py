@@ -70,7 +70,9 @@ def is_public(text: str) -> bool:
     try:
         return ip_address(host).is_global
     except ValueError:
-        return "." in host and not host.endswith((".local", ".localhost", ".lan", ".internal", ".home.arpa"))
+        host = host.lower().rstrip(".")
+        is_name = "." in host and host.rpartition(".")[2][:1].isalpha()  # resolvers read 127.1 as an address
+        return is_name and not host.endswith((".local", ".localhost", ".lan", ".internal", ".home.arpa"))
 
 
 def network_of(text: str) -> str:

@@ -20,7 +20,7 @@ from msgspec import Meta
 from p2prl import codec
 from p2prl.clock import day
 from p2prl.errors import BadRecord, ConfigError, PeerError, Stale
-from p2prl.identity import friendly_name, unique_name
+from p2prl.identity import unique_name
 from p2prl.peers.addresses import check, is_public
 from p2prl.records import Address, Count, Name, Wire
 
@@ -28,7 +28,7 @@ HEAD = "p2prl-card:"
 MAX_CARD_BYTES = 2048
 MAX_TEXT_BYTES = 2**20
 MAX_CARDS = 64
-RELEASED: tuple[str, ...] = ()  # texts of cards that each release brings: empty until a founder keeps a public swarm up
+RELEASED = Path(__file__).with_name("entry_points.txt")  # the cards that each release brings
 _TEXT = re.compile(HEAD + r"([A-Za-z0-9_=-]{1,4000})")
 
 
@@ -96,15 +96,21 @@ def cards_in(text: str, now: float) -> list[Listed]:
     return found
 
 
-class Cards:
-    """A folder with the newest card of each swarm and founder."""
+def released(now: float) -> list[Listed]:
+    """Return the release's entry points that are not out of date. Raises ConfigError for one with a false signature."""
+    text = RELEASED.read_text("utf-8")
+    return [each for each in cards_in(text, 0.0) if each.card.expires_at > now] if HEAD in text else []
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+
+class Cards:
+    """A folder with the newest card of each swarm and founder. The card of `own`, a swarm and its founder, always stays."""
+
+    def __init__(self, folder: Path, own: tuple[bytes, str] = (b"", "")) -> None:
+        self._folder, self._own = folder, own
 
     def add(self, listed: Listed) -> None:
         """Keep a card unless a newer one is here. The card that came first makes room when there are too many."""
-        path = self._folder / f"{listed.swarm.hex()[:32]}-{listed.founder[-16:]}"
+        path = self._path(listed.swarm, listed.founder)
         with contextlib.suppress(OSError, PeerError):
             if read_card(path.read_bytes(), 0.0).card.made_at >= listed.card.made_at:
                 return
@@ -116,7 +122,7 @@ class Cards:
             old.unlink(missing_ok=True)
 
     def all(self, now: float) -> list[Listed]:
-        """Return the cards that are not out of date, the newest files first."""
+        """Return the cards that are not out of date: our own, then the newest files."""
         found = []
         for path in reversed(self._files()):
             try:
@@ -125,10 +131,13 @@ class Cards:
                 continue  # out of date, or damaged: the founder's next card takes its place
         return found
 
+    def _path(self, swarm: bytes, founder: str) -> Path:
+        return self._folder / f"{swarm.hex()[:32]}-{founder[-16:]}"
+
     def _files(self) -> list[Path]:
-        """Return the files, the oldest first."""
-        files = [path for path in self._folder.glob("[!.]*") if path.is_file()]
-        return sorted(files, key=lambda path: (path.stat().st_mtime_ns, path.name))
+        """Return the files, the oldest first and our own last."""
+        files, own = [path for path in self._folder.glob("[!.]*") if path.is_file()], self._path(*self._own)
+        return sorted(files, key=lambda path: (path == own, path.stat().st_mtime_ns, path.name))
 
 
 def is_for_strangers(listed: Listed) -> bool:
@@ -142,7 +151,7 @@ def choose(cards: list[Listed], name: str) -> Listed:
     fitting = {
         (each.swarm, each.founder): each
         for each in reversed(cards)
-        if each.card.name == title and founder in (each.founder, unique_name(each.founder), friendly_name(each.founder))
+        if each.card.name == title and founder in (each.founder, unique_name(each.founder))
     }
     if len(fitting) == 1:
         return next(iter(fitting.values()))

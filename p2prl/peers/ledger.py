@@ -2,17 +2,20 @@
 
 In: messages heard from peers, directory records, verdicts on groups. Out: the live set, records, reputations.
 
-Invariant: this object alone knows the state of peers, in memory and in the tables `addresses` and `standings`.
+Invariant: this object alone knows the state of peers, in memory and in the tables `addresses`, `standings` and `marks`.
 """
+
+from collections.abc import Sequence
 
 from p2prl import __version__
 from p2prl.accelerator import accelerator_bytes
-from p2prl.database import Database
+from p2prl.database import Database, mark
 from p2prl.here import Here
 from p2prl.peers import reputation
 from p2prl.peers.addresses import LAN, to_publish
 from p2prl.peers.membership import Member, Membership, Recorded
 from p2prl.peers.reputation import Reputations, Standing, VerdictCounts
+from p2prl.peers.trained_keys import TrainedKeys
 from p2prl.records import WIRE_SCHEMAS, Hello, PeerInfo, Verdict, Version
 from p2prl.releases import Outdated
 
@@ -27,11 +30,15 @@ class Peers:
         self._here, self._database, self.boot_id = here, database, boot_id
         votes, network_of = here.rosters.may_learn, here.transport.network
         self._members = Membership(here.me, boot_id, is_new=self.is_new, network_of=network_of, votes=votes)
-        here.transport.limit_key = self.limit_key
+        here.transport.limit_key, here.transport.is_new = self.limit_key, self.is_new
+        self._mark = mark("trained_keys", here.swarm)
+        saved = database.run("SELECT value FROM marks WHERE name = ?", (self._mark,))
+        self._trained = TrainedKeys(NEW_GROUPS, saved[0][0] if saved else b"")
         rows = database.run("SELECT peer, good, bad, at FROM standings")
         self._reputations = Reputations({peer: Standing(*rest) for peer, *rest in rows})
         self.joined = False
         self.num_listed = 0  # members of the swarm, as the directory tells
+        self.num_told = 0  # the same as the leader counts them; 0 while we lead
         self.skew_s = 0.0  # this machine's clock minus the swarm's
         self.reachability = "unknown"  # of this node's port from outside: yes or no
 
@@ -51,7 +58,7 @@ class Peers:
 
     def num_members(self) -> int:
         """Return the size of the swarm, this node included: an estimate where it is large."""
-        return max(len(self.live()), self.num_listed)
+        return self.num_told or max(len(self.live()), self.num_listed)
 
     def heard(self, peer: str) -> None:
         self._members.heard(peer, self._here.now())
@@ -116,7 +123,7 @@ class Peers:
             boot_id=self.boot_id,
             sequence=sequence,
             name=here.name,
-            role=here.config.node.role,
+            role=here.config.node.role if here.pause.rest is None else "resting",
             addresses=to_publish(here.transport.addresses(), map(here.transport.network, self.others()))[:16],
             held=held,
             can_learn=here.offers_to_learn and here.pause.rest is None,
@@ -125,24 +132,28 @@ class Peers:
             wire_schemas=WIRE_SCHEMAS,
             learn_speed=here.measures.learn_speed,
             uplink=here.transport.uplink,
+            can_help=here.offers_to_help and here.pause.rest is None,
         )
 
     def hello(self) -> Hello:
         here, software = self._here, f"p2prl {__version__}"
-        mark = here.rosters.mark
-        return Hello(here.me, self.boot_id, here.swarm, here.recipe.name, WIRE_SCHEMAS, software, here.unix(), mark)
+        return Hello(
+            here.me, self.boot_id, here.swarm, here.recipe.name, WIRE_SCHEMAS, software, here.unix(), here.rosters.mark
+        )
 
     def known_addresses(self) -> tuple[str, ...]:
-        """Return the addresses at which peers answered in this run or an earlier one, the newest first."""
-        rows = self._database.run("SELECT address FROM addresses ORDER BY number DESC")
+        """Return the addresses at which peers of this swarm answered in this run or an earlier one, the newest first."""
+        sql = "SELECT address FROM addresses WHERE swarm IN (?, x'') ORDER BY number DESC"
+        rows = self._database.run(sql, (self._here.swarm,))
         return tuple(dict.fromkeys((*(row[0] for row in rows), *self._members.good_addresses())))
 
     def save_addresses(self) -> None:
-        """Keep the newest MAX_ADDRESSES addresses at which peers answered. Raises StoreError."""
-        if addresses := self._members.good_addresses():
+        """Keep the newest MAX_ADDRESSES addresses that the user named, or at which peers answered. Raises StoreError."""
+        named, here = self._here.config.swarm.join, self._here
+        if addresses := (*named, *self._members.good_addresses()):
             with self._database.transaction():
-                rows = [(address,) for address in addresses]
-                self._database.run_each("INSERT OR REPLACE INTO addresses (address) VALUES (?)", rows)
+                rows = [(address, here.swarm) for address in addresses]
+                self._database.run_each("INSERT OR REPLACE INTO addresses (address, swarm) VALUES (?, ?)", rows)
                 kept = "SELECT number FROM addresses ORDER BY number DESC LIMIT ?"
                 self._database.run(f"DELETE FROM addresses WHERE number NOT IN ({kept})", (MAX_ADDRESSES,))
 
@@ -163,9 +174,26 @@ class Peers:
         here = self._here
         return bool(here.rosters.founder) and peer != here.me and not here.rosters.may_learn(peer)
 
+    def trained(self, makers: Sequence[bytes], anew: bool = False) -> None:
+        """Count the groups of new versions, by `Manifest.makers`. Raises StoreError.
+
+        `anew`: forget all counts first, as versions were taken back, whose learner may have named any makers.
+        """
+        if anew:
+            self._trained = TrainedKeys(NEW_GROUPS)
+        if self._here.rosters.founder and (self._trained.add(makers) or anew):
+            self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (self._mark, self._trained.to_bytes()))
+
     def is_new(self, peer: str) -> bool:
-        """Whether this is a stranger with few good groups so far."""
-        return self.is_stranger(peer) and self._reputations.num_good(peer, self._here.unix()) < NEW_GROUPS
+        """Whether this is a stranger with few good groups so far, or in quarantine.
+
+        Where draws are dictated, admission earns nothing: it takes typed answers too, which only an audit finds.
+        """
+        if not self.is_stranger(peer):
+            return False
+        here = self._here
+        num_admitted = 0 if here.recipe.sampling.is_dictated else self._reputations.num_good(peer, here.unix())
+        return max(num_admitted, self._trained.count(peer)) < NEW_GROUPS or self.is_quarantined(peer)
 
     def limit_key(self, peer: str) -> str:
         """Return the owner of a set of limits: the peer, or all new peers of one network."""

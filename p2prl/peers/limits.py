@@ -20,6 +20,7 @@ from p2prl.peers.transport import Traffic
 
 MAX_PEERS = 1024
 REQUESTS_PER_S = 50.0
+NEW_PARTS = 4  # all new keys together have one of so many parts of a step, and of what a node serves
 BURST_S = 10.0  # an idle peer can save up requests for so many seconds
 MIN_WAIT_S = 1e-4  # event loops can't wait for less: the debt is added to the next wait
 MAX_WAIT_S = 5.0  # a request that would be delayed for longer is refused
@@ -110,21 +111,27 @@ class Quota:
 
 
 class Slots:
-    """Bounds the requests that run at once: `per_peer` and `total`. `waiting` more of each peer wait for a slot."""
+    """Bounds the requests that run at once: `per_peer` and `total`. `waiting` more of each peer wait for a slot.
+
+    New keys together have a quarter. Half of that is kept for the first request of each, so that a few can't fill it.
+    """
 
     def __init__(self, *, per_peer: int, total: int, waiting: int) -> None:
         self._per_peer, self._max_held = per_peer, per_peer + waiting
         self._total = asyncio.Semaphore(total)
+        self._new = asyncio.Semaphore(max(1, total // NEW_PARTS))
+        self._more = asyncio.Semaphore(max(1, total // NEW_PARTS // 2))
         self._peers: dict[str, tuple[asyncio.Semaphore, int]] = {}
 
     @contextlib.asynccontextmanager
-    async def slot(self, peer: str) -> AsyncIterator[None]:
+    async def slot(self, peer: str, is_new: bool = False) -> AsyncIterator[None]:
         own, num_held = self._peers.get(peer) or (asyncio.Semaphore(self._per_peer), 0)
         if num_held >= self._max_held:
             raise OverQuota(f"{num_held} of your requests are running or waiting: send fewer at once")
         self._peers[peer] = own, num_held + 1
         try:
-            async with own, self._total:
+            free = contextlib.nullcontext()
+            async with own, self._more if is_new and num_held else free, self._new if is_new else free, self._total:
                 yield
         finally:
             num_held = self._peers[peer][1] - 1

@@ -4,7 +4,7 @@ In: bootstrap addresses, hellos. Out: the state of `Peers`; notices about clock 
 
 Invariants: dead bootstraps never end anything: the node goes on and dials again for ever, each time with the peers of its
 last runs too. What must end the node is told to `on_fatal`, and only in its first minute: an identity that also runs
-elsewhere, a clock that three peers contradict.
+elsewhere, a clock that three peers contradict and that never was right.
 An unsolicited call never changes a notice.
 """
 
@@ -30,11 +30,13 @@ from p2prl.releases import NOTICES
 ROUND_S = 2.0
 MIN_PAUSE_S = 0.25
 REDIAL_S = 5.0
+LIST_EVERY = 5  # rounds between two listings of the connections, which grow with the swarm
 HELLO = "p2prl/hello"
 PING = "ping"  # a tenth of a hello's bytes
 CHECK = "check that a node runs there, that the address is right, and the firewalls between"
 NEWCOMER_S = 60.0  # a wrong clock stops a newcomer alone
 MAX_GREETED, MAX_NEW_GREETED = 64, 32  # in one round
+WELL_KNOWN, FEW_GREETED = 64, 2  # a voter that knows so many peers meets few more in a round, unless they vote
 MAX_OTHER_SWARMS = 1024
 TOLD = 6  # peers that a node tells of a new roster
 
@@ -55,7 +57,8 @@ class PeersLoop:
         self._here, self._peers, self._records, self._on_fatal = here, peers, records, on_fatal
         self._round = 0
         self._began = here.now()
-        self._offsets: dict[str, float] = {}  # of our clock to the clocks of peers that answered in this round
+        self._offsets: dict[str, float] = {}  # of our clock to the clocks of peers that answered lately
+        self._clock_was_right = False
         self._elsewhere: set[str] = set()  # connected peers of other swarms
         self.reports: list[JoinReport] = []
         self._rosters = RosterExchange(here)
@@ -67,22 +70,29 @@ class PeersLoop:
         here.transport.serve(PING, self._on_ping)
 
     async def run(self) -> None:
-        here, next_dial = self._here, 0.0
+        here, next_dial, connected = self._here, 0.0, frozenset[str]()
         while True:
             now = here.now()
-            if now >= next_dial and not await here.transport.peers():
-                await self.dial()
-                next_dial = here.now() + REDIAL_S
             await self._records.look()
-            await self._greet_all()
+            if not self._has_neighbours() or self._round % LIST_EVERY == 0:
+                connected = await here.transport.peers()
+            if now >= next_dial and not connected:
+                await self.dial()
+                next_dial, connected = here.now() + REDIAL_S, await here.transport.peers()
+            await self._greet_all(connected - self._elsewhere - {here.me})
             if len(self._peers.live()) > 1:
                 self._joined()
             self._peers.expire()
             # A silent peer costs its timeout: waited for on top of it, the others would fall out of the live set.
             await asyncio.sleep(max(ROUND_S - (here.now() - now), MIN_PAUSE_S))
 
+    def _has_neighbours(self) -> bool:
+        """Whether this node needs no further peers. A voter must meet every other voter."""
+        return not self._here.rosters.may_learn(self._here.me) and len(self._met) >= neighbours.NUM
+
     async def dial(self) -> None:
         """Try every known address; `reports` say what became of each."""
+        self._save_addresses()  # also when this start is cut short
         known = (*self._here.config.swarm.join, *self._peers.known_addresses())
         mine = set(self._here.transport.addresses())
         addresses = [address for address in dict.fromkeys(known) if address not in mine]
@@ -132,19 +142,20 @@ class PeersLoop:
         hello = self._peers.hello()
         return codec.encode(Pong(hello.clock, hello.roster, self._records.held(), self._records.sequence))
 
-    async def _greet_all(self) -> None:
+    async def _greet_all(self, connected: frozenset[str]) -> None:
         here = self._here
         known = {member.peer_id for member in self._peers.members()}
-        connected = await here.transport.peers() - self._elsewhere - {here.me}
         self._met = {peer: pings for peer, pings in self._met.items() if peer in known}
+        live = self._peers.live()
+        self._offsets = {peer: offset_s for peer, offset_s in self._offsets.items() if peer in live}
         if here.rosters.may_learn(here.me):
-            self._offsets = {}
+            newest = list(self._offsets.items())[-neighbours.NUM :]  # voters answer in each round, others rarely
+            self._offsets = {peer: each for peer, each in newest if not here.rosters.may_learn(peer)}
             greeted = self._voters_to_greet(sorted(connected - known))
         else:
-            live = self._peers.live()
-            self._offsets = {peer: offset_s for peer, offset_s in self._offsets.items() if peer in live}
             others = connected | known - live
-            greeted = neighbours.to_call(self._met, live, others, self._round, self._random)
+            learners = frozenset(here.rosters.learners())
+            greeted = neighbours.to_call(self._met, live, others, self._round, self._random, learners)
         if self._tells_roster():
             others = self._peers.others()
             greeted = (*greeted, *self._random.sample(others, min(TOLD, len(others))))
@@ -155,16 +166,24 @@ class PeersLoop:
         self._judge_clock()
         self._judge_releases()
         self._rosters.look()
+        self._save_addresses()
+
+    def _save_addresses(self) -> None:
         try:
             self._peers.save_addresses()
         except StoreError as error:  # a full disk must not end the loop that keeps us findable
-            here.log.debug("addresses not saved", why=str(error)[:200])
+            self._here.log.debug("addresses not saved", why=str(error)[:200])
 
     def _voters_to_greet(self, unknown: Sequence[str]) -> tuple[str, ...]:
         """Return the peers to call by a node that votes. `unknown` are connected and not in the table yet."""
         new = [peer for peer in unknown if self._peers.has_place(peer)]
         start = self._round * MAX_NEW_GREETED % max(1, len(new))
         new = [*new[start:], *new[:start]][:MAX_NEW_GREETED]  # a crowd that answers nothing must not hide the others
+        if self._here.rosters.founder and len(self._met) >= WELL_KNOWN:
+            new = [
+                *filter(self._here.rosters.may_learn, unknown),
+                *self._random.sample(new, min(FEW_GREETED, len(new))),
+            ]
         return (*new, *self._peers.to_greet(self._round))[:MAX_GREETED]
 
     def _tells_roster(self) -> bool:
@@ -214,6 +233,7 @@ class PeersLoop:
         offset_s = skew.offset(sent_at, self._here.unix(), pong.clock)
         if offset_s is None:
             raise BadRecord(f"{pong.clock} is no time", peer=peer)
+        self._offsets.pop(peer, None)  # the newest comes last
         self._offsets[peer] = offset_s
         await self._rosters.compare(peer, pong.roster)
 
@@ -241,10 +261,11 @@ class PeersLoop:
         self._peers.skew_s = found.offset_s
         if found.kind is skew.Judged.FINE:
             if self._offsets:
+                self._clock_was_right = True
                 self._here.log.clear("clock_skew")
             return
         is_off = found.kind is skew.Judged.OFF
-        if is_off and self._here.now() - self._began < NEWCOMER_S:
+        if is_off and not self._clock_was_right and self._here.now() - self._began < NEWCOMER_S:
             text = f"{found.message}. {skew.FIX[0].upper()}{skew.FIX[1:]}, then start again"
             self._on_fatal(PreflightFailed(text))
         self._here.log.notice("clock_skew", found.message, skew.FIX, "error" if is_off else "warning")

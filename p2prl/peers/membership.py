@@ -35,7 +35,10 @@ class MembershipRules(msgspec.Struct, frozen=True):
     max_new_unknown: int = 64  # of these, peers whose own address we don't see
     max_new_in_network: int = 8
     greet_after_s: float = 1.5  # a peer that was not heard for so long is called
-    min_greeted: int = 8  # peers called in each round, heard or not, to measure clocks and round trips
+    greet_others_after_s: float = 20.0  # between two calls of a peer that does not vote
+    min_greeted: int = (
+        8  # peers called in each round, voters even when they were heard, to measure clocks and round trips
+    )
     greet_gone: int = 4  # peers called in each round that are gone
     mute_after: int = 2  # a peer is not live after so many unanswered calls in a row, even if it gossips
 
@@ -65,6 +68,7 @@ class Member(msgspec.Struct, frozen=True):
     heard_at: float | None = None
     info: PeerInfo | None = None
     rtt_s: float | None = None
+    measured_at: float = float("-inf")  # of the last round trip
     path: str = ""
     old_boots: tuple[bytes, ...] = ()
     num_unanswered: int = 0  # calls in a row without an answer
@@ -158,7 +162,7 @@ class Membership:
             member = self._members[peer] = msgspec.structs.replace(member, info=info)
         if member is not None and rtt_s >= 0:
             smooth = rtt_s if member.rtt_s is None else member.rtt_s + RTT_WEIGHT * (rtt_s - member.rtt_s)
-            self._members[peer] = msgspec.structs.replace(member, rtt_s=smooth)
+            self._members[peer] = msgspec.structs.replace(member, rtt_s=smooth, measured_at=now)
 
     def speaks(self, peer: str, wire_schemas: tuple[int, ...]) -> None:
         member = self._members.get(peer)
@@ -227,16 +231,10 @@ class Membership:
         rules, members = self._rules, self.members()
         here = [m for m in members if now - _last(m) <= rules.gone_s]
         here.sort(key=lambda m: (m.heard_at is not None, _last(m), m.peer_id))
-        silent_since = now - rules.greet_after_s
-        due = [
-            member
-            for number, member in enumerate(here)
-            if number < rules.min_greeted
-            or (
-                self._votes(member.peer_id)
-                and (_last(member) < silent_since or member.num_unanswered or not member.info)
-            )
-        ]
+        here = [m for m in here if self._votes(m.peer_id) or now - m.measured_at > rules.greet_others_after_s]
+        due, silent_since = here[: rules.min_greeted], now - rules.greet_after_s
+        voters = (m for m in here[rules.min_greeted :] if self._votes(m.peer_id))
+        due += [m for m in voters if _last(m) < silent_since or m.num_unanswered or not m.info]
         gone = [m for m in members if now - _last(m) > rules.gone_s]
         num_gone = min(rules.greet_gone, len(gone))
         start = (round_number * num_gone) % max(1, len(gone))

@@ -6,18 +6,20 @@ Out: the same Protocol; bytes by peer and by topic or method; a call of `on_faul
 Invariants: a peer that asks too often is delayed, then refused, without delaying other peers. Both caps hold within 5 % over
 any 5 s and may change at any time. Under a cap, peers that download from us at the same time get equal shares, however many
 streams each has; without one, TCP shares the bandwidth between connections, and each peer has one. Gossip and small calls
-never wait for a cap: streams slow down for them.
+never wait for a cap: streams slow down for them. All new keys together have a quarter of the requests that run at once, and
+of the cap while other peers download.
 """
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
 
 from p2prl.clock import Clock
 from p2prl.errors import PeerError
 from p2prl.peers.addresses import LAN
-from p2prl.peers.limits import Bucket, Meter, PeerTraffic, Quota, Recent, Slots, Uplink
+from p2prl.peers.limits import NEW_PARTS, Bucket, Meter, PeerTraffic, Quota, Recent, Slots, Uplink
 from p2prl.peers.transport import (
     MAX_ITEM_BYTES,
     CallHandler,
@@ -29,6 +31,7 @@ from p2prl.peers.transport import (
 )
 
 CAP_BURST_S = 0.1
+IDLE_S = 1.0  # without an upload to other peers, until new keys have the whole cap
 SMALL_BYTES = 4 * 2**10  # replies up to this size are sent at once: heartbeats, votes
 MIN_ITEM_BYTES = 4 * 2**10
 UP_ITEM_S, DOWN_ITEM_S = 0.05, 0.02  # an item has as many bytes as the cap allows in this time
@@ -55,6 +58,8 @@ class MeteredTransport:
         self._upload_locks = Recent(
             asyncio.Lock
         )  # by limit key, so that one part of each peer's uploads waits for the cap
+        self.is_new: Callable[[str], bool] = lambda peer: False
+        self._new_turn, self._proven_at = asyncio.Lock(), -math.inf
         self._requests, self._messages = Quota(), Quota()
         self._calls = Slots(per_peer=32, total=256, waiting=96)
         self._streams = Slots(per_peer=8, total=64, waiting=24)
@@ -143,7 +148,7 @@ class MeteredTransport:
         key = self.limit_key(peer)
         try:
             await asyncio.sleep(self._requests.ask(key, self._now()))
-            async with slots.slot(key):
+            async with slots.slot(key, self.is_new(peer)):
                 yield
         except PeerError as error:
             self.on_fault(peer, error)
@@ -154,12 +159,23 @@ class MeteredTransport:
         async with self._upload_locks[self.limit_key(peer)]:
             while num_bytes > 0:
                 part = min(num_bytes, self.up_item_bytes())
-                try:
-                    await asyncio.sleep(self._up.take(part, self._now()))
-                except asyncio.CancelledError:
-                    self._up.take(-part, self._now())
-                    raise
+                if self._up.rate and self.is_new(peer):
+                    async with self._new_turn:
+                        began = self._now()
+                        await self._take_up(part)
+                        if self._up.rate and began - self._proven_at < IDLE_S:
+                            await asyncio.sleep(began + NEW_PARTS * part / self._up.rate - self._now())
+                else:
+                    await self._take_up(part)
+                    self._proven_at = self._now()
                 num_bytes -= part
+
+    async def _take_up(self, num_bytes: int) -> None:
+        try:
+            await asyncio.sleep(self._up.take(num_bytes, self._now()))
+        except asyncio.CancelledError:
+            self._up.take(-num_bytes, self._now())
+            raise
 
     async def call(self, peer: str, method: str, body: bytes, *, timeout_s: float = 5.0) -> bytes:
         self._sent(method, len(body), peer)

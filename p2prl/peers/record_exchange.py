@@ -16,17 +16,19 @@ from blake3 import blake3
 from p2prl import codec
 from p2prl.errors import BadRecord, P2prlError, PeerError, PreflightFailed
 from p2prl.here import Here
+from p2prl.peers import neighbours
 from p2prl.peers.ledger import Peers
 from p2prl.peers.membership import Recorded
 from p2prl.records import Hello, PeerInfo, Version
 
 DIRECTORY = "members"
 RECORD = "record"
-TTL_S, RENEW_S = 600.0, 300.0
+TTL_S, RENEW_S = 600.0, 500.0
 FIRST_PAUSE_S = 2.0  # between two readings of the directory, doubled with each
 READ_S = 30.0
 READ_BYTES_PER_S = 10.0  # p2pd moves about 20 times as much, since as many peers answer
-MAX_LISTED = 32  # each renewal moves the whole list several times
+RARELY = 4.0  # times the pause, for a node that has its neighbours and does not vote
+MAX_LISTED = 32  # each reading moves the whole list several times
 NEWS_S = 5.0  # the record of a learner that begins or ends to rest is renewed so soon
 NEWCOMER_S = 60.0  # of two nodes with one identity the newcomer gives way
 
@@ -59,12 +61,21 @@ class RecordExchange:
         about = self._peers.describe(Version(0, 0, codec.ZERO_HASH))
         if about != self._about:
             self._about, self.sequence = about, self.sequence + 1
-        pause_s = self._read_pause_s if len(self._peers.live()) > 1 else min(self._read_pause_s, READ_S)
-        if here.now() - self._read_at >= pause_s:
+        if here.now() - self._read_at >= self._pause_s():
             await self._read()
         is_news = here.can_learn and self._told != (here.pause.rest is None)
         if self._is_listed() and is_due(here.now(), self._published_at, is_news):
             await self.publish()
+
+    def _pause_s(self) -> float:
+        """Return the time between two readings. All nodes read from the same few holders, so most must read rarely."""
+        here = self._here
+        if len(self._peers.live()) <= 1:
+            return min(self._read_pause_s, READ_S)
+        if here.rosters.may_learn(here.me):
+            return self._read_pause_s
+        least = RARELY if len(self._peers.live()) >= neighbours.NUM else 1.0
+        return self._read_pause_s * max(least, _place(here.me) * self._peers.num_members() / MAX_LISTED)
 
     def _is_listed(self) -> bool:
         here = self._here

@@ -13,7 +13,7 @@ from p2prl.roster import Taken
 
 METHOD = "p2prl/roster"
 WARN_S = 21 * 86400.0
-RENEW = "ask the founder for a new roster, who runs: p2prl swarm roster --days 90"
+RENEW = "ask the founder for a new roster, who runs: p2prl swarm roster --renew"
 
 
 class RosterExchange:

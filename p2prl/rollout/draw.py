@@ -106,19 +106,20 @@ class Drawer:
     async def draw(self, counters: Sequence[int], choose: Choose, num_answers: int, seed: int) -> AsyncIterator[Batch]:
         """Answer the prompt of each counter, as `choose` names it for the loaded version.
 
-        Prompts that were not begun before another version was loaded are chosen again and come in a further batch. Raises
-        P2prlError when the engine or the environment fails.
+        Prompts that were not begun before another version was loaded are chosen again and come in a further batch, as do
+        groups of another size. Raises P2prlError when the engine or the environment fails.
         """
         version = self._engine.version
         seeds = ((seed + number * SEED_STRIDE) % 2**63 for number in itertools.count())  # none comes twice
         while counters:
             assert version is not None, "load comes before draw"
-            draws = choose(version, counters)
+            chosen = choose(version, counters)
+            draws = [draw for draw in chosen if draw.num_answers == chosen[0].num_answers]
             prompts = await self._environment.prompts([draw.prompt_index for draw in draws])
             self._check_room(prompts)
             ids = [prompt.token_ids for prompt in prompts]
             numbers = [Numbers(draw.key) for draw in draws if draw.key]
-            drawn = await self._engine.generate(version, ids, num_answers, next(seeds), numbers)
+            drawn = await self._engine.generate(version, ids, draws[0].num_answers or num_answers, next(seeds), numbers)
             if isinstance(drawn, Outdated):
                 version = drawn.version
                 continue
@@ -131,6 +132,7 @@ class Drawer:
                 ]
                 groups.append(Answered(draw, prompt, answers, versions))
             counters = [group.draw.counter for group in groups if not group.answers]
+            counters += [draw.counter for draw in chosen if draw.num_answers != chosen[0].num_answers]
             version = drawn.versions[-1]
             wall_s = drawn.wall_s + await self._converse(
                 [each for group in groups for each in group.answers], version, seeds

@@ -8,6 +8,10 @@ chooses. In a swarm with a founder, learners try versions for themselves too: se
 only versions whose weights it has. Strangers with few good groups have no say.
 """
 
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import NamedTuple
 
 from blake3 import blake3
@@ -16,9 +20,10 @@ from p2prl import codec
 from p2prl.errors import BadRecord, PeerError
 from p2prl.here import Here
 from p2prl.leadership.ledger import Leadership
+from p2prl.models.average import write_average
 from p2prl.peers.ledger import Peers
 from p2prl.records import Version, Wire
-from p2prl.versions.best import keep_if_best
+from p2prl.versions.best import BestKeeper
 from p2prl.versions.evaluation import Score
 from p2prl.versions.ledger import Versions
 from p2prl.versions.scores import Evaluation, Head
@@ -27,38 +32,58 @@ METHOD = "score"
 
 
 class ScoreReport(Wire, frozen=True):
-    """Mean rewards of held-out tasks under a version: the recipe's own, then each of its sets."""
+    """Mean rewards of held-out tasks under a version: the recipe's own, then each of its sets that could be tried.
+
+    `sets` has a place for each set. Releases before 0.2 don't know it, and drop reports without the reward of a set.
+    """
 
     version: Version
     rewards: tuple[float, ...]
     error: float
+    sets: tuple[float | None, ...] = ()
 
 
 class Trial(NamedTuple):
-    """`is_opinion`: only for this node's own judgement of the learner."""
+    """`is_opinion`: only for this node's own judgement of the learner. `averaged`: versions whose mean is tried, too."""
 
     head: Head
     is_opinion: bool
+    averaged: tuple[Version, ...] = ()
 
 
 class Evaluator:
     def __init__(self, here: Here, peers: Peers, versions: Versions, leadership: Leadership) -> None:
         self._here, self._peers, self._versions, self._leadership = here, peers, versions, leadership
+        self._best = BestKeeper(here, versions)
+        versions.scores.on_move = self._best.moved
         here.transport.serve(METHOD, self._on_score)
 
     def due(self) -> Trial | None:
         """Return the version that this node must try now; it is due no more."""
         scores, leadership = self._versions.scores, self._leadership
-        gives_opinion = self._has_opinion and (leadership.stands_by() or scores.is_doubted)
-        scores.is_scored_here = leadership.leads or gives_opinion
-        due = scores.due
-        if due is None or not (leadership.leads or leadership.leader):
+        judges = self._has_opinion and (leadership.stands_by() or scores.is_doubted)
+        scores.is_scored_here = leadership.leads or judges
+        if not (leadership.leads or leadership.leader) or (due := scores.take_due()) is None:
             return None
-        is_ours = leadership.leads or self._is_chosen(due.version)
-        scores.due = None
-        if not self._versions.has_state(due.version) or not (is_ours or (gives_opinion and scores.needs_opinion)):
+        is_ours = leadership.leads or (self._is_chosen(due.version) and not scores.is_last(due.version))
+        gives_opinion = (judges and scores.needs_opinion(due.version)) or (
+            self._has_opinion and scores.is_last(due.version)
+        )
+        if not self._versions.has_state(due.version) or not (is_ours or gives_opinion):
             return None
-        return Trial(due, is_opinion=not is_ours)
+        averaged = tuple(filter(self._versions.has_state, scores.to_average(due.version.step)))
+        has_average = leadership.leads and len(averaged) > 1 and averaged[-1] == due.version
+        return Trial(due, not is_ours, averaged if has_average else ())
+
+    @asynccontextmanager
+    async def average(self, trial: Trial) -> AsyncIterator[tuple[Path, Version]]:
+        """Give a file with the mean weights of the trial's versions, and a name for an engine to load it under."""
+        path, last = self._versions.files.staged_state(), trial.head.version
+        try:
+            name = await asyncio.to_thread(write_average, [*map(self._versions.state_path, trial.averaged)], path)
+            yield path, Version(last.term, last.step, name)
+        finally:
+            await asyncio.to_thread(path.unlink, missing_ok=True)
 
     @property
     def _has_opinion(self) -> bool:
@@ -79,16 +104,13 @@ class Evaluator:
         """Count a score of ours, and bring it to the leader."""
         (manifest_id, version, _), scores = trial.head, self._versions.scores
         if self._has_opinion and self._versions.tree.counts(manifest_id):
-            scores.measured(trial.head, Evaluation(score.rewards[0], score.error, version.step))
+            scores.measured(trial.head, Evaluation(score.reward, score.error, version.step))
         if trial.is_opinion:
             return
-        try:
-            keep_if_best(self._here.home.states, version, self._versions.state_path(version), score.rewards[0])
-        except OSError as error:
-            self._here.log.warning("the best version is not kept", why=str(error)[:200])
         self._take(self._here.me, version, score)
         if not self._leadership.leads and (leader := self._leadership.leader):
-            report = ScoreReport(version, score.rewards, score.error)
+            tried = (each for each in score.sets if each is not None)
+            report = ScoreReport(version, (score.reward, *tried), score.error, score.sets)
             try:
                 await self._here.transport.call(leader, METHOD, codec.encode(report))
             except PeerError as error:
@@ -96,14 +118,18 @@ class Evaluator:
 
     async def _on_score(self, peer: str, body: bytes) -> bytes:
         report = codec.decode(body, ScoreReport)
-        if not all(0.0 <= value <= 1.0 for value in (*report.rewards, report.error)):
+        sets = report.sets or report.rewards[1:]
+        values = [value for value in (*report.rewards, *sets, report.error) if value is not None]
+        if not report.rewards or not all(0.0 <= value <= 1.0 for value in values):
             raise BadRecord("sent a score that is not between 0 and 1", peer=peer)
         tree = self._versions.tree
         found = tree.find(report.version)
         is_ours = found is not None and tree.is_on_chain(self._versions.head_id, found)
-        if is_ours and not self._peers.is_new(peer) and not self._peers.is_quarantined(peer):
-            self._take(peer, report.version, Score(report.rewards, report.error))
+        is_due = bool(self._versions.scores.every) and not self._versions.scores.is_last(report.version)
+        if is_ours and is_due and not self._peers.is_new(peer) and not self._peers.is_quarantined(peer):
+            self._take(peer, report.version, Score(report.rewards[0], report.error, sets))
         return b""
 
     def _take(self, peer: str, version: Version, score: Score) -> None:
         self._versions.evaluations.take(peer, version.step, score, self._versions.head.step)
+        self._best.update(version)

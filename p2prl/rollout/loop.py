@@ -15,11 +15,14 @@ from blake3 import blake3
 
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.errors import P2prlError
+from p2prl.foreign_text import quote
+from p2prl.groups.evaluated import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.ledger import Groups
 from p2prl.groups.replay import num_places
 from p2prl.here import Here
 from p2prl.leadership.allowance import Places
+from p2prl.leadership.lease_topics import REPEAT_S
 from p2prl.leadership.ledger import Leadership
 from p2prl.pause import END_S
 from p2prl.ports import ChildPort, EnvironmentPort
@@ -64,6 +67,7 @@ class RolloutLoop:
         self._drawing: dict[asyncio.Task[None], int] = {}  # batches in work, with their number of groups
         self._batch_s = math.inf  # that the last batch took the engine
         self._places = Places(blake3(here.me.encode()).digest()[0] / 256)
+        self._heard_by = here.now() + 1.5 * REPEAT_S  # a leader, if there is one
         self.waiting = ""  # why nothing is drawn, for the status
         self.num_tokens = 0  # drawn since the start
 
@@ -124,6 +128,9 @@ class RolloutLoop:
 
     def _num_allowed(self, num_in_flight: int) -> int:
         """Return how many of our groups may be in flight now, for the learner to use them all."""
+        is_joining = self._groups.is_new_maker and not self._leadership.leader and self._here.now() < self._heard_by
+        if is_joining or self._leadership.is_far_ahead():
+            return 0
         allowance = self._leadership.allowance()
         allowed = allowance.new if self._groups.is_new_maker else allowance.proven
         return self._places.now(min(allowed, self._here.recipe.learner.max_in_flight), num_in_flight, self._here.now())
@@ -179,7 +186,8 @@ class RolloutLoop:
         swarm = here.swarm if here.recipe.sampling.is_dictated else b""
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
-            return make_groups.next_batch(here.me, version, counters, ready.num_prompts, swarm)
+            difficulty = self._groups.difficulty(version)
+            return make_groups.next_batch(here.me, version, counters, ready.num_prompts, swarm, difficulty)
 
         async for batch in self._drawer.draw(counters, choose, group_size, seed):
             self._batch_s = batch.wall_s
@@ -222,33 +230,66 @@ class RolloutLoop:
         """Answer the held-out prompts under a version, when it is this node's turn."""
         if (trial := self._evaluator.due()) is None:
             return
-        with self._versions.reading(trial.head.version):
+        with self._versions.reading(trial.head.version, *trial.averaged):
             await self._try(trial)
 
     async def _try(self, trial: Trial) -> None:
-        log, found, (head, is_opinion) = self._here.log, list[tuple[float, float]](), trial
+        log, (head, is_opinion, averaged) = self._here.log, trial
+        num_answers, num_sets = (OPINION_ANSWERS, 0) if is_opinion else (EVAL_ANSWERS, len(self._here.recipe.eval.sets))
         if head.version != self._engine.version:
             await self._fewer_than(1)  # no answer goes on with older weights
-        num_answers, num_sets = (OPINION_ANSWERS, 0) if is_opinion else (EVAL_ANSWERS, len(self._here.recipe.eval.sets))
         try:
             async with self._loading:  # all of it under one version
                 if head.version != self._engine.version:
                     await self._load(head.version)
-                for first in (HELD_OUT_FROM, *(SETS_FROM + number * SET_SIZE for number in range(num_sets))):
-                    found.append(await self._score(first, num_answers))
+                batches = await self._answer(HELD_OUT_FROM, num_answers)
+                reward, error = _score(batches)
+                sets = [await self._score_set(place) for place in range(num_sets)]
         except P2prlError as error:
             log.warning("evaluation failed", why=str(error)[:200])
             return
-        reward, error = found[0]
-        await self._evaluator.tried(trial, Score(tuple(each for each, _ in found), error))
+        await self._evaluator.tried(trial, Score(reward, error, tuple(sets)))
         log.info("evaluated", version=str(head.version), reward=round(reward, 4), standard_error=round(error, 4))
+        try:
+            groups = [group for batch in batches for group in self._make_groups(batch)]
+            await keep_evaluated(self._here, self._environment, head.version, groups)
+            if averaged:
+                await self._try_average(trial)
+        except (P2prlError, OSError) as error:
+            log.warning("evaluation is incomplete", why=str(error)[:200])
 
-    async def _score(self, first: int, num_answers: int) -> tuple[float, float]:
-        """Return the mean reward of answers to the prompts from index `first` on, and its standard error."""
+    async def _try_average(self, trial: Trial) -> None:
+        """Score the mean weights of the last versions. The next `_step` loads the head again before it draws."""
+        await self._fewer_than(1)  # no answer goes on with weights that are no version
+        async with self._evaluator.average(trial) as (path, name), self._loading:
+            await self._engine.load(path, name)
+            reward, _ = _score(await self._answer(HELD_OUT_FROM, EVAL_ANSWERS))
+        self._versions.evaluations.take_average(name.step, reward)
+
+    async def _score_set(self, place: int) -> float | None:
+        """Return the mean reward on one of the recipe's sets; None, and a notice, if it can't be tried."""
+        log, code = self._here.log, f"eval_set_{place + 1}"
+        try:
+            reward, _ = _score(await self._answer(SETS_FROM + place * SET_SIZE, EVAL_ANSWERS))
+        except P2prlError as error:
+            title = self._here.recipe.eval.sets[place].title
+            text = f"this node can't try versions on the evaluation set {quote(title)}: {str(error)[:200]}"
+            log.notice(code, text, "mend it and start the node again; all the rest goes on without it")
+            return None
+        log.clear(code)
+        return reward
+
+    async def _answer(self, first: int, num_answers: int) -> list[Batch]:
+        """Return judged answers to the prompts from index `first` on."""
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
             return [Draw(counter, first + counter) for counter in counters]
 
         seed = make_groups.call_seed(self._here.me, 0)  # the same for each version, another on each node
         drawn = self._drawer.draw(range(self._here.recipe.eval.prompts), choose, num_answers, seed)
-        return make_groups.mean_and_error([judged.rewards async for batch in drawn for _, judged in batch.groups])
+        return [batch async for batch in drawn]
+
+
+def _score(batches: Sequence[Batch]) -> tuple[float, float]:
+    """Return the mean reward and its standard error."""
+    return make_groups.mean_and_error([judged.rewards for batch in batches for _, judged in batch.groups])

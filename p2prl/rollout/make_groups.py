@@ -15,6 +15,7 @@ from blake3 import blake3
 
 from p2prl.environments.messages import Judgement
 from p2prl.errors import EngineError
+from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.lottery import draw_key, prompt_index
 from p2prl.records import Completion, Group, Prompt, Sampling, Trajectory, Version
 from p2prl.rollout.messages import Ready
@@ -30,6 +31,7 @@ class Draw(msgspec.Struct, frozen=True):
     counter: int
     prompt_index: int
     key: bytes = b""
+    num_answers: int = 0  # 0: as many as the caller asks for
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -62,17 +64,19 @@ def in_work(ready: Ready, group_size: int, batch_s: float) -> tuple[int, int]:
 
 
 def next_batch(
-    maker: str, version: Version, counters: Sequence[int], num_prompts: int | None, swarm: bytes = b""
-) -> tuple[Draw, ...]:
+    maker: str, version: Version, counters: Sequence[int], num_prompts: int | None, swarm: bytes = b"",
+    difficulty: Difficulty | None = None,
+) -> tuple[Draw, ...]:  # fmt: skip
     """Return the draws of these counters; `swarm`: its id, where draws are dictated."""
-    return tuple(
-        Draw(
-            counter,
-            prompt_index(maker, version, counter, num_prompts),
-            draw_key(swarm, maker, version, counter) if swarm else b"",
-        )
-        for counter in counters
-    )
+
+    def draw(counter: int) -> Draw:
+        key = draw_key(swarm, maker, version, counter) if swarm else b""
+        if difficulty is None:
+            return Draw(counter, prompt_index(maker, version, counter, num_prompts), key)
+        index = prompt_index(maker, version, counter, num_prompts, difficulty.tickets)
+        return Draw(counter, index, key, difficulty.group_size(index))
+
+    return tuple(map(draw, counters))
 
 
 def call_seed(maker: str, counter: int) -> int:

@@ -32,6 +32,8 @@ FALLBACK = "int8"  # where the usual precision is too large
 class Wish(msgspec.Struct, frozen=True, kw_only=True):
     """Settings from config and recipe. `max_batch_tokens` fitted when memory ran out before; 0: not known.
 
+    `max_bytes`: the most memory that the engine may take; 0: its share of what is free.
+
     `splits`: whether a model that is too large for one GPU may lie on several. `dictated`: whether the recipe dictates the
     random number of each token. `precisions`: those that it admits.
     """
@@ -41,6 +43,7 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     group_size: int = 8
     max_new_tokens: int = 256
     max_batch_tokens: int = 0
+    max_bytes: int = 0
     splits: bool = False
     dictated: bool = False
     precisions: tuple[str, ...] = (*WIDE, FALLBACK)
@@ -165,7 +168,8 @@ def _fit(
     needs, device = kind.on[machine.device], machine.device
     copied = model.num_shared if kind.copies_shared else 0
     weights_bytes = (model.weights_bytes(dtype) + int(copied * PRECISIONS[dtype])) // num_gpus
-    usable = int(SHARE[device] * machine.free_bytes) - weights_bytes - needs.overhead_bytes
+    share_bytes = int(SHARE[device] * machine.free_bytes)
+    usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes
     position_bytes, most = model.position_bytes(dtype) // num_gpus, MAX_BATCH_TOKENS[device]
     batch_tokens = min(most, wish.max_batch_tokens or most, usable // max(1, position_bytes))
     num_blocks = max(0, batch_tokens // needs.block - (needs.block > 1))

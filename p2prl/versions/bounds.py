@@ -17,7 +17,7 @@ from p2prl.models.state import TensorPlace, open_state
 ENTRY_BYTES = 256  # for a tensor in a file's header, without its name
 SLACK_BYTES = 4 * 2**10
 BF16_BYTES = 2
-DELTA_SHARE = 0.013  # of a version's size, as measured with SmolLM2
+DELTA_SHARE = {"full": 0.013, "lora": 0.3}  # of a version's size, as measured with SmolLM2
 
 
 def max_content_bytes(base: Path, lora: Lora | None) -> int:

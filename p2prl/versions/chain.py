@@ -204,6 +204,7 @@ class Needs(msgspec.Struct, frozen=True):
     """`max_age` in versions is the recipe's, `budget` in bytes the owner's.
 
     `states` are being read, `contents` downloaded or applied; peers are downloading `pulled` from us.
+    `audits`: this node checks draws, or may have to at any moment.
     """
 
     max_age: int
@@ -211,10 +212,11 @@ class Needs(msgspec.Struct, frozen=True):
     states: frozenset[Hash] = frozenset()
     contents: frozenset[Hash] = frozenset()
     pulled: frozenset[Hash] = frozenset()
+    audits: bool = False
 
 
 Rank = tuple[int, int]  # importance and step: the lowest goes first when the budget is too small
-OLD, PULLED, PART, ALWAYS = range(4)
+AUDITED, OLD, PULLED, PART, ALWAYS = range(5)
 
 
 def to_collect(chain: Iterable[Manifest], held: Held, needs: Needs, beside: Sequence[Manifest] = ()) -> Garbage:
@@ -226,7 +228,8 @@ def to_collect(chain: Iterable[Manifest], held: Held, needs: Needs, beside: Sequ
     * downloads for versions beside the chain, as one may be the next head;
     * an anchor that peers are downloading from us, or else the newest one, and all deltas since then;
     * the newest KEEP_ANCHORS anchors and the deltas since, unless these are larger than a state; deltas of the last
-      `max_age` versions; contents and anchors beside the chain.
+      `max_age` versions; contents and anchors beside the chain;
+    * for audits, the states of the last `max_age` versions.
 
     When the budget is too small, the oldest of the least important files go first. A peer that never finishes an old anchor
     does not displace the newest one: its anchor is kept only while there is room for it and the deltas since.
@@ -266,6 +269,8 @@ def _on_chain(chain: Sequence[Manifest], held: Held, needs: Needs) -> Iterator[t
     if not chain:
         return
     yield "state", chain[0].version.hash, (ALWAYS, 0)
+    for manifest in chain[: needs.max_age + 1] if needs.audits else ():
+        yield "state", manifest.version.hash, (AUDITED, manifest.version.step)
     state_bytes = max(held.states.values(), default=0)
     since = list(itertools.accumulate((manifest.contents[0].content_bytes for manifest in chain), initial=0))
     pulled = [{each.kind for each in manifest.contents if each.content_hash in needs.pulled} for manifest in chain]

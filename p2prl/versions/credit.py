@@ -8,17 +8,20 @@ receipt holds when the chain up to its version gives the same numbers.
 
 import base64
 import binascii
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+from pathlib import Path
 from typing import Annotated
 
 import msgspec
-from blake3 import blake3
 from msgspec import Meta
 
 from p2prl import codec
 from p2prl.errors import BadRecord
 from p2prl.identity import Identity
+from p2prl.peers.trained_keys import tag_of
 from p2prl.records import Count, Hash, Manifest, Wire
+from p2prl.versions.journal import Journal
 
 HEAD = "p2prl-receipt:"
 
@@ -42,11 +45,6 @@ class Receipt(Wire, frozen=True):
     of_groups: Annotated[int, Meta(ge=1, le=2**53)]
 
 
-def tag_of(peer: str) -> bytes:
-    """Return the short name of a peer in `Manifest.makers`."""
-    return blake3(peer.encode()).digest(length=8)
-
-
 def credit_in(manifest: Manifest, peer: str) -> Credit:
     """Count the groups of one version. Learners of older releases name no makers: their versions count for nobody."""
     makers = manifest.makers if len(manifest.makers) == len(manifest.group_ids) else ()
@@ -54,9 +52,39 @@ def credit_in(manifest: Manifest, peer: str) -> Credit:
     return Credit(groups, len(makers), int(groups > 0))
 
 
+def names(manifest: Manifest, peer: str) -> bool:
+    """Whether the peer made a group of this version, or computed a part of its gradient for the leader."""
+    helped = peer != manifest.learner and any(part.member == peer for part in manifest.parts)
+    return helped or tag_of(peer) in manifest.makers
+
+
+def stored(sealed: bytes) -> Manifest:
+    """Decode a manifest that this node verified before storing it."""
+    return codec.decode(codec.decode(sealed, codec.Envelope, limit=codec.limit_of(Manifest)).payload, Manifest)
+
+
+def kept_in(path: Path) -> Iterator[Manifest]:
+    """Yield the old manifests that `history` kept for this node."""
+    return (stored(row.sealed) for row in Journal(path).rows())
+
+
 def credit_of(manifests: Iterable[Manifest], peer: str, since: float = 0.0) -> Credit:
-    """Sum up the versions that were published `since`, in unix seconds."""
-    return sum((credit_in(each, peer) for each in manifests if each.published_at >= since), Credit())
+    """Sum up the versions that were published `since`, in unix seconds. Of each step the first manifest counts.
+
+    The groups of missing versions between these count as other peers' work.
+    """
+    found, steps, first, last = Credit(), set[int](), 2**53, 0
+    for each in manifests:
+        if each.published_at >= since and each.version.step not in steps:
+            steps.add(each.version.step)
+            found += credit_in(each, peer)
+            first, last = min(first, each.num_groups - len(each.group_ids)), max(last, each.num_groups)
+    return Credit(found.groups, max(found.of_groups, last - first), found.versions)
+
+
+def midnight(unix: float) -> float:
+    """Return the start of the local day."""
+    return datetime.fromtimestamp(unix).replace(hour=0, minute=0, second=0, microsecond=0).timestamp()
 
 
 def write_receipt(manifest_id: Hash, credit: Credit, key: Identity, swarm: bytes) -> str:

@@ -3,24 +3,27 @@
 In: scores of this node and of peers; what other learners' manifests say. Out: the newest version's `Evaluation`, as the
 metrics that each manifest carries.
 
-Invariants: a node has one score for a version. The median counts, so that one false score among three changes little. Numbers
-of other learners may be anything, and are dropped unless they are finite.
+Invariants: a node has one score for a version. The median counts, so that one false score among three changes little. A set
+that no node could try has no score. Numbers of other learners may be anything, and are dropped unless they are finite.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from statistics import median
 
 import msgspec
+
+from p2prl.records import Manifest
 
 MAX_NODES = 16  # whose scores are kept
 
 
 class Score(msgspec.Struct, frozen=True):
-    """Mean rewards of one node's answers: to the recipe's own tasks, then to each of its sets."""
+    """Mean reward of a node's answers to the recipe's own tasks, and to each of its sets; None: it could not be tried."""
 
-    rewards: tuple[float, ...]
-    error: float = 0.0  # standard error of the first
+    reward: float
+    error: float = 0.0  # standard error of `reward`
+    sets: tuple[float | None, ...] = ()
 
 
 class Evaluation(msgspec.Struct, frozen=True):
@@ -31,58 +34,84 @@ class Evaluation(msgspec.Struct, frozen=True):
 
 
 class Evaluations:
-    """`base`: rewards of the model before any training, as far as they are known."""
+    """`base`: the score of the model before any training, if it is known.
+
+    `average`: the reward of the mean weights of the versions up to the newest evaluated one, as the leader measured it.
+    """
 
     def __init__(self, num_sets: int) -> None:
         self.num_sets = num_sets
         self.newest: Evaluation | None = None
-        self.base: tuple[float, ...] = ()
+        self.base: Score | None = None
+        self.average: float | None = None
         self._scores: dict[str, Score] = {}  # of the newest version, by node
 
     def take(self, peer: str, step: int, score: Score, head: int) -> None:
         """Count a node's score, unless a later version up to the step `head` has one."""
+        if step == 0 and self.base is None and len(score.sets) == self.num_sets:  # however late it comes
+            self.base = score
         newest = -1 if self.newest is None else self.newest.step
-        if step < newest <= head or len(score.rewards) != 1 + self.num_sets:
+        if step < newest <= head or len(score.sets) != self.num_sets:
             return
-        self._scores = self._scores if step == newest else {}
+        if step != newest:
+            self._scores, self.average = {}, None
         if peer not in self._scores and len(self._scores) == MAX_NODES:
             return
         self._scores[peer] = score
         scores = self._scores.values()
-        rewards = tuple(map(median, zip(*(each.rewards for each in scores), strict=True)))
-        firsts = [each.rewards[0] for each in scores]
-        found = Score(rewards, median(each.error for each in scores))
-        self.newest = Evaluation(step, found, len(firsts), max(firsts) - min(firsts))
+        rewards = [each.reward for each in scores]
+        sets = (
+            [one for one in column if one is not None] for column in zip(*(each.sets for each in scores), strict=True)
+        )
+        medians = tuple(median(column) if column else None for column in sets)
+        found = Score(median(rewards), median(each.error for each in scores), medians)
+        self.newest = Evaluation(step, found, len(rewards), max(rewards) - min(rewards))
         if step == 0:
-            self.base = rewards
+            self.base = found
 
-    def metrics(self) -> dict[str, float]:
-        """Return what a manifest says about the newest evaluation."""
+    def take_average(self, step: int, reward: float) -> None:
+        """Note the reward of the mean weights up to `step`, unless a later version was evaluated meanwhile."""
+        if self.newest is not None and self.newest.step == step:
+            self.average = reward
+
+    def metrics(self, me: str = "") -> dict[str, float]:
+        """Return what a manifest says about the newest evaluation; `eval_own` is what `me` measured itself."""
         if self.newest is None:
             return {}
-        score, base = self.newest.score, dict(zip(_names(self.num_sets, "eval_base"), self.base, strict=False))
+        own = {"eval_own": self._scores[me].reward} if me in self._scores else {}
         return {
-            **dict(zip(_names(self.num_sets, "eval_reward"), score.rewards, strict=True)),
-            "eval_error": score.error,
+            **_rewards("eval_reward", self.newest.score),
+            "eval_error": self.newest.score.error,
             "eval_step": float(self.newest.step),
             "eval_nodes": float(self.newest.num_nodes),
             "eval_spread": self.newest.spread,
-        } | base
+            **own,
+            **({} if self.average is None else {"eval_average": self.average}),
+            **(_rewards("eval_base", self.base) if self.base else {}),
+        }
 
     def read(self, metrics: Mapping[str, float]) -> None:
         """Take over what another learner's manifest says."""
         given = {name: value for name, value in metrics.items() if math.isfinite(value)}
-        rewards = [given[name] for name in _names(self.num_sets, "eval_reward") if name in given]
-        base = [given[name] for name in _names(self.num_sets, "eval_base") if name in given]
-        if len(base) == 1 + self.num_sets:
-            self.base = tuple(base)
-        if len(rewards) == 1 + self.num_sets and "eval_step" in given:
-            step, score = int(given["eval_step"]), Score(tuple(rewards), given.get("eval_error", 0.0))
+        numbers = range(1, self.num_sets + 1)
+        if "eval_base" in given:
+            self.base = Score(given["eval_base"], sets=tuple(given.get(f"eval_base_{each}") for each in numbers))
+        if "eval_reward" in given and "eval_step" in given:
+            step, sets = int(given["eval_step"]), tuple(given.get(f"eval_reward_{each}") for each in numbers)
+            score = Score(given["eval_reward"], given.get("eval_error", 0.0), sets)
             if self.newest is None or step != self.newest.step:
                 self._scores = {}
+            self.average = given.get("eval_average")
             self.newest = Evaluation(step, score, int(given.get("eval_nodes", 1)), given.get("eval_spread", 0.0))
 
 
-def _names(num_sets: int, name: str) -> list[str]:
-    """Return the metric of the recipe's own tasks, then those of its sets."""
-    return [name, *(f"{name}_{number}" for number in range(1, num_sets + 1))]
+def _rewards(name: str, score: Score) -> dict[str, float]:
+    """Return the metric `name` for the recipe's own tasks, and those for its sets that were tried."""
+    sets = {f"{name}_{number}": reward for number, reward in enumerate(score.sets, 1) if reward is not None}
+    return {name: score.reward} | sets
+
+
+def scores_by_step(manifests: Iterable[Manifest]) -> dict[int, float]:
+    """Return the reward on held-out tasks of each version of which the manifests tell it."""
+    told = ((each.metrics.get("eval_step", math.nan), each.metrics.get("eval_reward", math.nan)) for each in manifests)
+    return {int(step): reward for step, reward in told if math.isfinite(step) and math.isfinite(reward)}

@@ -8,24 +8,30 @@ then. Every wait has a timeout, and a new head of the leader interrupts a slow d
 
 import asyncio
 import contextlib
-from collections.abc import Iterable
+import math
+from collections.abc import Callable, Iterable, Sequence
 
 from blake3 import blake3
 
 from p2prl.errors import PeerError, StoreError, Unreachable
 from p2prl.here import Here
 from p2prl.peers.ledger import Peers
+from p2prl.records import Version
 from p2prl.supervisor import end_tasks
+from p2prl.versions.credit import tag_of
 from p2prl.versions.head_candidates import Candidate
+from p2prl.versions.history import History
 from p2prl.versions.ledger import Versions
 from p2prl.versions.manifest_exchange import ManifestExchange
-from p2prl.versions.weights_fetcher import WeightsFetcher
+from p2prl.versions.weights_fetcher import Holders, WeightsFetcher
 
 GRACE_S = 10.0  # before a new head of the leader interrupts the download of another peer's head
 STANDS_S = 5.0  # without a byte, before any new head interrupts a download
 LOOK_S = 1.0
 PRUNE_EVERY = 16  # versions
-RELAYED_TO = 8  # nodes that get a new manifest from the same peer
+TURN, MAX_TURN_S = 1.1, 5.0  # a turn takes so many times as long as the leader needs to send a delta
+FAN_OUT = 8  # nodes that get a new manifest from the same peer
+SPREAD_S = 5.0  # after which nodes below an upstream peer ask learners for weights too
 
 
 class Follower:
@@ -33,14 +39,18 @@ class Follower:
         self._here, self._peers, self._versions = here, peers, versions
         self.manifests = ManifestExchange(here, versions)
         self.weights = WeightsFetcher(here, versions)
+        self.history = History(here, versions)
+        self.committee: Callable[[], Sequence[bytes]] = tuple  # tags of its members, the ablest first
+        self._turn_at = -math.inf
         self._tidied = b""  # the head at which old files were deleted last; b"" after an attempt to follow another one
-        self._pruned_at = 0  # step of the head
+        self._pruned_at = self._joined_at = 0  # steps of the head
 
     async def run(self) -> None:
         versions, now = self._versions, self._here.now
         versions.settle()
         await self._remake()
         while True:
+            await self.manifests.chain_check.sign_when_due()
             await self._tidy()
             with contextlib.suppress(TimeoutError):  # a failed candidate may be tried again
                 await asyncio.wait_for(versions.news.wait(), versions.candidates.wait_s(now()))
@@ -76,18 +86,55 @@ class Follower:
 
     async def _follow(self, candidate: Candidate) -> None:
         versions, manifest_id, holder = self._versions, candidate.manifest_id, candidate.holder
-        await self.manifests.fetch(manifest_id, self._holders(holder), self._relay(manifest_id, holder))
+        upstream, began = self._upstream(manifest_id, holder), self._here.now()
+        await self.manifests.fetch(manifest_id, self._holders(holder), upstream)
+
+        served = self.manifests.reliable({upstream} - {""})
+        giver, only_until = await self._wait_for_turn(manifest_id)
+
+        def holders() -> tuple[str, ...]:
+            if self._here.now() < only_until:
+                return (giver,)
+            is_late = self._here.now() - began >= SPREAD_S
+            return self._below(upstream, holder) if served and not is_late else self._holders(holder)
+
         if versions.is_better(manifest_id):
-            await self.weights.obtain(versions.tree.link(manifest_id).version, lambda: self._holders(holder))
+            await self.weights.obtain(versions.tree.link(manifest_id).version, holders)
         if versions.is_better(manifest_id):
+            if not versions.head.step:
+                self._joined_at = versions.tree.link(manifest_id).version.step
             versions.adopt(manifest_id)
 
-    def _relay(self, manifest_id: bytes, holder: str) -> str:
+    async def _wait_for_turn(self, manifest_id: bytes) -> tuple[str, float]:
+        """Wait until a member of the committee may ask for a delta of one piece; return the peer to ask, and until when.
+
+        A peer passes on whole pieces only, and a step waits for the members. So on slow lines each holder serves one member
+        at a time, the ablest first: the holders double with each turn.
+        """
+        here, versions, tags = self._here, self._versions, self.committee()
+        manifest = versions.manifest(manifest_id)
+        if tag_of(here.me) not in tags or manifest is None or manifest.parent_id != versions.head_id:
+            return "", -math.inf
+        leader, delta = self._peers.infos().get(manifest.learner), manifest.contents[0]
+        turn_s = TURN * delta.content_bytes / leader.uplink if leader and leader.uplink else 0.0
+        place = tags.index(tag_of(here.me)) + 1
+        turn = place.bit_length() - 1
+        wanted = (tag_of(manifest.learner), *tags)[place - 2**turn]
+        giver = next((peer for peer in self._peers.probable() if tag_of(peer) == wanted), "")
+        if not giver or len(delta.pieces) > 1 or not 0 < turn_s < MAX_TURN_S:
+            return "", -math.inf
+        self._turn_at = here.now() + turn * turn_s
+        await asyncio.sleep(turn * turn_s)
+        return giver, here.now() + LOOK_S + min(turn_s, LOOK_S)
+
+    def _upstream(self, manifest_id: bytes, holder: str) -> str:
         """Return the peer to ask for the manifest before its holder, or ""."""
-        peers, rosters, me = self._peers, self._here.rosters, self._here.me
-        if rosters.founder and rosters.may_learn(me):
-            return ""  # such learners are few, and one of them leads next: all must be up to date
-        return relay(manifest_id, holder, me, self.manifests.relays(peers.probable()), peers.num_members())
+        peers, me = self._peers, self._here.me
+        learners = frozenset(self._here.rosters.learners())
+        if me in learners:
+            return ""  # learners are few, and one of them leads next: all must be up to date
+        known, others = self.manifests.reliable(peers.probable()), self.manifests.reliable(learners - {holder})
+        return upstream(manifest_id, holder, me, known - learners, peers.num_members(), others)
 
     async def _wait_for(self, following: asyncio.Task, candidate: Candidate) -> None:
         """Wait for `following`, or until the node rests. Raises Unreachable when it is slow and there is another head."""
@@ -97,7 +144,7 @@ class Follower:
             await asyncio.wait({following}, timeout=LOOK_S)
             before, moved, now = moved, self._num_moved(), here.now()
             reads_disk = any(transfer.reads_disk for transfer in versions.transfers.values())
-            if moved != before or versions.is_applying or reads_disk:
+            if moved != before or versions.is_applying or reads_disk or now < self._turn_at:
                 moved_at = now
             leader = versions.leader
             leader_waits = leader != candidate.holder and versions.candidates.is_ready(leader, now)
@@ -113,16 +160,33 @@ class Follower:
         """Return all live peers. `first` is "" for the version that the founder's roster goes on from."""
         return tuple(peer for peer in dict.fromkeys((first, *self._peers.others())) if peer)
 
+    def _below(self, upstream: str, holder: str) -> tuple[str, ...]:
+        """Return the peers that get the weights from learners, as the whole swarm can't."""
+        asked = {holder, *self._here.rosters.learners()} - {upstream}
+        return tuple(peer for peer in self._holders(upstream) if peer not in asked)
+
     async def _mend(self) -> None:
-        """Fetch damaged files again, unless there is a new head."""
-        if not self.weights.served.lost:
+        """Fetch damaged files again, or the preferred version, unless there is a new head."""
+        good, holders = self._versions.scores.preferred, lambda: self._holders(self._versions.leader)
+        if good is not None and good.step < self._joined_at:
+            mending = asyncio.create_task(self._obtain_preferred(good, holders))
+        elif self.weights.served.lost:
+            mending = asyncio.create_task(self.weights.mend(holders))
+        else:
             return
-        mending = asyncio.create_task(self.weights.mend(lambda: self._holders(self._versions.leader)))
         news = asyncio.create_task(self._versions.news.wait())
         try:
             await asyncio.wait({mending, news}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             await end_tasks([mending, news])
+
+    async def _obtain_preferred(self, good: Version, holders: Holders) -> None:
+        """Get the last good version too, after joining under a doubtful one: `export` and `chat` take the good one."""
+        try:
+            await self.weights.obtain(good, holders)
+        except PeerError as error:
+            self._here.log.warning("no peer has the last version on which two learners agree", why=str(error)[:200])
+        self._joined_at = 0
 
     async def _remake(self) -> None:
         """Build a better version than the head from deltas that are here, where its weights were lost."""
@@ -145,22 +209,25 @@ class Follower:
         if self._tidied == self._versions.head_id:
             return
         self._tidied = self._versions.head_id
-        if abs(head.step - self._pruned_at) >= PRUNE_EVERY:
-            self._versions.prune()
-            self._pruned_at = head.step
         try:
             await self.weights.collect()
             self._here.log.clear("weights_kept")
         except StoreError as error:  # old files on the disk don't stop a node from following the next head
             fix = "allow this user to delete files there; the node tries again with each version"
             self._here.log.notice("weights_kept", str(error), fix)
+        if abs(head.step - self._pruned_at) >= PRUNE_EVERY:  # last, since a full disk makes this fail
+            self._pruned_at = head.step
+            await self.history.thin()
 
 
-def relay(manifest_id: bytes, holder: str, me: str, peers: Iterable[str], num_members: int = 0) -> str:
+def upstream(
+    manifest_id: bytes, holder: str, me: str, peers: Iterable[str], num_members: int = 0, learners: Iterable[str] = ()
+) -> str:
     """Return the peer to ask for a new manifest before its holder, which can't send it to a whole swarm; or "".
 
     The nodes form a tree below the holder, in the order of a hash that changes with each manifest. In a large swarm a node
-    knows some of its `num_members`: it estimates its place among all, and takes the nearest peer that it knows.
+    knows some of its `num_members`: it estimates its place among all, and takes the nearest peer that it knows. A node that
+    knows none before it asks one of the `learners` that get each manifest from the holder.
     """
 
     def place(peer: str) -> bytes:
@@ -169,7 +236,9 @@ def relay(manifest_id: bytes, holder: str, me: str, peers: Iterable[str], num_me
     below = sorted({me, *peers} - {holder}, key=place)
     index, unknown = below.index(me), max(1.0, (num_members - 1) / len(below))  # members for each one that we know
     rank = index if unknown == 1 else int.from_bytes(place(me)[:8]) * (num_members - 1) >> 64
-    position = rank // RELAYED_TO
+    position = rank // FAN_OUT
     if not position:
         return ""
-    return below[min(int((position - 1) / unknown), index - 1)] if index else ""
+    if index:
+        return below[min(int((position - 1) / unknown), index - 1)]
+    return min(learners, key=lambda learner: blake3(place(me) + learner.encode()).digest(), default="")

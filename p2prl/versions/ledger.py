@@ -69,7 +69,7 @@ class Versions:
         self.uploads = RecentUploads()
         self.transfers: dict[Hash, Progress] = {}
         self.is_applying = False  # whether a version that was fetched is being built
-        self.scores = Scores(recipe.eval.every if recipe.eval.prompts else 0)
+        self.scores = Scores(recipe.eval.every if recipe.eval.prompts else 0, recipe.eval.prompts, recipe.eval.average)
         self.scores.moved(Head(ZERO_HASH, self.base, ""))
         self.evaluations = Evaluations(len(recipe.eval.sets))
         self.term_changes: list[tuple[int, float]] = []
@@ -78,10 +78,9 @@ class Versions:
         self.news = asyncio.Event()  # set when there may be a head to follow or a file to fetch again
         self.adopted = asyncio.Event()  # set with each new head
         self.on_move: Callable[[Sequence[Hash], Sequence[Hash]], None] = lambda returned, trained: None
+        self.on_trained: Callable[[Sequence[bytes], bool], None] = lambda makers, anew: None
         here.rosters.on_change = self.obey_roster
         self.obey_roster()
-
-    # -- the head ---------------------------------------------------------------------------------------------------
 
     @property
     def head(self) -> Version:
@@ -154,11 +153,9 @@ class Versions:
         self.on_move(returned, [group for link in branch for group in self.tree.link(link).group_ids])
         manifest = self.manifest(manifest_id)  # None for version 0
         if manifest is not None and manifest.learner != self._here.me:
-            self.evaluations.read(manifest.metrics)
-            if (told := self.evaluations.newest) is not None:
-                self.scores.published(Evaluation(told.score.rewards[0], told.score.error, told.step))
+            self._read_scores(manifest)
         for link in branch:
-            self.scores.moved(Head(link, self.tree.link(link).version, self.tree.link(link).learner))
+            self.scores.moved(self._head(link), self._head(self.tree.link(link).parent_id))
         self.table.save_head(manifest_id)
         if self.head_counts:
             self._here.log.clear("going_back")
@@ -166,6 +163,19 @@ class Versions:
             self._here.log.events.publish("step", step_row(self.known[link].manifest))
         self.adopted.set()
         self.news.set()
+        counted = [name for name, _ in self.history()] if (anew := not self.tree.counts(before)) else branch
+        self.on_trained([tag for each in filter(None, map(self.manifest, counted)) for tag in each.makers], anew)
+
+    def _read_scores(self, manifest: Manifest) -> None:
+        self.evaluations.read(manifest.metrics)
+        if (told := self.evaluations.newest) is not None:
+            own = manifest.metrics.get("eval_own", math.nan)
+            reward, learner = (own, manifest.learner) if math.isfinite(own) else (told.score.reward, "")
+            self.scores.published(Evaluation(reward, told.score.error, told.step), learner)
+
+    def _head(self, manifest_id: bytes) -> Head:
+        link = self.tree.link(manifest_id)
+        return Head(manifest_id, link.version, link.learner)
 
     # -- manifests --------------------------------------------------------------------------------------------------
 
@@ -217,15 +227,16 @@ class Versions:
         groups: Sequence[Trained],
         votes: tuple[bytes, ...],
         parts: tuple[PartReceipt, ...] = (),
+        difficulty: bytes = b"",
     ) -> None:
         """Make a manifest for our own step, whose files are in place, and adopt it as the head."""
         parent = self.manifest(self.head_id)
         if parent is not None and (parent.version.term, parent.learner) == (report.version.term, self._here.me):
             votes = ()  # the first manifest of the term has them
-        report.metrics.update(self.evaluations.metrics())
+        report.metrics.update(self.evaluations.metrics(self._here.me))
         grown_on = Parent(self.head, self.head_id, self.num_groups)
-        here = self._here
-        manifest = make_manifest(report, grown_on, here.me, groups, votes, here.unix(), here.rosters.number, parts)
+        here, roster = self._here, self._here.rosters.number
+        manifest = make_manifest(report, grown_on, here.me, groups, votes, here.unix(), roster, parts, difficulty)
         sealed = here.seal(manifest)
         manifest_id = codec.sealed_id(sealed)
         self.keep(manifest_id, manifest, sealed)

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 
 import msgspec
 
+from p2prl.peers.trained_keys import tag_of
 from p2prl.records import Hash, Manifest, PartReceipt, Version
 from p2prl.step_records import StepReport
-from p2prl.versions.credit import tag_of
 
 
 class Trained(msgspec.Struct, frozen=True):
@@ -39,6 +39,7 @@ def make_manifest(
     now: float,
     roster: int = 0,
     parts: tuple[PartReceipt, ...] = (),
+    difficulty: bytes = b"",
 ) -> Manifest:
     metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
     return Manifest(
@@ -59,4 +60,5 @@ def make_manifest(
         makers=tuple(tag_of(group.maker) for group in groups),
         parts=parts,
         fresh_ess=report.fresh_ess,
+        difficulty=difficulty,
     )

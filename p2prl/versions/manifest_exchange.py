@@ -7,7 +7,8 @@ before the version that the founder's roster goes on from. Their number, size an
 peer blocks this node.
 
 A node that is far behind gets the newest manifests and of the older ones only milestones, so that it joins a long chain as
-fast as a short one. Learners must confirm such a chain: see `chain_check`.
+fast as a short one. Learners must confirm such a chain: see `chain_check`. It must have every milestone, and
+agree with those that this node has verified: only a chain without gaps can displace these.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ from p2prl.here import Here
 from p2prl.records import Count, Manifest, Version, Wire
 from p2prl.versions.chain_check import ChainCheck
 from p2prl.versions.ledger import MAX_BRANCH_BYTES, Versions
-from p2prl.versions.manifest_limits import is_milestone
+from p2prl.versions.manifest_limits import is_milestone, milestone_before
 
 MAX_MANIFESTS = 4096  # in one stream; a longer chain takes several
 MANIFESTS_S = 300.0  # timeout for the manifests of one peer
@@ -34,7 +35,7 @@ ITEM_S = 10.0  # timeout for one manifest
 NUM_NEAR, MAX_NEAR = 3, 64  # manifests of ours that the first question names, and those that may answer it
 PACKED = zlib.compress(b"")[:1]  # of each compressed manifest
 FAILED_S = 60.0
-RELAY_S = 2.0  # a peer that is asked for a head before it knows that head waits so long for it
+UPSTREAM_S = 2.0  # a peer that is asked for a head before it knows that head waits so long for it
 
 
 class ManifestsRequest(Wire, frozen=True):
@@ -56,6 +57,7 @@ class Branch(NamedTuple):
 
     sealed: list[bytes]
     ids: list[bytes]
+    steps: list[int]
     num_whole: int
 
 
@@ -63,18 +65,18 @@ class ManifestExchange:
     def __init__(self, here: Here, versions: Versions) -> None:
         self._here, self._versions = here, versions
         self._followed = codec.ZERO_HASH
-        self._failed: dict[str, float] = {}  # relays that failed, and until when they get no questions
+        self._failed: dict[str, float] = {}  # upstream peers that failed, and until when they get no questions
         self._arrived = asyncio.Condition()  # notified when manifests were kept
-        self._chain_check = ChainCheck(here, versions)
+        self.chain_check = ChainCheck(here, versions)
         here.transport.serve_stream("manifests", self._serve)
 
-    def relays(self, peers: Set[str]) -> Set[str]:
+    def reliable(self, peers: Set[str]) -> Set[str]:
         """Return those of `peers` that didn't fail lately."""
         self._failed = {peer: until for peer, until in self._failed.items() if until > self._here.now()}
         return peers - self._failed.keys()
 
-    async def fetch(self, head: bytes, peers: tuple[str, ...], relay: str = "") -> None:
-        """Fetch the manifests up to `head`, from `relay` if it answers soon. Raises PeerError.
+    async def fetch(self, head: bytes, peers: tuple[str, ...], upstream: str = "") -> None:
+        """Fetch the manifests up to `head`, from `upstream` if it answers soon. Raises PeerError.
 
         The first of `peers` named the head; if it is a learner, it vouches for the version. The manifests are kept until
         another head is fetched.
@@ -83,8 +85,9 @@ class ManifestExchange:
         try:
             if head not in tree:
                 request = ManifestsRequest(head, self._known(), None, True, True)
-                await self._fetch(request, peers, lambda: head in tree, relay)
+                await self._fetch(request, peers, lambda: head in tree, upstream)
             self._followed = head
+            self._here.log.clear("other_history")
             async with self._arrived:
                 self._arrived.notify_all()
         finally:
@@ -117,18 +120,20 @@ class ManifestExchange:
         return is_milestone(step) or self._here.rosters.goes_on_from(manifest_id)
 
     async def _fetch(
-        self, request: ManifestsRequest, peers: tuple[str, ...], done: Callable[[], bool], relay: str = ""
+        self, request: ManifestsRequest, peers: tuple[str, ...], done: Callable[[], bool], upstream: str = ""
     ) -> None:
         failure: PeerError = Unreachable("no peer has the manifests of the head")
         is_vouched = bool(peers) and self._here.rosters.may_learn(peers[0])
-        for peer in dict.fromkeys([*filter(None, [relay]), *peers]):
+        for peer in dict.fromkeys([*filter(None, [upstream]), *peers]):
             try:
                 near = msgspec.structs.replace(request, known=request.known[:NUM_NEAR], within=MAX_NEAR)
                 async with asyncio.timeout(MANIFESTS_S):
-                    found = await self._take(peer, near, is_vouched, peer == relay)
-                    found = found if found.ids else await self._take(peer, request, is_vouched, peer == relay)
+                    found = await self._take(peer, near, is_vouched, peer == upstream)
+                    found = found if found.ids else await self._take(peer, request, is_vouched, peer == upstream)
                 if found.num_whole < len(found.ids):
-                    await self._chain_check.confirm(found.ids[: found.num_whole], found.ids[found.num_whole :], peers)
+                    await self.chain_check.confirm(found.ids, found.steps, found.num_whole, peers)
+                    if self._contradicts(found):
+                        found = await self._take_whole(peer, request, is_vouched)
                 await self._keep(found, request)
                 if done():
                     return
@@ -136,9 +141,31 @@ class ManifestExchange:
                 failure = Unreachable(f"did not send its manifests within {MANIFESTS_S:.0f} s", peer=peer)
             except PeerError as error:
                 failure = error
-            if peer == relay:
+            if peer == upstream:
                 self._failed[peer] = self._here.now() + FAILED_S
         raise failure
+
+    def _contradicts(self, branch: Branch) -> bool:
+        """Whether the branch has another version at a step where our chain has a peer's version that counts."""
+        tree, theirs = self._versions.tree, dict(zip(branch.steps, branch.ids, strict=True))
+        return any(
+            theirs.get(link.version.step, link.id) != link.id and link.learner != self._here.me and tree.counts(link.id)
+            for link in tree.chain(self._versions.head_id)
+        )
+
+    async def _take_whole(self, peer: str, request: ManifestsRequest, is_vouched: bool) -> Branch:
+        """Return a branch without gaps, and tell the user when the peer has none."""
+        try:
+            async with asyncio.timeout(MANIFESTS_S):
+                return await self._take(peer, msgspec.structs.replace(request, may_skip=False), is_vouched, False)
+        except Unreachable:
+            text = "peers follow other versions than those that this node verified, and can't show all of theirs"
+            fix = (
+                f"if it lasts and you trust these peers, stop the node, move {self._here.home.database} away and join "
+                "again. The node keeps its key, and forgets the versions of all swarms of this home"
+            )
+            self._here.log.notice("other_history", text, fix)
+            raise
 
     async def _keep(self, branch: Branch, request: ManifestsRequest) -> None:
         before = b""  # the manifest kept last
@@ -152,14 +179,14 @@ class ManifestExchange:
             if request.version is None:
                 self._versions.following = {self._followed, sealed.id}
 
-    async def _take(self, peer: str, request: ManifestsRequest, is_vouched: bool, is_relay: bool) -> Branch:
+    async def _take(self, peer: str, request: ManifestsRequest, is_vouched: bool, is_upstream: bool) -> Branch:
         """Return the manifests of `peer`, back to one whose parent is known here, or to its oldest one.
 
         They stay encoded, since a decoded manifest takes four times the memory, and they may be false.
         """
         left, parent_id, step = MAX_BRANCH_BYTES, codec.ZERO_HASH, 0
-        found, ids, num_whole = list[bytes](), list[bytes](), 0
-        item_s = 2 * RELAY_S if is_relay else ITEM_S
+        found, ids, steps, num_whole = list[bytes](), list[bytes](), list[int](), 0
+        item_s = 2 * UPSTREAM_S if is_upstream else ITEM_S
         rosters, is_past = self._here.rosters, False  # whether the founder's roster goes on from a later version
         while True:
             num_before, body = len(found), codec.encode(request)
@@ -170,7 +197,7 @@ class ManifestExchange:
                 version, is_past = sealed.record.version, is_past or rosters.goes_on_from(sealed.id)
                 if found and parent_id != sealed.id:
                     stays = is_milestone(version.step) or rosters.goes_on_from(sealed.id)
-                    if not (request.may_skip and stays and version.step < step):
+                    if not (request.may_skip and stays and milestone_before(step) <= version.step < step):
                         raise BadRecord("sent a manifest that is not the parent of the one before", peer=peer)
                     num_whole = num_whole or len(found)
                 if not found and request.version is None and request.head != sealed.id:
@@ -180,11 +207,12 @@ class ManifestExchange:
                     rosters.check_version(sealed.record, is_vouched or bool(found))
                 found.append(item)
                 ids.append(sealed.id)
+                steps.append(version.step)
                 left, parent_id, step = left - len(item), sealed.record.parent_id, version.step
                 if len(found) - num_before > MAX_MANIFESTS:
                     raise BadRecord("sent more manifests than the limit", peer=peer)
             if len(found) - num_before < MAX_MANIFESTS or parent_id in self._versions.tree:
-                return Branch(found, ids, num_whole or len(found))
+                return Branch(found, ids, steps, num_whole or len(found))
             request = ManifestsRequest(parent_id, request.known, may_pack=request.may_pack)
 
     def _unsealed(self, data: bytes) -> codec.Sealed[Manifest]:
@@ -193,10 +221,10 @@ class ManifestExchange:
     async def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         request, tree = codec.decode(body, ManifestsRequest), self._versions.tree
         head = request.head if request.version is None else tree.find(request.version)
-        if request.version is None and head not in tree:  # we may be fetching it: see `follow.relay`
+        if request.version is None and head not in tree:  # we may be fetching it: see `follow.upstream`
             async with self._arrived:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._arrived.wait_for(lambda: request.head in tree), RELAY_S)
+                    await asyncio.wait_for(self._arrived.wait_for(lambda: request.head in tree), UPSTREAM_S)
         if head is None or head not in tree:
             raise Unreachable("this node does not know that head")
         wanted = self._wanted(head, request)

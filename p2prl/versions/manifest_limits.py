@@ -33,6 +33,11 @@ def is_milestone(step: int) -> bool:
     return step % MILESTONE_EVERY == 0 or step & (step - 1) == 0
 
 
+def milestone_before(step: int) -> int:
+    last = max(0, step - 1)
+    return max(last - last % MILESTONE_EVERY, 1 << last.bit_length() >> 1)
+
+
 def surplus(beside: Mapping[bytes, Beside], spared: AbstractSet[bytes]) -> list[bytes]:
     """Return the worst manifests over the limits, leaf by leaf, so that the other branches stay connected.
 

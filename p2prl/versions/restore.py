@@ -29,6 +29,8 @@ def restore(here: Here, versions: Versions) -> None:
     _spare_unread(here, versions, num_unread)
     usable = [name for name, known in versions.known.items() if versions.has_state(known.manifest.version)]
     versions.head_id = _newest_whole(here, versions, [codec.ZERO_HASH, *usable])
+    if (head := versions.manifest(versions.head_id)) is not None:
+        versions.evaluations.read(head.metrics)
 
 
 def _take_up_chain(here: Here, versions: Versions) -> int:

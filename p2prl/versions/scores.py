@@ -3,11 +3,15 @@
 In: what this node measures, and what the learner publishes. Out: the version to score next, the newest one on which both
 agree, those since then that are doubtful.
 
-A version is doubtful if its learner says something else than this node measures, or if it scores less than half of what an
-earlier one did. Both draw their own answers to the same prompts, so small differences are chance.
+A version is doubtful if a learner says that it measured something else than this node, or if it scores less than half of what
+the best one did here. Both draw their own answers to the same prompts, so small differences are chance.
+
+Invariants: what other nodes tell a learner never makes its versions doubtful. To blame for a false score is who published it,
+not who made the version. The last version of a learner is due too, so that nobody leaves bad weights to the next one unseen.
 """
 
 import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 from p2prl.records import Hash, Version
@@ -40,64 +44,89 @@ class Scored(NamedTuple):
 
 
 class Scores:
-    """Every `every`th version is due; 0: none."""
+    """Every `every`th version is due; 0: none. The mean weights of `average` versions up to it are scored, too."""
 
-    def __init__(self, every: int) -> None:
-        self._every = every
-        self.due: Head | None = None
+    def __init__(self, every: int, num_prompts: int = 1, average: int = 1) -> None:
+        self._average, self._recent = average, list[Version]()  # of the chain, that an average will need
+        self.every, self._max_error = every, 0.5 / math.sqrt(max(1, num_prompts))
+        self._due: dict[bool, Head] = {}  # the newest one, by whether it is one in `every`
         self.is_scored_here = False  # whether this node scores versions now
         self.is_doubted = False  # whether a learner doubts the newest versions
+        self.preferred: Version | None = None  # meanwhile, the newest one on which two learners agree
+        self.on_move: Callable[[Version], None] = lambda version: None  # where versions are scored at all
         self.agreed: Scored | None = None
         self.doubtful: tuple[Scored, ...] = ()  # in a row
         self._ours: dict[int, tuple[Head, Evaluation]] = {}
-        self._published: dict[int, Evaluation] = {}
+        self._best = 0.0  # reward that was measured here
+        self._published: dict[int, tuple[Evaluation, str]] = {}
 
     @property
     def kept(self) -> tuple[Hash, ...]:
-        """States that are needed to score a version."""
-        return (self.due.version.hash,) if self.due is not None and self.is_scored_here else ()
+        """States that are needed to score the versions that are due, and the preferred one."""
+        due = [head.version for usual, head in self._due.items() if self.is_scored_here or not usual]
+        if self.is_scored_here and self._recent:
+            next_step = (self._recent[-1].step // self.every + 1) * self.every
+            due += [each for step in (next_step, *(one.step for one in due)) for each in self.to_average(step)]
+        return tuple(version.hash for version in filter(None, (*due, self.preferred)))
 
-    @property
-    def needs_opinion(self) -> bool:
-        """Whether another learner should score the version that is due: every second one, and all while there is a doubt."""
-        is_one = self.due is not None and self.due.version.step // self._every % OPINION_EVERY == 0
-        return is_one or self.is_doubted or bool(self.doubtful)
+    def to_average(self, step: int) -> list[Version]:
+        """Return the versions whose mean is scored beside that of `step`. Version 0 is none of them."""
+        return [each for each in self._recent if max(0, step - self._average) < each.step <= step]
 
-    def moved(self, head: Head) -> None:
+    def take_due(self) -> Head | None:
+        """Return the oldest version that is due; it is due no more."""
+        first = min(self._due, key=lambda kind: self._due[kind].version.step, default=None)
+        return None if first is None else self._due.pop(first)
+
+    def is_last(self, version: Version) -> bool:
+        """Whether a version is due, if at all, because its learner made no more: all other learners score it."""
+        return bool(version.step % self.every)
+
+    def needs_opinion(self, version: Version) -> bool:
+        """Whether the standby should score this version: half of those that are due, and all while there is a doubt."""
+        return version.step // self.every % OPINION_EVERY == 0 or self.is_doubted or bool(self.doubtful)
+
+    def moved(self, head: Head, parent: Head | None = None) -> None:
         """Take a version of the head's chain; the same ones are due on all nodes."""
-        if self._every and head.version.step % self._every == 0:
-            self.due = head
+        if self.every and self._average > 1 and -head.version.step % self.every < self._average:
+            earlier = [each for each in self._recent if each.step < head.version.step]
+            self._recent = [*earlier, head.version][-2 * self._average :]
+        if self.every and parent and parent.learner not in ("", head.learner) and parent.version.step % self.every:
+            self._due[False] = parent
+        if self.every and head.version.step % self.every == 0:
+            self._due[True] = head
+        if self.every:
+            self.on_move(head.version)
 
-    def published(self, evaluation: Evaluation) -> None:
-        """Take the score that a learner publishes."""
-        _put(self._published, evaluation.step, evaluation)
+    def published(self, evaluation: Evaluation, learner: str = "") -> None:
+        """Take the score that `learner` publishes as its own, or "" for one that it has from other nodes."""
+        evaluation = evaluation._replace(error=min(evaluation.error, self._max_error))
+        _put(self._published, evaluation.step, (evaluation, learner))
         self._compare(evaluation.step)
 
     def measured(self, head: Head, evaluation: Evaluation) -> None:
         """Take a score of another learner's version that was measured here."""
         _put(self._ours, evaluation.step, (head, evaluation))
+        self._best = max(self._best, evaluation.reward)
         self._compare(evaluation.step)
 
     def forget(self) -> None:
-        """Begin anew, after a learner was stopped."""
-        self.doubtful = ()
+        """Begin anew, where the training went back to an older version, which may do worse."""
+        self.doubtful, self._best = (), 0.0
         self._ours.clear()
         self._published.clear()
 
     def _compare(self, step: int) -> None:
         if step not in self._ours:
             return
-        (head, ours), theirs = self._ours[step], self._published.get(step)
-        scored = Scored(head, ours.reward)
-        is_false = theirs is not None and differ(ours, theirs)
-        if is_false:
-            del self._published[step]  # later versions are not compared with it
-        earlier = max((each.reward for name, each in self._published.items() if name < step), default=0.0)
-        if is_false or ours.reward + ERRORS * ours.error + SLACK < earlier / 2:
+        (head, ours), (theirs, learner) = self._ours[step], self._published.get(step, (None, ""))
+        differs = theirs is not None and differ(ours, theirs)
+        if (differs and learner) or ours.reward + ERRORS * ours.error + SLACK < self._best / 2:
+            scored = Scored(head._replace(learner=learner) if differs and learner else head, ours.reward)
             if scored not in self.doubtful:
                 self.doubtful = (*self.doubtful, scored)[-REMEMBERED:]
-        elif theirs is not None:
-            self.agreed, self.doubtful = scored, ()
+        elif theirs is not None and not differs:
+            self.agreed, self.doubtful = Scored(head, ours.reward), ()
 
 
 def differ(one: Evaluation, other: Evaluation) -> bool:

@@ -6,20 +6,18 @@ Invariants: a version's step is its parent's plus one, its term is not lower, an
 parent's plus its own. No group is trained on twice on one chain. Where old versions are missing, a link has the next older
 one that is known as its parent.
 
-Memory: about 0.5 kB a version plus 0.12 kB a group (45 MB for 10,000 versions of 32 groups). `prune` drops side branches;
-the head's chain is kept, for its groups and rewards.
+Memory: about 0.5 kB a version plus 0.12 kB a group. `prune` drops side branches, and `skip` old versions of the chain.
 """
 
-import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
+
+import msgspec
 
 from p2prl.errors import BadRecord
 from p2prl.records import Manifest, Roster, Version
+from p2prl.versions.child_check import check_child
 from p2prl.versions.order import BASE_ID, Counted, Link, OrderKey, order_key
-
-MAX_TERM = 2**40  # below the largest term of a record, so that no peer can use up the terms
-MAX_TERM_STEP = 2**24  # from a version to the next; a day of failed elections needs less
 
 
 class MissingParent(BadRecord):
@@ -176,12 +174,43 @@ class VersionTree:
         self._focus(head)
         floor = self._links[head].version.step - keep_steps
         dead: set[bytes] = set()
-        for manifest_id in sorted(self._links, key=self._step):
+        for manifest_id in sorted(self._links.keys() - self._chain.keys(), key=self._step):
             link = self._links[manifest_id]
-            if manifest_id not in self._chain and (link.version.step < floor or link.parent_id in dead):
+            if link.version.step < floor or link.parent_id in dead:
                 dead.add(manifest_id)
         self.drop(dead)
         return tuple(sorted(dead))
+
+    def chain(self, head: bytes) -> Iterator[Link]:
+        """Yield the links from the base to `head`."""
+        self._focus(head)
+        return map(self.link, self._chain)
+
+    def in_gaps(self, head: bytes) -> list[Link]:
+        """Return the versions beside the chain at steps that the chain skips. A node that was away has such versions."""
+        steps = {link.version.step for link in self.chain(head)}
+        beside = map(self.link, self._links.keys() - self._chain.keys())
+        found: dict[bytes, Link] = {}
+        for link in sorted(beside, key=lambda link: link.version.step):
+            is_skipped = link.version.step < self._step(head) and link.version.step not in steps
+            if is_skipped and (link.parent_id in self._chain or link.parent_id in found):
+                found[link.id] = link
+        return list(found.values())
+
+    def parents_without(self, gone: AbstractSet[bytes]) -> dict[bytes, bytes]:
+        """Return the nearest remaining ancestor of each version whose parent is among `gone`."""
+        orphans = (link for link in self._links.values() if link.parent_id in gone and link.id not in gone)
+        return {link.id: next(each for each in self.ancestors(link.parent_id) if each not in gone) for link in orphans}
+
+    def skip(self, head: bytes, gone: AbstractSet[bytes], parents: Mapping[bytes, bytes]) -> None:
+        """Drop ancestors of `head` with their groups. `parents` is the result of `parents_without`."""
+        self._focus(head)
+        for manifest_id, parent_id in parents.items():
+            self._links[manifest_id] = msgspec.structs.replace(self._links[manifest_id], parent_id=parent_id)
+        for manifest_id in gone:
+            del self._chain[manifest_id]
+            self._trained.difference_update(self._links[manifest_id].group_ids)
+        self.drop(gone)
 
     def drop(self, manifest_ids: Iterable[bytes]) -> None:
         """Drop versions, which must include their descendants and none of the chain in focus."""
@@ -197,43 +226,12 @@ class VersionTree:
     # -- inside -----------------------------------------------------------------------------------------------------
 
     def _check(self, manifest: Manifest, parent_id: bytes) -> None:
-        parent, is_next = self._links.get(parent_id), parent_id == manifest.parent_id
+        parent = self._links.get(parent_id)
         who, name = manifest.learner, f"manifest of version {manifest.version}"
         if parent is None:
             raise MissingParent(f"the parent of the {name} is unknown here", parent_id, peer=who)
-        version, groups = manifest.version, manifest.group_ids
-        max_term = min(MAX_TERM, parent.version.term + MAX_TERM_STEP)
-        rules = (
-            (
-                manifest.parent == parent.version or not is_next,
-                f"names parent {manifest.parent}, its parent is {parent.version}",
-            ),
-            (is_next == (version.step == parent.version.step + 1), "isn't one step after its parent"),
-            (version.step > parent.version.step, "isn't after an older one"),
-            (version.term >= parent.version.term, "has a lower term than its parent"),
-            (version.term <= max_term, "has a term far beyond its parent's"),
-            (0 < len(groups) <= self._max_batch, f"lists {len(groups)} groups, not 1 to {self._max_batch}"),
-            (
-                len(groups) == len(manifest.group_rewards) == len(manifest.group_answers),
-                "doesn't give one reward and one count of answers for each group",
-            ),
-            (
-                manifest.num_groups == parent.num_groups + len(groups)
-                or (not is_next and manifest.num_groups > parent.num_groups + len(groups)),
-                "counts its groups wrongly",
-            ),
-            (len(set(groups)) == len(groups), "lists a group twice"),
-            (all(map(math.isfinite, manifest.group_rewards)), "has a reward that isn't finite"),
-            (all(count > 0 for count in manifest.group_answers), "lists a group without answers"),
-            (
-                not manifest.parts or sum(part.num_groups for part in manifest.parts) == len(groups),
-                "has parts of other groups",
-            ),
-        )
-        for good, fault in rules:
-            if not good:
-                raise BadRecord(f"the {name} {fault}", peer=who)
-        if not self._used(parent_id).isdisjoint(groups):
+        check_child(manifest, parent, self._max_batch)
+        if not self._used(parent_id).isdisjoint(manifest.group_ids):
             raise BadRecord(f"the {name} trains on a group that its chain already used", peer=who)
 
     def _used(self, tip: bytes) -> AbstractSet[bytes]:

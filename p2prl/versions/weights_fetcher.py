@@ -238,12 +238,16 @@ class WeightsFetcher:
             versions.head.step - here.recipe.learner.max_age,
         )
         beside = [m for m in versions.beside() if m.version.step >= floor]  # one may be the next head
+        if (good := versions.scores.preferred) and not versions.has_state(good) and (path := self.plan(good)):
+            wanted = {source.version for source in path.sources}  # its download goes on between new heads
+            beside += [manifest for manifest in history if manifest.version in wanted]
         needs = chain.Needs(
             here.recipe.learner.max_age,
             here.config.storage.cache,
             states=frozenset((*versions.in_use, *versions.scores.kept)),
             contents=self._in_work,
             pulled=versions.uploads.now(here.now()),
+            audits=here.recipe.sampling.is_dictated and here.can_learn,
         )
         garbage = chain.to_collect(history, self._files.held, needs, beside).without(versions.unread)
         named = {content.content_hash for manifest in (*history, *beside) for content in manifest.contents}

@@ -19,6 +19,7 @@ from starlette.requests import Request, cookie_parser
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from p2prl.typed import as_typed
 from p2prl.web.login import Logins
 
 CSP = (
@@ -40,8 +41,8 @@ HINT = "run `p2prl web` on this machine and open the address it prints"
 
 class ApiError(HTTPException):
     def __init__(self, status: int, code: str, message: str, hint: str = "") -> None:
-        super().__init__(status, message)
-        self.code, self.hint = code, hint
+        super().__init__(status, as_typed(message))
+        self.code, self.hint = code, as_typed(hint)
 
 
 def error_response(error: HTTPException) -> Response:

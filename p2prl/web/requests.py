@@ -43,6 +43,7 @@ class AnswersQuery(msgspec.Struct):
     peer: Annotated[str, Meta(max_length=128)] = ""
     task: Annotated[str, Meta(max_length=1000)] = ""
     limit: Annotated[int, Meta(ge=1, le=64)] = 8
+    beside: Annotated[int, Meta(ge=0, le=2**53)] | None = None  # a version to compare that of `step` with
 
 
 class LogsQuery(msgspec.Struct):

@@ -13,7 +13,7 @@ import async_solipsism
 from p2prl import codec
 from p2prl.clock import LoopClock
 from p2prl.identity import Identity
-from p2prl.leadership.lease_topics import EVERYBODY, VOTERS
+from p2prl.leadership.lease_topics import EVERYBODY, VOTERS, packed
 from p2prl.leadership.make_roster import make_roster
 from p2prl.learner.version_files import Folders, store_version
 from p2prl.peers.loop import HELLO
@@ -49,10 +49,11 @@ class Siege:
         engines: Mapping[int, Callable[[], ScriptedEngine]] = {},
         is_dictated: bool = False,
         scored: EvalSection = EvalSection(prompts=0),
+        learning: Learning | None = None,
     ) -> None:
         base_hash = write_version(folder / "base", bytes(WEIGHTS_BYTES))
         self.founder, self.engines = identity_of(SEED, 1000), engines
-        learning = Learning(groups_per_step=GROUPS_PER_STEP, group_size=8 if is_dictated else 2)
+        learning = learning or Learning(groups_per_step=GROUPS_PER_STEP, group_size=8 if is_dictated else 2)
         plain = recipe_of(Scenario(1, 1.0, learning=learning), base_hash)
         learner = plain.learner.model_copy(update={"founder": self.founder.peer_id if learners else ""})
         sampling = plain.sampling.model_copy(update={"draws": "dictated" if is_dictated else "free"})
@@ -152,8 +153,8 @@ class Siege:
         head, head_id, num_groups = versions.head, versions.head_id, versions.num_groups
         for number in range(int(for_s)):
             lease = Lease(head.term, life.here.me, 1000 + number, head, head_id, 900, num_groups)
-            for topic in (VOTERS, EVERYBODY):
-                await life.here.transport.publish(topic, life.here.seal(lease))
+            await life.here.transport.publish(VOTERS, sealed := life.here.seal(lease))
+            await life.here.transport.publish(EVERYBODY, packed(sealed, life.here.swarm, life.here.me))
             await asyncio.sleep(1.0)
 
     async def stranger(self, number: int, roster: bytes = b"", mark: bytes = b"") -> tuple[Identity, MemoryTransport]:

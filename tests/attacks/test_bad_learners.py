@@ -1,21 +1,26 @@
 """A learner that the founder named, or a thief with its key, publishes bad weights: two other learners stop it.
 
-The numbers are those of the attacks in docs/security.md.
+The numbers are those of the attacks in README.md.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
+from p2prl import codec
 from p2prl.groups.lottery import Numbers
+from p2prl.leadership.second_opinion import DOUBTFUL
+from p2prl.peers import ledger
 from p2prl.recipe_sections import EvalSection
 from p2prl.records import Completion, Sampling, Segment, Version
 from p2prl.rollout.engine import Between, Drawn, nothing_between
-from p2prl.versions.scores import Scores
+from p2prl.rollout.evaluator import ScoreReport
+from p2prl.versions.scores import Evaluation, Head, Scores
 from tests.attacks.siege import TIME_S, Siege, besieged, trains_on
 from tests.sim.life import Life, Place
 from tests.sim.scripted_engine import END_ID, ScriptedEngine, stamped
@@ -122,3 +127,58 @@ async def test_one_other_learner_stops_nobody_but_warns_all(siege: Siege) -> Non
     await asyncio.sleep(10)
     assert siege.are_on(evil) == len(siege.lives) and siege.life(2).here.rosters.may_learn(thief.here.me)
     await trains_on(siege)
+    good = siege.life(2).parts.versions.scores.preferred
+    assert good is not None and good.step < siege.life(2).parts.versions.tree.link(evil).version.step
+    siege.places.append(Place(siege.world, len(siege.places)))
+    joiner = siege.start(len(siege.places) - 1).parts.versions
+    await siege.until(lambda: joiner.head.step and joiner.has_state(good), 40)
+    await trains_on(siege)
+    assert joiner.has_state(good), "kept for export"
+
+
+def test_31_false_scores_of_members_make_no_learner_doubtful(
+    memory_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ledger, "NEW_GROUPS", 0)  # these members have earned their standing
+
+    @besieged(learners=(0, 1, 2), scored=SCORED, engines=tasting())
+    async def attack(siege: Siege) -> None:
+        await agreeing(siege)
+        keys = [await siege.stranger(number) for number in range(5)]
+        for _ in range(60):
+            leader = siege.leader() or siege.life(0)
+            tree = leader.parts.versions.tree
+            chain = [tree.link(each).version for each in islice(tree.ancestors(leader.parts.versions.head_id), 2)]
+            for version in [each for each in chain if each.step % SCORED.every == 0]:
+                for _, transport in keys:
+                    await transport.call(leader.here.me, "score", codec.encode(ScoreReport(version, (0.0,), 0.0)))
+            await asyncio.sleep(0.5)
+        assert not any("doubtful_versions" in life.here.log.notices for life in siege.lives)
+        assert all(siege.life(3).here.rosters.may_learn(place.peer) for place in siege.places[:3])
+
+    attack(memory_path)
+
+
+def test_32_false_scores_of_another_learners_versions_make_their_publisher_doubtful() -> None:
+    thief, scores = "thief", Scores(1, 64)
+    for step in (1, 2, 3):
+        made = Head(bytes([step]) * 32, Version(1, step, bytes(32)), "honest")
+        scores.measured(made, Evaluation(0.6, 0.03, step))
+        scores.published(Evaluation(0.1, 1e9, step), thief)  # nor does a huge error excuse it
+    assert [doubted.head.learner for doubted in scores.doubtful] == [thief] * 3
+
+
+@besieged(learners=(0, 1, 2), scored=EvalSection(prompts=16, every=5), engines=tasting())
+async def test_33_who_publishes_noise_and_hands_over_at_once_is_to_blame(siege: Siege) -> None:
+    """The noise comes between two versions that all score, and an honest learner goes on from it."""
+    await agreeing(siege)
+    thief = siege.leader()
+    assert thief is not None
+    await siege.until(lambda: thief.parts.versions.head.step % 5 == 1, 60)
+    siege.publish_alone(thief)
+    await siege.claim(thief, 1)
+    await siege.kill(thief)
+    seen = [life.parts.versions.scores for life in siege.lives[:2]]  # one of them leads now, the other judges
+    await siege.until(lambda: any(len(scores.doubtful) >= DOUBTFUL for scores in seen), 120)
+    assert {scores.doubtful[0].head.learner for scores in seen if scores.doubtful} == {thief.here.me}
+    assert all(siege.lives[-1].here.rosters.may_learn(life.here.me) for life in siege.lives[:2])

@@ -1,6 +1,6 @@
 """Members that send answers which they didn't draw, or forge their groups: found before a step trains on them.
 
-The numbers are those of the attacks in docs/security.md.
+The numbers are those of the attacks in README.md.
 """
 
 import itertools
@@ -14,13 +14,15 @@ import msgspec
 import pytest
 
 from p2prl.groups.lottery import Numbers
+from p2prl.learner import lent_audits
 from p2prl.peers import ledger
 from p2prl.records import Completion, Group, Hash, Sampling, Segment, Verdict
 from p2prl.rollout import make_groups
 from p2prl.rollout.engine import Between, Drawn, nothing_between
 from tests.attacks.siege import Siege, besieged, run, trains_on
-from tests.sim.life import Life
+from tests.sim.life import Life, identity_of
 from tests.sim.scripted_engine import ScriptedEngine, addition_answer, quality, stamped
+from tests.sim.scripted_ports import LearnerScript
 
 HONEST = 2
 CHEATS = (3, 4, 5)
@@ -106,6 +108,42 @@ async def test_20_to_22_and_26_who_types_picks_or_copies_answers_is_out_within_a
     await trains_on(siege)
 
 
+@besieged(num_nodes=4, is_dictated=True)
+async def test_35_only_ten_audited_groups_earn_a_standing_at_all_nodes_and_for_good(siege: Siege) -> None:
+    """Typed answers are admitted, as their rewards are right."""
+    peers, honest, cheat = siege.life(0).parts.peers, siege.places[HONEST].peer, identity_of(77, 0).peer_id
+    for number in range(2 * ledger.NEW_GROUPS):
+        peers.judged(cheat, Verdict(bytes([number]) * 32, True, ""))
+    assert peers.is_new(cheat)
+    await siege.until(lambda: not peers.is_new(honest), 120)
+    assert len(trained(siege, HONEST)) >= ledger.NEW_GROUPS
+    await siege.until(lambda: not siege.life(3).parts.peers.is_new(honest), 30)
+    await siege.kill(siege.life(3))
+    assert not siege.start(3).parts.peers.is_new(honest)
+    leader = siege.leader()
+    assert leader is not None
+    versions = leader.parts.versions
+    recent = itertools.islice(versions.history(), min(8, siege.recipe.learner.max_age))
+    assert all(versions.has_state(manifest.version) for _, manifest in recent), "kept for audits"
+
+
+@besieged(num_nodes=3, is_dictated=True)
+async def test_37_and_38_a_group_counts_once_and_with_all_its_tokens(siege: Siege) -> None:
+    judge, cheat, replace = siege.life(0), siege.life(2), msgspec.structs.replace
+    assert judge.loops.admission is not None
+    kept: list[Group] = []
+    cheat.parts.groups.made = lambda group: kept.append(group) if group.versions[0].step else None
+    await siege.until(lambda: len(kept) > 1 and judge.parts.versions.age_of(kept[1].versions[0]) is not None, 60)
+    copies = [replace(kept[0], made_at=kept[0].made_at + number) for number in range(3)]
+    first, *others = kept[1].trajectories
+    parts = Segment(0, 1), Segment(len(kept[1].versions), len(first.completion.token_ids) - 1)
+    hidden = replace(first, completion=replace(first.completion, segments=parts))
+    old = replace(kept[1], versions=(*kept[1].versions, judge.parts.versions.base), trajectories=(hidden, *others))
+    for group in (*copies, old):
+        await judge.loops.admission.take(cheat.here.me, cheat.here.seal(group))
+    await siege.until(lambda: judge.parts.groups.counts.refused_here == {"counter_reused": 2, "too_old": 1}, 5)
+
+
 def forge_rewards(group: Group) -> Group:
     best = tuple(msgspec.structs.replace(each, reward=1.0) for each in group.trajectories)
     return msgspec.structs.replace(group, trajectories=best)
@@ -156,3 +194,28 @@ async def test_19_who_chooses_its_prompts_shares_the_corner_of_new_keys(siege: S
     cheat.parts.groups.next_counters = lambda num: tuple(itertools.islice(counters, num))
     await siege.until(lambda: verdicts.is_new(cheat.here.me), 30)
     assert not verdicts.is_new(honest.here.me)
+
+
+@pytest.mark.parametrize("lie", [None, 1e9, math.nan])
+def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
+    memory_path: Path, monkeypatch: pytest.MonkeyPatch, lie: float | None
+) -> None:
+    scored, score = dict[LearnerScript, set[tuple[str, int]]](), LearnerScript._evidence
+
+    def evidence(script: LearnerScript, group: Group) -> tuple[float, ...]:
+        scored.setdefault(script, set()).add((group.maker, group.counter))
+        return score(script, group)
+
+    monkeypatch.setattr(LearnerScript, "_evidence", evidence)
+    if lie is not None:
+        monkeypatch.setattr(lent_audits, "log_bet", lambda evidence: lie)
+
+    @besieged(num_nodes=6, is_dictated=True)
+    async def attack(siege: Siege) -> None:
+        await siege.until(lambda: siege.life(0).parts.versions.head.step > 15, 120)
+        of_standby, of_leader = (scored[each] for each in sorted(scored, key=lambda each: each._num_steps))
+        done = set(siege.places[0].database.run("SELECT maker, counter FROM groups WHERE trained = 1")) & of_standby
+        assert done and bool(done - of_leader) == (lie is None)
+        assert {reason for life in siege.lives for reason in life.parts.groups.counts.refused_here} <= {"too_old"}
+
+    attack(memory_path)

@@ -1,6 +1,6 @@
 """Weights that nobody can have or that are other ones, peers that show an old swarm, and floods of requests.
 
-The numbers are those of the attacks in docs/security.md.
+The numbers are those of the attacks in README.md.
 """
 
 import asyncio

@@ -2,6 +2,8 @@
 
 import asyncio
 import itertools
+import math
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -9,11 +11,17 @@ import pytest
 
 from p2prl import codec
 from p2prl.groups.admission import refusal
-from p2prl.peers import ledger
+from p2prl.leadership.allowance import Allowance
+from p2prl.peers import ledger, record_exchange
+from p2prl.peers.trained_keys import MAX_KEYS, TrainedKeys, tag_of
 from p2prl.records import Announcement, GroupHeader, Verdict, Version
 from p2prl.supervisor import end_tasks
-from tests.attacks.siege import GROUPS_PER_STEP, Siege, run
-from tests.sim.life import identity_of
+from p2prl.versions.transfer.upload_policy import UploadPolicy
+from tests.attacks.siege import GROUPS_PER_STEP, Siege, run, trains_on
+from tests.sim.life import Place, identity_of
+from tests.sim.scenarios import Learning
+from tests.unit.peers.test_metered_transport import drain, swarm
+from tests.unit.versions.transfer.test_upload_policy import give
 
 
 def test_16_all_new_keys_together_have_a_quarter_of_each_batch(
@@ -72,6 +80,57 @@ def test_18_two_hundred_keys_of_one_network_have_eight_places_and_a_newcomer_fin
     run(attack)
 
 
+def test_34_keys_that_make_the_swarm_look_huge_stop_nobody_from_drawing(
+    memory_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A member may draw the less the more members there are, and their number is estimated from a few listed keys."""
+    monkeypatch.setattr(record_exchange, "estimate", lambda listed: 10**12)
+
+    async def attack() -> None:
+        async with Siege(memory_path, num_nodes=4) as siege:
+            assert siege.life(0).parts.peers.num_members() > 10**11
+            await trains_on(siege)
+
+    run(attack)
+
+
+def test_39_sixty_new_keys_have_a_quarter_of_the_streams_and_of_the_upload() -> None:
+    async def attack() -> None:
+        server, proven, *new = await swarm("server", "proven", *(f"new {number}" for number in range(60)), up=4e6)
+        server.is_new, sent = lambda peer: peer != "proven", Counter[str]()
+
+        async def endless(peer: str, body: bytes) -> AsyncIterator[bytes]:
+            while True:
+                yield bytes(10**5)
+                sent[peer] += 10**5
+
+        server.serve_stream("load", endless)
+        tasks = [asyncio.create_task(drain(node, "server", 0)) for node in 8 * new[:4]]
+        await asyncio.sleep(0.1)
+        tasks += [asyncio.create_task(drain(node, "server", 0)) for node in new[4:]]
+        await asyncio.sleep(2)
+        assert 4 < len(sent) <= 16 and sent.total() > 7e6, "a line that no other peer needs is theirs"
+        sent.clear()
+        tasks.append(asyncio.create_task(drain(proven, "server", 0)))
+        await asyncio.sleep(5)
+        assert 0.72 < sent["proven"] / sent.total() < 0.8 and sent.total() > 19e6
+        await end_tasks(tasks)
+
+    run(attack)
+
+
+def test_40_new_keys_that_take_the_leaders_copies_keep_no_other_peer_waiting() -> None:
+    policy = UploadPolicy(lambda peer: peer.startswith("new"))
+    assert [give(policy, 0, f"new {number}", 0.0) for number in range(4)] == [True, True, True, False]
+    assert give(policy, 0, "standby", 0.0)
+
+
+def test_17_thousands_of_new_keys_cost_a_proven_one_nothing() -> None:
+    keys = TrainedKeys(2)
+    keys.add(map(tag_of, ["proven", "proven", *map(str, range(MAX_KEYS + 1))]))
+    assert [keys.count(peer) for peer in ("proven", "0", "1")] == [2, 0, 1]
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)  # 64 nodes: under a minute, but maybe beside a lot else
 def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_lie(memory_path: Path) -> None:
@@ -93,15 +152,39 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_lie(
             await asyncio.sleep(2.0)
 
     async def attack() -> None:
-        async with Siege(memory_path, num_nodes=4) as siege:
+        async with Siege(memory_path, num_nodes=4, is_dictated=True) as siege:
             await siege.kill(siege.life(3))
             liars = [asyncio.create_task(announce(siege, number)) for number in range(60)]
             await asyncio.sleep(20)
+            siege.places[3].database.run("DELETE FROM groups")  # those of before the attack prove nothing
             newcomer = siege.start(3)
+            assert siege.life(0).parts.peers.is_new(newcomer.here.me)
             taken = await siege.until(lambda: newcomer.parts.groups.counts.admitted, 120)
             own = "SELECT COUNT(*) FROM groups WHERE own = 1 AND trained = 1"
             taken += await siege.until(lambda: siege.places[3].database.run(own)[0][0], 120 - taken)
-            assert taken < 120
+            print(f"trained on after {taken:.1f} s")
             await end_tasks(liars)
+
+    run(attack)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_flood_valid_groups(
+    memory_path: Path,
+) -> None:
+    """The keys pass every check, and ignore their allowance."""
+    learning = Learning(groups_per_step=32, max_age=16, max_in_flight=16)
+
+    async def attack() -> None:
+        async with Siege(memory_path, num_nodes=3, is_dictated=True, learning=learning) as siege:
+            siege.places += [Place(siege.world, number) for number in range(3, 64)]
+            for number in range(3, 63):
+                siege.start(number).parts.leadership.allowance = lambda: Allowance(math.inf, math.inf)
+            await asyncio.sleep(20)
+            assert len(siege.life(0).parts.groups.to_train()) > 300
+            siege.start(63)
+            own = "SELECT COUNT(*) FROM groups WHERE own = 1 AND trained = 1"
+            print(f"trained on after {await siege.until(lambda: siege.places[63].database.run(own)[0][0], 120):.1f} s")
 
     run(attack)

@@ -1,6 +1,6 @@
 """A stranger, or a thief with a learner's key, can neither change the model of a founder's swarm nor stop it.
 
-The numbers are those of the attacks in docs/security.md.
+The numbers are those of the attacks in README.md.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from p2prl import codec
+from p2prl.leadership.lease_topics import packed
 from p2prl.records import Lease, Version
 from p2prl.roster import mark_of
 from tests.attacks.siege import GROUPS_PER_STEP, TIME_S, Siege, besieged, trains_on
@@ -96,7 +97,9 @@ async def test_6_two_hundred_keys_that_claim_to_lead_change_nothing(siege: Siege
     for number in range(200):
         key, transport = await siege.stranger(number)
         lease = Lease(9, key.peer_id, 1, siege.life(2).parts.versions.head, bytes(32), 900, 10**6)
-        await transport.publish("news", codec.seal(lease, key, siege.recipe.swarm_id))
+        await transport.publish(
+            "news", packed(codec.seal(lease, key, swarm := siege.recipe.swarm_id), swarm, key.peer_id)
+        )
         await transport.stop()
     assert siege.leader() is leader
     assert {life.parts.leadership.leader for life in siege.lives} == {leader.here.me if leader else ""}

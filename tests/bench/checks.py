@@ -24,7 +24,7 @@ from p2prl.environments.messages import judge_group
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.groups import admission
-from p2prl.groups.audits import ONE_IN
+from p2prl.groups.audits import BATCHES, ONE_IN
 from p2prl.groups.lottery import prompt_index
 from p2prl.learner.draw_check import check_draws
 from p2prl.learner.policy import Policy
@@ -79,7 +79,7 @@ class Round:
             "sign", lambda: [codec.seal(group, factories.identity(0), self.recipe.swarm_id) for group in groups]
         )
         self.timed("admit", lambda: self.admit(sealed))
-        audited = step_of(groups[: -(-size // ONE_IN)], version)
+        audited = step_of(groups[: -(-size * BATCHES // ONE_IN)], version)
         self.timed("audit", lambda: check_draws(self.learner.policy, audited, self.recipe, self.recipe.swarm_id))
         if number == 1:
             self.timed("second opinion", self.score)
@@ -124,7 +124,7 @@ def main(name: str, num_rounds: int, num_groups: int = 0) -> None:
     seconds = {name: median(spent) for name, spent in swarm.seconds.items()}
     work = sum(seconds[each] for each in WORK)
     seconds["draw by dictated numbers"] -= seconds["draw"]
-    seconds["audit"] *= size / ONE_IN / -(-size // ONE_IN)
+    seconds["audit"] *= size / ONE_IN / -(-size * BATCHES // ONE_IN)
     seconds["second opinion"] *= size / usual / found.eval.every / OPINION_EVERY  # of a step of the usual size
     for each in WORK:
         print(f"{each:26} {seconds.pop(each):8.4f} s a version")

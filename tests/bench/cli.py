@@ -6,12 +6,15 @@ import click
 
 from p2prl.errors import P2prlError
 from tests.bench.learners import learners
+from tests.bench.long_answers import long_answers
 from tests.bench.node import node
+from tests.bench.real_model import real_model
 from tests.bench.replay import replay
 from tests.bench.rollout import rollout
 from tests.bench.scale import scale
 from tests.bench.staleness_study import staleness
 from tests.bench.step import step
+from tests.bench.thinning import thinning
 from tests.bench.warm_start import warm_start
 from tests.bench.weights import weights
 
@@ -31,6 +34,22 @@ class Benchmarks(click.Group):
             ctx.exit(error.exit_code)
 
 
-@click.group(cls=Benchmarks, commands=[learners, node, replay, rollout, scale, staleness, step, weights, warm_start])
+@click.group(
+    cls=Benchmarks,
+    commands=[
+        learners,
+        long_answers,
+        node,
+        real_model,
+        replay,
+        rollout,
+        scale,
+        staleness,
+        step,
+        thinning,
+        weights,
+        warm_start,
+    ],
+)
 def bench() -> None:
     """Measure this machine and this code. Each figure stands beside a reference from the same run."""

@@ -1,23 +1,27 @@
 """How often the check of dictated draws errs, by engine, precision of the learner and length of answers, with SmolLM2.
 
-In: an engine as ENGINE:DTYPE, a number of groups of short and of long answers. Out: lines appended to a file; from the file,
-a table. The engine runs as in a node, in a process of its own.
+In: an engine as ENGINE:DTYPE, a number of groups of short and of long answers. Out: lines appended to a file, which a later
+run goes on from; from the file, a table. The engine runs as in a node, in a process of its own.
 
     python -m tests.bench.draw_engines FILE vllm:bfloat16 96 24
+    python -m tests.bench.draw_engines FILE vllm:float32:bfloat16 8    # the learner computes in bfloat16
     python -m tests.bench.draw_engines FILE
 
-The prompts are others than those that the check's limits were set by. `draw_rates` says who "own dice" and "typed" are.
+The prompts are others than those that the check's limits were set by. `draw_rates` explains "own dice", "typed" and "phrase".
 """
 
 import asyncio
 import json
 import sys
 import tempfile
-import time
-from collections.abc import Sequence
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import structlog
 import torch
@@ -26,7 +30,7 @@ from p2prl.config import NodeConfig, RolloutSection
 from p2prl.groups.audits import LOG_LIMIT, log_bet
 from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.groups.lottery import Numbers
-from p2prl.learner.draw_check import check_draws
+from p2prl.learner import draw_check
 from p2prl.learner.policy import Policy
 from p2prl.models.load import prepare
 from p2prl.paths import Home
@@ -35,13 +39,14 @@ from p2prl.records import Group, Sampling, Version
 from p2prl.rollout import engine_client
 from p2prl.rollout.engine_client import EngineClient, engine_child
 from p2prl.rollout.messages import Generated
-from tests.bench.draw_rates import OTHER, step_of, typed
+from tests.bench.draw_rates import OTHER, phrase, step_of, typed
 from tests.bench.sampler import Sampler
 
 SEED = 11  # of the maker, and so of its prompts
-PER_CALL = 8  # groups
+PER_CALL = 2  # groups
 HEAD = (
-    "| engine | learner | tokens an answer | honest groups refused | own dice taken | typed taken | groups until out |"
+    "| engine | learner | tokens an answer (longest) | honest groups refused | own dice taken | typed taken "
+    "| phrase taken | groups until out, at most |"
 )
 
 
@@ -49,7 +54,7 @@ def recipes() -> dict[str, Recipe]:
     found, _ = find("smollm2-chain-sum")
     short = found.model_copy(update={"sampling": found.sampling.model_copy(update={"draws": "dictated"})})
     told = found.environment.model_copy(update={"name": "reasoning_gym:gsm_symbolic", "params": {}})
-    sampling = short.sampling.model_copy(update={"max_new_tokens": 160})
+    sampling = short.sampling.model_copy(update={"max_new_tokens": 384})
     return {"short": short, "long": short.model_copy(update={"environment": told, "sampling": sampling})}
 
 
@@ -68,8 +73,10 @@ class NodeEngine:
         return drawn
 
 
-def draw(recipe: Recipe, engine: str, num_groups: int) -> list[Group]:
-    home, (name, dtype) = Home.locate(), engine.split(":")
+@contextmanager
+def engine_of(recipe: Recipe, engine: str) -> Iterator[Sampler]:
+    """Start an engine as in a node, with the model loaded."""
+    home, (name, dtype, *_) = Home.locate(), engine.split(":")
     files = prepare(recipe.model.source, home.models, print)
     version = Version(0, 0, files.hash)
     with tempfile.TemporaryDirectory() as folder, asyncio.Runner() as runner:
@@ -79,74 +86,90 @@ def draw(recipe: Recipe, engine: str, num_groups: int) -> list[Group]:
         state.cache.mkdir(parents=True, exist_ok=True)
         state.models.symlink_to(home.models)
         client = EngineClient(engine_child(1, None), state, config, recipe, 1, structlog.get_logger())
-        sampler = Sampler(recipe, home.models, SEED)
+        sampler = Sampler(recipe, home.models, SEED + zlib.crc32(engine.encode()))
         try:
             runner.run(client.start(sampler.tokenizer.stop_ids, sampler.tokenizer.pad_id))
             runner.run(client.load(files.weights, version))
             sampler.engine = NodeEngine(runner, client, version)  # pyright: ignore[reportAttributeAccessIssue]
-            parts = [range(first, min(first + PER_CALL, num_groups)) for first in range(0, num_groups, PER_CALL)]
-            return [group for part in parts for group, _ in sampler.draw(part, part[0])]
+            yield sampler
         finally:
             runner.run(client.stop())
 
 
-def share_refused(found: Sequence[Sequence[float]]) -> float:
-    return sum(log_bet(evidence) > LOG_LIMIT for evidence in found) / len(found)
+class Scorer:
+    """A learner that checks the same answers several times, with one pass."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self.recipe, self.policy = recipe, Policy.load(recipe, Home.locate().models)
+        self._score, self._known = draw_check._score, dict[bytes, torch.Tensor]()
+
+    def _remembered(self, policy: Policy, rows: Any, picked: torch.Tensor, *tokens: torch.Tensor) -> torch.Tensor:
+        key = rows.ids[picked].numpy().tobytes()
+        if key not in self._known:
+            self._known[key] = self._score(policy, rows, picked, *tokens)
+        return self._known[key]
+
+    def _bets(self, groups: Sequence[Group], swarm: bytes) -> list[float]:
+        with mock.patch.object(draw_check, "_score", self._remembered):
+            found = draw_check.check_draws(self.policy, step_of(groups, self.policy.version), self.recipe, swarm)
+        return [round(log_bet(evidence), 2) for evidence in found]
+
+    def score(self, groups: Sequence[Group], compute: str) -> dict[str, list[float]]:
+        """Return the bet against each group as it is, with other numbers, with typed answers and with a phrase."""
+        self._known.clear()
+        self.policy._learner, swarm = self.recipe.learner.model_copy(update={"compute": compute}), self.recipe.swarm_id
+        found = {"honest": self._bets(groups, swarm), "dice": self._bets(groups, OTHER)}
+        found["typed"] = self._bets(list(map(typed, groups)), swarm)
+        with phrase():
+            return found | {"phrase": self._bets(groups, swarm)}
 
 
-def groups_until_out(found: Sequence[Sequence[float]]) -> int:
+def measure(file: Path, kind: str, engine: str, num_groups: int) -> None:
+    """Append a line for each part of the groups that the file lacks."""
+    done = {row["first"] for row in read(file) if (row["kind"], row["engine"]) == (kind, engine)}
+    parts = [first for first in range(0, num_groups, PER_CALL) if first not in done]
+    if not parts:
+        return
+    recipe, (_, dtype, compute, *_) = recipes()[kind], f"{engine}:float32".split(":")
+    lowest = recipe.sampling.model_copy(update={"precisions": (dtype,)})  # the narrowest limits that take this engine
+    recipe = recipe.model_copy(update={"sampling": lowest})
+    scorer = Scorer(recipe)
+    with engine_of(recipe, engine) as sampler:
+        for first in parts:
+            groups = [group for group, _ in sampler.draw(range(first, min(first + PER_CALL, num_groups)), first)]
+            lengths = [len(each.completion.token_ids) for group in groups for each in group.trajectories]
+            line = {"kind": kind, "engine": engine, "learner": compute, "first": first, "lengths": lengths}
+            line |= scorer.score(groups, compute) | {"date": datetime.now().date().isoformat()}
+            with file.open("a") as results:
+                results.write(json.dumps(line) + "\n")
+            print(f"{engine}, {kind}: {first + len(groups)} groups", flush=True)
+
+
+def read(file: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+
+
+def groups_until_out(bets: Sequence[float]) -> int:
     """Return the longest run of groups before a maker of such groups is out; 0 if it never is."""
     test, longest, begun = LogprobCheck(), 0, 0
-    for number, evidence in enumerate(found, 1):
-        if test.is_implausible("maker", [log_bet(evidence)]):
+    for number, bet in enumerate(bets, 1):
+        if test.is_implausible("maker", [bet]):
             longest, begun = max(longest, number - begun), number
     return longest
 
 
-def measure(
-    recipe: Recipe, engine: str, num_groups: int, learners: Sequence[str] = ("float32",)
-) -> list[dict[str, Any]]:
-    began = time.monotonic()
-    groups, rows = draw(recipe, engine, num_groups), list[dict[str, Any]]()
-    print(f"{engine}: {num_groups} groups in {time.monotonic() - began:.0f} s", flush=True)
-    answers = [each.completion.token_ids for group in groups for each in group.trajectories]
-    policy = Policy.load(recipe, Home.locate().models)
-    states, known = policy.answer_states, dict[bytes, torch.Tensor]()
-
-    def remembered(ids: torch.Tensor, rows: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
-        """Return the states of a pass that was computed for other numbers."""
-        key = ids.numpy().tobytes()
-        if key not in known:
-            known[key] = states(ids, rows, positions)
-        return known[key]
-
-    policy.answer_states = remembered
-    for compute in learners:
-        known.clear()
-        policy._learner = recipe.learner.model_copy(update={"compute": compute})
-        honest, dice = (
-            check_draws(policy, step_of(groups, policy.version), recipe, who) for who in (recipe.swarm_id, OTHER)
-        )
-        scripted = check_draws(policy, step_of(list(map(typed, groups)), policy.version), recipe, recipe.swarm_id)
-        rows.append({
-            "engine": engine, "learner": compute, "groups": num_groups, "answers": len(answers),
-            "tokens": sum(map(len, answers)) / len(answers), "refused": share_refused(honest),
-            "worst": max(map(log_bet, honest)), "out": groups_until_out(honest),
-            "dice_taken": 1 - share_refused(dice), "dice_out": groups_until_out(dice),
-            "typed_taken": 1 - share_refused(scripted), "typed_out": groups_until_out(scripted),
-            "date": datetime.now().date().isoformat(),
-        })  # fmt: skip
-        print(rows[-1], flush=True)
-    return rows
-
-
 def table(rows: Sequence[dict[str, Any]]) -> str:
-    lines = [HEAD, "|---" * (HEAD.count("|") - 1) + "|"]
+    lines, found = [HEAD, "|---" * (HEAD.count("|") - 1) + "|"], defaultdict[Any, list[dict[str, Any]]](list)
     for row in rows:
+        found[row["kind"], row["engine"], row["learner"]].append(row)
+    for (_, engine, learner), parts in sorted(found.items(), reverse=True):
+        bets = {kind: [bet for row in parts for bet in row[kind]] for kind in ("honest", "dice", "typed", "phrase")}
+        beyond = {kind: sum(bet > LOG_LIMIT for bet in each) for kind, each in bets.items()}
+        lengths, count = sorted(length for row in parts for length in row["lengths"]), len(bets["honest"])
         lines.append(
-            f"| {row['engine'].replace(':', ' ')} | {row['learner']} | {row['tokens']:.0f} | "
-            f"{row['refused']:.1%} of {row['groups']} | {row['dice_taken']:.1%} | {row['typed_taken']:.1%} | "
-            f"{max(row['dice_out'], row['typed_out'])} |"
+            f"| {' '.join(engine.split(':')[:2])} | {learner} | {lengths[len(lengths) // 2]} ({lengths[-1]}) | "
+            f"{beyond['honest']} of {count} | {count - beyond['dice']} | {count - beyond['typed']} | "
+            f"{count - beyond['phrase']} | {', '.join(str(groups_until_out(bets[kind]) or '-') for kind in list(bets)[1:])} |"
         )
     return "\n".join(lines)
 
@@ -154,11 +177,9 @@ def table(rows: Sequence[dict[str, Any]]) -> str:
 def main(file: Path, engine: str = "", *numbers: str) -> None:
     torch.set_num_threads(1)
     engine_client.SILENCE_TIMEOUT_S = 3600.0  # the machine may have other work
-    for recipe, number in zip(recipes().values(), map(int, numbers), strict=False):
-        rows = measure(recipe, engine, number)
-        with file.open("a") as results:
-            results.writelines(json.dumps(row) + "\n" for row in rows)
-    print(table([json.loads(line) for line in file.read_text().splitlines()]))
+    for kind, number in zip(recipes(), map(int, numbers), strict=False):
+        measure(file, kind, engine, number)
+    print(table(read(file)))
 
 
 if __name__ == "__main__":

@@ -7,28 +7,34 @@ In: a recipe. Out: a line for each precision of the engine, precision of the lea
 
 Answers that were not drawn by their numbers are the same ones checked under another swarm's numbers, as for a member that
 throws its own dice and sends the best, or copies; and right answers typed by a script, each token with its true log-prob.
+A "phrase" is four tokens of each answer, from its second on, with other numbers. Under "gone", the learner has its newest
+weights only, and a refusal blames no maker.
 """
 
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 
 from p2prl.groups.audits import LOG_LIMIT, log_bet
 from p2prl.groups.logprob_check import LogprobCheck
+from p2prl.groups.lottery import NUMBER_BYTES, Numbers
 from p2prl.learner.draw_check import check_draws
+from p2prl.learner.old_weights import OldWeights
 from p2prl.learner.policy import Policy
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group, Version
-from p2prl.step_records import StepInput
+from p2prl.step_records import DeltaBase, StepInput
 from tests.bench.sampler import Sampler
 from tests.bench.staleness_run import TERM, Learner
 
 NUM_GROUPS = 256
 PER_STEP = 32
-AGES = (0, 1, 2, 4, 8, 16)
+AGES = (0, 2, 16)
 OTHER = bytes(32)  # a swarm
 PRECISIONS = ("float32", "bfloat16", "int8")  # of engines
 
@@ -51,6 +57,8 @@ def measure(recipe: Recipe, folder: Path, num_versions: int, seed: int) -> None:
     weights, groups = folder / "weights", dict[str, list[Group]]()
     learner = Learner(Policy.load(recipe, folder), recipe)
     learner.policy.write_weights(weights)
+    learner.policy.write_weights(folder / "first")
+    first = DeltaBase(learner.version, str(folder / "first"))
     for precision in PRECISIONS:
         sampler = Sampler(recipe, folder, seed, precision=precision)
         sampler.load(weights, learner.version)
@@ -60,26 +68,44 @@ def measure(recipe: Recipe, folder: Path, num_versions: int, seed: int) -> None:
     for age in range(num_versions + 1):
         if age in AGES:
             for compute in ("float32", "bfloat16"):
-                report(learner.policy, recipe, groups, compute, age)
+                report(learner.policy, recipe, groups, compute, first)
         teacher.load(weights, learner.version)
         drawn = [group for group, _ in teacher.draw(range(age * PER_STEP, (age + 1) * PER_STEP), age)]
         learner.train(msgspec.structs.replace(step_of(drawn, learner.version), rho_on=learner.rho_on))
         learner.policy.version = Version(TERM, age + 1, learner.policy.write_weights(weights))
 
 
-def report(policy: Policy, recipe: Recipe, groups: dict[str, list[Group]], compute: str, age: int) -> None:
+def report(policy: Policy, recipe: Recipe, groups: dict[str, list[Group]], compute: str, first: DeltaBase) -> None:
     policy._learner = recipe.learner.model_copy(update={"compute": compute})
     kinds = [(f"honest {engine}", engine, recipe.swarm_id) for engine in PRECISIONS]
-    for kind, engine, swarm in [*kinds, ("own dice", "float32", OTHER), ("typed", "typed", recipe.swarm_id)]:
-        found = check_draws(policy, step_of(groups[engine], policy.version, age), recipe, swarm)
+    kinds += [("own dice", "float32", OTHER), ("typed", "typed", recipe.swarm_id)]
+    kinds += [("phrase", "float32", recipe.swarm_id), ("honest, gone", "float32", recipe.swarm_id)]
+    for kind, engine, swarm in [*kinds, ("own dice, gone", "float32", OTHER)]:
+        age, is_gone = policy.version.step, kind.endswith("gone")
+        old = OldWeights(policy, () if is_gone else (first,))
+        with phrase() if kind == "phrase" else nullcontext():
+            found = check_draws(policy, step_of(groups[engine], policy.version, age), recipe, swarm, old)
         bets, test, lasted, begun = [log_bet(evidence) for evidence in found], LogprobCheck(), list[int](), 0
-        refused = sum(bet > LOG_LIMIT for bet in bets)
+        refused = sum(bet > (0 if is_gone else LOG_LIMIT) for bet in bets)
         for number, bet in enumerate(bets, 1):
-            if test.is_implausible("maker", [bet]):
+            if not is_gone and test.is_implausible("maker", [bet]):
                 lasted.append(number - begun)
                 begun = number
         ends = f"{sorted(lasted)[len(lasted) // 2]:4d} {max(lasted):4d}" if lasted else f"never in {len(found)}"
         print(f"{kind:18} {compute:9} {age:3d}  {refused / len(found):8.2%}  {ends}", flush=True)
+
+
+@contextmanager
+def phrase() -> Iterator[None]:
+    """Dictate other numbers for four tokens of each answer, as if its maker had put likely words of its choice there."""
+    take = Numbers.take
+
+    def changed(numbers: Numbers, num_tokens: int) -> bytes:
+        own, other = take(numbers, num_tokens), take(Numbers(numbers.key[::-1], numbers.answer), num_tokens)
+        return own[:NUMBER_BYTES] + other[NUMBER_BYTES : 5 * NUMBER_BYTES] + own[5 * NUMBER_BYTES :]
+
+    with mock.patch.object(Numbers, "take", changed):
+        yield
 
 
 def typed(group: Group) -> Group:

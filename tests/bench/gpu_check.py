@@ -23,8 +23,11 @@ from p2prl.accelerator import gpu_memory, gpus
 from p2prl.children import Child
 from p2prl.engines import installed
 from p2prl.learner import messages as learner_messages
+from p2prl.memory_plan import learner_parts
 from p2prl.models.load import ROUNDED, ModelFiles, prepare
 from p2prl.models.lora_rule import lora_of
+from p2prl.models.shape import find_shape
+from p2prl.node.machine_plan import GPU_OVERHEAD
 from p2prl.recipe import Recipe, find
 from p2prl.recipe_sections import ModelSection, SamplingSection
 from p2prl.records import Group, Sampling, Trajectory, Version
@@ -154,6 +157,7 @@ async def turn(shape: Shape, engine: str, training: str, answer_tokens: int, fol
             async with Peak().watched() as peak:
                 report = await step(learner, recipe, files, drawn, cache, folder)
             found |= {
+                "learner_planned": learner_plan(recipe, cache, answer_tokens),
                 "learner_used": peak.used_bytes,
                 "learned_tokens_s": report.num_tokens / report.metrics["gradient_s"],
             }
@@ -171,9 +175,16 @@ async def turn(shape: Shape, engine: str, training: str, answer_tokens: int, fol
     return found
 
 
+def learner_plan(recipe: Recipe, cache: Path, answer_tokens: int) -> int:
+    """Return the bytes that the GPU should hold in the learner's turn, with the contexts of learner and sleeping engine."""
+    tokens = min(recipe.learner.micro_batch_tokens, GROUPS * GROUP_SIZE * (PROMPT_TOKENS + answer_tokens))
+    parts = learner_parts(find_shape(recipe.model.source, cache), recipe.learner, tokens)
+    return parts.total - parts.optimiser + 2 * GPU_OVERHEAD  # the optimiser waits in RAM
+
+
 def recipe_of(source: str, model_hash: bytes, training: str, answer_tokens: int) -> Recipe:
     recipe, _ = find("addition")
-    learning = {"training": training, "compute": "bfloat16", "micro_batch_tokens": 16384, "learning_rate": 1e-6}
+    learning = {"training": training, "compute": "bfloat16", "micro_batch_tokens": 2048, "learning_rate": 1e-6}
     return recipe.model_copy(
         update={
             "model": ModelSection(source=source, hash=model_hash.hex()),
@@ -254,7 +265,8 @@ def table(found: Sequence[dict[str, Any]]) -> str:
     """Return the results as Markdown."""
     columns = {
         "drawn_tokens_s": ("drawn tokens/s", 1.0), "learned_tokens_s": ("learned tokens/s", 1.0),
-        "engine_planned": ("engine's plan, GiB", GIB), "engine_used": ("used", GIB), "learner_used": ("learner, GiB", GIB),
+        "engine_planned": ("engine's plan, GiB", GIB), "engine_used": ("used", GIB),
+        "learner_planned": ("learner's plan, GiB", GIB), "learner_used": ("used", GIB),
         "sleep_s": ("sleeps, s", 1.0), "optim_s": ("optimiser, s", 1.0), "publish_s": ("publishes, s", 1.0),
         "wake_s": ("wakes, s", 1.0),
     }  # fmt: skip

@@ -1,20 +1,20 @@
 """Real nodes that do nothing, in a swarm with a founder: the bytes that their network processes (p2pd) move.
 
-In: sizes of the swarm. Out: bytes a second for each size, read and written ones together, the median of the ordinary nodes.
+In: sizes of the swarm. Out: bytes a second for each size, sent and received ones together, the median of the ordinary nodes.
 
-The founder's node leads, without an engine, so no version is made. All run on loopback; p2pd's exchange with its own daemon
-counts too, some hundred bytes for each message.
+The founder's node leads, without an engine, so no version is made. All run on loopback. `ss`, of iproute2, counts
+the bytes of their TCP connections.
 """
 
 import json
-import statistics
+import re
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 import msgspec
+import numpy as np
 import psutil
 
 from p2prl.errors import P2prlError
@@ -22,7 +22,7 @@ from tests.bench.node import read_status
 from tests.bench.processes import Processes
 from tests.bench.report import Say
 
-SETTLE_S = 45.0  # after the last node has met the leader
+SETTLE_S = 300.0  # after the last node has met the leader: a new node searches for peers for some minutes
 START_S = 120.0
 
 
@@ -30,6 +30,7 @@ class Idle(msgspec.Struct, frozen=True):
     nodes: int
     ordinary: float  # bytes a second
     leader: float
+    with_local: float  # of an ordinary node, with p2pd's exchange with its own daemon
 
 
 def measure(sizes: Sequence[int], seconds: float, say: Say) -> Iterator[Idle]:
@@ -49,16 +50,19 @@ def measure(sizes: Sequence[int], seconds: float, say: Say) -> Iterator[Idle]:
             before, began = [moved(node.pid) for node in nodes], time.monotonic()
             time.sleep(seconds)
             after, passed_s = [moved(node.pid) for node in nodes], time.monotonic() - began
-            leader, *others = ((end - start) / passed_s for start, end in zip(before, after, strict=True))
-            yield Idle(size, statistics.median(others), leader)
+            rates = (np.array(after) - before) / passed_s
+            ordinary, with_local = np.median(rates[1:], axis=0).tolist()
+            yield Idle(size, ordinary, float(rates[0, 0]), with_local)
 
 
-def moved(pid: int) -> int:
-    """Return the bytes that the p2pd of a node has read and written."""
+def moved(pid: int) -> tuple[int, int]:
+    """Return the bytes that the p2pd of a node has exchanged with peers, and all that it has read and written."""
     children = psutil.Process(pid).children(recursive=True)
     (p2pd,) = (child for child in children if child.name().startswith("p2pd"))
-    fields = dict(line.split(": ") for line in Path(f"/proc/{p2pd.pid}/io").read_text().splitlines())
-    return int(fields["rchar"]) + int(fields["wchar"])
+    sockets = subprocess.run(["ss", "-tinpHO"], capture_output=True, text=True, check=True).stdout.splitlines()
+    own = " ".join(line for line in sockets if f"pid={p2pd.pid}," in line)
+    counted = p2pd.io_counters()
+    return sum(map(int, re.findall(r"bytes_(?:sent|received):(\d+)", own))), counted.read_chars + counted.write_chars
 
 
 def _wait(processes: Processes, name: str) -> None:

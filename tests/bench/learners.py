@@ -1,28 +1,38 @@
-"""`bin/bench learners`: how many versions an hour several learners make, by the rules that share their work.
+"""`bin/bench learners`: how many versions an hour several learners make.
 
 In: models, lines. Out: a table for docs/several-learners.md.
 
-`lots.decide` runs in virtual time. Only how long computing and sending take is modelled: learners have 1, .46, .22 and .1 of
-the fastest one's speed, and so on again; a helper starts when the new version has reached it; the leader downloads one part
-at a time, with 100 Mbit/s.
+Learners have 1, .46, .22 and .1 of the fastest one's speed, and so on again. Each receives with 100 Mbit/s.
+
+Modelled: only `Lots` runs. A member starts when the leader has sent the version twice, and uploads one part at a time; the
+leader checks its share of the parts. Simulated: whole nodes run in virtual time, with their transfers under caps, the
+standby's downloads and a second for the optimiser. Files and lines are smaller by the same factor.
 """
 
 import heapq
+import itertools
 from collections.abc import Mapping
 
+import async_solipsism
 import click
 import msgspec
 
-from p2prl.learner import lots
-from p2prl.learner.lots import Arrived, Asked, Gone, Round
+from p2prl.learner.committee import SILENT_S
+from p2prl.learner.lots import Lots
+from p2prl.learner.seats import CHECKED_SHARE
+from p2prl.versions.bounds import DELTA_SHARE
+from tests.sim import swarm
+from tests.sim.scenarios import Learning, Pace, Scenario
 
 LEADER = "00"
-AGAIN_S = 1.0  # until an idle learner asks again
-GROUPS = [(bytes([number]) * 32, 6400) for number in range(32)]  # 8 answers of 800 tokens each
-NUM_TOKENS = sum(num for _, num in GROUPS)
+GROUP_TOKENS = 6400  # 8 answers of 800 tokens
+GROUPS = {bytes([number]) * 32: GROUP_TOKENS for number in range(32)}
+SPEEDS = (1.0, 0.46, 0.22, 0.1)
 DOWN = 100e6 / 8
 SIZES, LINES = (1, 2, 4, 8, 16), (10, 100)
-STEPS, WARM_UP = 12, 4
+WARM_UP = 3  # versions
+SMALLER = 16
+AGAIN_S = 0.5  # until an idle learner asks again
 
 
 class Model(msgspec.Struct, frozen=True):
@@ -35,13 +45,13 @@ class Model(msgspec.Struct, frozen=True):
 
 
 MODELS = (
-    Model("1.5B, all weights", 1440, 1.54e9 * 0.01 * 12 / 8, 4e6),
-    Model("7B, LoRA of rank 16", 388, 40.4e6 * 4 / 8, 81e6),
+    Model("1.5B", 1440, 1.54e9 * 2 * 0.0047, 4e6),  # the largest part of SmolLM2 in docs/thinning.jsonl
+    Model("7B LoRA", 388, 40.4e6 * 0.01 * 12 / 8, DELTA_SHARE["lora"] * 81e6),
 )
 
 
 class Lines(msgspec.Struct, frozen=True):
-    """Seconds that a helper needs to send a part, that the leader needs to receive one, and until helpers can begin."""
+    """Seconds that a member needs to send a part, that the leader needs to receive one, and until members can begin."""
 
     up_s: float = 0.0
     down_s: float = 0.0
@@ -49,57 +59,83 @@ class Lines(msgspec.Struct, frozen=True):
 
 
 def race(
-    speeds: Mapping[str, float],
-    state: Round,
-    lines: Lines = Lines(),
-    dead: Mapping[str, float] | None = None,
-    now: float = 0.0,
-) -> tuple[Round, float]:
-    """Let learners of these speeds (tokens/s) work until the round is over. `dead`: when some of them die."""
-    dead, free_at = dead or {}, now  # the leader's line
-    todo: list[tuple[float, str, int, bool]] = [  # when, who, the number of a lot, whether its part is here
-        (now + lines.joins_s * (peer != LEADER), peer, -1, False) for peer in sorted(speeds)
-    ]
-    heapq.heapify(todo)
-    while not state.is_over:
-        now, peer, lot, is_here = heapq.heappop(todo)
-        state, _ = lots.decide(state, Gone(frozenset(each for each in speeds if dead.get(each, now) >= now)), now)
-        if dead.get(peer, now) < now:
+    lots: Lots, speeds: Mapping[str, float], now: float, lines: Lines = Lines(), dead: Mapping[str, float] | None = None
+) -> float:
+    """Run a round with learners of these speeds (tokens/s), and return its end. `dead`: when some of them die."""
+    lots.begin(GROUPS, {}, now)
+    dead, line_at, leader_at = dead or {}, dict.fromkeys(speeds, now), now
+    todo: list[tuple[float, str, str, tuple[bytes, ...]]] = sorted(
+        [(now + lines.joins_s * (peer != LEADER), "idle", peer, ()) for peer in speeds]
+        + [(at + SILENT_S, "missed", peer, ()) for peer, at in dead.items()]
+    )
+    while not lots.is_over:
+        now, event, peer, lot = heapq.heappop(todo)
+        if event == "missed":
+            lots.drop(peer)
+        elif dead.get(peer, now) < now:
             continue
-        if is_here:
-            state, _ = lots.decide(state, Arrived(peer, lot), now)
-            continue
-        if lot >= 0:  # computed
-            free_at = max(now + lines.up_s, free_at + lines.down_s) if peer != LEADER else free_at
-            heapq.heappush(todo, (free_at if peer != LEADER else now, peer, lot, True))
-        state, number = lots.decide(state, Asked(peer), now)
-        if number is None:
-            heapq.heappush(todo, (now + AGAIN_S, peer, -1, False))
+        elif event == "arrived":
+            lots.arrive(peer, lot, now)
+        elif event == "computed":
+            if lots.offer(peer, lot, now) and peer != LEADER:
+                line_at[LEADER] = max(now, line_at[LEADER]) + lines.down_s
+                line_at[peer] = max(max(now, line_at[peer]) + lines.up_s, line_at[LEADER])
+            heapq.heappush(todo, (now if peer == LEADER else max(now, line_at[peer]), "arrived", peer, lot))
+            heapq.heappush(todo, (now, "idle", peer, ()))
+        elif lot := lots.ask(peer, now):
+            heapq.heappush(todo, (at := now + len(lot) * GROUP_TOKENS / speeds[peer], "computed", peer, lot))
+            leader_at = at if peer == LEADER else leader_at
         else:
-            heapq.heappush(todo, (now + state.lots[number].num_tokens / speeds[peer], peer, number, False))
-    return state, now
+            heapq.heappush(todo, (now + AGAIN_S, "idle", peer, ()))
+    return max(now, leader_at)
 
 
-def versions_per_hour(model: Model, size: int, mbit: int) -> float:
+def modelled(model: Model, shares: tuple[float, ...], mbit: int, num_versions: int = 16) -> float:
+    """Return the versions an hour of learners with these shares of the model's speed."""
     up = mbit * 1e6 / 8
-    publish_s = 2 * model.version_bytes / up  # to two peers, which pass it on
-    speeds = {f"{number:02}": model.speed * 10 ** (-(number % 4) / 3) for number in range(size)}
-    lines = Lines(model.part_bytes / up, model.part_bytes / DOWN, publish_s)
-    state, now, began = None, 0.0, 0.0
-    for step in range(STEPS):
-        if step == WARM_UP:
-            began = now
-        state, over = race(speeds, lots.begin(state, LEADER, bytes(32), GROUPS), lines, now=now)
-        now = max(over, now + publish_s)  # a version leaves before the next one
-    return 3600 * (STEPS - WARM_UP) / (now - began)
+    lines = Lines(model.part_bytes / up, model.part_bytes / DOWN, 2 * model.version_bytes / up)
+    speeds = {f"{number:02}": model.speed * share for number, share in enumerate(shares)}
+    lots, ends = Lots(LEADER), [0.0]
+    for _ in range(WARM_UP + num_versions):
+        over = race(lots, speeds, ends[-1], lines)
+        checked = CHECKED_SHARE * sum(work.num_tokens for work in lots.lots.values() if work.done_by != LEADER)
+        ends.append(over + checked / model.speed)
+    return 3600 * num_versions / (ends[-1] - ends[WARM_UP])
+
+
+def scenario_of(model: Model, size: int, mbit: int, num_versions: int) -> Scenario:
+    group_s = GROUP_TOKENS / model.speed
+    pace = Pace(
+        step_s=1.0 + (size == 1) * len(GROUPS) * group_s,
+        lot_group_s=group_s,
+        speeds=SPEEDS,
+        part_bytes=int(model.part_bytes / SMALLER),
+        delta_bytes=int(model.version_bytes / SMALLER),
+    )
+    learning = Learning(groups_per_step=len(GROUPS), longest_wait_s=60.0, max_in_flight=96 // size, committee=size)
+    up, down, longest_s = int(mbit * 1e6 / 8 / SMALLER), int(DOWN / SMALLER), 2 * num_versions * len(GROUPS) * group_s
+    return Scenario(size, longest_s, pace=pace, learning=learning, up=up, down=down, num_versions=num_versions)
+
+
+def simulated(model: Model, size: int, mbit: int, num_versions: int) -> float:
+    faster = MODELS[0].speed / model.speed  # all is sped up to the first model's pace: virtual hours cost real minutes
+    model = Model(model.name, model.speed * faster, model.part_bytes / faster, model.version_bytes / faster)
+    chain = swarm.run(scenario_of(model, size, mbit, WARM_UP + num_versions), async_solipsism.EventLoop).chain
+    num_groups = sum(len(step.groups) for step in chain[WARM_UP:])
+    return 3600 / faster * num_groups / len(GROUPS) / (chain[-1].at - chain[WARM_UP - 1].at)
 
 
 @click.command()
-def learners() -> None:
-    """Model how many versions an hour 1 to 16 learners make."""
-    cases = [(model, mbit) for model in MODELS for mbit in LINES]
+@click.option("--simulate", default=0, metavar="VERSIONS", help="Also run whole nodes for so many versions: minutes.")
+def learners(simulate: int) -> None:
+    """Find how many versions an hour 1 to 16 learners make."""
+    cases = list(itertools.product(MODELS, LINES))
     click.echo("| learners | " + " | ".join(f"{model.name}, {mbit} Mbit/s" for model, mbit in cases) + " |")
     click.echo("|---:|" + "---:|" * len(cases))
     for size in SIZES:
-        row = [f"{versions_per_hour(model, size, mbit):.1f}" for model, mbit in cases]
+        row = [
+            f"{modelled(model, (SPEEDS * size)[:size], mbit):.1f}"
+            + (f" / {simulated(model, size, mbit, simulate):.1f}" if simulate else "")
+            for model, mbit in cases
+        ]
         click.echo(f"| {size} | " + " | ".join(row) + " |")

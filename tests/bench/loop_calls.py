@@ -15,11 +15,12 @@ from pathlib import Path
 import msgspec
 
 from p2prl import codec
+from p2prl.groups import admission
 from p2prl.node.parts import Parts
-from p2prl.records import Announcement, GroupHeader
+from p2prl.records import Announcement, Group, GroupHeader, Trajectory
 from tests import factories
 from tests.bench.report import median
-from tests.parts import database_of, make_parts
+from tests.parts import database_of, make_parts, status_of
 
 NUM = 10_000
 ROUNDS = 30
@@ -31,7 +32,7 @@ def main() -> None:
         database = database_of(Path(folder))
         parts = make_parts(Path(folder), database)
         fill(parts)
-        slow = [name for name, call in calls(parts).items() if report(name, call) > MAX_MS]
+        slow = [name for name, call in (calls(parts) | large_calls(parts)).items() if report(name, call) > MAX_MS]
         database.close()
     sys.exit(f"over {MAX_MS:g} ms: {', '.join(slow)}" if slow else 0)
 
@@ -69,7 +70,27 @@ def calls(parts: Parts) -> dict[str, Callable[[], object]]:
         "groups to train on": groups.to_train,
         "digest of the groups": groups.digest,
         "one more group is heard of": lambda: groups.heard(Announcement(peer(1), ())),
+        "the status": lambda: status_of(parts),
+        "the peer table is swept": peers.expire,
+        "addresses are saved": peers.save_addresses,
         "old groups are forgotten": groups.expire,
+    }
+
+
+def large_calls(parts: Parts) -> dict[str, Callable[[], object]]:
+    """Return the calls for one group of 16 answers with 4,096 tokens each. Other tasks run between them."""
+    sampling = msgspec.structs.replace(factories.SAMPLING, max_new_tokens=4096)
+    rules = msgspec.structs.replace(factories.RULES, sampling=sampling, group_size=16, vocab_size=151_936)
+    answer = Trajectory(factories.completion(*range(70_000, 74_095), factories.END_ID), 1.0)
+    group = factories.group(trajectories=(answer,) * 16, sampling=sampling)
+    group_id, data = factories.sealed(group)
+    known = admission.Knowledge(lambda _: 0, lambda _: False, lambda *_: None, lambda *_: group.prompt_index)
+    assert not (reason := admission.examine(group, group_id, group.maker, rules, known)), reason
+    ids = (codec.content_hash(b"large %d" % number) for number in itertools.count())
+    return {
+        "a large group is unpacked": lambda: codec.unseal(data, Group, factories.SWARM),
+        "a large group is examined": lambda: admission.examine(group, group_id, group.maker, rules, known),
+        "a large group is saved": lambda: parts.groups.admit(group, next(ids), data),
     }
 
 

@@ -59,10 +59,12 @@ class Processes:
         finally:
             signal.signal(signal.SIGINT, before)
 
-    def daemon(self, name: str, role: str, join: Sequence[str] = (), recipe: str = "addition") -> subprocess.Popen:
+    def daemon(
+        self, name: str, role: str, join: Sequence[str] = (), recipe: str = "addition", module: str = "p2prl"
+    ) -> subprocess.Popen:
         """Start `p2prl run` in the home `root/name`; `recipe` may be an invite."""
         home = self.root / name
-        command = [sys.executable, "-P", "-m", "p2prl", "--home", str(home), "run", recipe, "--role", role]
+        command = [sys.executable, "-P", "-m", module, "--home", str(home), "run", recipe, "--role", role]
         command += ["--parent-pipe", str(self._read_end)]
         for value in LOCAL:
             command += ["--set", value]

@@ -6,6 +6,7 @@ prompts, a plot of what happened.
 Invariant: every objective meets the same steps in the same order, from the same weights.
 """
 
+import math
 import tempfile
 from collections.abc import Iterator
 from itertools import islice
@@ -43,10 +44,12 @@ OWN = "recipe"  # the objective of the archived run
     type=click.IntRange(min=1),
     help="Prompts of each point, 4 answers each.",
 )
+@click.option("--recipe", "swarm", default="", metavar="RECIPE", help="Of another swarm than the last one.")
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Folder of the results.")
 def replay(
-    report: Report, objectives: tuple[str, ...], steps: int | None, eval_every: int, prompts: int, out: Path | None
-) -> None:
+    report: Report, objectives: tuple[str, ...], steps: int | None, eval_every: int, prompts: int, swarm: str,
+    out: Path | None,
+) -> None:  # fmt: skip
     """Train again on what a node's learner trained on, with other objectives, and compare them.
 
     The node must have kept it: run it with --set learner.keep=all. An objective is a name like grpo, with choices behind
@@ -54,7 +57,7 @@ def replay(
     """
     from p2prl.cli.versions import read_versions
 
-    versions, folder = read_versions(report.home), out or report.home.cache / "bench" / "replay"
+    versions, folder = read_versions(report.home, swarm), out or report.home.cache / "bench" / "replay"
     recipes = {OWN: versions.recipe} | {name: with_objective(versions.recipe, name, {}) for name in objectives}
     archive = Archive(versions, steps)
     num_steps = len(archive.made)
@@ -66,7 +69,10 @@ def replay(
     content = {"schema": 1, "runs": runs, "traces": {run.objective: trace for run, trace in kept}}
     write_whole(folder / "replay.json", msgspec.json.format(msgspec.json.encode(content)))
     try:
-        plot = staleness_plots.over_training(kept, f"{num_steps} archived steps, trained on again")
+        plot = staleness_plots.over_training(
+            kept,
+            f"{num_steps} archived steps, trained on again; lower curves: means of {staleness_plots.SMOOTH_STEPS} steps",
+        )
         plot.savefig(folder / "replay.png", dpi=110)
     except staleness_plots.NoPlots as error:
         report.say(str(error))
@@ -78,9 +84,11 @@ def replay(
         first, points = run.evaluations[0][1], len(run.evaluations)
         click.echo(
             f"{run.objective:<{width}}  reward {first:.3f} -> {run.reward_final:.3f}, best {run.reward_best:.3f} of "
-            f"{points + 1} points; {run.num_updates} updates, {run.num_skipped} skipped"
+            f"{points + 1} points; {run.num_updates} updates, {run.num_skipped} skipped, learning rate "
+            f"{recipes[run.objective].learner.learning_rate:g}"
         )
-    click.echo(f"\nAll results: {folder}")
+    noise = 0.5 / math.sqrt(4 * prompts)
+    click.echo(f"\nChance moves a reward by about {noise:.3f}, or less. The plot and all figures are in {folder}")
 
 
 class Archive:
@@ -90,10 +98,9 @@ class Archive:
         self._versions, self._limit = versions, limit
         self.made = [(version, step.parent) for version, step in self.read()]
         if not self.made:
-            raise ConfigError(
-                "this home has no archive. A node makes one while it trains with these settings: "
-                f"bin/p2prl run {versions.recipe.name} --set learner.keep=all"
-            )
+            from p2prl.cli.data import no_archive
+
+            raise ConfigError(no_archive(versions))
 
     def read(self) -> Iterator[tuple["Version", "StepInput"]]:
         from p2prl.learner.archive import read_steps

@@ -11,7 +11,8 @@ import os
 import platform
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from pathlib import Path
+from typing import Any, TypeVar
 
 import click
 import msgspec
@@ -19,6 +20,7 @@ import msgspec
 from p2prl.paths import Home
 
 SCHEMA = 1
+T = TypeVar("T")
 Say = Callable[[str], None]
 
 
@@ -117,6 +119,16 @@ def benchmark(measure: Callable[..., None]) -> click.Command:
         measure(Report(Home.locate(home), as_json), **options)
 
     return click.command()(command)
+
+
+def read_lines(path: Path, kind: type[T]) -> list[T]:
+    """Return the runs in a file of JSON lines; none if there is no such file."""
+    return msgspec.json.Decoder(kind).decode_lines(path.read_bytes()) if path.exists() else []
+
+
+def add_line(path: Path, run: object) -> None:
+    with path.open("ab") as file:
+        file.write(msgspec.json.encode(run) + b"\n")
 
 
 def _load() -> list[float]:

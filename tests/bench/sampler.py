@@ -7,6 +7,7 @@ rewards on held-out prompts.
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -90,15 +91,21 @@ class Sampler:
 
     def reward(self, num_prompts: int) -> float:
         """Mean reward of sampled answers to the first held-out prompts; prompts and seed are the same each time."""
-        indices = range(HELD_OUT_FROM, HELD_OUT_FROM + num_prompts)
+        return fmean(self._rewards(range(HELD_OUT_FROM, HELD_OUT_FROM + num_prompts), ANSWERS_PER_PROMPT))
+
+    def distinct_rewards(self, num_prompts: int = 256, num_answers: int = 8) -> list[float]:
+        """Return the mean reward of each of so many different held-out prompts, as far as the task has them."""
+        indices = range(HELD_OUT_FROM, HELD_OUT_FROM + 4 * num_prompts)
+        by_text = {self._judge.prompt(index).text: index for index in indices}
+        return self._rewards(list(by_text.values())[:num_prompts], num_answers)
+
+    def _rewards(self, indices: Sequence[int], num_answers: int) -> list[float]:
         ids = [self._judge.prompt(index).token_ids for index in indices]
-        answers = self.engine.generate(ids, ANSWERS_PER_PROMPT, self._origin.sampling, _EVAL_SEED).completions
-        rewards = [
-            self._judge.reward(index, completion.token_ids)[0]
+        answers = self.engine.generate(ids, num_answers, self._origin.sampling, _EVAL_SEED).completions
+        return [
+            fmean(self._judge.reward(index, completion.token_ids)[0] for completion in completions)
             for index, completions in zip(indices, answers, strict=True)
-            for completion in completions
         ]
-        return sum(rewards) / len(rewards)
 
 
 class _Cached:

@@ -4,8 +4,8 @@ In: sizes of swarms. Out: bytes a second by kind for an ordinary node and for th
 version takes to reach all, how much is drawn for nothing, how long the swarm waits after its leader's death; for each figure
 the power of the number of nodes by which it grows, and what this curve gives for 10,000 nodes.
 
-The nodes' real loops run in virtual time (`tests/sim`), in a swarm whose founder named four learners. Each size runs twice:
-idle, where no engine ever finishes a group, and at work, where each node can draw two groups a second.
+The nodes' real loops run in virtual time (`tests/sim`), in a swarm whose founder named four learners. Each size runs idle,
+where no engine ever finishes a group; with a real model, whose step takes 10 s; and with a tiny one, at 0.8 s a step.
 
 Bytes are counted as on a node's page, sent and received: one copy of each gossiped message, and one of the directory for each
 reading. "As p2pd moves it" adds what the network process moves for each message, which was measured with 16 of them.
@@ -21,6 +21,7 @@ import async_solipsism
 import click
 import msgspec
 
+from p2prl.peers.record_exchange import RENEW_S
 from tests.bench import idle_nodes
 from tests.bench.report import Report, benchmark
 from tests.sim.life import Place
@@ -29,13 +30,13 @@ from tests.sim.scenarios import LEADER, Kill, Learning, Pace, Scenario
 from tests.sim.swarm import run
 from tests.sim.trace import Trace
 
-WARM_UP_S = {"idle": 15.0, "at work": 45.0}  # until all have met, and then until leader and standby are warm
+WARM_UP_S = 75.0  # until all have met, also in a large swarm, and leader and standby are warm
 LEARNER_START_S = 30.0
-AFTER_DEATH_S = 15.0  # watched after the leader's death
+AFTER_DEATH_S = 10.0  # watched after the leader's death, beside one step
 NUM_LEARNERS = 4  # whom the founder named
 MIN_NODES = NUM_LEARNERS + 1
 PAYLOADS = frozenset({"group", "weights"})  # everything else is control traffic
-GOSSIPED = frozenset({"lease", "news", "opinion"})
+GOSSIPED = frozenset({"lease", "news", "opinion", "signed_chain"})
 GOSSIP_FACTOR, CALL_FACTOR, CALL_BYTES = (
     29,
     2,
@@ -43,7 +44,11 @@ GOSSIP_FACTOR, CALL_FACTOR, CALL_BYTES = (
 )  # what p2pd reads and writes for a byte of gossip and of calls, and for a call
 NETWORK = Conditions(latency_s=0.04, jitter_s=0.03)
 LEARNING = Learning(group_size=2, groups_per_step=32, longest_wait_s=5.0, max_age=16, max_in_flight=32)
-STATES = {"idle": 1e9, "at work": 4.0}  # seconds that an engine takes for a batch of groups
+STATES = {
+    "idle": Pace(generate_s=1e9),
+    "real model": Pace(generate_s=20.0, step_s=10.0, learner_start_s=LEARNER_START_S),
+    "tiny model": Pace(generate_s=4.0, learner_start_s=LEARNER_START_S),
+}
 
 P2PD = "all control, as p2pd moves it"
 FULL = 1000
@@ -93,14 +98,17 @@ def _sizes(_ctx: click.Context, _parameter: click.Parameter, value: str) -> tupl
 @click.option(
     "--nodes", callback=_sizes, metavar="N,N", default="10,100,300", show_default=True, help="Sizes of the swarms."
 )
+@click.option("--tiny", is_flag=True, help="Add the tiny model, which takes three times as long.")
 @click.option("--full", is_flag=True, help="Add 1,000 nodes.")
 @click.option(
     "--real", callback=_sizes, metavar="N,N", default="", help="Also start so many real nodes, and let them idle."
 )
 @click.option(
-    "--seconds", type=click.FloatRange(min=1), default=30.0, show_default=True, help="Virtual seconds to measure."
+    "--seconds", type=click.FloatRange(min=1), default=50.0, show_default=True, help="Virtual seconds to measure."
 )
-def scale(report: Report, nodes: tuple[int, ...], seconds: float, full: bool, real: tuple[int, ...]) -> None:
+def scale(
+    report: Report, nodes: tuple[int, ...], seconds: float, tiny: bool, full: bool, real: tuple[int, ...]
+) -> None:
     """How a node's traffic grows with the swarm, in virtual time."""
     nodes = (*nodes, *[FULL] * full)
     gc.set_threshold(
@@ -108,7 +116,7 @@ def scale(report: Report, nodes: tuple[int, ...], seconds: float, full: bool, re
     )  # the nodes' objects live long: looking at them all the time takes half of the run
     saved = report.home.cache / "bench" / "scale.jsonl"
     saved.parent.mkdir(parents=True, exist_ok=True)
-    rows: dict[str, list[Row]] = {state: [] for state in STATES}
+    rows: dict[str, list[Row]] = {state: [] for state in STATES if tiny or state != "tiny model"}
     for size in nodes:
         for state, mine in rows.items():
             report.say(f"{size} nodes, {state}, for {seconds:g} virtual seconds")
@@ -116,7 +124,7 @@ def scale(report: Report, nodes: tuple[int, ...], seconds: float, full: bool, re
             with saved.open("ab") as file:
                 file.write(msgspec.json.encode(mine[-1]) + b"\n")
     report.say(f"every row is kept in {saved}")
-    idle = tuple(idle_nodes.measure(real, 60.0, report.say)) if real else ()
+    idle = tuple(idle_nodes.measure(real, RENEW_S, report.say)) if real else ()
     if report.as_json:
         fitted = {state: exponents(mine) for state, mine in rows.items()}
         report.print_json(report.content([]) | {"rows": rows, "exponents": fitted, "real": idle})
@@ -128,18 +136,17 @@ def scale(report: Report, nodes: tuple[int, ...], seconds: float, full: bool, re
 
 
 def measure(nodes: int, seconds: float, state: str) -> Row:
-    warm_up_s, looks = WARM_UP_S[state], list[Look]()  # the first and the last look at the measured time
+    warm_up_s, looks = WARM_UP_S, list[Look]()  # the first and the last look at the measured time
     dies_at = warm_up_s + seconds
 
     def watch(now: float, places: Sequence[Place]) -> None:
         if warm_up_s <= now < dies_at:
             looks[1:] = [look(now, places)]
 
-    works = state != "idle"
-    pace = Pace(generate_s=STATES[state], learner_start_s=LEARNER_START_S if works else Pace().learner_start_s)
+    works, pace = state != "idle", STATES[state]
     scenario = Scenario(
-        nodes, dies_at + AFTER_DEATH_S * works, 1, NETWORK, events=(Kill(dies_at, LEADER),), pace=pace, learning=LEARNING,
-        num_learners=NUM_LEARNERS,
+        nodes, dies_at + (AFTER_DEATH_S + pace.step_s) * works, 1, NETWORK, events=(Kill(dies_at, LEADER),),
+        pace=pace, learning=LEARNING, num_learners=NUM_LEARNERS,
     )  # fmt: skip
     trace = run(scenario, async_solipsism.EventLoop, watch)
     first, last = looks
@@ -169,11 +176,10 @@ def takeover_s(trace: Trace) -> float | None:
 
 
 def look(now: float, places: Sequence[Place]) -> Look:
-    parts = {place.number: place.life.parts for place in places if place.life is not None}
-    calls = {
-        place.number: place.life.world.network.node(place.peer).num_calls for place in places if place.life is not None
-    }
-    moved = {}
+    parts, moved, calls = {}, {}, {}
+    for place in places:
+        if place.life is not None and (node := place.life.world.network.node(place.peer)):  # else it starts still
+            parts[place.number], calls[place.number] = place.life.parts, node.num_calls
     for number, each in parts.items():
         traffic = each.here.transport.traffic()
         kinds = traffic.sent.keys() | traffic.received.keys()
@@ -256,17 +262,11 @@ def shown(value: float) -> str:
 
 def print_table(state: str, rows: Sequence[Row]) -> None:
     """Print one table in Markdown, as `docs/scale.md` keeps it."""
-    from rich.box import MARKDOWN
-    from rich.console import Console
-    from rich.table import Table
-
-    table = Table(state, box=MARKDOWN)
-    for name in (*(f"{row.nodes} nodes" for row in rows), "exponent", f"at {FAR:,}"):
-        table.add_column(name, justify="right", no_wrap=True)
+    click.echo(f"\n| {state} | {' | '.join(f'{row.nodes} nodes' for row in rows)} | exponent | at {FAR:,} |")
+    click.echo("|---|" + "---:|" * (len(rows) + 2))
     columns, fitted = [figures(row) for row in rows], curves(rows)
     for figure in dict.fromkeys(figure for column in columns for figure in column):
         values = [shown(column[figure]) if figure in column else "" for column in columns]
         exponent, constant = fitted.get(figure, (math.nan, math.nan))
         ends = (f"{round(exponent, 1) + 0:.1f}", shown(math.exp(constant) * FAR**exponent)) if figure in fitted else ()
-        table.add_row(figure, *values, *ends)
-    Console(highlight=False).print(table)
+        click.echo(f"| {' | '.join((figure, *values, *(ends or ('', ''))))} |")

@@ -98,6 +98,10 @@ class Run(msgspec.Struct, frozen=True):
     settings: Settings
     recipe: str
 
+    @property
+    def spec(self) -> RunSpec:
+        return RunSpec(self.objective, self.law, self.age, self.seed, self.settings, self.recipe)
+
 
 # What the trace has for each tick; None where no step was made.
 TRACED = (

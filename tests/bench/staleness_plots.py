@@ -16,7 +16,7 @@ from tests.bench.staleness_summary import Row
 
 SMOOTH_STEPS = 10
 DIAGNOSIS = (
-    ("ess_ratio", "effective sample size / B", 1e-3),
+    ("ess_ratio", "effective sample size,\nshare of all answers", 0.0),
     ("kl", "KL to the sampler, a token", 1e-2),
     ("log_ratio_max", "largest log ratio", 1e-2),
     ("grad_norm", "gradient norm", 1e-3),
@@ -83,7 +83,7 @@ def _over_steps(figure: Any, kept: Sequence[tuple[Run, Trace]], ages: Sequence[i
     grid = figure.subplots(2, len(ages), sharex=True, sharey="row", squeeze=False)
     for column, age in enumerate(ages):
         for row, (name, label) in enumerate(
-            (("ess_ratio", "effective sample size / B"), ("grad_norm", "gradient norm"))
+            (("ess_ratio", "effective sample size, share"), ("grad_norm", "gradient norm"))
         ):
             axes = grid[row][column]
             for objective, color in colors.items():
@@ -112,7 +112,8 @@ def over_training(kept: Sequence[tuple[Run, Trace]], title: str) -> Any:
         for axes, (name, _, _) in zip(panels[1:], DIAGNOSIS, strict=True):
             axes.plot(_mean_trace([trace for _, trace in mine], name), **style)
     for axes, (_, label, linear_below) in zip(panels[1:], DIAGNOSIS, strict=True):
-        axes.set_yscale("symlog", linthresh=linear_below)
+        if linear_below:
+            axes.set_yscale("symlog", linthresh=linear_below)
         axes.set_ylabel(label, fontsize="small")
     panels[0].set_ylabel("reward, held-out prompts", fontsize="small")
     panels[0].set_title(title)

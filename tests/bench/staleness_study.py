@@ -29,7 +29,7 @@ from filelock import FileLock, Timeout
 from p2prl.errors import ConfigError, P2prlError
 from tests.bench import staleness_plots, staleness_summary
 from tests.bench.delay_distributions import LAWS
-from tests.bench.report import Report, Say, benchmark
+from tests.bench.report import Report, Say, add_line, benchmark, read_lines
 from tests.bench.staleness import BASE_RECIPE, NO_MAX_AGE, Run, RunSpec, Settings, Trace, plan, recipe_of
 
 FULL = {
@@ -84,22 +84,31 @@ _POSITIVE = click.IntRange(min=1)
 @click.option("--workers", type=_POSITIVE, help="Processes of one thread each [all cores].")
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Folder of the results.")
 @click.option("--finished", is_flag=True, help="Summarise the runs that are finished, and make none.")
-def staleness(report: Report, workers: int | None, out: Path | None, finished: bool, **options: Any) -> None:
+@click.option("--raw", type=click.Path(dir_okay=False, path_type=Path), help="Runs to reuse; new ones are added.")
+def staleness(
+    report: Report, workers: int | None, out: Path | None, finished: bool, raw: Path | None, **options: Any
+) -> None:
     """Which objective survives samplers that lag: trains the built-in policy.
 
     An objective is a registry name, with choices behind colons: mean or min_variance (baseline), ess, weights or none
     (what sizes the step), unclipped, or a key of the recipe's sections objective and learner: clip=0.3, versions=300.
     """
     folder = out or report.home.cache / "bench" / "staleness"
-    saved = study(specs_of(options), folder, 0 if finished else workers or os.cpu_count() or 1, report.say)
-    if not saved:
+    specs, known = specs_of(options), {run.spec: run for run in (read_lines(raw, Run) if raw else ())}
+    missing = [spec for spec in specs if spec not in known]
+    saved = study(missing, folder, 0 if finished else workers or os.cpu_count() or 1, report.say)
+    for each in saved:
+        known[each.run.spec] = each.run
+        if raw:
+            add_line(raw, each.run)
+    if not (runs := [known[spec] for spec in specs if spec in known]):
         raise ConfigError(f"{folder} has no finished run of this study")
-    runs = [each.run for each in saved]
     rows = staleness_summary.summarise(runs)
     content = {"schema": 1, "runs": runs, "summary": rows}
     write_whole(folder / "staleness.json", msgspec.json.format(msgspec.json.encode(content)))
     try:
-        staleness_plots.draw(folder, runs, rows, [each.trace for each in saved])
+        if len(saved) == len(runs):  # reused runs have no traces
+            staleness_plots.draw(folder, runs, rows, [each.trace for each in saved])
     except staleness_plots.NoPlots as error:
         report.say(str(error))
     if report.as_json:

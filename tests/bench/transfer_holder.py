@@ -46,6 +46,7 @@ class Spoiled:
 
     def __init__(self, transport: MeteredTransport, is_corrupt: Callable[[], bool]) -> None:
         self.serve, self._transport, self._is_corrupt = transport.serve, transport, is_corrupt
+        self.is_new = transport.is_new
 
     def serve_stream(self, method: str, handler: Any) -> None:
         async def spoiled(peer: str, body: bytes) -> AsyncIterator[bytes]:

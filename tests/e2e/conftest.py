@@ -18,6 +18,7 @@ import pytest
 from p2prl.cli.client import Daemon
 from p2prl.errors import P2prlError
 from p2prl.paths import Home
+from p2prl.warm_start import WarmStart
 from tests.bench.processes import is_gone
 
 DEADLINE_S = 150.0  # a busy machine needs a minute for the first version
@@ -81,8 +82,14 @@ class Running:
             time.sleep(0.2)
 
     def descendants(self) -> list[psutil.Process]:
+        """Return the node's children and theirs, also those that a `WarmStart` forked for it."""
         assert self.process is not None
-        return psutil.Process(self.process.pid).children(recursive=True)
+        forked = [
+            process
+            for process in psutil.process_iter(["cmdline"])
+            if " ".join(process.info["cmdline"] or ()).endswith(f" of {self.process.pid}")
+        ]
+        return [*psutil.Process(self.process.pid).children(recursive=True), *forked]
 
     def kill(self) -> list[psutil.Process]:
         """kill -9; returns the children it had."""
@@ -97,6 +104,11 @@ class Running:
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
         return self.process.wait(30)
+
+
+@pytest.fixture(autouse=True)
+def starts_are_warm(warm_start: WarmStart) -> None:
+    """Saves ten seconds of a core for each node."""
 
 
 @pytest.fixture

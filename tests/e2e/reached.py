@@ -1,6 +1,8 @@
-"""A peer alone: says whether another one can reach it, and stays until its stdin ends.
+"""A peer alone: says whether others can reach it, and at which address through one of them; it stays until its stdin ends.
 
 python -m tests.e2e.reached KEY_FILE [ADDRESS]
+
+With a key file named "hidden", it has `swarm.address = "relay"` and prints all its addresses.
 """
 
 import asyncio
@@ -13,14 +15,22 @@ from p2prl.peers.reach import describe_reach, serve_reach
 
 
 async def main(file: Path, *addresses: str) -> None:
-    transport = Libp2pTransport(Identity.create(file), file, prefix="")
+    transport = Libp2pTransport(
+        Identity.create(file), file, prefix="", address="relay" if file.name == "hidden" else "auto"
+    )
     serve_reach(transport)
     await transport.start()
     try:
-        print(transport.addresses()[0], flush=True)
+        print(*transport.addresses()[:1], flush=True)
         for report in await transport.join(addresses) if addresses else ():
-            print(await describe_reach(transport, report.peer), flush=True)
-        await asyncio.to_thread(sys.stdin.read)
+            print(report.error or await describe_reach(transport, report.peer), flush=True)
+        reading = asyncio.create_task(asyncio.to_thread(sys.stdin.read))
+        while not reading.done():
+            if relayed := [each for each in transport.addresses() if "/p2p-circuit" in each]:
+                print(*transport.addresses() if file.name == "hidden" else relayed[:1], flush=True)
+                break
+            await asyncio.wait({reading}, timeout=0.5)
+        await reading
     finally:
         await transport.stop()
 

@@ -57,7 +57,7 @@ def suffer(fault: str, machine: Machine, others: Sequence[Machine], draw: random
     node = machine.node
     # A child that dies before all have started ends the node, with the reason; later the node starts another one.
     node.wait(lambda: node.now() in ("working", "degraded"), "a node at work")
-    print(f"{time.strftime('%X')} {fault}: {node.home.name}, step {node.step()}, {node.now()}")
+    print(f"{time.strftime('%X')} {fault}: {node.home.parent.name}, step {node.step()}, {node.now()}")
     children = node.descendants()
     if fault == "kill child":
         _each([draw.choice(children)], "kill")
@@ -65,7 +65,7 @@ def suffer(fault: str, machine: Machine, others: Sequence[Machine], draw: random
     if fault == "hang":
         family = [psutil.Process(node.process.pid), *children]
         _each(family, "suspend")
-        time.sleep(draw.uniform(*DOWN_S))
+        time.sleep(DOWN_S[1])
         _each(family, "resume")
         return []
     if fault == "disk full":
@@ -94,7 +94,7 @@ def _each(processes: Sequence[psutil.Process], action: str) -> None:
 
 @pytest.mark.parametrize(
     ("num_nodes", "seconds"),
-    [pytest.param(2, 60.0, marks=pytest.mark.slow), pytest.param(5, 900.0, marks=pytest.mark.long)],
+    [pytest.param(2, 90.0, marks=pytest.mark.slow), pytest.param(5, 900.0, marks=pytest.mark.long)],
 )
 @pytest.mark.timeout(1800)
 def test_one_chain_outlives_every_fault(make_node, small_disk, wait_gone, num_nodes: int, seconds: float) -> None:
@@ -151,8 +151,8 @@ class Progress(threading.Thread):
         return self._newest
 
 
-def check_chains(nodes: Sequence[Any], newest: int) -> None:
-    """Check the homes of nodes that have ended."""
+def check_chains(nodes: Sequence[Any], newest: int, dead: Sequence[Any] = ()) -> None:
+    """Check the homes of nodes that have ended. The `dead` ones ended earlier, and keep the groups that they made."""
     chains = [read_versions(Home.locate(node.home)).chain for node in nodes]
     trained = {group for chain in chains for manifest in chain for group in manifest.group_ids}
     for node, chain in zip(nodes, chains, strict=True):
@@ -164,6 +164,7 @@ def check_chains(nodes: Sequence[Any], newest: int) -> None:
         assert "Traceback" not in node.log
     rows = [group for node in nodes for group in groups_of(node)]
     waiting = {group for group, own, state in rows if own}  # with the maker, which announces it again or gave it up
+    waiting |= {group for node in dead for group, own, _ in groups_of(node) if own}
     lost = {group for group, own, state in rows if state == "admitted"} - trained - waiting
     assert not lost, "admitted groups that are in no version and with no maker"
 

@@ -49,15 +49,16 @@ def test_a_swarm_survives_its_leader(folder: Path, marked) -> None:
     assert process.returncode == 0, messages[-3000:]
     summary = json.loads(output.splitlines()[-1])
     assert summary["failover_s"] < 15
-    terms = sorted(node["version"].partition(".")[0] for node in summary["nodes"])
-    assert terms[1:] == ["2", "2"], "the killed node may still be starting when the reward is reached"
+    _, second = summary["terms"]  # that made versions; a refused round of votes uses up a number too
+    terms = sorted(int(node["version"].partition(".")[0]) for node in summary["nodes"])
+    assert terms[1:] == [second] * 2, "the killed node may still be starting when the reward is reached"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGKILL])
 def test_the_nodes_end_with_the_demo_however_it_ends(folder: Path, marked, number: signal.Signals) -> None:
     process = demo("--nodes", "2", folder=folder)
     deadline = time.monotonic() + 150
-    while len(nodes := [found for found in marked(str(folder)) if "run" in found.cmdline()]) < 2:
+    while len(nodes := [found for found in marked(str(folder)) if "run" in found.info["cmdline"]]) < 2:
         assert time.monotonic() < deadline, "the nodes did not start"
         time.sleep(0.1)
     process.send_signal(number)

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from p2prl.recipe import find
+
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 
 
@@ -16,9 +18,11 @@ def p2prl(home: Path, *args: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=100, check=True).stdout
 
 
-def test_learners_change_with_the_roster_and_the_swarm_goes_on_from_its_version(make_node) -> None:
+def test_10_learners_change_with_the_roster_and_the_swarm_goes_on_from_its_version(make_node, tmp_path) -> None:
     host, guest = make_node("host"), make_node("guest")
-    assert "no successor" in p2prl(host.home, "swarm", "create", "addition", "--name", "sums")
+    recipe = tmp_path / "patient.toml"  # keeps version 2, however many versions come while the commands start
+    recipe.write_text(find("addition")[1].replace("max_age = 16", "max_age = 256"))
+    assert "no successor" in p2prl(host.home, "swarm", "create", str(recipe), "--name", "sums")
     host.start(recipe="sums")
     host.wait(lambda: host.step() >= 1, "first version")
     guest.start(recipe=json.loads(p2prl(host.home, "--json", "invite"))["invite"])

@@ -155,7 +155,7 @@ async def test_groups_that_must_not_be_trained_on_are_refused_and_attributed(mak
     assert row["trust"] < 0.8
 
 
-async def test_a_flood_holds_nobody_up_and_costs_no_memory(make_node, attacker: Attacker) -> None:
+async def test_28_a_flood_holds_nobody_up_and_costs_no_memory(make_node, attacker: Attacker) -> None:
     node = make_node("victim")
     victim = await attacker.join(await started(node))
     assert node.process is not None

@@ -31,7 +31,7 @@ main()
 """
 
 
-def test_a_liar_about_log_probs_is_shut_out_and_the_others_learn_on_at_full_steps(make_node) -> None:
+def test_24_a_liar_about_log_probs_is_shut_out_and_the_others_learn_on_at_full_steps(make_node) -> None:
     leader = make_node("leader").start("--role", "learner")
     leader.wait(lambda: leader.status().get("swarm", {}).get("addresses"), "addresses")
     (address, *_) = leader.status()["swarm"]["addresses"]

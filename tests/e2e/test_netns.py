@@ -33,6 +33,21 @@ class Host:
         command = [*self.inside, sys.executable, "-m", "p2prl", "--home", str(node.home), *args]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
+    def choose_first_swarm(self, node) -> str:
+        """Type `p2prl run` and Enter in a terminal; return the screen up to the moment of joining."""
+        command = [*self.inside, sys.executable, "-m", "p2prl", "--home", str(node.home), "run"]
+        (ours, theirs), screen = os.openpty(), b""
+        with subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs) as process:
+            try:
+                os.close(theirs)
+                os.write(ours, b"\n")
+                while b"Joining the swarm" not in screen:
+                    screen += os.read(ours, 4096)
+            finally:
+                process.kill()
+                os.close(ours)
+        return screen.decode()
+
     def p2prl(self, node, *args: str) -> dict[str, Any]:
         """The JSON of a reading command: its API listens on that namespace's loopback."""
         done = self.run(node, "--json", *args)
@@ -102,6 +117,10 @@ def test_a_stranger_finds_a_swarm_by_its_page_joins_it_by_name_and_trains_with_i
     assert f"run {card['name']}" in there.run(guest, "swarms", "add", str(tmp_path / "site" / "index.html")).stdout
     (found,) = there.p2prl(guest, "swarms")
     assert found["lives"] and found["name"] == card["name"]
+    founded = there.run(make_node("other"), "swarm", "create", "addition", "--through", card["addresses"][0])
+    assert f"The peer at {here.address} can reach this machine: yes" in founded.stdout
+    there.run(chooser := make_node("chooser"), "swarms", "add", card["card"])
+    assert ": Adds numbers." in there.choose_first_swarm(chooser)
     there.start(guest, recipe=card["name"])
     guest.wait(lambda: there.p2prl(guest, "status").get("given", {}).get("admitted", 0) > 0, "groups of the guest's")
     before = here.step(host)

@@ -1,6 +1,8 @@
 """Each role does its part and no more, and /metrics and the list of peers count the work."""
 
 import json
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -8,6 +10,9 @@ from p2prl.cli.client import Daemon
 from p2prl.paths import Home
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.slow]
+SMALL = (
+    "mount -t tmpfs none /sys/fs/cgroup && cd /sys/fs/cgroup && echo 1150000000 > memory.max && echo 0 > memory.current"
+)
 
 
 def series(node) -> dict[str, float]:
@@ -53,4 +58,25 @@ def test_a_learner_a_maker_and_a_relay_are_a_swarm(make_node) -> None:
     assert there["p2prl_train_steps_total"] == 0
     assert there["p2prl_swarm_policy_version"] >= 1  # refreshed once a second
     for node in (relay, maker, learner):
+        assert node.end() == 0
+
+
+@pytest.mark.needs("root")
+@pytest.mark.timeout(600)
+def test_machines_that_are_all_too_small_to_learn_say_what_would_fit(make_node, tmp_path: Path) -> None:
+    on_small_machine = ("unshare", "-m", "sh", "-c", f'{SMALL} && cd "$0" && exec "$@"', str(tmp_path))
+    launcher = (*on_small_machine, sys.executable, "-m", "p2prl")
+    first = make_node("first").start(launcher=launcher)
+    first.wait(lambda: first.status().get("swarm", {}).get("addresses"), "addresses")
+    (address, *_) = first.status()["swarm"]["addresses"]
+    second = make_node("second").start("--join", address, launcher=launcher)
+    for node in (first, second):
+        node.wait(lambda node=node: "none_is_able" in node.health(), "the notice")
+        assert "too small to learn (0.5 GB are needed" in node.log
+        assert "1 GB of free memory" in node.health()["none_is_able"]["fix"]
+    able = make_node("able").start("--join", address)
+    for node in (first, second):
+        node.wait(lambda node=node: node.step() >= 1 and not node.health(), "a version, and nothing to complain about")
+        assert node.log.count("no machine in this swarm can train its model") == 1
+    for node in (able, second, first):
         assert node.end() == 0

@@ -12,13 +12,16 @@ import msgspec
 import pytest
 
 from p2prl import codec
+from p2prl.cli.client import Daemon
 from p2prl.groups.exchange import DigestReply
-from p2prl.peers.invites import parse_invite
+from p2prl.paths import Home
+from p2prl.peers.invites import Invite, parse_invite
 from p2prl.recipe import find
 from p2prl.records import WIRE_SCHEMAS, Hello, Lease, Roster, RosterLearner, Version, Vote, VoteReply
 from p2prl.roster import mark_of
 from tests import factories
 from tests.e2e.attacker import Attacker
+from tests.e2e.conftest import Running
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 
@@ -28,50 +31,67 @@ def p2prl(home: Path, *args: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=100, check=True).stdout
 
 
-def serve(attacker: Attacker) -> bytes:
-    """Answer with a forged roster, refused votes, and a version by the attacker's own vote; return that version's id."""
-    me, transport = attacker.key.peer_id, attacker.transport
-    roster = Roster(99, (RosterLearner(me, 2**40),))
-    forged = attacker.seal(roster)
-    base = Version(0, 0, bytes.fromhex(find("addition")[0].model.hash))
-    groups = tuple(codec.content_hash(b"never made %d" % number) for number in range(8))
-    manifest = msgspec.structs.replace(
-        factories.manifest(),
-        version=Version(1, 1, bytes(range(32))), parent=base, learner=me, votes=(attacker.seal(Vote(1, me, me, (me,))),),
-        group_ids=groups, group_rewards=(1.0,) * 8, group_answers=(8,) * 8, num_groups=8, roster=99,
-    )  # fmt: skip
-    sealed = attacker.seal(manifest)
-    evil = codec.sealed_id(sealed)
+class Lies:
+    """Answer as an attacker does: with a roster, refused votes, and a version by its own vote."""
 
-    def answer(body: Callable[[], object]) -> Callable[[str, bytes], Awaitable[bytes]]:
+    def __init__(self, attacker: Attacker) -> None:
+        self._attacker, self._me = attacker, attacker.key.peer_id
+        self.claim(Roster(99, (RosterLearner(self._me, 2**40),)))
+        self.publish(8)
+        serve, transport = self._answer, attacker.transport
+        transport.serve("p2prl/hello", serve(self._hello))
+        transport.serve("p2prl/roster", serve(lambda: self.roster))
+        transport.serve("vote", serve(lambda: codec.encode(VoteReply(b"", "lease_alive", b""))))
+        transport.serve("digest", serve(lambda: codec.encode(DigestReply((), self._version, self.evil, 2**40))))
+        transport.serve_stream("manifests", self._manifests)
+
+    def claim(self, roster: Roster, sealed: bytes = b"") -> None:
+        """Serve a roster, as the newest one: forged, or an old one of the founder's."""
+        self.roster = sealed or self._attacker.seal(roster)
+        self._mark = mark_of(roster, codec.sealed_id(self.roster))
+
+    def publish(self, num_groups: int) -> None:
+        """Serve a version that was trained on invented groups."""
+        me, seal = self._me, self._attacker.seal
+        base = Version(0, 0, bytes.fromhex(find("addition")[0].model.hash))
+        groups = tuple(codec.content_hash(b"never made %d" % number) for number in range(num_groups))
+        manifest = msgspec.structs.replace(
+            factories.manifest(), version=Version(1, 1, bytes(range(32))), parent=base, learner=me,
+            votes=(seal(Vote(1, me, me, (me,))),), group_ids=groups, group_rewards=(1.0,) * num_groups,
+            group_answers=(8,) * num_groups, num_groups=num_groups, roster=99,
+        )  # fmt: skip
+        self._version, self._sealed = manifest.version, seal(manifest)
+        self.evil = codec.sealed_id(self._sealed)
+
+    def _hello(self) -> bytes:
+        hello = Hello(self._me, bytes(8), self._attacker.swarm, "sums", WIRE_SCHEMAS, "", time.time(), self._mark)
+        return codec.encode(hello)
+
+    def _answer(self, body: Callable[[], bytes]) -> Callable[[str, bytes], Awaitable[bytes]]:
         async def handler(peer: str, question: bytes) -> bytes:
-            found = body()
-            return found if isinstance(found, bytes) else codec.encode(found)
+            return body()
 
         return handler
 
-    async def manifests(peer: str, question: bytes) -> AsyncIterator[bytes]:
-        attacker.asked += 1
-        yield sealed
-
-    mark = mark_of(roster, codec.sealed_id(forged))
-    hello = lambda: Hello(me, bytes(8), attacker.swarm, "sums", WIRE_SCHEMAS, "", time.time(), mark)  # noqa: E731
-    transport.serve("p2prl/hello", answer(hello))
-    transport.serve("p2prl/roster", answer(lambda: forged))
-    transport.serve("vote", answer(lambda: VoteReply(b"", "lease_alive", b"")))
-    transport.serve("digest", answer(lambda: DigestReply((), manifest.version, evil, 2**40)))
-    transport.serve_stream("manifests", manifests)
-    return evil
+    async def _manifests(self, peer: str, question: bytes) -> AsyncIterator[bytes]:
+        self._attacker.asked += 1
+        yield self._sealed
 
 
-async def test_versions_votes_terms_leases_and_rosters_of_a_stranger_change_nothing(make_node, tmp_path: Path) -> None:
+def found_swarm(make_node: Callable[[str], Running]) -> tuple[Running, Invite]:
+    """Start the node of a founder, and wait until it trains."""
     host = make_node("host")
     p2prl(host.home, "swarm", "create", "addition", "--name", "sums")
     host.start(recipe="sums")
-    await asyncio.to_thread(host.wait, lambda: host.step() >= 2, "second version")
-    invite = parse_invite(json.loads(p2prl(host.home, "--json", "invite"))["invite"])
+    host.wait(lambda: host.step() >= 2, "second version")
+    return host, parse_invite(json.loads(p2prl(host.home, "--json", "invite"))["invite"])
+
+
+async def test_1_3_5_to_7_and_9_what_a_stranger_tries_changes_nothing(make_node, tmp_path: Path) -> None:
+    """Send versions, huge terms, leases, its own and recorded ones, and a roster, and refuse a vote."""
+    host, invite = await asyncio.to_thread(found_swarm, make_node)
     attacker = Attacker(tmp_path, "attacker", invite.swarm_id)
-    evil = serve(attacker)
+    evil = Lies(attacker).evil
     victim = await attacker.join(invite.peers[0])
 
     async def gossip() -> None:
@@ -102,4 +122,51 @@ async def test_versions_votes_terms_leases_and_rosters_of_a_stranger_change_noth
         await goes_on()
     finally:
         gossiping.cancel()
+        await attacker.transport.stop()
+
+
+async def test_2_4_and_8_who_has_a_learners_key_gains_little_and_after_its_time_nothing(
+    make_node, tmp_path: Path
+) -> None:
+    host, invite = await asyncio.to_thread(found_swarm, make_node)
+    attacker = Attacker(tmp_path, "attacker", invite.swarm_id)
+    thief = attacker.key.peer_id
+    p2prl(host.home, "swarm", "roster", "--add", thief)
+    home = Home.locate(host.home)
+    stolen = home.of(invite.swarm_id).roster.read_bytes()
+    await asyncio.to_thread(host.wait, lambda: "number=2" in host.log, "the roster with the thief")
+    lies = Lies(attacker)
+    lies.claim(Roster(0, ()), stolen)
+    lies.publish(33)
+    victim = await attacker.join(invite.peers[0])
+
+    def faults() -> int:
+        peers = json.loads(Daemon.find(home).get("/api/v1/peers"))
+        return next((peer["faults"] for peer in peers if peer["peer_id"] == thief), 0)
+
+    async def is_refused(what: str) -> None:
+        before, asked = faults(), attacker.asked
+        await asyncio.to_thread(host.wait, lambda: faults() > before and attacker.asked > asked, f"{what}, refused")
+        step = host.step()
+        await asyncio.to_thread(host.wait, lambda: host.step() > step, "versions beside it")
+        assert host.status()["swarm"]["leader"] == victim
+
+    async def claim() -> None:
+        for number in range(10**6):
+            lease = Lease(1, thief, number, Version(1, 1, bytes(32)), lies.evil, 900, 2**40)
+            await attacker.publish("lease", attacker.seal(lease))
+            await asyncio.sleep(0.5)
+
+    claiming = asyncio.create_task(claim())
+    try:
+        await is_refused("a version of more groups than a step has")
+        assert "lists 33 groups, not 1 to 32" in host.log
+        p2prl(host.home, "swarm", "revoke", thief)
+        lies.publish(8)
+        lies.claim(Roster(99, ()), stolen)  # the founder's last but one, which names the thief, said to be newer
+        await is_refused("a version of a learner whose time is over")
+        roster = json.loads(p2prl(host.home, "--json", "swarm", "roster"))
+        assert roster["number"] == 3 and "Traceback" not in host.log
+    finally:
+        claiming.cancel()
         await attacker.transport.stop()

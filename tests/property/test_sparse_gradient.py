@@ -36,6 +36,8 @@ def sent(gradient: list[Tensor], share: float, bits: int) -> tuple[Tensor, bytes
 def test_the_largest_entries_arrive(gradient: list[Tensor], share: float, bits: int) -> None:
     found, data = sent(gradient, share, bits)
     whole = torch.cat(gradient)
+    sparse_gradient.thin(gradient, share, bits)
+    assert torch.equal(torch.cat(gradient), found)
     num = num_sent(len(whole), share)
     largest, places = whole.abs().sort(descending=True, stable=True)
     assert int((found != 0).sum()) <= num

@@ -9,6 +9,7 @@ import asyncio
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 from blake3 import blake3
 
 from p2prl.clock import Clock
@@ -45,6 +46,8 @@ class World:
     network: MemoryNetwork
     recorder: Recorder
     folder: Path
+    up: int = 0
+    down: int = 0
 
 
 class Place:
@@ -101,7 +104,9 @@ class Life:
         place.num_lives += 1
         config = NodeConfig(
             node=NodeSection(name=f"node {place.number}"),
-            swarm=SwarmSection(join=tuple(address for address in bootstraps if address != place.address)),
+            swarm=SwarmSection(
+                join=tuple(address for address in bootstraps if address != place.address), up=world.up, down=world.down
+            ),
         )
         boot = blake3(b"boot %d %d %d" % (world.seed, place.number, place.num_lives)).digest(length=8)
         self.here = make_here(
@@ -116,9 +121,15 @@ class Life:
         )
         self.parts = open_parts(self.here, place.database, world.base_path, boot)
         pace, gpu = world.pace, Gpu()
+        if pace.speeds:
+            speed = pace.speeds[place.number % len(pace.speeds)]
+            pace = msgspec.structs.replace(pace, lot_group_s=pace.lot_group_s / speed)
+            self.here.measures.learn_speed = int(100 * speed)
         self.engine = ScriptedChild("engine", lambda setup: EngineScript(setup, pace, gpu))
         base = self.parts.versions.base
-        self.learner = ScriptedChild("learner", lambda setup: LearnerScript(setup, pace, base, gpu))
+        self.learner = ScriptedChild(
+            "learner", lambda setup: LearnerScript(setup, pace, base, gpu, place.number in pace.liars)
+        )
         ports = Ports(self.engine, self.learner, ScriptedEnvironment(pace))
         self.loops = Loops(self.parts, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu)
         self._starting = asyncio.create_task(self._start(), name=f"start node {place.number}")

@@ -6,6 +6,8 @@ Nodes are numbers from 0. `LEADER` is whoever leads when the event comes, `LAST`
 are seconds of the scenario.
 """
 
+from typing import Literal
+
 import msgspec
 
 from tests.sim.memory_transport import Conditions
@@ -86,6 +88,10 @@ class Pace(msgspec.Struct, frozen=True):
     follow_s: float = 0.1
     judge_s: float = 0.005
     has_gpu: bool = False  # which engine and learner of a node share
+    speeds: tuple[float, ...] = ()  # at which nodes 0, 1 and so on again compute lots; they announce it
+    liars: tuple[int, ...] = ()  # nodes whose parts are false
+    part_bytes: int = 0
+    delta_bytes: int = 0  # about; 0: a few words change
 
 
 class Learning(msgspec.Struct, frozen=True):
@@ -98,6 +104,7 @@ class Learning(msgspec.Struct, frozen=True):
     max_in_flight: int = 2
     fill_step: bool = False
     committee: int = 1
+    members: Literal["roster", "any"] = "roster"
 
 
 class Scenario(msgspec.Struct, frozen=True):
@@ -116,6 +123,9 @@ class Scenario(msgspec.Struct, frozen=True):
     num_bootstraps: int = 3
     stagger_s: float = 0.05
     num_learners: int = 0
+    up: int = 0  # each node's caps in bytes a second; 0: none
+    down: int = 0
+    num_versions: int = 0  # after which it ends early
 
     @property
     def first_nodes(self) -> tuple[int, ...]:

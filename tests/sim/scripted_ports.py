@@ -15,14 +15,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+import msgspec
 from blake3 import blake3
 
 from p2prl.children import ChildDied
 from p2prl.environments.addition import Addition
 from p2prl.environments.judge import Judge
 from p2prl.environments.messages import JudgeItem, Judgement, Ready, TurnItem, judge_group
+from p2prl.environments.protocol import Environment
 from p2prl.errors import P2prlError
 from p2prl.groups.lottery import numbers_of
+from p2prl.learner import checkpoint_files
 from p2prl.learner import messages as learning
 from p2prl.learner.version_files import Folders, store_version
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
@@ -37,6 +40,7 @@ from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stampe
 
 WEIGHTS_BYTES = 2**15  # enough that a delta is small beside it
 NUM_CHANGED = 16  # words that a step changes, at most
+_PART = struct.Struct("<32sd")  # its groups, and when the work on it began
 T = TypeVar("T")
 
 
@@ -159,10 +163,12 @@ class EngineScript:
 class LearnerScript:
     notice = None
 
-    def __init__(self, setup: learning.Setup, pace: Pace, base: Version, gpu: Gpu) -> None:
+    def __init__(self, setup: learning.Setup, pace: Pace, base: Version, gpu: Gpu, lies: bool = False) -> None:
+        self._lies, self._checkpoints = lies, Path(setup.checkpoints)
+        self._num_steps = 0  # stands for the optimiser
         self._gpu, self._recipe_json = gpu, setup.recipe_json
         self._folders, self._pace, self._held = Folders(Path(setup.states), Path(setup.blobs)), pace, base
-        self._weights = bytes(WEIGHTS_BYTES)
+        self._weights = base_weights(pace)
         self.start_s = pace.learner_start_s
         self.ready = learning.Ready(base, "none")
 
@@ -178,33 +184,52 @@ class LearnerScript:
 
     def answer(self, request: learning.Request) -> learning.Reply:
         match request:
-            case learning.Follow(id, path, version):
+            case learning.Follow(id, path, version, steps, copied):
                 if not Path(path).is_file():
                     raise P2prlError(f"the weights of {version} are not at {path}")
+                self._repeat(steps, copied)
                 self._held, self._weights = version, read_version(Path(path))
                 return learning.Followed(id, version)
             case learning.Train(id, step):
                 self._check_parent(step)
-                if step.parts and b"".join(Path(part.path).read_bytes() for part in step.parts) != b"".join(
-                    step.group_ids
-                ):
-                    raise P2prlError("the parts are of other groups")
+                _check_parts(step)
+                self._num_steps += 1
                 report = self._train(step)
                 self._held = report.version
                 return learning.Trained(id, report)
             case learning.Compute(id, lot, path):
                 self._check_parent(lot)
-                Path(path).write_bytes(b"".join(lot.group_ids))
+                begun = asyncio.get_running_loop().time() - self.takes_s(request)
+                part = _PART.pack(_digest(() if self._lies else lot.group_ids), begun)
+                Path(path).write_bytes(part.ljust(self._pace.part_bytes))
                 return learning.Computed(id)
             case learning.Check(id, lot, path):
-                is_honest = Path(path).read_bytes() == b"".join(lot.group_ids)
+                is_honest = _read_part(path)[0] == _digest(lot.group_ids)
                 return learning.Computed(id) if is_honest else learning.BadParts(id, {0: "it is of other groups"})
             case learning.Audit(id, step):
                 return learning.Audited(id, tuple(map(self._evidence, step.groups)))
             case learning.Checkpoint(id):
+                self._save()
                 return learning.Checkpointed(id, self._held)
             case _:
                 raise P2prlError(f"the learner can't be asked for {type(request).__name__} now")
+
+    def _repeat(self, steps: Sequence[StepInput], copied: Version | None) -> None:
+        if copied:
+            self._held, self._num_steps = (
+                copied,
+                int(checkpoint_files.paths_of(self._checkpoints, copied)[0].read_text()),
+            )
+        for step in steps if steps and steps[0].parent == self._held else ():
+            _check_parts(step)
+            self._num_steps += 1
+
+    def _save(self) -> None:
+        data, path = checkpoint_files.paths_of(self._checkpoints, self._held)
+        data.parent.mkdir(parents=True, exist_ok=True)
+        data.write_text(str(self._num_steps))
+        manifest = checkpoint_files.Manifest(1, self._held, data.name, checkpoint_files.hash_of(data), 0.0)
+        path.write_bytes(msgspec.json.encode(manifest))
 
     def _evidence(self, group: Group) -> tuple[float, ...]:
         """As the real learner finds it in answers of some tokens: the scripted engine would draw the same answer."""
@@ -223,10 +248,15 @@ class LearnerScript:
         ages = [age for ages in step.ages for age in ages]
         rewards = [trajectory.reward for group in step.groups for trajectory in group.trajectories]
         self._weights = weights_of(self._weights, step.parent, step.term, step.group_ids)
+        num_bytes = self._pace.delta_bytes
+        self._weights = blake3(self._weights).digest(length=num_bytes) + self._weights[num_bytes:]
         published = store_version(
             lambda path: write_version(path, self._weights), self._folders, step.bases, step.anchor
         )
         metrics = {"age_mean": sum(ages) / len(ages), "age_max": max(ages), "reward_mean": sum(rewards) / len(rewards)}
+        if step.parts:
+            metrics["optimiser_steps"] = self._num_steps
+            metrics |= {f"part_begun_{number}": _read_part(part.path)[1] for number, part in enumerate(step.parts[:8])}
         return StepReport(
             version=Version(step.term, step.parent.step + 1, published.hash),
             path=str(published.path),
@@ -239,6 +269,24 @@ class LearnerScript:
             log_ratios=tuple((0.0,) * len(group.trajectories) for group in step.groups),
             fresh_ess={"": (0.0, 1.0, 1.0, 1)},
         )
+
+
+def base_weights(pace: Pace) -> bytes:
+    return bytes(max(WEIGHTS_BYTES, 4 * pace.delta_bytes))
+
+
+def _digest(group_ids: Sequence[Hash]) -> bytes:
+    return blake3(b"".join(group_ids)).digest()
+
+
+def _read_part(path: str) -> tuple[bytes, float]:
+    return _PART.unpack_from(Path(path).read_bytes())
+
+
+def _check_parts(step: StepInput) -> None:
+    ids = iter(step.group_ids)
+    if any(_read_part(part.path)[0] != _digest([*itertools.islice(ids, part.num_groups)]) for part in step.parts):
+        raise P2prlError("the parts are of other groups")
 
 
 def weights_of(before: bytes, parent: Version, term: int, group_ids: Sequence[Hash]) -> bytes:
@@ -264,9 +312,9 @@ def read_version(path: Path) -> bytes:
 class ScriptedEnvironment:
     """Implements `node.ports.EnvironmentPort` with the real judge over additions, without the child around it."""
 
-    def __init__(self, pace: Pace) -> None:
+    def __init__(self, pace: Pace, environment: Environment | None = None) -> None:
         self._pace, tokenizer = pace, CharTokenizer()
-        environment = Addition("simulated")
+        environment = environment or Addition("simulated")
         self._judge = Judge(environment, tokenizer, _unlimited)
         self._tokenizer, self._environment = tokenizer, environment
         self.ready: Ready | None = None

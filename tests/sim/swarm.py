@@ -28,7 +28,7 @@ from tests.sim import scenarios
 from tests.sim.life import Life, Place, World, added, identity_of
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import LAST, LEADER, Scenario
-from tests.sim.scripted_ports import WEIGHTS_BYTES, write_version
+from tests.sim.scripted_ports import base_weights, write_version
 from tests.sim.trace import End, Fall, Groups, HeadMove, LeaderMove, Recorder, Step, Trace
 
 SAMPLE_S = 0.25
@@ -71,6 +71,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             max_age=numbers.max_age,
             max_in_flight=numbers.max_in_flight,
             committee=numbers.committee,
+            members=numbers.members,
             founder=founder_of(scenario.seed).peer_id if scenario.num_learners else "",
         ),
         eval=EvalSection(prompts=0),
@@ -95,7 +96,7 @@ class _Swarm:
         self._scenario, self._watch = scenario, watch
         self._recorder = Recorder()
         base_path = folder / "base"
-        base_hash = write_version(base_path, bytes(WEIGHTS_BYTES))
+        base_hash = write_version(base_path, base_weights(scenario.pace))
         clock = LoopClock()
         self._world = World(
             recipe=recipe_of(scenario, base_hash),
@@ -106,11 +107,14 @@ class _Swarm:
             network=MemoryNetwork(scenario.seed, scenario.conditions, self._recorder.message),
             recorder=self._recorder,
             folder=folder,
+            up=scenario.up,
+            down=scenario.down,
         )
         self._places = [Place(self._world, number) for number in range(scenario.num_nodes)]
         self._number_of = {place.peer: place.number for place in self._places}
         if scenario.num_learners:
             self._name_learners(self._places[: scenario.num_learners])
+        self._newest = 0  # step of any head
         self._last = -1  # node of the event before
         self._walls: list[tuple[frozenset[str], frozenset[str]]] = []
         self._leaving: dict[asyncio.Task, None] = {}
@@ -123,7 +127,7 @@ class _Swarm:
         events = [(began + event.at, event) for event in scenario.events]
         agenda = sorted([*starts, *events], key=lambda item: item[0])  # stable: as given where times are equal
         ends_at = began + scenario.duration_s
-        while clock.monotonic() < ends_at:
+        while clock.monotonic() < ends_at and not 0 < scenario.num_versions <= self._newest:
             while agenda and agenda[0][0] <= clock.monotonic():
                 await self._happen(agenda.pop(0)[1])
             self._sample()
@@ -252,6 +256,7 @@ class _Swarm:
                 continue
             versions, leadership, node = place.life.parts.versions, place.life.parts.leadership, place.number
             head = versions.head
+            self._newest = max(self._newest, head.step)
             self._recorder.head(HeadMove(now, node, str(head), head.term, head.step, versions.num_groups))
             self._recorder.leader(LeaderMove(now, node, leadership.term, self._number_of.get(leadership.leader, -1)))
         if self._watch is not None:
@@ -315,6 +320,9 @@ class _Swarm:
                     age_max=metrics["age_max"],
                     on_chain=id in behind,
                     shares={self._number_of[peer]: num for peer, num in groups_by_learner(manifest).items()},
+                    parts=tuple((self._number_of[part.member], part.checked) for part in manifest.parts),
+                    parts_begun=tuple(at for name, at in metrics.items() if name.startswith("part_begun")),
+                    optimiser_steps=int(metrics.get("optimiser_steps", 0)),
                 )
             )
         return tuple(steps), behind

@@ -42,6 +42,9 @@ class Step(msgspec.Struct, frozen=True):
     age_max: float
     on_chain: bool
     shares: dict[int, int] = {}  # groups by the node that computed their gradient
+    parts: tuple[tuple[int, bool], ...] = ()  # the node of each, and whether it was checked
+    parts_begun: tuple[float, ...] = ()
+    optimiser_steps: int = 0  # that its leader's optimiser has seen
 
 
 class Fall(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ import socket
 import psutil
 import pytest
 
-from p2prl.children import Child, ChildDied, describe_exit, open_log
+from p2prl.children import Child, ChildDied, describe_exit, hangs, open_log
 from p2prl.environments.messages import Reply
 from p2prl.exits import KILLED
 from p2prl.paths import Home
@@ -99,6 +99,30 @@ async def test_signs_of_life_put_off_the_deadline_and_silence_ends_it() -> None:
     assert len(heard) == 12 and not child.alive
     assert not told.value.killed and KILLED not in str(told.value), "the machine had no part in it"
     theirs.close()
+
+
+async def test_a_child_that_gets_little_of_a_busy_machine_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A newcomer's engine was killed after 45 s of silence, and the next one began anew."""
+    scripted = Scripted()
+    theirs, child = await scripted.open(), scripted.child
+    now = asyncio.get_running_loop().time
+    monkeypatch.setattr(child, "_cpu_s", lambda: 0.05 * now())
+    asking = asyncio.create_task(child.request(load, timeout_s=1.0))
+    await theirs.receive()
+    await asyncio.sleep(1.5)
+    assert not asking.done()
+    monkeypatch.setattr(child, "_cpu_s", lambda: now())  # so much work without a word: it is stuck
+    with pytest.raises(ChildDied, match="did not answer"):
+        await asyncio.wait_for(asking, 20)
+    theirs.close()
+
+
+@pytest.mark.parametrize(
+    ("silent_s", "cpu_s", "is_stuck"),
+    [(44, 44, False), (46, 46, True), (46, 0, True), (46, 3, False), (400, 40, False), (451, 40, True)],
+)
+def test_a_child_is_stuck(silent_s: float, cpu_s: float, is_stuck: bool) -> None:
+    assert hangs(silent_s, cpu_s, 45) is is_stuck
 
 
 async def test_every_request_to_a_killed_child_says_that_it_was_killed() -> None:

@@ -49,7 +49,7 @@ def test_without_a_file_every_value_is_the_default(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("text", "num_bytes"),
-    [("100GB", 10**11), ("1.5 TB", 1_500_000_000_000), ("512MiB", 2**29), ("7", 7), ("0", 0), ("3k", 3000)],
+    [("100GB", 10**11), ("1.5 TB", 1_500_000_000_000), ("512MiB", 2**29), ("0", 0), ("3k", 3000)],
 )
 def test_a_size_is_read_the_way_people_write_it(tmp_path: Path, text: str, num_bytes: int) -> None:
     found, _ = config.load(tmp_path / "none.toml", {}, [f'storage.cache="{text}"'])

@@ -18,7 +18,7 @@ def test_a_new_file_is_made_in_a_new_folder(path: Path) -> None:
     database = open_database(path, 1.0)
     assert database.notice == ""
     assert database.run("PRAGMA journal_mode") == [("wal",)]
-    assert database.run("PRAGMA user_version") == [(2,)]
+    assert database.run("PRAGMA user_version") == [(len(MIGRATIONS),)]
     database.close()
 
 
@@ -69,7 +69,7 @@ def test_a_file_of_an_older_release_is_copied_before_it_is_changed(path: Path, m
         assert copy.execute("PRAGMA user_version").fetchone() == (1,)
         assert copy.execute("SELECT * FROM marks").fetchall() == [("x", 1.0)]
     with contextlib.closing(sqlite3.connect(path)) as changed:
-        assert changed.execute("PRAGMA user_version").fetchone() == (2,)
+        assert changed.execute("PRAGMA user_version").fetchone() == (len(MIGRATIONS),)
 
 
 def test_a_place_that_can_not_be_written_is_a_store_error(tmp_path: Path) -> None:

@@ -108,6 +108,7 @@ def test_each_limit_has_its_reason():
         ({"temperature": "1000"}, "from 40 to 109"),
         ({"daily_traffic": "5GB", "monthly_traffic": "2GB"}, "more than the 2GB of a month"),
         ({"free_disk": "5GB/s"}, "like 20GB"),
+        ({"daily_traffic": "2"}, "no unit"),
         ({"ours": "1-2"}, "There are: hours"),
     ],
 )
@@ -117,7 +118,7 @@ def test_limits_that_make_no_sense_are_refused_with_a_sentence(changes: dict[str
     assert changed(Limits(hours="22:00-07:00"), {"hours": "off"}) == Limits()
 
 
-@pytest.mark.parametrize("time", ["2 weeks", "until noon", "400d", "until 25:00", "0m"])
+@pytest.mark.parametrize("time", ["2 weeks", "until noon", "400d", "99999999999999d", "until 2h", "until 25:00", "0m"])
 def test_a_pause_that_makes_no_sense_is_refused(time: str):
     with pytest.raises(ConfigError):
         paused(Limits(), time, 0.0)

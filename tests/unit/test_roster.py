@@ -137,8 +137,18 @@ def test_a_renewal_gives_all_learners_of_today_more_time_and_keeps_those_of_the_
     second = make_roster(first, now, revoke=["ann"])
     third = make_roster(second, now + 1, until=now + 99, add=["cyd"])
     assert [roster.number for roster in (first, second, third)] == [1, 2, 3]
-    assert {each.peer_id: each.expires_at - int(now) for each in third.learners} == {"ann": 0, "bob": 99, "cyd": 99}
+    times = {each.peer_id: each.expires_at for each in third.learners}
+    assert times == {"ann": 0, "bob": int(now) + 99, "cyd": int(now) + 99}, "a founder's clock may be hours ahead"
     assert (third.go_on_from, third.since) == (bytes(32), 0)
+
+
+def test_a_founder_who_renews_too_late_brings_back_those_whose_time_ended_last() -> None:
+    now = factories.NOW
+    first = make_roster(None, now, until=now + 10, add=["ann"])
+    late = make_roster(make_roster(first, now + 20, until=now + 30, add=["bob", "cyd"]), now + 25, revoke=["cyd"])
+    renewed = make_roster(late, now + 40, until=now + 99)
+    times = {each.peer_id: each.expires_at - int(now) for each in renewed.learners}
+    assert times == {"ann": 10, "bob": 99, "cyd": -int(now)}
 
 
 def test_going_back_to_a_version_forgets_past_learners_and_all_versions_after_it() -> None:

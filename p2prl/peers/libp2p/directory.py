@@ -19,6 +19,7 @@ from p2prl.peers.libp2p.validator import MAX_TTL_S, MAX_VALUE_BYTES
 from p2prl.peers.wire import check_size
 
 TIMEOUT_S = 8.0
+NEAREST = 8  # peers that a search asks in the end; five hold each record
 
 
 class Directory:
@@ -32,14 +33,16 @@ class Directory:
         expiration = time.time() + ttl_s - 0.001  # just below the limit that every holder checks by its own clock
         try:
             node = self._session().node
-            storing = node.store(f"{self._prefix}/{key}", value, expiration, subkey=node.peer_id.to_bytes())
+            storing = node.store(
+                f"{self._prefix}/{key}", value, expiration, subkey=node.peer_id.to_bytes(), beam_size=NEAREST
+            )
             return bool(await asyncio.wait_for(storing, TIMEOUT_S))
         except (*NETWORK_ERRORS, Unreachable):
             return False
 
     async def get(self, key: str) -> dict[str, bytes]:
         try:
-            getting = self._session().node.get(f"{self._prefix}/{key}", latest=True)
+            getting = self._session().node.get(f"{self._prefix}/{key}", latest=True, beam_size=NEAREST)
             found = await asyncio.wait_for(getting, TIMEOUT_S)
         except (*NETWORK_ERRORS, Unreachable):
             return {}

@@ -22,6 +22,7 @@ from p2prl.peers.wire import check_size
 
 TIMEOUT_S = 5.0
 RETRY_S = 0.2
+SHORT = frozenset({"news"})  # topics that idle nodes hear: p2pd moves a topic's name 45 times for each message
 _log = logging.getLogger(__name__)
 
 
@@ -51,12 +52,15 @@ class Topics:
 
     async def publish(self, topic: str, data: bytes) -> None:
         check_size("a message", len(data), MAX_TOPIC_BYTES)
-        request = p2pd_pb2.PSRequest(type=p2pd_pb2.PSRequest.PUBLISH, topic=f"{self._prefix}/{topic}", data=data)
+        request = p2pd_pb2.PSRequest(type=p2pd_pb2.PSRequest.PUBLISH, topic=self._name(topic), data=data)
         try:
             _, writer = await asyncio.wait_for(_request(self._session(), request), TIMEOUT_S)
         except NETWORK_ERRORS as error:
             raise Unreachable(f"can't publish on {topic}: {str(error)[:200]}") from None
         writer.close()
+
+    def _name(self, topic: str) -> str:
+        return f"{self._prefix[:12] if topic in SHORT else self._prefix}/{topic}"
 
     def _start_reader(self, session: Session, topic: str) -> asyncio.Event:
         """Read a topic that has no reader yet. The event is set when the subscription is active."""
@@ -67,7 +71,7 @@ class Topics:
 
     async def _read(self, session: Session, topic: str, standing: asyncio.Event) -> None:
         """Read until cancelled. `attach` starts new readers after a restart of p2pd."""
-        request = p2pd_pb2.PSRequest(type=p2pd_pb2.PSRequest.SUBSCRIBE, topic=f"{self._prefix}/{topic}")
+        request = p2pd_pb2.PSRequest(type=p2pd_pb2.PSRequest.SUBSCRIBE, topic=self._name(topic))
         while True:
             try:
                 reader, writer = await asyncio.wait_for(_request(session, request), TIMEOUT_S)

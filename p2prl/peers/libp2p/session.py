@@ -8,13 +8,13 @@ socket behind, even when its launch was cancelled.
 
 import asyncio
 import contextlib
-import shutil
 import signal
 import socket
-import tempfile
+from collections.abc import Collection
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
+from typing import Any
 
 from hivemind.dht import DHTNode
 from hivemind.dht.routing import DHTID
@@ -31,6 +31,7 @@ from hivemind.proto import p2pd_pb2
 from p2prl import confine
 from p2prl.errors import ConfigError, PreflightFailed, Unreachable
 from p2prl.identity import Identity
+from p2prl.owned_folder import OwnedFolder
 from p2prl.peers import addresses
 from p2prl.peers.libp2p.validator import PublisherValidator
 
@@ -123,11 +124,11 @@ async def launch(settings: Settings) -> Session:
     if not settings.hidden:
         _check_port(settings)
     begun: list[P2P] = []
-    folder = tempfile.mkdtemp(prefix="p2prl-", dir="/tmp")  # a socket needs a short path
-    rights = {**confine.system_files(), str(settings.identity_file): confine.READ, folder: confine.CHANGE}
+    folder = OwnedFolder()
+    rights = {**confine.system_files(), str(settings.identity_file): confine.READ, folder.name: confine.CHANGE}
 
     class Daemon(P2P):  # local: hivemind's own class stays as it is for others in this process
-        sockets, _UNIX_SOCKET_PREFIX = folder, f"/unix{folder}/"
+        sockets, _UNIX_SOCKET_PREFIX = folder, f"/unix{folder.name}/"
 
         def __init__(self) -> None:
             super().__init__()
@@ -163,8 +164,23 @@ async def launch(settings: Settings) -> Session:
         raise
 
 
+class _Node(DHTNode):
+    """Finds the holders of a key without downloading the key's records.
+
+    hivemind's peers answer a search with all that they hold of the key, so each renewal of one record would move the whole
+    directory many times. The neighbouring key has the same holders and no records.
+    """
+
+    async def find_nearest_nodes(self, queries: Collection[DHTID], *args: Any, **options: Any) -> dict[DHTID, Any]:
+        asked = {DHTID(query ^ 1): query for query in queries}
+        if on_found := options.get("found_callback"):
+            options["found_callback"] = lambda query, *found: on_found(asked[query], *found)
+        nearest = await super().find_nearest_nodes(asked, *args, **options)
+        return {asked[query]: nodes for query, nodes in nearest.items()}
+
+
 async def _start_dht(p2p: P2P, settings: Settings) -> DHTNode:
-    node = await DHTNode.create(
+    node = await _Node.create(
         p2p=p2p,
         node_id=DHTID.generate(source=p2p.peer_id.to_bytes()),  # the same after a restart: no stale twin in the tables
         record_validator=PublisherValidator(settings.identity),
@@ -251,4 +267,4 @@ async def _end(p2p: P2P) -> None:
         if running := [task for task in tasks if task is not None]:
             await asyncio.wait(running, timeout=_EXIT_S)
     finally:
-        shutil.rmtree(p2p.sockets, ignore_errors=True)
+        p2p.sockets.cleanup()

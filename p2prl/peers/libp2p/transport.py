@@ -27,7 +27,7 @@ from p2prl.peers.transport import JoinReport, StateHandler
 
 MAX_KEPT_ADDRESSES = 32
 LIST_PEERS_S = 5.0
-ROUTES_EVERY = 10  # refreshes of this node's addresses: 75 kB are exchanged each time
+ROUTES_EVERY = 60  # refreshes of this node's addresses: 75 kB are exchanged each time
 
 
 class Libp2pTransport:

@@ -41,7 +41,7 @@ class Classes:
 
     def __init__(self, words: np.ndarray, is_fp16: bool, scratch: Scratch) -> None:
         self.num_words = len(words)
-        self._lanes = -(-len(words) // 64)
+        self._lanes = max(1, -(-len(words) // 64))  # a chunk may be empty
         self._class_of = scratch.array("class of", self._lanes * 64, np.uint8)
         self._class_of[-64:] = 0  # words that fill up the last lane never change
         for begin in range(0, len(words), _BLOCK):

@@ -6,6 +6,7 @@ Invariants: a piece is written only when its blake3 hash is the listed one; open
 piece that a crash left half-written is downloaded again. No file stays open, and all methods block: call them in threads.
 """
 
+import asyncio
 import os
 import re
 import sys
@@ -64,6 +65,7 @@ class Partial:
         self.path, _ = part_paths(folder, content.content_hash)
         self.target = content_path(folder, content.content_hash)
         self.have: set[int] = set()  # pieces that are verified and written
+        self.begun = asyncio.Event()  # set by the download after a piece
 
     @classmethod
     def open(cls, folder: Path, content: Content) -> "Partial":

@@ -7,6 +7,7 @@ slow peer may pause. No content is kept for longer than a day in a row. The tabl
 the bytes.
 """
 
+import math
 from collections import OrderedDict
 
 from p2prl.records import Hash
@@ -19,8 +20,10 @@ MAX_IN_A_ROW_S = 24 * 3600.0
 class RecentUploads:
     def __init__(self) -> None:
         self._times: OrderedDict[Hash, tuple[float, float]] = OrderedDict()  # when the first and last bytes were sent
+        self.last_at = -math.inf
 
     def sent(self, content: Hash, now: float) -> None:
+        self.last_at = now
         began, last = self._times.pop(content, (now, now))
         self._times[content] = (began if now <= _until(began, last) else now), now
         if len(self._times) > MAX_CONTENTS:

@@ -7,6 +7,7 @@ Each stream has at most one piece in memory.
 """
 
 import asyncio
+import contextlib
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from pathlib import Path
@@ -34,6 +35,8 @@ from p2prl.versions.transfer.partial import Partial
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from p2prl.versions.transfer.upload_policy import HOLDER, LEARNER, UploadPolicy
 
+SOON_S = 1.0  # less than `piece_scheduler.SILENT_S`, after which the peer asks others
+
 
 class PieceServer:
     """Registers `have` and `weights` with the transport.
@@ -58,13 +61,20 @@ class PieceServer:
         self._clock, self._find, self._expect, self._on_damage = clock, find, expect, on_damage
         self._spares, self._item_bytes = spares, item_bytes or transport.up_item_bytes
         self._recent = pulled or RecentUploads()
-        self._policy = UploadPolicy()
+        self._policy = UploadPolicy(lambda peer: transport.is_new(peer))
         self.partials: dict[Hash, Partial] = {}
         transport.serve(HAVE, self._serve_have)
         transport.serve_stream(PIECES, self._serve_pieces)
 
     async def _serve_have(self, peer: str, body: bytes) -> bytes:
-        pieces, have = await asyncio.to_thread(self._look, codec.decode(body, HaveRequest).content_hash)
+        name = codec.decode(body, HaveRequest).content_hash
+        partial = self.partials.get(name)
+        if (
+            partial is not None and not partial.have
+        ):  # an answer without pieces would only bring the same question again
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(partial.begun.wait(), SOON_S)
+        pieces, have = await asyncio.to_thread(self._look, name)
         return codec.encode(HaveReply(to_bits(tuple(have), len(pieces))))
 
     async def _serve_pieces(self, peer: str, body: bytes) -> AsyncIterator[bytes]:

@@ -270,6 +270,7 @@ class _Download:
         finally:
             self._slots.release()
         if is_right:
+            self._partial.begun.set()
             self._scheduler.verified(peer, head.index, self._now())
             self._node.progress(self._partial.num_bytes, self._content.content_bytes)
             return

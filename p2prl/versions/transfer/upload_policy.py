@@ -5,7 +5,8 @@ peer to others. Pure; holds no clock.
 
 Invariants: an upload counts as a copy while it makes progress, and afterwards until another peer names its receiver as
 useless. No peer is referred to an upload that stalls, takes long or is repeated. A peer that reports to get no pieces at all
-is served after `patience_s`. The tables are bounded.
+is served after `patience_s`. Uploads to new keys, which may pass nothing on, never keep another peer waiting. The tables
+are bounded.
 
 Few uploads at a time are faster for all peers: at the whole upload rate the first peer has a piece, and passes it on, before
 any peer would have it at equal shares of the rate.
@@ -13,7 +14,7 @@ any peer would have it at equal shares of the rate.
 
 import math
 from collections import OrderedDict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
 import msgspec
@@ -59,7 +60,8 @@ class Upload(msgspec.Struct, eq=False):
 
 
 class UploadPolicy:
-    def __init__(self) -> None:
+    def __init__(self, is_new: Callable[[str], bool] = lambda peer: False) -> None:
+        self._is_new = is_new
         self._uploads: OrderedDict[tuple[Hash, int], dict[str, Upload]] = OrderedDict()  # the last upload to each peer
         self._running: dict[Upload, None] = {}
         self._refused: OrderedDict[tuple[Hash, str], float] = OrderedDict()  # when a peer was first refused a content
@@ -72,8 +74,11 @@ class UploadPolicy:
     ) -> tuple[str, ...] | None:
         """Return None to serve the piece, or else the peers that have it or will soon. `without` did not help `peer`."""
         others = [upload for upload in self._uploads.get((content, index), {}).values() if upload.peer != peer]
+        running = list(self._running)
+        if not self._is_new(peer):
+            others, running = ([each for each in some if not self._is_new(each.peer)] for some in (others, running))
         copies = tuple(upload.peer for upload in others if upload.is_copy(rules, without, now))
-        busy = {upload.peer for upload in self._running if upload.content == content and upload.is_running(rules, now)}
+        busy = {upload.peer for upload in running if upload.content == content and upload.is_running(rules, now)}
         if (
             (rules.copies is None or len(copies) < rules.copies)
             and sum(upload.is_running(rules, now) for upload in others) < rules.piece_at_once

@@ -1,4 +1,4 @@
-// The page of answers: what the model learned from, with rewards and reasons. Foreign texts go through text bindings only.
+// The page of answers. Foreign texts go through text bindings only.
 import { html, nothing } from './vendor/lit-html.js';
 import { count, number } from './words.js';
 import { picture } from './picture.js';
@@ -7,23 +7,24 @@ const ORDERS = ['newest', 'best', 'worst'];
 const MORE = 8;
 const MAX_GROUPS = 64;
 
-/** The path of the question that the form asks. */
 export const question = ({ limit = MORE, ...asked }) => `answers?${new URLSearchParams({ ...asked, limit })}`;
 
 export function answers({ reading, asked, status }, ask) {
   const field = (name, label, type) => html`<label>${label} <input name=${name} type=${type} min="0" .value=${asked[name]}></label>`;
   const submit = (event) => { event.preventDefault(); ask(Object.fromEntries(new FormData(event.target))); };
   const { limit = MORE } = asked;
+  const groups = reading?.groups.map((each) => group(each, status.swarm.recipe));
   return html`<h1>Answers</h1><p class="dim">Groups of answers to one task each, from which the model learned. Answers with more
       than their group's mean reward become more likely.</p>
     <form id="ask" @submit=${submit}><label>Show the <select name="order">${ORDERS.map((order) => html`
         <option ?selected=${order === asked.order}>${order}</option>`)}</select></label>
-      ${field('step', 'of version', 'number')}${field('peer', 'by', 'text')}${field('task', 'with the words', 'search')}
+      ${field('step', 'of version', 'number')}${field('beside', 'beside version', 'number')}
+      ${field('peer', 'by', 'text')}${field('task', 'with the words', 'search')}
       <button>Show</button></form>
     ${reading ? html`${reading.note ? html`<p class="warn">${reading.note}</p>` : nothing}
-      ${reading.groups.map((each) => group(each, status.swarm.recipe))}
+      ${asked.beside ? html`<div class="cards pairs">${groups}</div>` : groups}
       ${reading.groups.length || reading.note ? nothing : html`<p>No such answers yet.</p>`}
-      ${reading.groups.length < limit || limit >= MAX_GROUPS ? nothing : html`
+      ${asked.beside || reading.groups.length < limit || limit >= MAX_GROUPS ? nothing : html`
         <button id="more" @click=${() => ask({ ...asked, limit: limit + MORE })}>More</button>`}` : html`<p>Asking the node.</p>`}`;
 }
 

@@ -13,13 +13,16 @@ const MAX_STEPS = 50;
 const RETRY_MS = 3000;
 const REFRESH_MS = 5000;
 const READ_MS = 20000;
-const LOGIN = 'You are not logged in. Run "p2prl web" on this computer and open the address it prints.';
+const LOGIN = 'You are not logged in: ';
 const GONE = 'This node does not answer. It may have stopped: what you see below is old. Trying again.';
+const LEFT = { stop: 'This computer has left the swarm. To take part again, type: p2prl run',
+  join: 'The node is looking for the other swarm. If it finds none, it comes back to this one.' };
 
 const state = { status: null, figures: [], peers: [], steps: [], logs: [], recipe: null, weights: null, series: {}, problem: '',
   mistake: '', credit: null, limits: null, example: null,
-  page: 'overview', reading: null, asked: { order: 'newest', step: '', peer: '', task: '' }, window: 900, level: 'info', text: '', follow: true };
+  page: 'overview', reading: null, asked: { order: 'newest', step: '', beside: '', peer: '', task: '' }, window: 900, level: 'info', text: '', follow: true };
 let source = null;
+let gone = GONE;
 let retry = 0;
 let frame = 0;
 let readAt = 0;
@@ -27,7 +30,7 @@ let readAt = 0;
 // Talking to the node.
 async function get(path) {
   const reply = await fetch(`/api/v1/${path}`, { headers: { Accept: 'application/json' } });
-  if (reply.status === 401) throw new Error(LOGIN);
+  if (reply.status === 401) throw new Error(LOGIN + (await reply.json()).error.hint);
   if (!reply.ok) throw new Error('HTTP ' + reply.status);
   return reply.json();
 }
@@ -36,7 +39,8 @@ async function get(path) {
 async function send(path, body = {}) {
   const reply = await fetch(`/api/v1/${path}`, { method: 'POST', body: JSON.stringify(body) });
   const answer = await reply.json();
-  show(reply.ok ? { mistake: '' } : { mistake: answer.error.message });
+  show(reply.ok ? { mistake: '' } : { mistake: { [path]: answer.error.message } });
+  if (reply.ok && path in LEFT) gone = LEFT[path];
   if (reply.ok) show({ status: await get('status'), limits: await get('limits') });
 }
 
@@ -52,6 +56,7 @@ async function login() {
 async function refetch() {
   const [status, figures, peers, steps, logs, recipe] = await Promise.all(['status', 'figures', 'peers',
     `steps?limit=${MAX_STEPS}`, `logs?limit=${MAX_LOGS}`, 'recipe'].map(get));
+  gone = GONE;
   show({ status, figures, peers, steps, logs, recipe, example: null, problem: '' });
   await refresh();
 }
@@ -69,7 +74,7 @@ async function refresh() {
   if (state.page === 'weights') show({ weights: await get('weights') });
   if (state.page === 'answers') {
     if (state.reading === null) await ask(state.asked);
-    else if (scrollY < 300 && Date.now() > readAt + READ_MS) await read(state.asked);  // nothing moves while somebody reads on
+    else if (!state.asked.limit && scrollY < 300 && Date.now() > readAt + READ_MS) await read(state.asked);  // nothing moves while somebody reads on
   }
 }
 
@@ -106,7 +111,7 @@ function leave() {
 async function lost(error) {
   leave();
   const found = await get('status').then(() => error, (other) => other);  // an EventSource doesn't say why it ended
-  show({ problem: found.message === LOGIN ? LOGIN : GONE });
+  show({ problem: found.message?.startsWith(LOGIN) ? found.message : gone });
   clearTimeout(retry);
   retry = setTimeout(follow, RETRY_MS);
 }
@@ -201,6 +206,7 @@ function turn() {
 async function start() {
   if (location.pathname === '/login' && location.hash.length > 1) await login();
   addEventListener('hashchange', turn);
+  document.querySelector('.skip').onclick = (event) => { event.preventDefault(); document.getElementById('main').focus(); };
   document.addEventListener('visibilitychange', () => (document.hidden ? leave() : follow()));
   setInterval(() => refresh().catch(lost), REFRESH_MS);
   turn();

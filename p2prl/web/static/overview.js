@@ -1,6 +1,6 @@
-// The first page: what the swarm teaches and how well, who takes part, what this computer does; then its controls.
+// The first page: the swarm, this computer, and its controls.
 import { html, nothing } from './vendor/lit-html.js';
-import { amount, bytes, count, number, plain, row, seconds } from './words.js';
+import { amount, bytes, count, number, plain, row, short, table } from './words.js';
 import { card, cards, panels } from './plots.js';
 import { picture } from './picture.js';
 
@@ -16,16 +16,17 @@ const PAUSES = { 'for an hour': '1h', 'for 8 hours': '8h', 'until 8:00': 'until 
 export function overview(state, send, span) {
   const [[, rewards] = ['', []], ...others] = panels(state.figures, 'overview');
   return html`<h1>${state.recipe?.title || `The swarm ${state.status.swarm.recipe}`}</h1>
-    <p class="lead">People lend their computers to train ${model(state.recipe)} together, without a data centre. The computers write
-      answers to tasks, and the model learns from the better ones. This page is the view from one of them.</p>
-    <div class="cards">${rewards.length ? card(state.series, ['How good the model is', rewards], progress(state.status.training)) : nothing}
-      ${example(state)}${members(state)}${here(state, send)}${gave(state)}${limits(state, send)}${swarms(state, send)}</div>
+    <p class="lead">People lend their computers to teach this to ${model(state.recipe)}, without a data centre. The
+      computers write answers to tasks, and the model learns from the better ones. This page is the view from one of them.</p>
+    <div class="cards"><div>${rewards.length ? card(state.series, ['How good the model is', rewards], progress(state.status.training)) : nothing}
+      ${members(state)}${learners(state)}${example(state)}</div>
+      <div>${here(state, send)}${gave(state)}${limits(state, send)}${swarms(state, send)}</div></div>
     <h2>More figures</h2>${span}${cards(state.series, others)}`;
 }
 
 const progress = (train) => html`
   <p class="big"><span>${score(train.reward_first)}</span> <span aria-label="then">→</span> <strong>${score(train.reward_last)}</strong></p>
-  <p>Mean score of its answers, at the start and now, after ${count(train.step, 'training step')}.
+  <p>Mean score of its answers at the start and now, where 1 is perfect, after ${count(train.step, 'training step')}.
     ${train.eval_reward === null ? nothing : html`On tasks that it never trained on, version ${train.eval_version} gets
       <strong>${score(train.eval_reward)}</strong>${train.eval_base === null ? '' : `, and before the training ${score(train.eval_base)}`}.
       ${train.eval_nodes > 1 ? `${train.eval_nodes} computers found this, ${score(train.eval_spread)} apart.` : ''}`}
@@ -36,11 +37,10 @@ function example({ example: group }) {
   if (!group) return nothing;
   const answers = group.shown.answers.toSorted((one, two) => two.reward - one.reward);
   const [best, worst] = [answers[0], answers.at(-1)];
-  const answer = (each) => html`<pre class=${each.reward >= 1 ? 'ok' : ''}>${each.turns.filter((turn) => turn.drawn)
-    .map((turn) => turn.text).join('\n') || '(nothing)'}</pre><p class="dim">score ${score(each.reward)}</p>`;
+  const answer = (each, now) => html`<p>An answer with score <strong>${score(each.reward)}</strong>${now}:</p>
+    <pre>${each.turns.filter((turn) => turn.drawn).map((turn) => turn.text).join('\n') || '(nothing)'}</pre>`;
   return html`<section id="example"><h2>A task that it learned from</h2><pre>${group.shown.prompt}</pre>
-    ${best.reward > worst.reward ? html`<p>One answer of the model, which is more likely from now on:</p>${answer(best)}
-      <p>Another one, which is less likely:</p>${answer(worst)}` : html`<p>All its answers got the same score, such as:</p>${answer(best)}`}
+    ${best.reward > worst.reward ? [answer(best, ', more likely from now on'), answer(worst, ', less likely')] : answer(best, '')}
     <p><a href="#answers">More answers</a></p></section>`;
 }
 
@@ -49,16 +49,28 @@ function model(recipe) {
   return !source || source.startsWith('builtin:') ? 'a small language model' : `the language model ${source.replace(/^.*[:/]|(@|==).*$/g, '')}`;
 }
 
+const refusal = (text) => (text ? html`<p class="bad" role="alert">${text}</p>` : nothing);
+
 const problems = (health) => html`<ul class="health">${health.map((item) => html`<li>
   <strong class=${item.level === 'error' ? 'bad' : 'warn'}>${item.level}:</strong> ${item.message}
   ${item.fix ? html`<br><span class="dim">To do: ${item.fix}</span>` : nothing}</li>`)}</ul>`;
 
 function members({ status: { node, swarm }, peers }) {
   const others = peers.filter((peer) => peer.version || peer.groups).toSorted((one, two) => two.groups - one.groups);
+  const rests = (peer) => (peer.role === 'resting' ? html`<span class="dim">rests</span>` : nothing);
   const leads = html`<span class="dim">trains the model now</span>`;
   return html`<section><h2>Who takes part</h2><p>${count(swarm.peers_alive + 1, 'computer')}${swarm.peers_alive ? ', with this one' : ': this one'}.</p>
     <ul class="members"><li><strong>${node.name}</strong> <span class="dim">this computer</span> ${swarm.role === 'leader' ? leads : nothing}</li>
-      ${others.slice(0, MAX_PEERS).map((peer) => html`<li>${peer.name} ${peer.leader ? leads : nothing}</li>`)}</ul></section>`;
+      ${others.slice(0, MAX_PEERS).map((peer) => html`<li>${peer.name} ${peer.leader ? leads : rests(peer)}</li>`)}</ul></section>`;
+}
+
+/** The committee's work on the last versions. */
+function learners({ status: { node, training }, peers }) {
+  const rows = Object.entries(training.learners).map(([id, work]) => ({ id, ...work })).filter((each) => each.parts);
+  const name = ({ id }) => [node, ...peers].find((peer) => peer.peer_id === id)?.name || short(id);
+  return rows.length ? html`<section><h2>Who trains the model</h2>${table('learners', [['computer', name],
+    ['share', (each) => amount(each.share, '%'), 'num'], ['tokens/s', (each) => number(each.tokens_per_s), 'num'],
+    ['parts checked', (each) => `${each.checked} of ${each.parts}`, 'num']], rows)}</section>` : nothing;
 }
 
 function here({ status: { node, swarm, state: now, rates, health }, mistake }, send) {
@@ -66,37 +78,37 @@ function here({ status: { node, swarm, state: now, rates, health }, mistake }, s
   const does = STATES[now.now] ?? (swarm.role === 'leader' ? 'It trains the model for all now.' : DOES[node.role] ?? '');
   const pause = (event) => { event.preventDefault(); send('pause', { time: new FormData(event.target).get('time') }); };
   return html`<section><h2>This computer</h2>
-    <p role="status"><span id="state" class="badge ${COLOURS[now.now] ?? 'warn'}">${now.now}</span>
+    <p role="status"><span id="state" class="badge ${COLOURS[now.now] ?? 'warn'}">${now.why && !rests ? 'waiting' : now.now}</span>
       <span id="why">${now.why ? `${rests ? 'It rests' : 'It waits'}: ${now.why}.` : does}</span></p>
-    ${rests ? nothing : html`<p>It writes ${number(Math.round(rates.rollout_tokens_per_s))} tokens (pieces of words) a second, sends
+    ${rests ? nothing : html`<p>It writes ${number(Math.round(rates.rollout_tokens_per_s))} pieces of words a second, sends
       ${amount(rates.up_bytes_per_s, 'bytes/s')} and receives ${amount(rates.down_bytes_per_s, 'bytes/s')}.</p>`}
     ${now.reasons.includes('user') ? html`<button id="resume" @click=${() => send('resume')}>Go on</button>` : html`
       <form id="pause" @submit=${pause}><button>Let it rest</button><label><span class="dim">how long</span>
         <select name="time">${Object.entries(PAUSES).map(([text, time]) => html`<option value=${time}>${text}</option>`)}</select></label></form>`}
-    ${mistake ? html`<p class="bad" role="alert">${mistake}</p>` : nothing}${health.length ? problems(health) : nothing}</section>`;
+    ${refusal(mistake.pause ?? mistake.resume)}${health.length ? problems(health) : nothing}</section>`;
 }
 
-function gave({ status: { given, node, swarm }, credit }) {
+function gave({ status: { given, swarm, training }, credit, recipe }) {
   const refused = Object.entries(given.refused).map(([why, times]) => `${number(times)} ${plain(why)}`).join(', ');
   const share = ({ groups, of_groups: all }) => (groups ? `${count(groups, 'group')}, ${amount(groups / all, '%')} of all` : 'none');
-  const running = node.started_at ? seconds(Math.max(0, (Date.now() - Date.parse(node.started_at)) / 1000)) : '-';
   return html`<section id="gave"><h2>What this computer gave</h2>
-    <p class="dim">A group is several answers to one task. The model compares them and learns from the better ones.</p>
-    <dl>${credit ? html`${row('learned from today', share(credit.today))}${row('learned from ever', share(credit.ever))}
-        ${row('used by', count(credit.ever.versions, 'version'))}` : nothing}
-      ${row(`in the last ${running}`, `${count(given.groups, 'group')} written, ${number(given.admitted)} accepted, ${number(given.waiting)} waiting`)}
+    <p class="dim">A group is several answers to one task.</p>
+    <dl>${credit ? html`${row('used today', share(credit.today))}
+        ${row('used so far', `${share(credit.ever)}, in ${count(credit.ever.versions, 'version')}`)}` : nothing}
+      ${row('since its start', `${count(given.groups, 'group')} written, ${number(given.admitted)} accepted, ${number(given.waiting)} not used yet`)}
       ${row('refused', refused || 'none')}${row('sent', bytes(given.sent_bytes))}</dl>
-    ${credit?.ever.groups ? picture('my-part', 'A picture of it to share', `${node.name} in swarm ${swarm.recipe}`,
-      `The model learned from its answers: ${share(credit.ever)}`, 'p2prl') : nothing}</section>`;
+    ${credit?.ever.groups ? picture('my-part', 'A picture of it to share', 'My computer helps to teach a language model:', recipe?.title ?? '',
+      `Its answers scored ${score(training.reward_first)} at the start, and ${score(training.reward_last)} now. 1 is perfect.`,
+      `${amount(credit.ever.groups / credit.ever.of_groups, '%')} of what it learned from was written by my computer.`, `Swarm ${swarm.recipe}, p2prl`) : nothing}</section>`;
 }
 
-const swarms = ({ swarms: known = [] }, send) => html`<section id="swarm"><h2>Another swarm</h2>
+const swarms = ({ swarms: known = [], mistake }, send) => html`<section id="swarm"><h2>Another swarm</h2>
   <form @submit=${(event) => { event.preventDefault(); send('join', { swarm: new FormData(event.target).get('swarm') }); }}>
     <input name="swarm" required list="known" aria-label="Swarm" placeholder="its invite or name">
-    <datalist id="known">${known.map(({ name, task }) => html`<option value=${name}>${task}</option>`)}</datalist><button>Join it instead</button></form>
-  <button id="leave" @click=${() => send('stop')}>Leave this swarm</button></section>`;
+    <datalist id="known">${known.map(({ name, task }) => html`<option value=${name}>${task}</option>`)}</datalist><button>Join it instead</button></form>${refusal(mistake.join ?? mistake.stop)}
+  <button id="leave" @click=${() => confirm('The node stops. To start it again: p2prl run') && send('stop')}>Leave this swarm</button></section>`;
 
-function limits({ limits: report }, send) {
+function limits({ limits: report, mistake }, send) {
   if (!report) return nothing;
   const save = (event) => {
     event.preventDefault();
@@ -104,9 +116,9 @@ function limits({ limits: report }, send) {
     send('limits', Object.fromEntries(report.limits.filter((each) => values[each.name] !== each.value)
       .map((each) => [each.name, values[each.name] || 'off'])));
   };
-  return html`<section><details><summary><h2>When it may work</h2> <span class="dim">${report.limits.filter((each) => each.value)
-      .map((each) => `${plain(each.name)}: ${each.value}`).join(', ')}</span></summary>
+  return html`<section><details><summary><h2>When it may work</h2> <span class="dim">${report.limits.filter((each) => each.value && each.name !== 'battery')
+      .map((each) => `${plain(each.name)}: ${each.value}`).join(', ') || 'at any time'}</span></summary>
     <form id="limits" @submit=${save}>${report.limits.map((each) => html`<label>${each.text}
       <input name=${each.name} .value=${each.value} placeholder="no limit; such as ${each.example}">
-      ${each.note ? html`<span class="warn">${each.note}</span>` : nothing}</label>`)}<button>Save</button></form></details></section>`;
+      ${each.note ? html`<span class="warn">${each.note}</span>` : nothing}</label>`)}<button>Save</button></form>${refusal(mistake.limits)}</details></section>`;
 }

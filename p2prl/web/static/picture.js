@@ -1,9 +1,8 @@
-// Texts as a picture to share.
+// A link that saves texts as a picture.
 import { html } from './vendor/lit-html.js';
 
 const [WIDTH, HEIGHT, EDGE, MAX_LINES] = [1200, 630, 70, 40];
 
-/** A link that saves the texts as a picture. */
 export const picture = (name, title, ...texts) => html`<a class="picture" href="#" download="${name}.png"
   @click=${(event) => { event.target.href = draw(texts); }}>${title}</a>`;
 

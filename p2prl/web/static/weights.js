@@ -16,6 +16,8 @@ export function weights({ weights: report, status }, plots) {
 function disk(report) {
   const next = report.awaited;
   return html`<section><h2>On this computer</h2><dl>${row('newest version', html`<code>${report.head}</code>`)}
+    ${report.best ? row('best version', html`<code>${report.best[0]}</code>, with ${number(report.best[1])} on held-out tasks.
+      To save it: <code>p2prl export DIR --best</code>`) : nothing}
     ${next ? row('waiting for', html`<code>${next.version}</code>: ${next.whole_files} of ${count(next.num_files, 'file')},
       ${bytes(next.here_bytes)} of ${bytes(next.num_bytes)} ${bar(next.here_bytes, next.num_bytes, 'downloaded')}`) : nothing}
     ${row('disk space', html`${bytes(report.held_bytes)}, limit ${bytes(report.budget_bytes)}
@@ -41,6 +43,6 @@ const versions = (report) => html`<section><h2>Versions</h2>
   <p class="dim">The files from which a node can make each version, in percent of the whole model, and what this computer keeps.</p>
   ${table('versions', [['Step', (each) => each.step, 'num'], ['Version', (each) => html`<code>${each.version}</code>`],
     ['Published', (each) => time(each.published_at * 1000)], ['Files', (each) => each.ways.map((one) => way(one, report.full_bytes))],
-    ['Kept here', (each) => (each.held_bytes ? bytes(each.held_bytes) : '-'), 'num'], ['Because', (each) => (each.kept === 'anchor' ? 'others build on it' : each.kept || '-')],
+    ['Score', (each) => number(each.reward), 'num'], ['Kept here', (each) => (each.held_bytes ? bytes(each.held_bytes) : '-'), 'num'], ['Because', (each) => (each.kept === 'anchor' ? 'others build on it' : each.kept || '-')],
   ], report.versions)}
   ${report.versions.length ? nothing : html`<p>No version yet: all nodes work with the base model.</p>`}</section>`;

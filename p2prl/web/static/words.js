@@ -34,5 +34,4 @@ export const table = (id, columns, rows) => html`<div class="scroll"><table id=$
   <tbody>${rows.map((each) => html`<tr>${columns.map(([, cell, kind]) => html`<td class=${kind ?? nothing}>${cell(each)}</td>`)}</tr>`)}
   </tbody></table></div>`;
 
-/** A share as a bar. */
 export const bar = (part, whole, label) => html`<meter min="0" max=${whole} value=${Math.min(part, whole)} aria-label=${label}></meter>`;

@@ -13,12 +13,15 @@ def test_each_listed_benchmark_is_there() -> None:
     assert listing.exit_code == 0
     assert set(bench.commands) == {
         "learners",
+        "long-answers",
         "node",
+        "real-model",
         "replay",
         "rollout",
         "scale",
         "staleness",
         "step",
+        "thinning",
         "weights",
         "warm-start",
     }

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from p2prl import warm_start
 from p2prl.learner import learner_process
 from p2prl.learner import messages as learning
 from p2prl.pipes import BlockingPipe, PipeClosed
@@ -62,6 +63,7 @@ async def test_a_turn_of_one_gpu_for_both(tmp_path: Path, monkeypatch: pytest.Mo
         return Thread(command[3], os.dup(pass_fds[0]))
 
     monkeypatch.setattr(asyncio, "create_subprocess_exec", spawn)
+    monkeypatch.delenv(warm_start.SOCKET, raising=False)
     monkeypatch.setattr(gpu_check, "installed", lambda: {"transformers"})
     monkeypatch.setattr(gpu_check, "GROUPS", 2)
     monkeypatch.setattr(gpu_check, "GROUP_SIZE", 4)
@@ -71,4 +73,5 @@ async def test_a_turn_of_one_gpu_for_both(tmp_path: Path, monkeypatch: pytest.Mo
         assert "error" not in each, each
         assert each["answers_after_the_turn"] == 8
         assert each["learned_tokens_s"] > 0 and 0.5 < each["ess_ratio"] <= 1.001
+    assert found[0]["learner_planned"] != found[1]["learner_planned"]
     assert gpu_check.table(found).count("| tiny | transformers |") == 3

@@ -34,10 +34,12 @@ def test_contents_are_no_control_traffic() -> None:
 
 
 def test_five_nodes(tmp_path: Path) -> None:
-    done = CliRunner().invoke(bench, ["scale", "--nodes", "5", "--seconds", "20", "--json", "--home", str(tmp_path)])
+    done = CliRunner().invoke(
+        bench, ["scale", "--nodes", "5", "--tiny", "--seconds", "20", "--json", "--home", str(tmp_path)]
+    )
     assert done.exit_code == 0, done.output
     rows = json.loads(done.stdout)["rows"]
-    (idle,), (working,) = rows["idle"], rows["at work"]
+    (idle,), (slow,), (working,) = rows.values()
     assert idle["versions_per_hour"] == 0 and "announce" not in idle["ordinary"]
     assert working["versions_per_hour"] > 100
     assert 0 < working["follow_s"] < 10 and 0 < working["takeover_s"] < 10
@@ -45,7 +47,7 @@ def test_five_nodes(tmp_path: Path) -> None:
     assert working["leader"]["group"] > working["ordinary"]["group"]
     assert idle["ordinary"]["ping"] > 0
     kept = (tmp_path / "cache" / "bench" / "scale.jsonl").read_text().splitlines()
-    assert [json.loads(line) for line in kept] == [idle, working]
+    assert [json.loads(line) for line in kept] == [idle, slow, working]
 
 
 @pytest.mark.parametrize("sizes", ["4,8", "four", ""])

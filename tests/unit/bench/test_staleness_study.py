@@ -156,3 +156,11 @@ def _stop_after_a_run(command: list[str], number: int, code: int) -> None:
 def _finished(folder: Path) -> dict[Path, int]:
     """Return the files of the finished runs, with their times."""
     return {path: path.stat().st_mtime_ns for path in (folder / "runs").glob("[!.]*")}
+
+
+def test_runs_of_the_docs_are_reused_for_their_own_settings_only(tmp_path: Path) -> None:
+    raw = Path(__file__).parents[3] / "docs" / "staleness-runs.jsonl"
+    words = ["staleness", "--out", str(tmp_path), "--raw", str(raw), "--finished", "--json", "--seeds", "1"]
+    words += ["--objectives", "gepo_vcpo", "--ages", "0,5,32"]
+    assert [run["age"] for run in json.loads(CliRunner().invoke(bench, words).stdout)["runs"]] == [0, 32]
+    assert "no finished run" in CliRunner().invoke(bench, [*words, "--steps", "7"]).output

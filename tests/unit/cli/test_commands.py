@@ -89,6 +89,8 @@ def test_answers_are_shown_as_text(home: Path, node: Served) -> None:
     found = json.loads(p2prl(home, "answers", "--json").stdout)
     assert (found["schema"], found["groups"][0]["shown"]["answers"][1]["reward"]) == (1, 0.0)
     assert "no peers have a name" in p2prl(home, "answers", "--peer", "nobody").output
+    assert "version 1.0.cafecafe" in p2prl(home, "answers", "--beside", "0").output
+    assert p2prl(home, "answers", "--beside", "0", "--best").exit_code == 2
 
 
 def test_logs_show_and_filter(home: Path, node: Served) -> None:
@@ -129,7 +131,7 @@ def test_web_prints_a_login_address_that_works(home: Path, node: Served) -> None
 
 
 def test_invite_carries_swarm_and_address(home: Path, node: Served) -> None:
-    assert p2prl(home, "invite").output.strip() == f"p2prl://{'7c1e' * 16}?peer=/ip4/127.0.0.1/tcp/7001/p2p/{PEER}"
+    assert p2prl(home, "invite").stdout.strip() == f"p2prl://{'7c1e' * 16}?peer=/ip4/127.0.0.1/tcp/7001/p2p/{PEER}"
     node.node.status = status(swarm=type(node.node.status.swarm)())
     assert p2prl(home, "invite").exit_code == 1
 

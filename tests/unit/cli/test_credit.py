@@ -9,11 +9,13 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
+from p2prl import codec
 from p2prl.cli.main import group
 from p2prl.cli.versions import read_versions
 from p2prl.identity import Identity
 from p2prl.paths import Home
 from p2prl.versions.credit import Credit, credit_in, tag_of, write_receipt
+from p2prl.versions.journal import Journal, Row
 from tests import factories
 from tests.unit.cli.homes import RECIPE, add_versions, make_home
 
@@ -70,7 +72,34 @@ def test_a_node_that_joined_late_calls_no_true_receipt_false(homes: tuple[Home, 
     receipt = p2prl(mine, "credit", "--receipt").stdout.strip()
     forget(other, 2, 3)
     result = p2prl(other, "credit", "--check", receipt)
-    assert result.exit_code != 0 and "joined late and has 2 of the receipt's 4 versions" in result.stderr
+    assert result.exit_code != 0 and "has 2 of the receipt's 4 versions" in result.stderr
+    proof = str(mine.state / "proof")
+    p2prl(mine, "credit", "--receipt", "--proof", proof)
+    assert "learned from 2 groups" in p2prl(other, "credit", "--check", receipt, "--proof", proof).output
+
+
+@pytest.mark.parametrize(("step", "signer", "is_true"), [(2, 0, True), (2, 5, False), (1, 0, False), (9, 0, False)])
+def test_a_proof_only_fills_gaps_and_only_by_learners(homes, step: int, signer: int, is_true: bool) -> None:
+    mine, other = homes
+    forget(mine, 2, 3)
+    key, proof = Identity.load(other.identity), mine.state / "proof"
+    manifest = factories.manifest(step, signer, makers=(tag_of(key.peer_id),))
+    sealed = codec.seal(manifest, factories.identity(signer), RECIPE.swarm_id)
+    Journal(proof).write([Row(b"", sealed, 1, step, b"")] * 2)
+    for claimed in (1, 2):
+        receipt = write_receipt(codec.sealed_id(sealed), Credit(claimed, step), key, RECIPE.swarm_id)
+        result = p2prl(mine, "credit", "--check", receipt, "--proof", str(proof))
+        assert ("is true" in result.output) == (is_true and claimed == 1)
+
+
+def test_a_learner_cant_prove_more_groups_than_a_gap_has(homes: tuple[Home, Home]) -> None:
+    mine, other = homes
+    forget(mine, 2, 3)
+    key, proof = Identity.load(other.identity), mine.state / "proof"
+    manifest = factories.manifest(3, makers=(tag_of(key.peer_id),) * 3, group_ids=(bytes(32),) * 3)
+    Journal(proof).write([Row(b"", codec.seal(manifest, factories.identity(0), RECIPE.swarm_id), 1, 3, b"")])
+    receipt = write_receipt(read_versions(mine).ids[4], Credit(3, 4), key, RECIPE.swarm_id)
+    assert "the proof is false" in p2prl(mine, "credit", "--check", receipt, "--proof", str(proof)).stderr
 
 
 def test_a_receipt_of_a_node_that_joined_late_is_true_for_the_others(homes: tuple[Home, Home]) -> None:

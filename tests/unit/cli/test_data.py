@@ -53,7 +53,9 @@ async def test_a_row_has_all_that_a_step_used(open_node_parts: MakeParts, tmp_pa
     assert row == {
         "step": 5, "version": str(report.version), "group": given.group_ids[0].hex(), "maker": made.maker,
         "made_at": factories.NOW, "engine": "scripted 1", "environment": "addition", "prompt_index": made.prompt_index,
-        "prompt_ids": [3, 4, 5], "temperature": 1.0, "token_ids": [3, 4, 5, 1], "logprobs": [-0.5, 0.0, -0.25, -1.0],
+        "prompt": "123",
+        "text": "123", "prompt_ids": [3, 4, 5], "temperature": 1.0, "token_ids": [3, 4, 5, 1],
+        "logprobs": [-0.5, 0.0, -0.25, -1.0],
         "drawn": [True, False, True, True], "token_steps": [3, 3, 4, 4], "token_ages": [1, 1, 0, 0], "reward": 1.0,
         "detail": "right", "finish_reason": "stop",
     }  # fmt: skip

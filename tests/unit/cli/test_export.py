@@ -1,4 +1,4 @@
-"""`p2prl export` in this process, with a real child process."""
+"""`p2prl export` in this process; one test has a real child process, the others do its work here, which is faster."""
 
 import json
 import sqlite3
@@ -6,17 +6,20 @@ import subprocess
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 import torch
 from click.testing import CliRunner, Result
 from huggingface_hub import constants
 
 from p2prl import codec
+from p2prl.cli import export
 from p2prl.cli.export import push, run_child
 from p2prl.cli.main import group
 from p2prl.cli.versions import read_versions
 from p2prl.database import mark, open_database
 from p2prl.errors import ConfigError, P2prlError, StoreError
+from p2prl.models import export as exporting
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.state import state_hash
 from p2prl.models.tensors import read_state
@@ -33,6 +36,17 @@ from tests.unit.cli.homes import BASE, RECIPE, add_versions, make_home, other_sw
 @pytest.fixture
 def home(tmp_path: Path) -> Home:
     return make_home(tmp_path / "home")
+
+
+@pytest.fixture
+def child_is_here(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Saves eight seconds of a core for each export."""
+
+    def export_here(request: bytes) -> export.Answer:
+        written = exporting.export(msgspec.json.decode(request, type=exporting.Request), lambda text: None)
+        return msgspec.json.decode(msgspec.json.encode(written), type=export.Answer)
+
+    monkeypatch.setattr(export, "run_child", export_here)
 
 
 def p2prl(home: Home, *args: str) -> Result:
@@ -56,6 +70,7 @@ def test_the_newest_version_is_exported_without_a_daemon(home: Home, tmp_path: P
         assert words in card
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_the_best_version_here_by_held_out_reward(home: Home, tmp_path: Path) -> None:
     assert p2prl(home, "export", str(tmp_path / "out"), "--best").exit_code == 1, "nothing was measured yet"
     rewards = {1: 0.5, 2: 0.9, 3: 0.8, 4: 0.7}  # the weights of version 2 are gone
@@ -67,6 +82,7 @@ def test_the_best_version_here_by_held_out_reward(home: Home, tmp_path: Path) ->
     assert p2prl(home, "export", str(tmp_path / "more"), "--best", "--version", "4").exit_code == 2
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_the_best_version_is_kept_when_its_other_files_are_gone(home: Home, tmp_path: Path) -> None:
     chain, states = add_versions(home, 5, (1, 3, 5)), read_versions(home).home.states
     for step, reward in ((1, 0.5), (3, 0.9), (5, 0.8)):
@@ -80,6 +96,7 @@ def test_the_best_version_is_kept_when_its_other_files_are_gone(home: Home, tmp_
     assert weights_hash(tmp_path / "out") == chain[2].version.hash
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_versions_that_learners_doubt_are_not_the_default(home: Home, tmp_path: Path) -> None:
     chain = add_versions(home, 5, (2, 5))
     database = open_database(home.database, factories.NOW)
@@ -90,6 +107,7 @@ def test_versions_that_learners_doubt_are_not_the_default(home: Home, tmp_path: 
     assert weights_hash(tmp_path / "out") == chain[1].version.hash
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_the_mean_of_the_last_versions_here(home: Home, tmp_path: Path) -> None:
     chain = add_versions(home, 6, (2, 4, 6), deltas=True)
     content_path(home.blobs, chain[4].contents[0].content_hash).unlink()  # version 5 can't be made
@@ -109,6 +127,7 @@ def test_the_mean_of_the_last_versions_here(home: Home, tmp_path: Path) -> None:
     assert f"mean weights of 5 versions up to {chain[-1].version}" in many.output
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_an_older_version_is_read_beside_a_daemon(home: Home, tmp_path: Path) -> None:
     chain = add_versions(home, 5, (3, 5))
     database = open_database(home.database, factories.NOW)
@@ -121,6 +140,7 @@ def test_an_older_version_is_read_beside_a_daemon(home: Home, tmp_path: Path) ->
     assert state_hash(made) == chain[2].version.hash
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_a_version_whose_state_is_gone_is_made_from_deltas(home: Home, tmp_path: Path) -> None:
     chain = add_versions(home, 6, (4,), deltas=True)
     versions = read_versions(home)
@@ -143,6 +163,7 @@ def test_a_version_whose_state_is_gone_is_made_from_deltas(home: Home, tmp_path:
         versions.state_of(chain[2].version, tmp_path, lambda: WEIGHTS)
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_many_deltas_are_applied_some_at_a_time(home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delta, "MAX_MERGED", 2)
     chain = add_versions(home, 5, (), deltas=True)
@@ -151,6 +172,7 @@ def test_many_deltas_are_applied_some_at_a_time(home: Home, tmp_path: Path, monk
         assert state_hash(made) == chain[step - 1].version.hash
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_a_delta_that_the_node_deletes_meanwhile_gives_a_clear_error(home: Home, tmp_path: Path) -> None:
     chain = add_versions(home, 3, (), deltas=True)
     versions = read_versions(home)
@@ -165,6 +187,7 @@ def test_a_delta_that_the_node_deletes_meanwhile_gives_a_clear_error(home: Home,
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("child_is_here")
 def test_version_0_needs_no_store(home: Home, tmp_path: Path) -> None:
     result = p2prl(home, "export", str(tmp_path / "out"))
     assert result.exit_code == 0 and f"has the weights of version {BASE}" in result.stdout, result.output
@@ -172,6 +195,7 @@ def test_version_0_needs_no_store(home: Home, tmp_path: Path) -> None:
     assert not [path for path in tmp_path.iterdir() if path.name.startswith(".")], "the temporary folder is gone"
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_a_missing_version_gives_a_clear_error(home: Home, tmp_path: Path) -> None:
     add_versions(home, 5, (3, 5))
     for args, code, words in (
@@ -187,6 +211,7 @@ def test_a_missing_version_gives_a_clear_error(home: Home, tmp_path: Path) -> No
     assert "is not empty" in p2prl(home, "export", str(tmp_path / "full")).output
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_a_folder_that_can_not_be_made_gives_a_clear_error(home: Home, tmp_path: Path) -> None:
     add_versions(home, 1, (1,))
     (tmp_path / "file").touch()
@@ -195,6 +220,7 @@ def test_a_folder_that_can_not_be_made_gives_a_clear_error(home: Home, tmp_path:
     assert "Traceback" not in result.output and not isinstance(result.exception, OSError)
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_each_recipe_of_a_home_has_its_own_versions(home: Home, tmp_path: Path) -> None:
     add_versions(home, 2, (2,))
     other_swarm(home)
@@ -203,6 +229,7 @@ def test_each_recipe_of_a_home_has_its_own_versions(home: Home, tmp_path: Path) 
     assert read_versions(home).head.step == 2
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_an_unusable_store_gives_a_clear_error(home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     add_versions(home, 2, (2,))
     with monkeypatch.context() as later:
@@ -237,6 +264,7 @@ def test_the_command_loads_no_torch(home: Home) -> None:
     assert done.stdout.strip() == "[]"
 
 
+@pytest.mark.usefixtures("child_is_here")
 def test_the_folder_goes_to_the_hub(home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     chain = add_versions(home, 2, (2,))
     (tmp_path / "hub").mkdir()

@@ -22,7 +22,7 @@ def test_the_running_node_is_told(home: Path, node: Served) -> None:
     assert p2prl(home, "resume").output == "The node works again.\n"
     assert "your pause lasts until you resume it" in json.loads(p2prl(home, "pause", "--json").output)["rests"]
     wrong = p2prl(home, "pause", "until", "noon")
-    assert wrong.exit_code == 1 and "'noon' is no duration" in wrong.stderr
+    assert wrong.exit_code == 2 and "'noon' is no time of day" in wrong.stderr
 
 
 def test_without_a_node_the_next_start_obeys(home: Path) -> None:
@@ -36,3 +36,11 @@ def test_without_a_node_the_next_start_obeys(home: Path) -> None:
     assert wrong.exit_code == 2 and "more than the 1GB of a month" in wrong.stderr
     assert p2prl(home, "limits", "--hours", "off", "--json").exit_code == 0
     assert read_limits(place.limits_file).hours == ""
+
+
+def test_limits_can_be_set_before_the_first_start(tmp_path: Path) -> None:
+    folders = {f"XDG_{kind}_HOME": str(tmp_path / kind) for kind in ("CONFIG", "STATE", "CACHE")}
+    runner = CliRunner(env={"P2PRL_HOME": "", **folders})
+    assert "never work" in runner.invoke(group, ["limits", "--daily-traffic", "0"]).stderr
+    assert runner.invoke(group, ["limits", "--hours", "22-7"]).exit_code == 0
+    assert "22-7" in runner.invoke(group, ["limits"]).output

@@ -32,16 +32,18 @@ def typed(folder: Path, *answers: str) -> tuple[int, str]:
 
 
 def test_it_asks_in_a_terminal_and_explains_wrong_answers(tmp_path: Path) -> None:
-    code, screen = typed(tmp_path, "no:such", "builtin:addition", "potato", "2x cpu, RTX 3060", "Bad Name", "sums")
+    code, screen = typed(tmp_path, "no:such", "7", "4", "potato", "2x cpu, RTX 3060", "Bad Name", "sums")
     assert code == 0, screen
     for said in (
         "no:such",
+        "from 1 to 4",
         "is no graphics card",
         "small letters",
         "1 x RTX 3060 (12GB): writes answers",
         "Wrote sums",
     ):
         assert said in screen
+    assert "last digit first" in recipe.title_of((tmp_path / "sums.toml").read_text())
     assert recipe.load(tmp_path / "sums.toml").model == recipe.find("addition")[0].model
 
 

@@ -73,6 +73,13 @@ def test_new_fills_in_names_versions_and_hashes_and_keeps_comments(tmp_path: Pat
     assert p2prl(tmp_path, "new", "mine", "--out", str(path)).exit_code == 2
 
 
+def test_new_with_another_objective_drops_the_options_of_the_old_one(tmp_path: Path) -> None:
+    path, args = tmp_path / "mine.toml", ("--set", "objective.name=tis")
+    result = p2prl(tmp_path, "new", "mine", "--from", "smollm2-chain-sum", *args, "--out", str(path))
+    assert result.exit_code == 0, result.output
+    assert recipe.load(path).objective.options == {}
+
+
 def test_new_writes_the_newest_schema_and_keeps_what_an_older_recipe_means(tmp_path: Path) -> None:
     older = changed(tmp_path, "schema = 5", "schema = 3")
     for origin, rules in ((str(older), (0.5, False, 0.0)), ("addition", (1.0, True, 1.0))):
@@ -92,6 +99,7 @@ def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     section = recipe.load(path).environment
     assert section.version == "math-verify==0.9.0"
     assert section.params["hash"] == recipe.find("school-maths")[0].environment.params["hash"]
+    assert (recipe.load(path).objective.step_size, recipe.load(path).objective.solved) == ("segments", "best")
 
 
 def test_new_fills_in_the_hash_of_a_model(tmp_path: Path) -> None:

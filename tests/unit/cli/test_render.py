@@ -6,8 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2prl.cli.render import peers_text, plain, size, span, status_text, table
+from p2prl import typed
+from p2prl.cli.main import COMMANDS
+from p2prl.cli.render import fold, peers_text, plain, size, span, status_text, table
 from p2prl.status import HealthItem, NodeStatus, PeerRow, Status
+from p2prl.typed import as_typed
 
 WORDS = st.text(max_size=30)
 
@@ -49,3 +52,19 @@ def test_a_narrow_terminal_gets_fewer_columns() -> None:
     assert "RECEIVED" in peers_text(peers) and "80%" in peers_text(peers)
     narrow = peers_text(peers, 60)
     assert max(map(len, narrow.splitlines())) <= 60 and "ACCEPTED" in narrow and "RECEIVED" not in narrow
+
+
+def test_long_lines_break_between_words_below_their_text() -> None:
+    line = "  stored here:    answers in /home/me/.local/state/p2prl, versions of the model in /home/me/.cache/p2prl"
+    first, *others = fold(line, 60).splitlines()
+    assert len(others) > 1 and " ".join([first, *map(str.strip, others)]) == line
+    assert {len(other) - len(other.lstrip()) for other in others} == {line.index("answers")}
+    assert fold(" " * 99, 60) == ""
+    command = f"bin/p2prl run 'p2prl://{'a' * 90}'"
+    assert fold(command, 60) == command, "it can be copied"
+
+
+def test_messages_name_the_command_that_the_user_typed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("P2PRL_COMMAND", "bin/p2prl")
+    assert as_typed("see `p2prl logs`; p2prl knows bin/p2prl run") == "see `bin/p2prl logs`; p2prl knows bin/p2prl run"
+    assert sorted([*COMMANDS, "COMMAND"]) == sorted(typed.COMMANDS.split("|")), "all commands are known"

@@ -3,6 +3,7 @@
 import getpass
 import os
 import plistlib
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -37,7 +38,9 @@ def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("HOME", str(tmp_path / "user"))
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "user" / ".config"))
     monkeypatch.setenv("CALLS", str(tmp_path / "calls"))
-    monkeypatch.delenv("P2PRL_COMMAND", raising=False)
+    for name in ("P2PRL_COMMAND", "XDG_STATE_HOME", "XDG_CACHE_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(service, "START_S", 0.0)  # the recorded systemctl starts no node
     return tmp_path / "calls"
 
 
@@ -63,14 +66,15 @@ def test_a_service_is_installed_and_removed_without_a_trace(tmp_path: Path, call
     assert p2prl(other, "service", "install").exit_code == 0
     unit = next(each for each in (tmp_path / "user").rglob("*.service") if "my $$home %%n" in each.read_text())
     asks = f"loginctl show-user {getpass.getuser()} -p Linger --value"
-    assert calls.read_text().splitlines()[:6] == [
+    assert calls.read_text().splitlines()[:5] == [
         "systemctl --user show-environment",
         asks,
         "loginctl enable-linger",
-        asks,
         "systemctl --user daemon-reload",
-        f"systemctl --user enable --now {unit.name}",
+        f"systemctl --user enable --now {unit}",
     ]
+    folders = [f'"XDG_CONFIG_HOME={tmp_path}/user/.config"']  # the only one that this shell sets
+    assert re.findall(r'"XDG_[^"]*"', unit.read_text()) == folders
     if checker := shutil.which("systemd-analyze"):
         environ = {**os.environ, "XDG_RUNTIME_DIR": str(tmp_path)}
         done = subprocess.run([checker, "verify", "--user", unit], capture_output=True, text=True, env=environ)
@@ -78,7 +82,7 @@ def test_a_service_is_installed_and_removed_without_a_trace(tmp_path: Path, call
     assert p2prl(home, "service", "remove").exit_code == 0
     assert calls.with_suffix(".linger").exists(), "the other service needs it still"
     assert p2prl(other, "service", "remove").exit_code == 0
-    assert files(tmp_path / "user") == [] and not calls.with_suffix(".linger").exists()
+    assert not (tmp_path / "user/.config/systemd").exists() and not calls.with_suffix(".linger").exists()
     assert "no service is installed" in p2prl(home, "service", "remove").stderr
 
 
@@ -98,3 +102,26 @@ def test_without_a_systemd_of_the_user_nothing_is_left_behind(tmp_path: Path, ca
     result = p2prl(ran_once(tmp_path / "home"), "service", "install")
     assert result.exit_code == 2 and "your own systemd does not answer" in result.stderr
     assert not (tmp_path / "user").exists() or files(tmp_path / "user") == []
+
+
+def test_a_node_that_cannot_start_leaves_no_service_and_says_why(tmp_path: Path, calls: Path) -> None:
+    tools = tmp_path / "tools"
+    (tools / "systemctl").write_text(
+        SYSTEMCTL + 'case "$*" in *ActiveState) echo failed ;; *InvocationID) echo 1f ;; esac\n'
+    )
+    (tools / "journalctl").write_text('#!/bin/sh\necho "error: no such section" $(echo "$*" | grep -o "ID=1f")\n')
+    (tools / "journalctl").chmod(0o755)
+    result = p2prl(ran_once(tmp_path / "home"), "service", "install")
+    assert result.exit_code == 2 and "It says: error: no such section ID=1f" in result.stderr
+    assert not (tmp_path / "user/.config/systemd").exists() and not calls.with_suffix(".linger").exists()
+
+
+def test_where_only_an_administrator_may_keep_it_running_the_command_is_named(tmp_path: Path, calls: Path) -> None:
+    loginctl = tmp_path / "tools/loginctl"
+    loginctl.write_text(LOGINCTL.replace("in\n", "in\n  *able-linger) exit 1 ;;\n", 1))
+    home = ran_once(tmp_path / "home")
+    installed = p2prl(home, "service", "install").output
+    assert "stops when you log out" in installed and "sudo loginctl enable-linger" in installed
+    calls.with_suffix(".linger").touch()  # the administrator did it
+    assert "sudo loginctl disable-linger" in p2prl(home, "service", "remove").output
+    assert files(tmp_path / "user") == []

@@ -1,6 +1,7 @@
 """`p2prl swarm`: found a swarm with one command, change who learns, with the founder's key here or on another machine."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -40,6 +41,13 @@ def test_one_command_founds_a_swarm_that_this_node_may_lead(tmp_path: Path) -> N
     assert "there is a recipe 'sums' already" in again.output
 
 
+def test_a_founder_hears_that_an_open_committee_lets_strangers_change_the_model(tmp_path: Path) -> None:
+    text = recipe.find("addition", ())[1].replace("[learner]", '[learner]\ncommittee = 2\nmembers = "any"')
+    (tmp_path / "open.toml").write_text(text)
+    assert "any member" in p2prl(tmp_path / "a", "create", str(tmp_path / "open.toml")).output
+    assert "any member" not in p2prl(tmp_path / "b", "create", "addition").output
+
+
 def test_learners_are_added_revoked_and_named_by_two_words(tmp_path: Path) -> None:
     p2prl(tmp_path, "create", "addition", "--name", "sums")
     p2prl(tmp_path, "roster", "--recipe", "sums", "--add", ANN)
@@ -67,6 +75,15 @@ def test_the_key_can_stay_on_another_machine(tmp_path: Path) -> None:
     p2prl(safe, "roster", "--recipe", "sums", "--renew", "--key", str(key), "--out", str(text))
     p2prl(node, "roster", "--recipe", "sums", text.read_text())
     assert rosters_of(node, "sums").number == 2
+
+
+def test_two_rosters_with_one_number_are_told_of(tmp_path: Path) -> None:
+    one, other, text = tmp_path / "one", tmp_path / "other", tmp_path / "roster.txt"
+    p2prl(one, "create", "addition", "--name", "sums")
+    shutil.copytree(one, other)
+    p2prl(one, "roster", "--recipe", "sums", "--add", ANN)
+    p2prl(other, "roster", "--recipe", "sums", "--renew", "--days", "9", "--out", str(text))
+    assert "two different rosters" in p2prl(one, "roster", "--recipe", "sums", str(text)).output
 
 
 def test_a_roster_of_another_founder_is_refused(tmp_path: Path) -> None:

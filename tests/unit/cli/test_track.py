@@ -126,3 +126,14 @@ def test_a_tracker_that_is_down_is_tried_again(
     assert result.exit_code == 130 and "no answer" in result.stderr and "no route to host" in result.stderr
     assert waits == [track.RETRY_S, track.RETRY_S, track.POLL_S]
     assert points(tmp_path / "board", "train/loss") == [(step, step / 10) for step in (1, 2, 3)]
+
+
+def test_steps_of_the_next_swarm_stay_out_of_the_run(
+    node: Served, swarm_home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    board, texts = trackers.TensorBoard(trackers.Run(str(tmp_path / "board"), "id", "run", {})), iter(["another"])
+    node.ring.publish("step", StepRow(step=4, at=1e9, metrics={"loss": 9.0}))
+    monkeypatch.setattr(track, "sleep", lambda seconds: swarm_home.last_recipe.write_text(next(texts)))
+    track.follow(swarm_home, board, False)
+    board.close()
+    assert [step for step, _ in points(tmp_path / "board", "train/loss")] == [1, 2, 3]

@@ -237,7 +237,13 @@ def test_turns_share_their_answers_time_and_answers_their_groups() -> None:
     count = 64
     hurry = Hurry(ANSWER_S / 2)
     slow = Judge(Silent(), CodePoints(), hurry, within=hurry.within)
-    one = JudgeItem(4, tuple(map(ord, "s4")), ((97, END),) * count, ("length",) * count, ((2,),) * count)
+    one = JudgeItem(
+        4,
+        tuple(map(ord, "s4")),
+        tuple((97 + place, END) for place in range(count)),
+        ("length",) * count,
+        ((2,),) * count,
+    )
     judged = slow.check(one)
     assert hurry.now == group_s(count) + hurry.call_s, "and the prompt"
     assert not judged.refused and judged.rewards[0] == 0.5 and judged.rewards[-1] == 0.0

@@ -19,7 +19,9 @@ from tests.sim.trace import Recorder
 Check = Callable[[list[Place], list[Life], Counter], Awaitable[None]]
 
 
-def three_nodes(folder: Path, pace: Pace, learning: Learning, check: Check, rule: EvalSection | None = None) -> None:
+def three_nodes(
+    folder: Path, pace: Pace, learning: Learning, check: Check, rule: EvalSection | None = None, **sections: object
+) -> None:
     """Run `check` when they have run for 30 virtual seconds; its counter has the messages of each node by kind."""
 
     async def program() -> None:
@@ -32,7 +34,7 @@ def three_nodes(folder: Path, pace: Pace, learning: Learning, check: Check, rule
         base_hash = write_version(folder / "base", bytes(WEIGHTS_BYTES))
         recipe = recipe_of(Scenario(3, 1.0, learning=learning), base_hash)
         world = World(
-            recipe=recipe.model_copy(update={"eval": rule}) if rule else recipe,
+            recipe=recipe.model_copy(update={"eval": rule or recipe.eval, **sections}),
             base_path=folder / "base",
             pace=pace,
             seed=1,

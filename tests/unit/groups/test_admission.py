@@ -12,9 +12,9 @@ from p2prl.environments.messages import Judgement
 from p2prl.groups.admission import (
     REASONS,
     AdmissionRules,
+    are_logprobs,
     conclude,
     examine,
-    logprobs_ok,
     max_bytes,
     refusal,
     rules_of,
@@ -139,8 +139,7 @@ def test_every_reason_given_has_its_sentence() -> None:
 
 @given(st.lists(st.floats(-100, 0, width=32), max_size=20))
 def test_real_logprobs_pass(values: list[float]) -> None:
-    assert logprobs_ok(logprobs(*values), len(values))
-    assert not logprobs_ok(logprobs(*values), len(values) + 1)
+    assert are_logprobs(logprobs(*values))
 
 
 FIELDS = st.sampled_from(Group.__struct_fields__)

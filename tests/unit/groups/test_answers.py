@@ -37,7 +37,10 @@ def test_every_node_shows_what_the_model_learned_from(memory_path: Path) -> None
             assert {group.step for group in (await read(life, step=newest.step)).groups} == {newest.step}
             assert {group.name for group in (await read(life, peer="node 1")).groups} == {"node 1"}
             assert newest in (await read(life, task=newest.shown.prompt)).groups
-            assert (await read(life, task="no such words")).groups == ()
+            missed = await read(life, task="no such words")
+            assert missed.groups == () and "0 found among" in missed.note
+            for text in {answer.turns[0].text for answer in newest.shown.answers}:
+                assert newest in (await read(life, step=newest.step, task=text, limit=SAMPLE)).groups
             assert "no peers" in (await read(life, peer="nobody")).note
             assert "3 peers" in (await read(life, peer="node")).note
 

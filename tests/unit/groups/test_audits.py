@@ -11,6 +11,7 @@ from p2prl.groups import audits
 from p2prl.groups.audits import FIRST, LOG_LIMIT, ONE_IN, Audits, log_bet
 
 MAKER, HONEST, OTHERWISE = "maker", (-1.0,) * 8, 5.0
+PARENT = bytes(32)
 
 
 def ids(count: int, seed: int = 0) -> list[bytes]:
@@ -19,19 +20,22 @@ def ids(count: int, seed: int = 0) -> list[bytes]:
 
 
 def test_the_first_groups_of_each_maker_are_audited_and_later_ones_at_random() -> None:
-    known, count = Audits(b"secret"), 4000
+    known, count = Audits(b"secret"), 8000
     for group_id in ids(FIRST):
-        assert known.is_due(MAKER, group_id)
+        assert known.is_due(MAKER, group_id, PARENT)
         assert known.audited(MAKER, group_id, HONEST) == ""
-        assert not known.is_due(MAKER, group_id), "once is enough"
-    later = ids(count, seed=1)
-    due = {group_id for group_id in later if known.is_due(MAKER, group_id)}
-    assert 0.7 < len(due) * ONE_IN / count < 1.3
-    assert all(known.is_due("another", group_id) for group_id in later)
+        assert not known.is_due(MAKER, group_id, PARENT), "once is enough"
+    later, parents = ids(count, seed=1), ids(count // 20, seed=2)
+
+    def due(audits: Audits) -> set[bytes]:
+        return {each for number, each in enumerate(later) if audits.is_due(MAKER, each, parents[number // 20])}
+
+    assert 0.7 < len(due(known)) * ONE_IN / count < 1.3
+    assert all(known.is_due("another", group_id, PARENT) for group_id in later)
     other = Audits(b"another secret")
     for group_id in ids(FIRST):
         other.audited(MAKER, group_id, HONEST)
-    assert {group_id for group_id in later if other.is_due(MAKER, group_id)} != due
+    assert due(other) != due(known)
 
 
 def test_a_group_that_nobody_drew_is_refused_and_then_its_maker() -> None:
@@ -46,9 +50,9 @@ def test_a_suspicion_has_all_groups_audited() -> None:
     known = Audits(b"")
     for group_id in ids(200):
         known.audited(MAKER, group_id, HONEST)
-    assert not all(known.is_due(MAKER, group_id) for group_id in ids(50, seed=1))
-    assert known.audited(MAKER, bytes(32), (OTHERWISE, *HONEST[1:])) == ""
-    assert all(known.is_due(MAKER, group_id) for group_id in ids(50, seed=1))
+    assert not all(known.is_due(MAKER, group_id, PARENT) for group_id in ids(50, seed=1))
+    assert known.audited(MAKER, bytes(32), (2 * OTHERWISE, *HONEST[1:])) == ""
+    assert all(known.is_due(MAKER, group_id, PARENT) for group_id in ids(50, seed=1))
 
 
 @given(st.lists(st.floats(-1e4, 1e4), min_size=1, max_size=16))
@@ -74,5 +78,28 @@ def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     first, *others = ids(5)
     for number, group_id in enumerate((first, *others)):
         known.audited(f"maker {number}", group_id, HONEST)
-    assert known.is_due("maker 0", first)
+    assert known.is_due("maker 0", first, PARENT)
     assert len(known._counts) == len(known._passed) == 3
+
+
+def test_a_stamp_of_weights_that_are_gone_evades_no_audit_and_a_failure_costs_the_standing() -> None:
+    known = Audits(b"")
+    for group_id in ids(FIRST):
+        known.audited(MAKER, group_id, HONEST)
+    assert all(known.is_due(MAKER, group_id, PARENT, is_exact=False) for group_id in ids(50, seed=1))
+    assert known.audited(MAKER, bytes(32), (0.1,) * 8, is_exact=False) == "weights_gone"
+    for group_id in ids(FIRST, seed=2):
+        assert known.is_doubted(MAKER)
+        known.audited(MAKER, group_id, HONEST)
+    assert not known.is_doubted(MAKER)
+
+
+def test_a_learner_that_passes_false_groups_is_found_and_its_word_is_void() -> None:
+    known, names = Audits(b"secret"), [bytes([number]) * 32 for number in range(40)]
+    makers = {name: f"key {name[0] // 10}" for name in names}
+    for name in names:
+        known.told("liar", makers[name], name, -99.0)
+    due = [name for name in names if known.is_due(makers[name], name, b"")]
+    assert 0 < len(due) < 20 and known.audited(makers[due[0]], due[0], [2.0] * 8) == "undrawn"
+    known.told("liar", "key 3", b"later", -99.0)
+    assert all(known.is_due(makers.get(name, "key 3"), name, b"") for name in (*names, b"later"))

@@ -44,4 +44,15 @@ def test_any_counters_are_taken_and_what_is_remembered_is_bounded(given: list[tu
     known = CounterCheck()
     for maker, counter in itertools.chain(given, given):
         known.add(maker, counter)
-        assert math.isfinite(known._levels.get(maker, 0.0)) and len(known._seen[maker]) <= counter_check.REMEMBERED
+        assert all(map(math.isfinite, known._levels.get(maker, ())))
+        assert len(known._seen[maker]) <= counter_check.REMEMBERED
+
+
+def test_a_maker_that_chooses_among_the_last_versions_is_found_and_one_that_follows_a_rollback_is_not() -> None:
+    source, known = random.Random(3), CounterCheck()
+    for counter in range(2000):
+        known.add("honest", counter ^ 3, (counter ^ 3) % 100)  # they arrive out of order
+        assert not known.are_chosen("honest")
+    for counter in range(30):
+        known.add("chooser", counter, 100 + counter - source.randrange(16))
+    assert known.are_chosen("chooser")

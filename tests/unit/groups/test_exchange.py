@@ -26,13 +26,13 @@ def test_what_waits_is_announced_again(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         made = [life.parts.groups.counts.groups for life in lives]
         heard.clear()
-        await asyncio.sleep(60)
+        await asyncio.sleep(130)
         assert [life.parts.groups.counts.groups for life in lives] == made
         for place, life in zip(places, lives, strict=True):
             num_judges = len(life.parts.leadership.judges() - {place.peer})
             assert num_judges >= 1
-            # The leader and the standby hear it every 11 to 19 s.
-            assert num_judges * 3 <= heard[place.peer, "announce"] <= num_judges * 6
+            # The leader and the standby hear it after pauses of about 30, 60 and 120 s.
+            assert num_judges * 2 <= heard[place.peer, "announce"] <= num_judges * 4
 
     three_nodes_that_wait(memory_path, check)
 

@@ -46,12 +46,33 @@ def test_it_falls_only_where_groups_are_to_spare(spare: float, before: float, ag
     assert after >= 1.0 or spare > 0
 
 
+def test_it_falls_where_groups_come_in_bursts_and_never_run_out() -> None:
+    demand, allowance = Demand(LEARNER), Allowance(12.0, 1.0)
+    for num_usable in [190, 158, 126, 94, 62] * 10:
+        demand.free(num_usable, 0)
+        allowance = demand.after_step(allowance, [6] * 32, 0.0)
+    assert allowance.proven < 10.0
+
+
+def test_expired_groups_lower_it_unless_the_learner_lacks_groups() -> None:
+    assert after_step(1.0, Found(17, 17, 32, 3, expired=8), 16) < 0.95 < after_step(1.0, Found(17, 17, 32, 3), 16)
+    assert after_step(1.0, Found(-1, -1, 32, 3, expired=1000), 16) >= 1.0
+
+
 def test_it_rises_fast_while_the_learner_waits_unless_groups_grow_too_old() -> None:
     waits = Found(-32, -32, 32, age=3, waited=2.0)
     assert (
         after_step(1.0, waits, max_age=64) > 1.4 > after_step(1.0, msgspec.structs.replace(waits, waited=0.0), 64) > 1
     )
     assert after_step(1.0, waits, max_age=4) == 1.0
+
+
+def test_it_rises_while_no_group_comes_at_all() -> None:
+    demand, allowance, wait_s = Demand(LEARNER), Allowance(1e-9, 1e-9), LEARNER.longest_wait_s
+    for number in range(20):
+        allowance = demand.after_wait(allowance, wait_s, number * (wait_s + 1)) or allowance
+    assert allowance == (LEARNER.max_in_flight,) * 2
+    assert not any(demand.after_wait(allowance, wait_s / 2, 1e6 + number * wait_s) for number in range(9)), "some came"
 
 
 def test_new_keys_change_only_their_own_allowance() -> None:

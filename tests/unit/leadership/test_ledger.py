@@ -31,6 +31,15 @@ def test_a_lease_that_another_peer_recorded_is_refused(parts: Parts) -> None:
     assert parts.leadership.leader == key.peer_id
 
 
+def test_a_node_takes_the_size_of_the_swarm_from_its_leader(parts: Parts) -> None:
+    """An ordinary node of a large swarm knows a dozen peers, and has read the directory when it joined."""
+    key = factories.identity(3)
+    lease = Lease(1, key.peer_id, 0, parts.versions.base, bytes(32), 0, 0, num_nodes=3000)
+    assert parts.peers.num_members() == 1
+    parts.leadership.on_lease(key.peer_id, codec.seal(lease, key, parts.here.swarm))
+    assert parts.peers.num_members() == 3000
+
+
 async def join_and_refuse(world: World, number: int, address: str) -> None:
     """Take part as a peer that answers every call and grants no vote."""
     key = identity_of(77, number)

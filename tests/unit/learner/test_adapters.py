@@ -1,6 +1,7 @@
 """LoRA is exact: the module runs on the written adapters, and their gradient follows from the chain rule."""
 
 import copy
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -9,13 +10,16 @@ import transformers
 from safetensors.torch import load_file, save_file
 
 from p2prl.errors import BadRecord, ConfigError
-from p2prl.learner import checkpoint
+from p2prl.learner import checkpoint, messages
 from p2prl.learner.adapters import adapt
+from p2prl.learner.checkpoint_files import hash_of
 from p2prl.learner.collate import collate
+from p2prl.learner.learner import Learner
 from p2prl.learner.logprobs import token_logprobs
 from p2prl.learner.policy import Policy
 from p2prl.learner.score_norms import ScoreNorms
 from p2prl.learner.step import apply_part, compute_part
+from p2prl.learner.version_files import Folders
 from p2prl.models.load import load_module
 from p2prl.models.lora_rule import Lora
 from p2prl.models.tensors import read_state, write_state, write_tensors
@@ -23,6 +27,7 @@ from p2prl.recipe_sections import LoraSection
 from p2prl.records import Version
 from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.rollout.transformers_engine import TransformersEngine
+from p2prl.step_records import DeltaBase
 
 TARGETS = ("q_proj", "v_proj", "down_proj")
 BOTH = ("q_proj", "k_proj")  # they see the same input
@@ -218,6 +223,19 @@ def test_version_0_resets_the_adapters_and_a_checkpoint_restores_them(adapted, r
     assert version is None and "another model" in notes[0]
 
 
+def test_a_version_is_sent_as_what_changed_in_the_adapters(recipe, tmp_path, tools) -> None:
+    recipe = lora(recipe, learning_rate=1e-4)
+    learner = Learner(recipe, Policy.load(recipe, tmp_path), Folders(tmp_path / "a", tmp_path / "b"), tmp_path)
+    contents, bases = (), ()
+    for number in range(3):
+        step = msgspec.structs.replace(tools.make_step(learner._policy, 4, number), bases=bases)
+        reply = learner.handle(messages.Train(number, step))
+        assert isinstance(reply, messages.Trained)
+        contents, bases = reply.report.contents, (DeltaBase(reply.report.version, reply.report.path),)
+    assert [content.kind for content in contents] == ["delta"]
+    assert contents[0].content_bytes < 0.5 * Path(bases[0].path).stat().st_size
+
+
 def test_a_checkpoint_holds_no_base_weights(adapted, tmp_path) -> None:
     path = checkpoint.save(adapted, tmp_path, 1.0).with_suffix(".safetensors")
     tensors = load_file(path)
@@ -225,7 +243,7 @@ def test_a_checkpoint_holds_no_base_weights(adapted, tmp_path) -> None:
     save_file(tensors | {f"base/{next(iter(adapted.masters))}": torch.zeros(2)}, path)
     manifest = path.with_suffix(".json")
     old = msgspec.json.decode(manifest.read_bytes(), type=checkpoint.Manifest)
-    manifest.write_bytes(msgspec.json.encode(msgspec.structs.replace(old, data_hash=checkpoint._file_hash(path))))
+    manifest.write_bytes(msgspec.json.encode(msgspec.structs.replace(old, data_hash=hash_of(path))))
     version, notes = checkpoint.restore_newest(adapted, tmp_path)
     assert version is None and "older p2prl" in notes[0]
 

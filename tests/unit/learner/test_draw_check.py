@@ -3,19 +3,20 @@
 from pathlib import Path
 
 import msgspec
-import numpy
 import pytest
 import torch
 
-from p2prl.groups.audits import Audits
-from p2prl.learner import messages
-from p2prl.learner.learner import Learner, reply_to
+from p2prl.groups.audits import LOG_LIMIT, log_bet
+from p2prl.groups.lottery import numbers_of
+from p2prl.learner import draw_check
 from p2prl.learner.policy import Policy
-from p2prl.learner.version_files import Folders
-from p2prl.recipe import Recipe
-from p2prl.records import Group, Segment, Trajectory
-from p2prl.step_records import StepInput
+from p2prl.models.load import prepare
+from p2prl.recipe import Recipe, find
+from p2prl.records import Completion, Group, Segment, Trajectory, Version
+from p2prl.step_records import DeltaBase
 from tests import factories
+from tests.audited import answers, verdicts, with_dictated_draws
+from tests.bench.draw_rates import step_of
 from tests.bench.sampler import Sampler
 
 NUM_GROUPS = 24
@@ -23,19 +24,7 @@ NUM_GROUPS = 24
 
 @pytest.fixture
 def dictated(recipe: Recipe) -> Recipe:
-    return recipe.model_copy(update={"sampling": recipe.sampling.model_copy(update={"draws": "dictated"})})
-
-
-def verdicts(policy: Policy, recipe: Recipe, folder: Path, groups: list[Group]) -> list[str]:
-    """Return the reason to refuse each group, or ""."""
-    learner = Learner(recipe, policy, Folders(folder / "states", folder / "blobs"), folder)
-    ids = tuple(number.to_bytes(32, "little") for number in range(len(groups)))
-    ages = tuple((0,) * len(group.versions) for group in groups)
-    reply = reply_to(learner, messages.Audit(1, StepInput(tuple(groups), ids, ages, policy.version, 1, 1.0)))
-    assert isinstance(reply, messages.Audited), reply
-    audits = Audits(b"")
-    given = zip(groups, ids, reply.evidence, strict=True)
-    return [audits.audited(group.maker, group_id, evidence) for group, group_id, evidence in given]
+    return with_dictated_draws(recipe)
 
 
 @pytest.mark.parametrize("engine", ["float32", "bfloat16", "int8"])
@@ -55,36 +44,6 @@ def test_drawn_answers_pass_and_copied_ones_cost_their_sender_its_place(
     assert "undrawn_maker" in verdicts(policy, recipe, tmp_path, copied)[:8]
 
 
-def answers(recipe: Recipe, folder: Path, count: int = 8) -> tuple[Policy, list[Group]]:
-    """Return a policy, and groups that it drew."""
-    policy = Policy.load(recipe, folder / "models")
-    policy.write_weights(folder / "weights")
-    sampler = Sampler(recipe, folder / "models")
-    sampler.load(folder / "weights", policy.version)
-    return policy, [group for group, _ in sampler.draw(range(count), 1)]
-
-
-@pytest.mark.parametrize("change", [0.3, -0.3], ids=["raised", "lowered"])
-def test_false_log_probs_cost_their_sender_its_place(dictated: Recipe, tmp_path: Path, change: float) -> None:
-    policy, groups = answers(dictated, tmp_path)
-
-    def lie(trajectory: Trajectory) -> Trajectory:
-        claimed = numpy.frombuffer(trajectory.completion.logprobs, "<f4") + numpy.float32(change)
-        completion = msgspec.structs.replace(trajectory.completion, logprobs=claimed.tobytes())
-        return msgspec.structs.replace(trajectory, completion=completion)
-
-    false = [msgspec.structs.replace(group, trajectories=tuple(map(lie, group.trajectories))) for group in groups]
-    assert "undrawn_maker" in verdicts(policy, dictated, tmp_path, false)[:2]
-
-
-def test_answers_of_old_weights_that_are_stamped_as_new_are_found(dictated: Recipe, tmp_path: Path) -> None:
-    policy, groups = answers(dictated, tmp_path, 10)
-    with torch.no_grad():
-        for weight in policy.module.parameters():
-            weight *= 1.1
-    assert "undrawn_maker" in verdicts(policy, dictated, tmp_path, groups)
-
-
 def test_words_of_the_environment_have_no_numbers(dictated: Recipe, tmp_path: Path) -> None:
     policy, (group,) = answers(dictated, tmp_path, 1)
     first = group.trajectories[0].completion
@@ -99,3 +58,80 @@ def test_words_of_the_environment_have_no_numbers(dictated: Recipe, tmp_path: Pa
     others = tuple(msgspec.structs.replace(each, completion=moved) for each in group.trajectories[:1])
     short = msgspec.structs.replace(group, prompt_ids=prompt, trajectories=others)
     assert verdicts(policy, dictated, tmp_path, [short]) == [""]
+
+
+def move_on(policy: Policy, folder: Path) -> DeltaBase:
+    """Make a version whose answers are quite others."""
+    source, step = torch.Generator().manual_seed(policy.version.step), policy.version.step + 1
+    gradient = [torch.randn(shape, generator=source) for shape in policy.shapes.values()]
+    policy.apply(gradient, 0.05 if policy.adapters else 0.01)
+    policy.version = Version(1, step, policy.write_weights(folder / str(step)))
+    return DeltaBase(policy.version, str(folder / str(step)))
+
+
+@pytest.mark.parametrize("name", ["addition", "addition-lora"])
+def test_old_groups_are_judged_under_their_own_versions_and_never_blamed_without_them(
+    name: str, tmp_path: Path
+) -> None:
+    recipe = with_dictated_draws(find(name)[0])
+    policy, sampler = Policy.load(recipe, tmp_path), Sampler(recipe, tmp_path)
+    base = DeltaBase(policy.version, str(prepare(recipe.model.source, tmp_path, print).weights))
+    states, groups = (base, move_on(policy, tmp_path)), list[Group]()
+    for state in states:
+        sampler.load(Path(state.path), state.version)
+        groups += [group for group, _ in sampler.draw(range(4), 1)]
+    move_on(policy, tmp_path)
+    before = [value.clone() for value in (*policy.masters.values(), *policy.module.parameters())]
+    assert verdicts(policy, recipe, tmp_path, groups, *states) == [""] * len(groups)
+    assert all(map(torch.equal, before, (*policy.masters.values(), *policy.module.parameters())))
+    copied = [msgspec.structs.replace(group, counter=99) for group in groups]
+    assert "undrawn_maker" in verdicts(policy, recipe, tmp_path, copied, *states)
+    assert set(verdicts(policy, recipe, tmp_path, groups)) - {""} == {"weights_gone"}
+    (tmp_path / "1").write_bytes((tmp_path / "2").read_bytes())  # damaged
+    assert set(verdicts(policy, recipe, tmp_path, groups, *states)) - {""} == {"weights_gone"}
+
+
+def test_each_segment_is_judged_under_its_own_version(dictated: Recipe, tmp_path: Path) -> None:
+    policy, groups = answers(dictated, tmp_path, 4)
+    old, new = DeltaBase(policy.version, str(tmp_path / "weights")), move_on(policy, tmp_path)
+    sampler, replace = Sampler(dictated, tmp_path / "models"), msgspec.structs.replace
+    sampler.load(Path(new.path), new.version)
+
+    def go_on(group: Group, answer: int) -> Trajectory:
+        """Keep the first token, and draw the others under the new version."""
+        begun, numbers = group.trajectories[answer].completion, numbers_of(dictated.swarm_id, group, answer)
+        prompt = group.prompt_ids + begun.token_ids[:1]
+        rest = sampler.engine.generate([prompt], 1, group.sampling, 0, numbers=[replace(numbers, first=1)]).completions[
+            0
+        ][0]
+        parts = Segment(0, 1), Segment(1, len(rest.token_ids))
+        return Trajectory(Completion(prompt[-1:] + rest.token_ids, begun.logprobs[:4] + rest.logprobs, parts, ""), 0.0)
+
+    groups = [replace(each, trajectories=tuple(go_on(each, answer) for answer in range(8))) for each in groups]
+    true, false = ([replace(each, versions=(old.version, last.version)) for each in groups] for last in (new, old))
+    assert verdicts(policy, dictated, tmp_path, true, old) == [""] * len(groups)
+    assert "undrawn_maker" in verdicts(policy, dictated, tmp_path, false, old)
+
+
+def test_limits_follow_the_recipes_precisions_and_a_false_stamp_gains_nothing(dictated: Recipe, tmp_path: Path) -> None:
+    policy, _ = answers(dictated, tmp_path, 1)
+    sampler = Sampler(dictated, tmp_path / "models", precision="nf4")
+    sampler.load(tmp_path / "weights", policy.version)
+    groups = [group for group, _ in sampler.draw(range(NUM_GROUPS), 1)]
+
+    def worst(stamp: str, *taken: str) -> float:
+        recipe = dictated.model_copy(update={"sampling": dictated.sampling.model_copy(update={"precisions": taken})})
+        step = step_of([msgspec.structs.replace(each, engine=f"x {stamp}") for each in groups], policy.version)
+        return max(map(log_bet, draw_check.check_draws(policy, step, recipe, dictated.swarm_id)))
+
+    assert worst("nf4", "float32", "nf4") < 1 < worst("int8", "float32", "int8")
+    assert worst("int8", "float32", "int8") == worst("float32", "float32", "int8")
+
+
+@pytest.mark.parametrize("lie", ["", "phrase", "log-probs"])
+def test_hundreds_of_drawn_tokens_hide_no_six_false_ones(lie: str) -> None:
+    low, numbers, errors = torch.full((8, 500), 0.1), torch.full((8, 500), 0.2), torch.zeros(8, 500)
+    numbers[:, :6], errors[:, :6] = 0.9 if lie == "phrase" else 0.2, 3.0 * (lie == "log-probs")
+    odds = draw_check._odds(low.flatten(), low.flatten() + 0.2, numbers.flatten(), draw_check.WIDE).view(8, 500)
+    evidence = draw_check._evidence(odds, errors, torch.full((8,), 500), draw_check.WIDE)
+    assert (log_bet(evidence.tolist()) > LOG_LIMIT) == bool(lie)

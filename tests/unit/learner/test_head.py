@@ -1,13 +1,24 @@
 """Log-probs in slices are those of whole logits, and so are their gradients and the norms of each answer's."""
 
+from pathlib import Path
+
 import pytest
 import torch
 import transformers
+from huggingface_hub import constants
 
 from p2prl.learner import head as heads
+from p2prl.learner.collate import collate
 from p2prl.learner.head import Head, Tokens
 from p2prl.learner.narrow_layers import narrow
+from p2prl.learner.objective_options import recipe_objective
+from p2prl.learner.policy import Policy
 from p2prl.learner.score_norms import ScoreNorms
+from p2prl.learner.step import apply_part, compute_part
+from p2prl.models.load import load_module
+from p2prl.recipe import find
+from tests.bench import step_run
+from tests.bench.step import Plan
 
 VOCABULARY = 61
 SHAPE = {
@@ -105,3 +116,35 @@ def test_a_model_that_changes_its_logits_is_run_to_its_end() -> None:
     head = Head(module)
     assert head.layer is None
     torch.testing.assert_close(sliced(module, head), whole(module))
+
+
+@pytest.mark.slow
+def test_a_real_model_has_the_loss_and_gradient_of_whole_logits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SmolLM2's step, against log-probs from the float32 logits of all tokens at once, as other trainers have them."""
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)  # other tests have loaded models in this process
+    recipe, _ = find("smollm2-chain-sum")
+    policy = Policy.load(recipe, tmp_path)
+    answers = Plan(
+        recipe=recipe.name, num_groups=2, group_size=4, prompt_tokens=24, answer_tokens=16, num_rounds=1, max_s=1
+    )
+    rows = collate(step_run.draw(policy, answers), recipe.learner.max_age)
+    part = compute_part(policy, rows, recipe)
+    gradient = [value.clone() for value in part.gradient]
+    loss = apply_part(policy, part, recipe, 1.0).metrics["loss"]
+    names = list(policy.shapes)
+    del policy
+
+    plain = load_module(recipe.model.source, tmp_path, torch.float32)
+    begin = answers.prompt_tokens - 1
+    logits = plain(input_ids=rows.ids, use_cache=False).logits[:, begin:-1]
+    logp = torch.log_softmax(logits, -1).gather(2, rows.ids[:, begin + 1 :, None])[..., 0]
+    expected, _ = recipe_objective(recipe)(rows.batch, logp)
+    assert loss == pytest.approx(expected.item(), abs=1e-5)
+    expected.backward()
+    values, num_answers = dict(plain.named_parameters()), len(rows.ids)
+    for name, mine in zip(names, gradient, strict=True):
+        theirs = values[name].grad
+        assert theirs is not None
+        assert torch.linalg.vector_norm(mine / num_answers - theirs) <= 1e-4 * torch.linalg.vector_norm(theirs), name

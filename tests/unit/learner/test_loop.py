@@ -7,7 +7,7 @@ import pytest
 
 from p2prl.errors import P2prlError
 from p2prl.leadership.allowance import Demand
-from p2prl.learner.loop import STANDSTILL_S, LearnerLoop
+from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.next_batch import RHO_ON_GROUPS, NextBatch
 from p2prl.node.parts import Parts
 from p2prl.records import Version
@@ -43,6 +43,7 @@ def loop_of(parts: Parts) -> LearnerLoop:
         nothing,
         nothing,
         nothing,
+        nothing,
         1,
         Turns(),
     )
@@ -59,17 +60,17 @@ def made(parts: Parts, counter: int, version: Version, made_at: float = factorie
     return header.id
 
 
-def test_waits_go_on_when_the_wall_clock_is_set_back(open_node_parts: MakeParts) -> None:
+async def test_waits_go_on_when_the_wall_clock_is_set_back(open_node_parts: MakeParts) -> None:
     clock = TwoClocks()
     parts = open_node_parts(clock=clock)
     made(parts, 0, parts.versions.base, factories.NOW - 5.0)
     chooses = next_batch_of(parts)
-    (entry,) = chooses.candidates(chooses.waiting())
+    (entry,) = chooses.candidates(await chooses.waiting())
     assert entry.admitted_at == 95.0
     clock.now, clock.wall = 130.0, factories.NOW - 3600.0
-    assert chooses.candidates(chooses.waiting()) == [entry]
+    assert chooses.candidates(await chooses.waiting()) == [entry]
     other = next_batch_of(parts)
-    (fresh,) = other.candidates(other.waiting())
+    (fresh,) = other.candidates(await other.waiting())
     assert fresh.admitted_at == 130.0  # made "in the future": it waits since we saw it
 
 
@@ -82,11 +83,19 @@ def test_fresh_samples_are_the_fresh_groups_that_the_step_does_not_take(parts: P
     assert len(chooses.fresh((bytes(32),) * (RHO_ON_GROUPS - 1))) == 1
 
 
+def test_unaudited_groups_of_new_keys_are_no_fresh_samples(parts: Parts) -> None:
+    """False log-probs would set the size of all later steps."""
+    made(parts, 0, parts.versions.head)
+    chooses = next_batch_of(parts)
+    chooses._verdicts.is_new = lambda maker: True
+    assert chooses.fresh(()) == ()
+
+
 def test_a_version_is_sent_as_deltas_from_what_is_here(swarm: Swarm) -> None:
     versions, loop = swarm.learner.versions, loop_of(swarm.learner.parts)
 
     def wanted() -> tuple[list[int], bool]:
-        bases, anchor = loop._bases()
+        bases, anchor = loop._next.bases()
         assert all(base.path == str(versions.state_path(base.version)) for base in bases)
         return [base.version.step for base in bases], anchor
 
@@ -116,18 +125,3 @@ async def test_a_step_that_fails_says_so_and_its_groups_stay(parts: Parts) -> No
         with pytest.raises(P2prlError, match="no such token"):
             await loop._step(parts.groups.load([group_id]))
     assert [row.id for row in parts.groups.to_train()] == [group_id]
-
-
-def test_an_hour_without_different_rewards_is_a_notice(open_node_parts: MakeParts) -> None:
-    clock = TwoClocks()
-    parts = open_node_parts(clock=clock)
-    loop, notices = loop_of(parts), parts.here.log.notices
-    loop._note_standstill({"equal_reward_groups": 4.0, "solved_groups": 0.0}, 4)
-    assert "standstill" not in notices
-    clock.now += STANDSTILL_S
-    loop._note_standstill({"equal_reward_groups": 4.0, "solved_groups": 1.0}, 4)
-    assert "easier tasks" in notices["standstill"].fix
-    loop._note_standstill({"equal_reward_groups": 4.0, "solved_groups": 4.0}, 4)
-    assert "harder ones" in notices["standstill"].fix
-    loop._note_standstill({"equal_reward_groups": 3.0, "solved_groups": 3.0}, 4)
-    assert "standstill" not in notices

@@ -20,6 +20,7 @@ from tests.bench import step_run
 from tests.bench.step import Plan
 from tests.live_bytes import LiveBytes
 
+SLOW = (pytest.mark.slow, pytest.mark.timeout(900))
 SMOLLM2 = Shape(
     num_layers=30, hidden=576, intermediate=1536, num_heads=9, num_kv_heads=3, head_dim=64, vocab_size=49152,
     max_positions=8192, is_tied=True,
@@ -58,10 +59,10 @@ def counted(shape: Shape, recipe: Recipe, plan: Plan, path: Path) -> int:
     [
         pytest.param(BUILTIN, 64, 8, 5, {}, id="built-in"),
         pytest.param(BUILTIN, 64, 8, 5, {"training": "lora"}, id="built-in, LoRA"),
-        pytest.param(SMOLLM2, 4, 8, 8, {}, id="SmolLM2", marks=pytest.mark.slow),
+        pytest.param(SMOLLM2, 4, 8, 8, {}, id="SmolLM2", marks=SLOW),
         pytest.param(
             SMOLLM2, 4, 8, 8, {"training": "lora", "gradient_checkpointing": True, "compute": "bfloat16"},
-            id="SmolLM2, LoRA", marks=pytest.mark.slow,
+            id="SmolLM2, LoRA", marks=SLOW,
         ),
     ],
 )  # fmt: skip

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from p2prl import codec
-from p2prl.learner import messages, part_file
+from p2prl.learner import checkpoint, messages, part_file
 from p2prl.learner.collate import collate
 from p2prl.learner.gradient_parts import Part, by_group, merge
 from p2prl.learner.learner import Learner, reply_to
@@ -175,12 +175,16 @@ LIES: dict[str, Callable[[Part, Part], Part]] = {
     "scaled": lambda part, half: changed(part, gradient=[2 * value for value in part.gradient]),
     "half the work": lambda part, half: changed(part, gradient=half.gradient),
     "false log ratios": lambda part, half: changed(part, log_ratios=tuple((n, x + 2.0) for n, x in part.log_ratios)),
+    "one false log ratio": lambda part, half: changed(
+        part, log_ratios=((part.log_ratios[0][0], 9.0), *part.log_ratios[1:])
+    ),
     "false weights": lambda part, half: changed(part, ess_weights=EssState(0.0, 1.0, 1.0, part.num_answers)),
 }
 
 
-def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, tools, tmp_path) -> None:
-    recipe = recipe_with(recipe, learner={"committee": 3})
+@pytest.mark.parametrize("compute", ["float32", "bfloat16"])
+def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, tools, tmp_path, compute: str) -> None:
+    recipe = recipe_with(recipe, learner={"committee": 3, "compute": compute})
     learner = Learner(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
     lot, path = tools.make_step(policy, 6, 1), tmp_path / "part"
 
@@ -191,24 +195,44 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
     honest, half = (compute_part(policy, collate(each, 8), recipe) for each in (lot, lot_of(lot, [0, 1, 2])))
     assert reply_after(honest) == messages.Computed(5)
     low = Policy.load(recipe_with(recipe, learner={"compute": "bfloat16"}), tmp_path / "models")
-    assert reply_after(compute_part(low, collate(lot, 8), recipe)) == messages.Computed(5)
+    assert compute == "float32" or reply_after(compute_part(low, collate(lot, 8), recipe)) == messages.Computed(5)
+    moved = changed(honest, log_ratios=tuple((group, value + 0.02) for group, value in honest.log_ratios))
+    assert (reply_after(moved) == messages.Computed(5)) == (compute == "bfloat16"), "as under the version before"
     assert {name for name, lie in LIES.items() if reply_after(lie(honest, half)) == messages.Computed(5)} == set()
 
 
-def test_a_standby_that_repeats_the_steps_has_the_leaders_optimiser(learner, recipe, tools, tmp_path) -> None:
+@pytest.mark.parametrize("copies", [False, True], ids=["from the start", "from a checkpoint"])
+def test_a_standby_that_repeats_the_steps_has_the_leaders_optimiser(
+    learner, recipe, tools, tmp_path, copies: bool
+) -> None:
     leader, folders = learner._policy, Folders(tmp_path / "other" / "states", tmp_path / "other" / "blobs")
     other = Policy.load(recipe, tmp_path / "models")
     standby = Learner(learner._recipe, other, folders, tmp_path / "other" / "checkpoints")
+    steps, path = [], ""
     for seed in (1, 2, 3):
-        step = with_parts(learner, tools.make_step(leader, 4, seed, rho_on=0.0), tmp_path)
+        (tmp_path / str(seed)).mkdir()
+        step = with_parts(learner, tools.make_step(leader, 4, seed, rho_on=0.0), tmp_path / str(seed))
         trained = reply_to(learner, messages.Train(2, step))
         assert isinstance(trained, messages.Trained)
-        report, known = trained.report, msgspec.structs.replace(step, rho_on=trained.report.rho_on)
-        assert reply_to(standby, messages.Follow(3, report.path, report.version, known)) == messages.Followed(
-            3, report.version
-        )
+        steps.append(msgspec.structs.replace(step, rho_on=trained.report.rho_on))
+        path = trained.report.path
+        if seed == 1:
+            checkpoint.save(leader, tmp_path / "other" / "checkpoints", 0.0)
+    follow = messages.Follow(3, path, leader.version, tuple(steps[copies:]), steps[1].parent if copies else None)
+    assert reply_to(standby, follow) == messages.Followed(3, leader.version)
     assert other.version == leader.version and other.optimiser.num_steps == 3
     for name, master in leader.masters.items():
         assert torch.equal(other.masters[name], master)
     for mine, theirs in zip(other.optimiser.moments.values(), leader.optimiser.moments.values(), strict=True):
         assert all(torch.equal(mine[key], theirs[key]) for key in mine)
+
+
+@pytest.mark.parametrize("value", [math.nan, -1.0])
+def test_a_copied_checkpoint_with_impossible_moments_is_set_aside(
+    learner, policy, recipe, tools, tmp_path, value: float
+) -> None:
+    reply_to(learner, messages.Train(2, tools.make_step(policy, 4, 1)))
+    policy.optimiser.moments[0]["exp_avg_sq"].view(-1)[0] = value
+    checkpoint.save(policy, tmp_path / "copied", 0.0)
+    restored, notes = checkpoint.restore_newest(policy, tmp_path / "copied")
+    assert restored is None and "impossible" in notes[0]

@@ -2,6 +2,7 @@ import pytest
 import torch
 
 from p2prl.learner import shared_prompt
+from p2prl.learner.collate import micro_batches
 from p2prl.learner.policy import Policy
 
 VOCABULARY = 16  # the built-in policy's alphabet is larger
@@ -77,3 +78,12 @@ def test_equal_answers_are_run_once(policy, answers) -> None:
     assert max(seen) == len(ids)
     torch.testing.assert_close(states[: len(row)], states[len(row) :], rtol=0, atol=0)
     torch.testing.assert_close(states[: len(row)], policy.answer_states(*answers))
+
+
+def test_small_passes_keep_the_answers_to_a_long_prompt_together() -> None:
+    """Sorted by length, each of these passes would have four rows with four prompts."""
+    group, length = [row // 8 for row in range(64)], [70 + row % 8 for row in range(64)]
+    by_length = micro_batches(length, 310)
+    passes = shared_prompt.cheaper_passes(by_length, 310, group, [50] * 64, length)
+    assert [sorted(rows) for rows in passes] == [list(range(first, first + 8)) for first in range(0, 64, 8)]
+    assert shared_prompt.cheaper_passes(by_length, 310, group, [17] * 64, length) == by_length

@@ -72,6 +72,11 @@ def test_groups_without_a_gradient_get_no_backward_pass_and_count_all_the_same(p
     objective = recipe.objective.model_copy(update=options)
     recipe = recipe.model_copy(update={"objective": objective})
     filled = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"fill_step": True})})
+    if not options:  # the default skips them unasked; with a KL penalty it skips nothing
+        filled, recipe = (
+            recipe,
+            recipe.model_copy(update={"objective": objective.model_copy(update={"options": {"kl": 1e-12}})}),
+        )
     whole, rows = compute_part(policy, collate(step, 64), recipe), collate(step, 64)
     backward, seen = policy.module.forward, []
     policy.module.forward = lambda *args, **more: (seen.append(torch.is_grad_enabled()), backward(*args, **more))[1]
@@ -159,7 +164,7 @@ def test_stale_answers_take_a_smaller_step(policy, recipe, tools, power: float, 
 
 @pytest.mark.parametrize(("on", "highest", "multiplier"), [(True, 1.0, 0.25), (True, 0.9, 1.0), (False, 1.0, 1.0)])
 def test_solved_groups_shorten_the_step(policy, recipe, tools, on: bool, highest: float, multiplier: float) -> None:
-    """Groups whose answers are all wrong, or as good as a task without full rewards allows, are not solved."""
+    """Groups whose answers are all wrong, or below 1, are not solved unless the recipe says so."""
     recipe = recipe.model_copy(update={"objective": recipe.objective.model_copy(update={"step_unsolved": on})})
     step = tools.make_step(policy, 4, 8)
     for group in range(4):
@@ -227,3 +232,25 @@ def test_equal_rewards_give_no_gradient(policy, recipe, tools) -> None:
     part = compute_part(policy, collate(step, 64), recipe)
     assert all(not value.any() for value in part.gradient)
     assert part.sums["equal_reward_groups"] == 1
+
+
+@pytest.mark.parametrize(
+    ("keys", "rewards", "unsolved"),
+    [
+        ({"solved": "best"}, [(0.6, 0.6), (0.6, 0.1), (0.1, 0.1), (0.0, 0.0)], 0.75),
+        ({"solved": "best"}, [(0.0, 0.0), (0.0, 0.0)], 1.0),
+        ({"solved": "best"}, [(0.6, 0.1)], 1.0),
+        ({"solved": "best", "reward_noise": 0.1}, [(0.63, 0.57), (0.61, 0.02)], 0.5),
+        ({"solved": "best", "reward_noise": 0.1}, [(0.03, 0.07), (0.09, 0.02)], 1.0),
+        ({"reward_noise": 0.1}, [(0.93, 0.97), (0.8, 0.8)], 0.5),
+    ],
+    ids=["never 1", "all wrong", "one group", "noise", "only noise", "noise below 1"],
+)
+def test_solved_can_mean_as_good_as_it_gets(policy, recipe, tools, keys: dict, rewards: list, unsolved: float) -> None:
+    recipe = recipe.model_copy(update={"objective": recipe.objective.model_copy(update=keys)})
+    step = tools.make_step(policy, len(rewards), 8, group_size=2)
+    for group, (one, other) in enumerate(rewards):
+        step = tools.with_reward(tools.with_reward(step, group, 0, one), group, 1, other)
+    metrics = train(policy, recipe, step).metrics
+    assert metrics["lr"] == pytest.approx(recipe.learner.learning_rate * unsolved, rel=1e-3)
+    assert metrics["solved_groups"] == (1 - unsolved) * len(rewards)

@@ -11,6 +11,7 @@ from p2prl.models.card import Facts, Training, card, training_of
 from p2prl.models.export import licence_of
 from p2prl.records import Manifest
 from p2prl.versions.credit import tag_of
+from p2prl.versions.evaluation import scores_by_step
 from tests import factories
 
 RECIPE = {
@@ -21,6 +22,7 @@ RECIPE = {
     "objective": "gepo_vcpo: clip = 0.2",
     "source": "builtin:addition",
 }
+SCORES = {0: 0.1, 2: 0.7, 45: 0.9}  # rewards on held-out tasks, by step
 WHOLE = Facts("whole", "cd" * 32, "apache-2.0", True, "p2prl 0.1.0")
 
 
@@ -32,7 +34,7 @@ def chain(length: int) -> list[Manifest]:
 
 
 def training(length: int = 45, **over) -> Training:
-    return msgspec.structs.replace(training_of(factories.version(length), chain(length), **RECIPE), **over)
+    return msgspec.structs.replace(training_of(factories.version(length), chain(length), SCORES, **RECIPE), **over)
 
 
 def test_versions_are_summed_up_in_a_few_rows() -> None:
@@ -48,7 +50,7 @@ def test_versions_are_summed_up_in_a_few_rows() -> None:
 def test_the_card_names_who_wrote_the_answers() -> None:
     peers = [factories.identity(number).peer_id for number in range(2)]
     steps = [factories.manifest(1, makers=(tag_of(peers[0]),)), factories.manifest(2, makers=(*map(tag_of, peers),))]
-    text = card(training_of(steps[-1].version, steps, **RECIPE), WHOLE)
+    text = card(training_of(steps[-1].version, steps, {}, **RECIPE), WHOLE)
     assert f"| {friendly_name(peers[0])} (2 groups), {friendly_name(peers[1])} (1 groups) |" in text
 
 
@@ -64,8 +66,16 @@ def test_the_card_has_all_sections() -> None:
         "clip = 0.2",
         "license: apache-2.0",
     ]
-    for words in [*wanted, made.learners[0][0], "AutoTokenizer", "| 1-3 | 3 | 24 | 0.0444 |", "0123456789+-*= "]:
+    for words in [
+        *wanted,
+        made.learners[0][0],
+        "AutoTokenizer",
+        "| 1-3 | 3 | 24 | 0.0444 | 0.7000 |",
+        "held-out tasks | 0.9000, before the training 0.1000 |",
+        "0123456789+-*= ",
+    ]:
         assert words in text
+    assert "| mean reward on held-out tasks | 0.9000, before the training 0.1000 |" in text
     assert "PeftModel" in card(made, msgspec.structs.replace(WHOLE, kind="adapter"))
     unknown = card(made, msgspec.structs.replace(WHOLE, licence=""))
     assert "license:" not in unknown and "Not known here" in unknown
@@ -73,10 +83,9 @@ def test_the_card_has_all_sections() -> None:
 
 
 def test_numbers_that_are_not_finite_are_left_out() -> None:
-    odd = factories.manifest(
-        1, group_rewards=(math.nan,), metrics={"eval_reward": math.inf}, published_at=1e300, group_answers=(0,)
-    )
-    made = training_of(odd.version, [odd], **RECIPE)
+    metrics = {"eval_reward": math.inf, "eval_step": 1.0}
+    odd = factories.manifest(1, group_rewards=(math.nan,), metrics=metrics, published_at=1e300, group_answers=(0,))
+    made = training_of(odd.version, [odd], scores_by_step([odd]), **RECIPE)
     assert made.spans[0].reward is None and made.spans[0].eval_reward is None
     assert "| 1 | 1 | 0 |  |  |  |  |" in card(made, WHOLE)
     assert msgspec.json.decode(msgspec.json.encode(made), type=Training) == made

@@ -37,7 +37,7 @@ def silent(_: str) -> None: ...
 
 
 def training(state: bytes, step: int = 3) -> Training:
-    return training_of(Version(1, step, state), (), **RECIPE)
+    return training_of(Version(1, step, state), (), {}, **RECIPE)
 
 
 def request(tmp_path: Path, source: str, state: Path | str, digest: bytes, **over) -> Request:

@@ -7,12 +7,16 @@ from hypothesis import strategies as st
 
 from p2prl.config import NodeConfig
 from p2prl.engines import BUILT_IN
-from p2prl.models.shape import BUILTIN
+from p2prl.models.shape import BUILTIN, Shape
 from p2prl.node.machine_plan import CARDS, MODELS, Hardware, MachinePlan, keep_to, make_plan
 from p2prl.recipe import Recipe, find
-from p2prl.rollout.plan import MIN_PROMPT, Machine
+from p2prl.rollout.plan import MIN_PROMPT, Machine, Wish
 
 QWEN = find("qwen-five-tasks")[0]
+SMOLLM2 = Shape(
+    num_layers=30, hidden=576, intermediate=1536, num_heads=9, num_kv_heads=3, head_dim=64, vocab_size=49152,
+    max_positions=8192, is_tied=True,
+)  # fmt: skip
 RANKS = {"relay": 0, "rollout": 1, "learner": 1, "full": 2}
 
 
@@ -51,6 +55,25 @@ def test_what_the_learner_keeps_between_its_turns_must_fit_into_ram() -> None:
 def test_a_small_machine_without_a_gpu_runs_the_demo() -> None:
     machine = Machine("cpu", 4 * 10**9, frozenset(["transformers"]))
     assert make_plan(find("addition")[0], BUILTIN, Hardware(machine, 4 * 10**9)).role == "full"
+
+
+@given(st.integers(10**9, 3 * 10**10))
+def test_an_engine_in_ram_leaves_the_learner_its_memory(free_bytes: int) -> None:
+    recipe, _ = find("smollm2-chain-sum")
+
+    def planned(free_bytes: int) -> MachinePlan:
+        machine = Machine("cpu", free_bytes, frozenset(["transformers"]))
+        return make_plan(recipe, SMOLLM2, Hardware(machine, int(0.9 * free_bytes)))
+
+    made = planned(free_bytes)
+    assert made.role == "full" or free_bytes < 5 * 10**9
+    if made.role == "full":
+        assert made.engine_memory.total + made.learner_memory.total <= made.hardware.ram_bytes
+    limit = keep_to(made, NodeConfig()).rollout.memory
+    assert limit == (made.engine_limit if made.role == "full" else 0)
+    if limit:  # the engine's own plan is the node's
+        wish = Wish(max_bytes=limit, max_new_tokens=recipe.longest_answer)
+        assert make_plan(recipe, SMOLLM2, made.hardware, wish).engine == made.engine
 
 
 def test_cards_are_in_order_of_their_memory() -> None:
@@ -97,3 +120,15 @@ def test_a_second_node_on_a_card_takes_what_the_first_one_left() -> None:
     second = make_plan(recipe_of("lora"), MODELS["Qwen3 0.6B"], Hardware(Machine("cuda", left, engines, total), 2**40))
     assert not first.no_engine and not second.no_engine
     assert 0 < second.engine.device_share < 1 - first.engine.device_share
+    wish = Wish(max_bytes=8 * 10**9)  # rollout.memory = "8GB"
+    first = make_plan(recipe_of("lora"), MODELS["Qwen3 0.6B"], Hardware(machine, 2**40), wish)
+    assert 0.25 < first.engine.device_share <= 1 / 3
+
+
+def test_a_machine_without_memory_for_the_optimiser_helps_a_committee() -> None:
+    alone, model = recipe_of("full"), MODELS["Qwen3 1.7B"]
+    shared = alone.model_copy(update={"learner": alone.learner.model_copy(update={"committee": 4})})
+    hardware = msgspec.structs.replace(on_gpu(24 * 10**9), ram_bytes=8 * 10**9)
+    assert make_plan(alone, model, hardware).role == "rollout"
+    config = keep_to(make_plan(shared, model, hardware), NodeConfig())
+    assert (config.node.role, config.learner.lead) == ("full", False)

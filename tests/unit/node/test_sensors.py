@@ -67,5 +67,6 @@ def test_the_processor_time_of_our_own_processes_is_no_use_by_others() -> None:
     before = CpuTimes(1000.0, 400.0, {1: 50.0, 2: 10.0})
     after = CpuTimes(1010.0, 409.0, {1: 55.0, 3: 1.0})  # 2 has ended, 3 is new
     assert others_share(before, after) == pytest.approx(0.3)
+    assert others_share(before, after._replace(ended=12.0)) == pytest.approx(0.1), "2 s by processes that ended"
     found = measure_cpu()
     assert found.whole > found.busy > 0 and os.getpid() in found.ours

@@ -6,9 +6,10 @@ from typing import Any
 import msgspec
 
 from p2prl.config import NodeConfig
+from p2prl.leadership.ledger import NONE_IS_ABLE
 from p2prl.models.shape import BUILTIN
 from p2prl.node.machine_plan import Hardware, make_plan
-from p2prl.node.status_loop import MEETING_S, NO_LEARNER, StatusLoop
+from p2prl.node.status_loop import MEETING_S, StatusLoop
 from p2prl.recipe import find
 from p2prl.records import Version
 from p2prl.rollout.plan import Machine
@@ -36,14 +37,14 @@ def test_a_swarm_without_a_learner_says_what_would_fit(open_node_parts: MakePart
     loops: Any = SimpleNamespace()
     status, notices = StatusLoop(parts, loops, plan), parts.here.log.notices
     status.look_for_learners()
-    assert NO_LEARNER not in notices, "peers are not known yet"
+    assert NONE_IS_ABLE not in notices, "peers are not known yet"
     clock.ahead_s = MEETING_S
     status.look_for_learners()
-    assert "1 GB of free memory" in notices[NO_LEARNER].fix
+    assert "1 GB of free memory" in notices[NONE_IS_ABLE].fix
     other = factories.identity(1).peer_id
     held = Version(0, 0, bytes(32))
     info = msgspec.structs.replace(parts.peers.describe(held), peer_id=other, boot_id=b"another1", can_learn=True)
     parts.peers.record(info)
     parts.peers.heard(other)
     status.look_for_learners()
-    assert NO_LEARNER not in notices
+    assert NONE_IS_ABLE not in notices

@@ -85,7 +85,9 @@ def test_a_name_means_one_founder() -> None:
     mine, other = listed(), listed(1)
     assert choose([mine, other, mine], f"sums@{unique_name(mine.founder)}") == mine
     assert choose([mine, other], f"sums@{other.founder}") == other
-    assert choose([mine, other], f"sums@{factories.identity(1).name}") == other
+    assert choose([mine, other], other.name) == other
+    with pytest.raises(ConfigError, match="no swarm"):  # a key for any two words is found in seconds
+        choose([other], f"sums@{factories.identity(1).name}")
     with pytest.raises(ConfigError, match="there are 2 swarms .* Say which one: sums@"):
         choose([mine, listed(swarm=bytes(32))], mine.name)
     with pytest.raises(ConfigError, match="`p2prl swarms` lists"):
@@ -96,5 +98,16 @@ def test_a_strangers_card_leads_to_no_machine_at_home() -> None:
     peer = factories.identity(1).peer_id
     public = ("/ip4/8.8.4.4/tcp/1", "/dns/sums.example/tcp/1", "/ip6/2606:4700::1/tcp/1")
     private = ("/ip4/192.168.1.1/tcp/1", "/ip4/127.0.0.1/tcp/1", "/dns/localhost/tcp/1", "/dns/printer.local/tcp/1")
+    private += tuple(f"/dns4/{name}/tcp/1" for name in ("localhost.", "printer.LOCAL", "127.1", "10.0x1"))
     for host in (*public, *private):
         assert is_for_strangers(listed(addresses=(f"{host}/p2p/{peer}",))) == (host in public)
+
+
+def test_the_releases_entry_points_are_signed_cards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert all(map(is_for_strangers, cards.released(0.0)))
+    monkeypatch.setattr(cards, "RELEASED", tmp_path / "list")
+    cards.RELEASED.write_text(f"# swarms\n{listed().text}\n")
+    assert cards.released(NOW) == [listed()] and cards.released(NOW + 1e6) == []
+    cards.RELEASED.write_text(Listed(listed().card, "", SWARM, forged()).text)
+    with pytest.raises(ConfigError):
+        cards.released(NOW)

@@ -16,8 +16,11 @@ from p2prl.errors import P2prlError
 from p2prl.node.parts import Parts
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.record_exchange import READ_S, RecordExchange
+from p2prl.recipe import find
 from p2prl.records import Hello, PeerInfo
 from p2prl.releases import Outdated
+from p2prl.supervisor import end_tasks
+from tests.parts import database_of, make_parts
 from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Pace, Scenario
@@ -29,9 +32,9 @@ from tests.unit.conftest import MakeParts, Told
 DEAD = "/memory/gone/p2p/12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
 
 
-def loop_of(parts: Parts) -> PeersLoop:
+def loop_of(parts: Parts, on_fatal: Callable[[P2prlError], None] | None = None) -> PeersLoop:
     records = RecordExchange(parts.here, parts.peers, lambda: parts.versions.head, nobody, fail)
-    return PeersLoop(parts.here, parts.peers, records, fail)
+    return PeersLoop(parts.here, parts.peers, records, on_fatal or fail)
 
 
 async def nobody(address: str) -> Hello | None:
@@ -55,6 +58,15 @@ async def test_a_dead_address_is_told_once_with_what_to_check(open_node_parts: M
         "p2prl keeps dialling; check that a node runs there, that the address is right, and the firewalls between"
     )
     assert parts.here.log.notices["no_peers"].message == event
+
+
+async def test_the_way_into_a_swarm_is_remembered_for_this_swarm(open_node_parts: MakeParts) -> None:
+    """Even if nobody answered yet. A home that goes on with another swarm begins it alone."""
+    await loop_of(open_node_parts(config=NodeConfig(swarm=SwarmSection(join=(DEAD,))))).dial()
+    assert open_node_parts().peers.known_addresses() == (DEAD,)
+    recipe, _ = find("addition")
+    other = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"max_age": 8})})
+    assert open_node_parts(recipe=other).peers.known_addresses() == ()
 
 
 def world_in(folder: Path) -> World:
@@ -144,3 +156,29 @@ def test_a_release_without_a_common_wire_schema_is_left_out_until_one_is_updated
 
 def with_schemas(schemas: tuple[int, ...], make: Callable[..., Hello | PeerInfo], *args: Any) -> Hello | PeerInfo:
     return msgspec.structs.replace(make(*args), wire_schemas=schemas)
+
+
+@pytest.mark.parametrize("was_right", [False, True])
+def test_only_a_clock_that_never_was_right_ends_a_new_node(memory_path: Path, was_right: bool) -> None:
+    class Moved(LoopClock):
+        def unix(self) -> float:
+            return super().unix() + 60.0 * (self.monotonic() > 15.0 or not was_right)
+
+    async def program() -> None:
+        network, fatal, tasks = MemoryNetwork(1), list[P2prlError](), []
+        addresses, databases = list[str](), []
+        for number, clock in enumerate((LoopClock(), LoopClock(), LoopClock(), Moved())):
+            home, config = memory_path / str(number), NodeConfig(swarm=SwarmSection(join=tuple(addresses)))
+            databases.append(database_of(home, clock))
+            parts = make_parts(home, databases[-1], number=number, network=network, clock=clock, config=config)
+            await parts.here.transport.start()
+            addresses += parts.here.transport.addresses()
+            tasks.append(asyncio.create_task(loop_of(parts, fatal.append).run()))
+        await asyncio.sleep(25)
+        await end_tasks(tasks)
+        for database in databases:
+            database.close()
+        assert "clock_skew" in parts.here.log.notices and bool(fatal) != was_right
+
+    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+        runner.run(program())

@@ -21,3 +21,13 @@ def test_a_node_calls_each_of_a_few_neighbours_and_replaces_those_that_are_gone(
     live.remove(calls[0])
     del met[calls[0]]
     assert 0 < len(to_call(met, live, PEERS, 0, source)) <= 3
+
+
+def test_a_learner_is_called_only_where_others_are_few() -> None:
+    met, source = {"learner": True}, random.Random(1)
+    assert "learner" not in to_call(met, {"learner"}, PEERS | {"learner"}, 0, source, {"learner"})
+    assert to_call(met, {"learner"}, frozenset({"learner"}), 0, source, {"learner"}) == ("learner",)
+    met |= dict.fromkeys(sorted(PEERS)[:NUM], True)
+    assert "learner" not in {
+        peer for number in range(20) for peer in to_call(met, {*met}, PEERS, number, source, {"learner"})
+    }

@@ -22,7 +22,7 @@ from tests import factories
 
 @pytest.mark.parametrize(
     ("age_s", "is_news", "due"),
-    [(float("inf"), False, True), (4.9, True, False), (5.0, True, True), (299.0, False, False), (300.0, False, True)],
+    [(float("inf"), False, True), (4.9, True, False), (5.0, True, True), (299.0, False, False), (500.0, False, True)],
 )
 def test_our_record_is_renewed_before_it_ends_and_soon_with_news(age_s: float, is_news: bool, due: bool) -> None:
     assert is_due(100.0, 100.0 - age_s, is_news) is due

@@ -11,6 +11,7 @@ import pytest
 from p2prl import codec
 from p2prl.children import ChildDied
 from p2prl.clock import LoopClock
+from p2prl.environments.spec import open_environment, spec_of
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.lottery import numbers_of, prompt_index
 from p2prl.leadership import ballot
@@ -19,6 +20,7 @@ from p2prl.node.parts import Parts
 from p2prl.node_log import Write, write_line
 from p2prl.ports import ChildPort
 from p2prl.recipe import find
+from p2prl.recipe_sections import MixMember
 from p2prl.records import Group, GroupHeader, Version
 from p2prl.rollout import messages
 from p2prl.rollout.evaluator import Evaluator
@@ -101,16 +103,23 @@ class Swarm:
 
 
 async def make_loop(
-    tmp_path: Path, engine: HeldEngine, max_in_flight: int, write: Write = write_line, draws: str = "free"
+    tmp_path: Path,
+    engine: HeldEngine,
+    max_in_flight: int,
+    write: Write = write_line,
+    draws: str = "free",
+    sets: tuple[str, ...] = (),
 ) -> tuple[RolloutLoop, Parts]:
     recipe, _ = find("addition")
     learner = recipe.learner.model_copy(update={"max_in_flight": max_in_flight})
     sampling = recipe.sampling.model_copy(update={"draws": draws})
-    recipe = recipe.model_copy(update={"learner": learner, "sampling": sampling})
+    rule = recipe.eval.model_copy(update={"sets": tuple(MixMember(name=name) for name in sets)})
+    recipe = recipe.model_copy(update={"learner": learner, "sampling": sampling, "eval": rule})
     clock = LoopClock()
     parts = make_parts(tmp_path, database_of(tmp_path), recipe=recipe, clock=clock, write=write)
     engine.adopted = parts.versions.adopted
-    environment, swarm = ScriptedEnvironment(Pace(judge_s=0.0)), cast("GroupExchange", Swarm())
+    opened = open_environment(spec_of(recipe.environment, (), recipe.eval.sets))
+    environment, swarm = ScriptedEnvironment(Pace(judge_s=0.0), opened), cast("GroupExchange", Swarm())
     ports = cast("ChildPort", engine), environment
     evaluator = Evaluator(parts.here, parts.peers, parts.versions, parts.leadership)
     return RolloutLoop(
@@ -243,8 +252,9 @@ async def test_where_the_recipe_dictates_draws_each_group_is_drawn_by_its_own_nu
 
 
 async def test_a_leader_evaluates_on_held_out_prompts_after_its_first_groups(tmp_path: Path) -> None:
+    """One of its sets is gone: only this one has no score, and the status says why."""
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH)
+    loop, parts = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH, sets=("gone", "addition"))
     leadership = parts.leadership
     leadership._election = msgspec.structs.replace(leadership._election, role=ballot.Role.LEADER)
     running = asyncio.create_task(loop.run())
@@ -253,10 +263,15 @@ async def test_a_leader_evaluates_on_held_out_prompts_after_its_first_groups(tmp
     request = engine.requests[-1]
     assert (len(request.prompts), request.num_answers) == (parts.here.recipe.eval.prompts, EVAL_ANSWERS)
     await engine.answer()
+    await engine.until(lambda: len(engine.queue) == 1)
+    await engine.answer()  # to the second set
     await _until(lambda: parts.versions.evaluations.newest is not None)
     evaluation = parts.versions.evaluations.newest
     assert evaluation is not None
-    assert evaluation.step == 0 and 0.3 < evaluation.score.rewards[0] < 0.7 and evaluation.score.error > 0
+    assert evaluation.step == 0 and 0.3 < evaluation.score.reward < 0.7 and evaluation.score.error > 0
+    assert evaluation.score.sets[0] is None and evaluation.score.sets[1] is not None
+    assert "evaluation set 'gone'" in parts.here.log.notices["eval_set_1"].message
+    assert "eval_set_2" not in parts.here.log.notices
     await _until(lambda: len(parts.groups.waiting()) == GROUPS_PER_BATCH)
     await _end(running, parts)
 

@@ -40,7 +40,7 @@ def virtual_time():
 
 def learner(folder: Path) -> LearnerScript:
     folders = [str(folder / name) for name in ("states", "blobs")]
-    return LearnerScript(learning.Setup("{}", "", *folders, "", 1), Pace(), BASE, Gpu())
+    return LearnerScript(learning.Setup("{}", "", *folders, str(folder / "checkpoints"), 1), Pace(), BASE, Gpu())
 
 
 def trained(script: LearnerScript, given: StepInput) -> StepReport:

@@ -18,11 +18,11 @@ CHANGED = 80  # words of a state, by a step
 DELTA_BYTES = 500
 
 
-async def lengthen(node: Node, until: int, num_groups: int = 2) -> None:
+async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "") -> None:
     """Publish versions as `node`, up to the step `until`."""
     versions, here = node.versions, node.here
     vote = here.seal(Vote(1, here.me, here.me, (here.me,)))
-    has_files = until <= WITH_FILES or (versions.head.step and versions.has_state(versions.head))
+    has_files = until - versions.head.step <= WITH_FILES and versions.has_state(versions.head)
     for step in range(versions.head.step + 1, until + 1):
         history = (manifest for _, manifest in versions.history())
         wanted = chain.to_publish(history, versions.base, len(words(0)))
@@ -31,13 +31,14 @@ async def lengthen(node: Node, until: int, num_groups: int = 2) -> None:
         report = StepReport(Version(1, step, state), "", contents, 1.0, {}, 2, 10, 1.0, ())
         node.fetcher.register(report)
         groups = [
-            Trained(codec.content_hash(b"group %d %d" % (step, each)), 0.5, 8, here.me) for each in range(num_groups)
+            Trained(codec.content_hash(b"group %d %d" % (step, each)), 0.5, 8, maker or here.me)
+            for each in range(num_groups)
         ]
         versions.publish(report, groups, (vote,))
         if has_files:
             await node.follower._tidy()
         elif step % PRUNE_EVERY == 0:
-            versions.prune()
+            await node.follower.history.thin()
 
 
 def _write(node: Node, step: int, wanted: chain.NextContents) -> tuple[bytes, tuple[Content, ...]]:

@@ -54,7 +54,9 @@ def test_a_model_with_unknown_names_is_bounded(tmp_path: Path) -> None:
     )
 
 
-names = st.text(st.characters(codec="utf-8", exclude_categories=["Cs"]), min_size=1, max_size=40)
+names = st.text(st.characters(codec="utf-8", exclude_categories=["Cs"]), min_size=1, max_size=40).filter(
+    lambda name: name != "__metadata__"
+)
 
 
 @given(st.dictionaries(names, st.lists(st.integers(0, 9), max_size=4).map(tuple), max_size=6))

@@ -1,9 +1,13 @@
 """Chains that come without most of their old versions: who gets one, who confirms it, what is kept of it."""
 
+import asyncio
 from pathlib import Path
+
+import pytest
 
 from p2prl.clock import LoopClock
 from p2prl.codec import ZERO_HASH
+from p2prl.errors import Unreachable
 from p2prl.versions.manifest_limits import is_milestone
 from p2prl.versions.restore import restore
 from p2prl.versions.transfer.recent_uploads import RecentUploads
@@ -75,6 +79,38 @@ def test_a_chain_that_the_other_learners_do_not_have_is_refused(memory_path: Pat
         newcomer.versions.heard_of(liar.versions.head_id, liar.here.me)
         await until_it_follows(newcomer, swarm.learner)
         assert liar.versions.head_id not in newcomer.versions.tree
+        swarm.close()
+
+    virtual(program)
+
+
+@pytest.mark.parametrize("second", ["standby", "stranger", "standby on another chain"])
+def test_a_checkpoint_that_leader_and_standby_signed_stands_in_for_their_answers(
+    memory_path: Path, second: str
+) -> None:
+    async def program() -> None:
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        leader, signer, holder, newcomer = nodes = swarm.learner, *map(swarm.node, (1, 2, 3))
+        await swarm.connect(signer, holder)
+        await lengthen(leader, LENGTH)
+        await (lengthen(signer, LENGTH) if "another" in second else until_it_follows(signer, leader))
+        await until_it_follows(holder, leader)
+        for node in nodes:
+            node.follower.manifests.chain_check.judges = lambda: {leader.here.me, signer.here.me}
+        for node in (leader, signer):
+            await node.follower.manifests.chain_check.sign_when_due()
+        await asyncio.sleep(1)
+        assert len(holder.versions.table.checkpoints()) == 2
+        for node in (leader, signer):
+            swarm.network.crash(node.here.me)
+        await newcomer.here.transport.start()
+        await newcomer.here.transport.join(holder.here.transport.addresses())
+        newcomer.here.rosters.may_learn = lambda peer: peer in {leader.here.me, second != "stranger" and signer.here.me}
+        if second == "standby":
+            await until_it_follows(newcomer, holder)
+        else:
+            with pytest.raises(Unreachable, match="too few have signed"):
+                await newcomer.follower.manifests.fetch(holder.versions.head_id, (holder.here.me,))
         swarm.close()
 
     virtual(program)

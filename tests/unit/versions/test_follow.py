@@ -15,7 +15,7 @@ from p2prl.database import mark
 from p2prl.errors import Unreachable
 from p2prl.records import Content, Version
 from p2prl.versions import follow as follow_room
-from p2prl.versions.follow import RELAYED_TO, relay
+from p2prl.versions.follow import FAN_OUT, upstream
 from p2prl.versions.table import HEAD
 from p2prl.versions.transfer.messages import HAVE, HaveReply
 from p2prl.versions.transfer.partial import Partial
@@ -148,13 +148,19 @@ async def test_a_way_of_many_states_is_not_begun(swarm: Swarm) -> None:
     assert swarm.learner.here.transport.traffic().received == before, "nobody was asked for any of it"
 
 
-@pytest.mark.parametrize(("num_members", "num_known"), [(100, 100), (3000, 200)])
+@pytest.mark.parametrize(("num_members", "num_known"), [(100, 100), (3000, 200), (3000, 10)])
 def test_a_new_manifest_goes_down_a_tree_so_that_no_peer_sends_it_to_many(num_members: int, num_known: int) -> None:
     draw, nodes = random.Random(1), [f"peer {number}" for number in range(num_members)]
     holder, others = nodes[0], nodes[1:]
-    above = {me: relay(b"manifest", holder, me, draw.sample(nodes, num_known), num_members) or holder for me in others}
-    assert max(Counter(above.values()).values()) <= 4 * RELAYED_TO
+    learners = {f"learner {number}" for number in range(3)}  # which get each manifest from the holder
+    above = {
+        me: upstream(b"manifest", holder, me, draw.sample(nodes, num_known), num_members, learners) or holder
+        for me in others
+    }
+    asked = Counter(above.values())
+    assert asked[holder] <= 2 * FAN_OUT, "however few peers each node knows"
+    assert max(number for peer, number in asked.items() if peer not in learners) <= 4 * FAN_OUT
     for me in others:
         for _ in range(12):
             me = above.get(me, holder)
-        assert me == holder, "peers that wait for each other"
+        assert me in {holder, *learners}, "peers that wait for each other"

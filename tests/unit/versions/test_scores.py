@@ -14,7 +14,7 @@ def judged(*pairs: tuple[float | None, float]) -> Scores:
     for step, (published, measured) in enumerate(pairs, 1):
         scores.measured(head(step), Evaluation(measured, 0.03, step))
         if published is not None:
-            scores.published(Evaluation(published, 0.03, step))
+            scores.published(Evaluation(published, 0.03, step), "learner")
     return scores
 
 
@@ -36,10 +36,27 @@ def test_a_number_that_is_none_agrees_with_nothing() -> None:
 def test_all_nodes_score_the_same_versions_also_after_going_back() -> None:
     scores, due = Scores(20), []
     for step in (*range(3, 45), *range(30, 42)):
-        scores.due = None
         scores.moved(head(step))
-        due += [step] if scores.due else []
+        due += [step] if scores.take_due() else []
     assert due == [20, 40, 40]
     never = Scores(0)
     never.moved(head(20))
-    assert never.due is None
+    assert never.take_due() is None
+
+
+def test_the_last_version_of_a_learner_is_due_before_those_of_the_next() -> None:
+    scores = Scores(20)
+    last, first = head(39), head(40)._replace(learner="next")
+    scores.moved(first, last)
+    assert (scores.take_due(), scores.take_due(), scores.take_due()) == (last, first, None)
+    assert scores.is_last(last.version) and not scores.is_last(first.version)
+    assert scores.needs_opinion(first.version) and not scores.needs_opinion(head(20).version)
+
+
+def test_scores_from_other_nodes_confirm_a_version_but_make_none_doubtful() -> None:
+    scores = Scores(1)
+    scores.measured(head(1), Evaluation(0.6, 0.03, 1))
+    scores.published(Evaluation(0.1, 0.03, 1))
+    assert scores.doubtful == () and scores.agreed is None
+    scores.published(Evaluation(0.6, 0.03, 1))
+    assert scores.agreed is not None

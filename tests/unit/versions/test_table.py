@@ -45,7 +45,8 @@ def test_a_full_disk_is_a_store_error_and_loses_nothing(tmp_path: Path) -> None:
     assert ended.returncode == 0, ended.stderr
     message, counts = ended.stdout.splitlines()
     kept, tried = map(int, counts.split())
-    assert "free some disk space" in message and kept == tried > 0
+    assert "free some disk space" in message and tried > 0
+    assert kept == tried + 1, "the refused manifest is written before the head that may descend from it"
     assert len(ManifestTable(open_database(path, 1000.0), bytes(32)).all()) == kept
 
 

@@ -59,6 +59,7 @@ def status(**over: object) -> s.Status:
             reward_last=0.81,
             num_groups=1344,
             eval_sets={"longer sums": (0.4, 0.2)},
+            learners={HOSTILE: s.LearnerRow(groups=8, share=0.25, tokens_per_s=660, parts=5, checked=2)},
         ),
         "fetches": (
             s.FetchStatus(
@@ -162,7 +163,9 @@ class Node:
         ]
         return [line for line in lines if component in ("", line.component)][-limit:]
 
-    async def answers(self, order: str, step: int | None, peer: str, task: str, limit: int) -> Reading:
+    async def answers(
+        self, order: str, step: int | None, peer: str, task: str, limit: int, beside: int | None
+    ) -> Reading:
         """Return one group, or none of the peer `nobody`."""
         self.asked.append((order, step, peer, task, limit))
         if peer == "nobody":
@@ -171,7 +174,9 @@ class Node:
         drawn = (Turn(HOSTILE), Turn("the environment's words", False), Turn(f"it is {HOSTILE}", pieces=pieces))
         answers = (Answer(drawn, 1.0, "right", 5, "stop"), Answer((Turn("5"),), 0.0, "expected 4", 1, "length"))
         shown = Shown(7, f"2 + 2 = {HOSTILE}", answers)
-        return Reading(PEER, "", (Written("1.41.cafecafe", 41, PEER, HOSTILE, STARTED_AT, 0.5, shown),))
+        steps = (41,) if beside is None else (beside, 41)
+        groups = (Written(f"1.{each}.cafecafe", each, PEER, HOSTILE, STARTED_AT, 0.5, shown) for each in steps)
+        return Reading(PEER, "", tuple(groups))
 
     async def credit(self) -> dict[str, Credit]:
         return {"today": Credit(8, 32, 3), "ever": Credit(1157, 9000, 210)}

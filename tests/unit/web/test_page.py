@@ -6,12 +6,13 @@ import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from playwright.async_api import Page, async_playwright, expect
 
 from p2prl import figures
 from p2prl.events import Ring
-from p2prl.status import StepRow, encode
+from p2prl.status import RateStatus, StepRow, encode
 from tests.unit.web.nodes import HOSTILE, STARTED_AT, TOKEN, Served, served
 
 pytestmark = pytest.mark.needs("chromium")
@@ -83,6 +84,7 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         await expect(page.locator("section", has_text="Reward on longer sums")).to_contain_text("before training")
         await expect(page.locator("h1")).to_have_text(f"Learns to add numbers. {HOSTILE}")
         await expect(page.locator("#example pre").first).to_have_text(f"2 + 2 = {HOSTILE}", timeout=SLOW_MS)
+        await expect(page.locator("#learners td")).to_contain_text(["25 %", "660", "2 of 5"])
         await expect(page.locator("#gave")).to_contain_text("1,157 groups, 12.9 % of all", timeout=SLOW_MS)
         await check_on_a_phone(page)
 
@@ -106,6 +108,10 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         await expect(page.locator(".group li")).to_have_count(2)
         await expect(page.locator(".group li").last).to_contain_text("expected 4, 1 token, cut")
         await expect(page.locator(".group li sup")).to_have_text(["41", "42"])
+        await page.fill("#ask [name=beside]", "0")
+        await page.click("#ask button")
+        await expect(page.locator(".pairs h2 code")).to_have_text(["1.0.cafecafe", "1.41.cafecafe"], timeout=SLOW_MS)
+        await check_on_a_phone(page)
         await page.fill("#ask [name=peer]", "nobody")
         await page.select_option("#ask select", "worst")
         await page.click("#ask button")
@@ -154,11 +160,15 @@ async def test_a_pause_and_limits_are_set_with_the_keyboard(page: Page) -> None:
         await page.locator("summary").press("Enter")
         await page.get_by_label("Work only at these times").fill("22:00-25:00")
         await page.keyboard.press("Enter")
-        await expect(page.locator("[role=alert].bad")).to_contain_text("'25:00' is no time of day", timeout=SLOW_MS)
+        await expect(page.locator("details .bad")).to_contain_text("'25:00' is no time of day", timeout=SLOW_MS)
         await page.get_by_label("Work only at these times").fill("22:00-7:00")
         await page.keyboard.press("Enter")
         await expect(page.locator("summary")).to_contain_text("hours: 22:00-7:00", timeout=SLOW_MS)
         assert (node.node.set.hours, node.node.set.battery) == ("22:00-7:00", "rest")
+        await page.press("nav a[href='#weights']", "Enter")
+        await page.press(".skip", "Enter")
+        await expect(page.locator("main")).to_be_focused()
+        assert page.url.endswith("#weights")
 
 
 async def test_another_swarm_is_chosen_and_this_one_left(page: Page) -> None:
@@ -173,8 +183,10 @@ async def test_another_swarm_is_chosen_and_this_one_left(page: Page) -> None:
         await expect(page.locator("[role=alert].bad")).to_have_count(0, timeout=SLOW_MS)
         assert node.node.asked[-1] == ("sums@calm-eel",)
         async with page.expect_response("**/api/v1/stop"):
+            page.once("dialog", lambda dialog: dialog.accept())
             await page.click("#leave")
         assert node.node.stopped == [60.0]
+    await expect(page.locator("#banner")).to_contain_text("has left the swarm", timeout=SLOW_MS)
 
 
 async def test_the_page_reports_a_lost_node_and_its_return(page: Page) -> None:
@@ -211,3 +223,29 @@ async def test_ones_part_and_an_answer_can_be_saved_as_pictures(page: Page, tmp_
             await (await saved.value).save_as(picture)
             assert picture.read_bytes().startswith(b"\x89PNG") and picture.stat().st_size > 10_000
         assert complaints == []
+
+
+async def test_a_page_that_is_left_open_does_not_grow(page: Page) -> None:
+    """As in a week, in which each kind of event comes again and again and all pages are opened."""
+    async with served() as node:
+        await log_in(page, node)
+        probe = await page.context.new_cdp_session(page)
+        await probe.send("Performance.enable")
+        sizes = []
+        for number in range(500, 2001, 500):
+            for event in range(number - 500, number):
+                rates = RateStatus(rollout_tokens_per_s=event + 1)
+                node.ring.publish("status", encode(msgspec.structs.replace(node.node.status, rates=rates)))
+                node.ring.publish("step", encode(step(event)))
+                if event % 50 == 0:  # the ring keeps the newest events alone
+                    await page.evaluate("new Promise((done) => requestAnimationFrame(() => setTimeout(done)))")
+            for tab in ("peers", "training", "answers", "weights", "logs", "overview"):
+                await page.click(f"nav a[href='#{tab}']")
+                await expect(page.locator("main")).to_have_attribute("data-page", tab, timeout=SLOW_MS)
+            await expect(page.locator("main")).to_contain_text(f"writes {number:,} pieces", timeout=SLOW_MS)
+            await expect(page.locator(".plot canvas")).to_have_count(5, timeout=SLOW_MS)
+            await probe.send("HeapProfiler.collectGarbage")
+            found = {each["name"]: each["value"] for each in (await probe.send("Performance.getMetrics"))["metrics"]}
+            sizes.append((found["Nodes"], found["JSEventListeners"], found["JSHeapUsedSize"]))
+        (nodes, listeners, heap), last = sizes[1], sizes[-1]
+        assert last[0] <= nodes + 20 and last[1] <= listeners + 5 and last[2] <= heap + 2**19, sizes

@@ -301,6 +301,24 @@ def test_a_small_content_costs_few_questions(memory_path: Path):
     virtual(program)
 
 
+def test_a_peer_that_fetches_a_content_answers_when_it_has_some(memory_path: Path):
+    """So that a version goes down a tree of nodes without many questions."""
+
+    async def program():
+        swarm = await Swarm(memory_path, 3, up=UP).start()
+        holder, between, last = swarm.nodes
+        content = holder.hold(SMALL)
+        first = asyncio.create_task(between.fetch(content))
+        while content.content_hash not in between.server.partials:  # noqa: ASYNC110  # virtual time
+            await asyncio.sleep(0.01)
+        body = codec.encode(HaveRequest(content.content_hash))
+        reply = codec.decode(await last.transport.call(between.peer, HAVE, body), HaveReply)
+        assert from_bits(reply.bits, len(content.pieces))
+        await first
+
+    virtual(program)
+
+
 def test_progress_is_reported(memory_path: Path):
     async def program():
         swarm = await Swarm(memory_path, 3, up=UP / 2).start()

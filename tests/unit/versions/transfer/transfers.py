@@ -116,6 +116,7 @@ class Recorder:
         self._node = node
         self.spoil: Callable[[bytes], bytes] = lambda item: item
         self.pause: Callable[[], Coroutine[Any, Any, None]] | None = None
+        self.is_new = node.transport.is_new
 
     def serve(self, method: str, handler: Any) -> None:
         self._node.transport.serve(method, handler)

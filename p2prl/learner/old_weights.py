@@ -1,0 +1,59 @@
+"""Run a policy on the weights of older versions for a while, to score the tokens that these drew.
+
+In: a policy, state files. Out: the version under which each version's tokens are scored; the policy with its weights.
+
+Invariants: a file is used only when it has its version's hash, so a damaged disk is never a maker's fault. Afterwards the
+policy is what it was, bit for bit; meanwhile its weights lie in the CPU's memory, where they take less than a gradient.
+"""
+
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from functools import cache
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from p2prl.learner.policy import HalfStep, Policy
+from p2prl.models.tensors import map_state
+from p2prl.records import Version
+from p2prl.step_records import DeltaBase
+from p2prl.versions.weight_files import wrong_state
+
+
+class OldWeights:
+    def __init__(self, policy: Policy, states: Sequence[DeltaBase] = ()) -> None:
+        self._policy, self._paths = policy, {state.version: Path(state.path) for state in states}
+        self._is_whole = cache(lambda each: each == policy.version or not wrong_state(self._paths[each], each.hash))
+
+    def nearest(self, version: Version) -> Version:
+        """Return a version with these weights, or else the nearest one whose weights are here."""
+        held = [self._policy.version, *self._paths]
+        held.sort(key=lambda each: (each.hash != version.hash, abs(each.step - version.step)))
+        return next(filter(self._is_whole, held))
+
+    def visit(self, versions: Iterable[Version]) -> Generator[Version, None, None]:
+        """Yield each version while the policy has its weights. The caller must close the generator."""
+        policy, wanted = self._policy, dict.fromkeys(versions)
+        if policy.version in wanted:
+            yield policy.version
+        if not (older := [version for version in wanted if version != policy.version]):
+            return
+        values = zip(policy.shapes, policy.trained, strict=True)
+        own = {name: value.detach().to("cpu", copy=True) for name, value in values}
+        try:
+            for version in older:
+                is_bare = policy.adapters and version.step == 0  # the file of version 0 has no adapters
+                self._set(dict.fromkeys(own, torch.zeros(())) if is_bare else map_state(self._paths[version]))
+                yield version
+        finally:
+            try:
+                self._set(own)
+            except (RuntimeError, MemoryError) as error:
+                raise HalfStep(f"the weights could not be put back after an audit: {error}") from error
+
+    @torch.no_grad()
+    def _set(self, weights: Mapping[str, Tensor]) -> None:
+        for name, value in zip(self._policy.shapes, self._policy.trained, strict=True):
+            value.copy_(weights[name])
+        for adapter in self._policy.adapters.values():
+            adapter.update()

@@ -1,0 +1,169 @@
+"""Gives the standby of a committee the leader's optimiser: it copies a checkpoint once, then repeats every step.
+
+In: manifests with parts; the leader's checkpoint. Out: the steps for the learner to repeat.
+
+Invariants: only the standby gets a checkpoint, and only over a line that carries it in COPY_S. Without one its moments
+approach the leader's with each step. Parts come from the members that computed them, which spares the leader's uplink.
+"""
+
+import asyncio
+import itertools
+import math
+from collections.abc import AsyncIterator
+
+import msgspec
+
+from p2prl import codec
+from p2prl.errors import PeerError, Unreachable
+from p2prl.groups.ledger import Groups
+from p2prl.here import Here
+from p2prl.leadership.ledger import Leadership
+from p2prl.learner import checkpoint_files
+from p2prl.learner.helper import Helper
+from p2prl.learner.lot_messages import CHECKPOINT, GRADIENT, OPTIMISER
+from p2prl.learner.part_exchange import KEPT_STEPS, download, receive, send, serve_part
+from p2prl.records import Hash, Manifest, Version
+from p2prl.step_records import PartFile, StepInput
+from p2prl.supervisor import end_tasks
+from p2prl.versions.ledger import Versions
+
+COPY_S = 600.0
+ASK_S = 1.0
+YIELD_S = 1.0  # between the items of a part for the standby, while other uploads are more urgent
+MAX_YIELD_S = 30.0
+SIZE = 6  # of a checkpoint, in versions: a master and two moments of 4 bytes for each value of 2
+
+
+class Standby:
+    def __init__(self, here: Here, versions: Versions, leadership: Leadership, groups: Groups, helper: Helper) -> None:
+        self._here, self._versions, self._leadership, self._helper = here, versions, leadership, helper
+        self._groups = groups
+        self._is_exact = True  # whether our learner has the leader's optimiser, as all have at version 0
+        self.copied: Version | None = None  # a checkpoint that our learner has yet to load
+        self._saved: Version | None = None  # our newest checkpoint as leader
+        self._is_asked = False
+        self._urgent_at = -math.inf  # when bytes of a part went to the leader last
+        here.transport.serve(CHECKPOINT, self._on_checkpoint)
+        here.transport.serve_stream(OPTIMISER, self._serve)
+        here.transport.serve_stream(GRADIENT, self._serve_part)
+
+    async def _serve_part(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
+        """Send a part. Versions and parts for the leader go before the standby's copies: a round waits for them."""
+        if not self._here.rosters.may_learn(peer):
+            raise Unreachable("only learners get parts")
+        spare_s, is_first = MAX_YIELD_S, True
+        async for item in serve_part(self._here, body):
+            is_busy = self._here.now() < max(self._urgent_at, self._versions.uploads.last_at) + YIELD_S / 2
+            if peer == self._leadership.leader:
+                self._urgent_at = self._here.now()
+            elif is_busy and spare_s > 0 and not is_first:
+                spare_s -= YIELD_S
+                await asyncio.sleep(YIELD_S)
+            is_first = False
+            yield item
+
+    # -- the standby ------------------------------------------------------------------------------------------------
+
+    async def steps_since(self, held: Hash | None) -> tuple[tuple[StepInput, ...], Version | None]:
+        """Return the steps that lead to the head, () if they are not to be had, and a new checkpoint to begin with."""
+        copied, self.copied, head = self.copied, None, self._versions.head
+        recent = [manifest for _, manifest in itertools.islice(self._versions.history(), KEPT_STEPS)]
+        is_first = [each.parent == copied if copied else each.parent_id == held for each in recent]
+        missed, steps = recent[: is_first.index(True) + 1] if any(is_first) else [], ()
+        if self._leadership.stands_by() and all(manifest.parts for manifest in missed):
+            try:
+                steps = tuple([await self._step(manifest) for manifest in reversed(missed)])
+            except PeerError as error:
+                self._here.log.blame(error)
+        self._is_exact = bool(copied or not head.step or (steps and self._is_exact))
+        return steps, copied
+
+    async def _step(self, manifest: Manifest) -> StepInput:
+        here, versions = self._here, self._versions
+        groups = await self._helper.fetch(manifest.learner, manifest.group_ids)
+
+        async def parts_of(member: str) -> dict[Hash, str]:
+            holders = [*dict.fromkeys((member, manifest.learner))]
+            names = [part.part_hash for part in manifest.parts if part.member == member]
+            return {name: str(await download(here, versions, holders, manifest.parent_id, name)) for name in names}
+
+        pulls = [asyncio.create_task(parts_of(member)) for member in sorted({part.member for part in manifest.parts})]
+        try:
+            paths = {name: path for found in await asyncio.gather(*pulls) for name, path in found.items()}
+        finally:
+            await end_tasks(pulls)
+        files = tuple(PartFile(paths[part.part_hash], part.num_groups) for part in manifest.parts)
+        ages = tuple(tuple(versions.tree.age(manifest.parent_id, each) or 0 for each in one.versions) for one in groups)
+        ids, term, chances = manifest.group_ids, manifest.version.term, self._groups.chances(manifest.group_ids, groups)
+        return StepInput(groups, ids, ages, manifest.parent, term, manifest.rho_on, parts=files, chances=chances)
+
+    async def run(self) -> None:
+        """Copy the leader's checkpoint when this node stands by without its optimiser. Training goes on meanwhile."""
+        here, leadership, last, pause_s, until = self._here, self._leadership, "", ASK_S, 0.0
+        while True:
+            await asyncio.sleep(ASK_S)
+            leader = leadership.leader
+            if self._is_exact or self.copied or leader in ("", here.me) or not leadership.stands_by():
+                continue
+            if leader == last and here.now() < until:
+                continue
+            try:
+                async with asyncio.timeout(COPY_S):
+                    if not await self._copy(leader):
+                        continue
+            except (PeerError, OSError) as error:
+                here.log.info("can't copy the leader's optimiser", why=str(error)[:200] or "it takes too long")
+            last, pause_s = leader, 4 * pause_s if leader == last else ASK_S  # each copy costs the leader's uplink
+            until = here.now() + pause_s
+
+    async def _copy(self, leader: str) -> bool:
+        """Download the leader's checkpoint; return False while it has no recent one."""
+        here, max_bytes = self._here, SIZE * self._versions.max_bytes
+        if here.pause.disk_full or not (reply := await here.transport.call(leader, CHECKPOINT, b"")):
+            return False
+        told = codec.decode(reply, checkpoint_files.Manifest)
+        if self._versions.age_of(told.version) is None or told.version.step > self._versions.head.step:
+            return False  # the learner would make the steps up to a later checkpoint twice
+        data, manifest = checkpoint_files.paths_of(here.home.checkpoints, told.version)
+        items = here.transport.stream(leader, OPTIMISER, codec.encode(told.version), max_bytes=max_bytes)
+        data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        await receive(items, leader, told.data_hash, data)
+        await asyncio.to_thread(
+            manifest.write_bytes, msgspec.json.encode(msgspec.structs.replace(told, data=data.name))
+        )
+        await asyncio.to_thread(checkpoint_files.prune, data.parent)
+        self.copied = told.version
+        here.log.info("copied the leader's optimiser", version=str(told.version))
+        return True
+
+    # -- the leader -------------------------------------------------------------------------------------------------
+
+    def is_checkpoint_due(self) -> bool:
+        return self._is_asked or self._versions.head.step % self._here.recipe.learner.checkpoint_every == 0
+
+    def saved(self, version: Version) -> None:
+        self._saved, self._is_asked = version, False
+
+    def _gives_to(self, peer: str) -> bool:
+        is_fast = SIZE * self._versions.max_bytes <= COPY_S * (self._here.transport.uplink or math.inf)
+        return is_fast and self._here.offers_to_help and self._leadership.leads and peer in self._leadership.judges()
+
+    async def _on_checkpoint(self, peer: str, body: bytes) -> bytes:
+        """Answer with the manifest of a recent checkpoint, or with b"" and write one after the next step."""
+        if not self._gives_to(peer):
+            return b""
+        if self._saved is None or self._versions.age_of(self._saved) not in range(KEPT_STEPS // 2):
+            self._is_asked = True
+            return b""
+        try:
+            data = await asyncio.to_thread(
+                checkpoint_files.paths_of(self._here.home.checkpoints, self._saved)[1].read_bytes
+            )
+            return codec.encode(msgspec.json.decode(data, type=checkpoint_files.Manifest))
+        except (OSError, msgspec.MsgspecError):
+            raise Unreachable("the checkpoint can't be read") from None
+
+    def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
+        if not self._gives_to(peer):
+            raise Unreachable("only the standby gets the optimiser")
+        return send(self._here, checkpoint_files.paths_of(self._here.home.checkpoints, codec.decode(body, Version))[0])

@@ -1,0 +1,102 @@
+"""Take a recipe's data files from peers, so that an invite is enough where the founder made a data set for the swarm.
+
+In: a recipe that names files and their hashes, peers. Out: the files that this home lacks, in the swarm's own folder; a
+server for ours.
+
+Invariants: a file is kept only when its content has the recipe's hash. The user's own files stay as they are, also one with
+the same name.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from pathlib import Path
+
+from blake3 import blake3
+
+from p2prl.environments.rows import DATA_ENDINGS, data_hash, find_data
+from p2prl.errors import BadRecord, ConfigError, PeerError, Unreachable
+from p2prl.paths import Home
+from p2prl.peers.metered_transport import MeteredTransport
+from p2prl.peers.transport import MAX_ITEM_BYTES, Transport, closing
+from p2prl.recipe import Recipe, data_folders
+
+METHOD = "p2prl/data"
+MAX_FILE_BYTES = 2**28
+KIND = "dataset:"
+
+
+def missing(recipe: Recipe, home: Home) -> dict[str, str]:
+    """Return the hashes of the data files that this home lacks and peers can have, by name."""
+    return {name: wanted for name, wanted, path in _files(recipe, home) if path is None}
+
+
+def _files(recipe: Recipe, home: Home) -> Iterator[tuple[str, str, Path | None]]:
+    """Yield name, hash and place of each data file. A folder of files is not sent, and a file elsewhere is private."""
+    for member in (*recipe.environment.members, *recipe.eval.sets):
+        name, wanted = member.name.removeprefix(KIND), str(member.params.get("hash", ""))
+        if member.name == name or Path(name).name != name or Path(name).suffix not in DATA_ENDINGS or not wanted:
+            continue
+        try:
+            path = find_data(name, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
+            yield name, wanted, path if data_hash(path) == wanted else None
+        except ConfigError:  # there is none
+            yield name, wanted, None
+
+
+def serve_data(transport: Transport, recipe: Recipe, home: Home) -> None:
+    """Give the recipe's data files to members that ask for their hashes."""
+    files = {
+        wanted: path
+        for _, wanted, path in _files(recipe, home)
+        if path and path.is_file() and path.stat().st_size <= MAX_FILE_BYTES
+    }
+
+    async def answer(peer: str, body: bytes) -> AsyncIterator[bytes]:
+        path = files.get(body.hex())
+        if path is None:
+            raise Unreachable("this node has no such data file")
+        with path.open("rb") as file:
+            while block := await asyncio.to_thread(file.read, MAX_ITEM_BYTES):
+                yield block
+
+    transport.serve_stream(METHOD, answer)
+
+
+async def take_data(
+    recipe: Recipe,
+    home: Home,
+    transport: MeteredTransport,
+    peers: Sequence[str],
+    blame: Callable[[PeerError], None],
+    say: Callable[[str], None],
+) -> None:
+    """Download what is missing from the first peer that has it. The environment says what it lacks after that."""
+    folder = home.of(recipe.swarm_id).data
+    for name, wanted in missing(recipe, home).items():
+        for peer in peers:
+            try:
+                num_bytes = await _take(transport, peer, wanted, folder / name)
+                say(f"the data file {name} came from a peer ({num_bytes / 1e3:,.0f} kB)")
+                break
+            except PeerError as error:
+                error.peer = error.peer or peer
+                blame(error)
+
+
+async def _take(transport: MeteredTransport, peer: str, wanted: str, path: Path) -> int:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    staged, digest = path.with_name(f".{path.name}.part"), blake3()
+    try:
+        with staged.open("wb") as file:
+            stream = transport.stream(peer, METHOD, bytes.fromhex(wanted), max_bytes=MAX_FILE_BYTES)
+            async with closing(stream) as items:
+                async for item in items:
+                    digest.update(item)
+                    file.write(item)
+            num_bytes = file.tell()
+        if digest.hexdigest() != wanted:
+            raise BadRecord(f"sent another file than {path.name}", peer=peer)
+        staged.replace(path)
+        return num_bytes
+    finally:
+        staged.unlink(missing_ok=True)

@@ -1,0 +1,32 @@
+"""Penalties that a recipe can add to any objective: the distance from the base model, and entropy below a floor.
+
+In: a prepared batch, log-probs [B, T]. Out: a term for each token [B, T], which the caller averages as its objective does.
+
+Invariants: a term depends on its own token alone, so that parts of a batch add up. On fresh answers its expected gradient
+is that of the exact penalty over the whole vocabulary. Stale tokens weigh their importance ratio, at most MAX_RATIO.
+"""
+
+import torch
+from torch import Tensor
+
+from p2prl.objectives.batch import Batch, token_ratio
+
+MAX_RATIO = 2.0
+
+
+def base_kl(batch: Batch, logp: Tensor) -> Tensor:
+    """r (p - b)^2 / 2, for KL(policy || base): the estimator k2, whose gradient is unbiased and has no exponential."""
+    assert batch.base_logp is not None
+    return _weight(batch, logp) * (logp - batch.base_logp).square() / 2
+
+
+def entropy_gap(batch: Batch, logp: Tensor, floor: float) -> Tensor:
+    """r max(0, floor - H), with the gradient (p + H) dp for -dH, so that no logits are kept for the backward pass."""
+    assert batch.entropy is not None
+    held = logp.detach()
+    gap = floor - batch.entropy + (held + batch.entropy) * (logp - held)
+    return _weight(batch, logp) * (batch.entropy < floor) * gap
+
+
+def _weight(batch: Batch, logp: Tensor) -> Tensor:
+    return torch.where(batch.mask, token_ratio(batch, logp.detach()).clamp(max=MAX_RATIO), 0.0)

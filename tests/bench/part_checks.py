@@ -1,0 +1,91 @@
+"""How often the check of a part errs: on honest parts in another precision, and on lies.
+
+    python -m tests.bench.part_checks RECIPE ENGINE:DTYPE NUM_LOTS [MOST_GROUPS]
+
+In: groups that an engine draws as in a node. Out: a JSON line with the parts that failed and the parts that were tried.
+
+The leader computes in float32, one version after the engine's. Honest members compute in bfloat16, which differs more than
+two machines do that follow one recipe. Lots are small, the hardest case, and only those with a gradient count. Under
+"float32" are the narrower limits of such recipes, with an honest member whose passes have another size.
+"""
+
+import itertools
+import json
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import replace
+
+import torch
+
+from p2prl.learner.gradient_parts import Part
+from p2prl.learner.part_check import difference
+from p2prl.learner.policy import Policy
+from p2prl.learner.sparse_gradient import thin
+from p2prl.learner.step import apply_part
+from p2prl.objectives.ess import EssState
+from p2prl.paths import Home
+from p2prl.recipe import Recipe, find
+from p2prl.records import Group
+from p2prl.step_records import StepInput
+from tests.bench.draw_engines import engine_of
+from tests.bench.thinning_run import gradient
+
+LIES_EVERY = 11  # lots
+
+
+def draw(recipe: Recipe, engine: str, num: int) -> list[Group]:
+    found, size = [], recipe.learner.groups_per_step
+    firsts = itertools.count(0, size)
+    with engine_of(recipe, engine) as sampler:
+        while len(found) < num:
+            first = next(firsts)
+            groups = (group for group, _ in sampler.draw(range(first, first + size), first))
+            found += [group for group in groups if len({each.reward for each in group.trajectories}) > 1]
+    return found
+
+
+def lies(part: Part, half: Part, old: Part, other: Part) -> Iterator[tuple[str, Part]]:
+    yield "zeros", replace(part, gradient=[0 * value for value in part.gradient])
+    yield "noise", replace(part, gradient=[value * torch.randn_like(value) for value in part.gradient])
+    yield "flipped sign", replace(part, gradient=[-value for value in part.gradient])
+    if part.num_groups > 1:
+        yield "half the work", replace(part, gradient=half.gradient)
+    yield "old parent", old
+    yield "another part", replace(part, gradient=other.gradient)
+    yield "false sample size", replace(part, ess_weights=EssState(0.0, 1.0, 1.0, part.num_answers))
+    yield "false log ratios", replace(part, log_ratios=tuple((n, x + 2.0 * (n == 0)) for n, x in part.log_ratios))
+
+
+def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[str, list[bool]]:
+    sizes, models = [1 + number % most for number in range(num_lots)], Home.locate().models
+    groups = draw(recipe, engine, sum(sizes) + most)
+    narrow = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"compute": "bfloat16"})})
+    small = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"micro_batch_tokens": 96})})
+    leader, old, member = (Policy.load(each, models) for each in (recipe, recipe, narrow))
+
+    def part_of(policy: Policy, lot: list[Group], recipe: Recipe = recipe) -> Part:
+        part = gradient(policy, StepInput(tuple(lot), (), ((1,),) * len(lot), policy.version, 1, 1.0), recipe)
+        thin(part.gradient, recipe.learner.part_share, recipe.learner.part_bits)
+        return part
+
+    apply_part(leader, last := part_of(leader, groups[-most:]), recipe, 1.0)
+    member.module.load_state_dict(leader.module.state_dict())
+    failed = defaultdict(list)
+    for number, (size, end) in enumerate(zip(sizes, itertools.accumulate(sizes), strict=True)):
+        mine = part_of(leader, lot := groups[end - size : end])
+        if any(value.any() for value in mine.gradient):
+            failed["honest"].append(bool(difference(part_of(member, lot), mine)))
+            failed["honest, float32"].append(bool(difference(part_of(leader, lot, small), mine, True)))
+            if number % LIES_EVERY == 1:
+                for name, lie in lies(mine, part_of(leader, lot[: max(1, size // 2)]), part_of(old, lot), last):
+                    failed[name].append(bool(difference(lie, mine)))
+                    failed[f"{name}, float32"].append(bool(difference(lie, mine, True)))
+            last = mine
+    return failed
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    found = measure(find(sys.argv[1])[0], sys.argv[2], *map(int, sys.argv[3:]))
+    print(json.dumps({"run": sys.argv[1:]} | {name: [sum(each), len(each)] for name, each in found.items()}))

@@ -1,0 +1,37 @@
+"""The README's plot, from the raw runs in docs/: `python -m tests.bench.readme_plot`."""
+
+from pathlib import Path
+from statistics import fmean
+
+from matplotlib.figure import Figure
+
+from tests.bench.report import read_lines
+from tests.bench.staleness import Run
+
+DOCS = Path(__file__).parents[2] / "docs"
+AGES = (0, 4, 32, 64, 256)
+LINES = {  # by objective: label, colour, style
+    "gepo_vcpo": ("p2prl", "C0", "o-"),
+    "grpo:learning_rate=1e-4": ("GRPO", "C1", "s-"),
+    "gepo_vcpo:near=0.02:versions=300": ("p2prl with near, falling rate", "C9", "^"),
+    "trl:linear:0.0003": ("TRL, falling rate", "C2", "D"),
+}
+
+
+def main() -> None:
+    runs, figure = read_lines(DOCS / "staleness-runs.jsonl", Run), Figure(figsize=(9, 3.4), layout="constrained")
+    for axes, task in zip(figure.subplots(1, 2), ("addition", "sort-digits"), strict=True):
+        for objective, (label, color, style) in LINES.items():
+            mine = [run for run in runs if (run.recipe, run.objective) == (task, objective) and run.age in AGES]
+            ages = sorted({run.age for run in mine})
+            means = [fmean(run.reward_final for run in mine if run.age == age) for age in ages]
+            axes.plot([*map(AGES.index, ages)], means, style, color=color, label=label)
+            axes.scatter([AGES.index(run.age) for run in mine], [run.reward_final for run in mine], 8, color, alpha=0.4)
+        axes.set_xticks(range(len(AGES)), [*map(str, AGES)])
+        axes.set(title=f"{task}, tiny model", xlabel="age of the answers, in versions", ylabel="final held-out reward")
+    figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)
+    figure.savefig(DOCS / "staleness.png", dpi=110)
+
+
+if __name__ == "__main__":
+    main()

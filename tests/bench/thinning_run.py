@@ -1,0 +1,89 @@
+"""One run of `bin/bench thinning`.
+
+All runs are in this process, on groups that are one version old. Gradients, parts and steps are the node's own code. In
+the arms "killed" the standby takes over every KILL_EVERY versions.
+"""
+
+import statistics
+from pathlib import Path
+
+import msgspec
+import torch
+
+from p2prl import codec
+from p2prl.learner import checkpoint, messages, part_file
+from p2prl.learner.collate import collate
+from p2prl.learner.committee import lot_of
+from p2prl.learner.gradient_parts import Part
+from p2prl.learner.learner import Learner
+from p2prl.learner.policy import Policy
+from p2prl.learner.step import apply_part, compute_part
+from p2prl.learner.version_files import Folders
+from p2prl.recipe import Recipe
+from p2prl.records import Version
+from p2prl.step_records import PartFile, StepInput
+from tests.bench.sampler import Sampler
+
+NUM_LOTS = 4
+KILL_EVERY, COPY_AT = 20, 15  # versions
+
+
+def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int, models: Path, folder: Path) -> dict:
+    """Train, and return the rewards with the size of the largest part."""
+    torch.set_num_threads(1)
+    sampler, policy = Sampler(recipe, models, seed), Policy.load(recipe, models)
+    weights, size = folder / "weights.safetensors", recipe.learner.groups_per_step
+    # The same gradient in less time: groups without advantages get no backward pass.
+    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"fill_step": True})})
+    policy.write_weights(weights)
+    sampler.load(weights, policy.version)
+    rho_on, rewards, part_bytes, steps = 0.0, [], 0, []
+    for number in range(num_versions):
+        groups = tuple(group for group, _ in sampler.draw(range(number * size, (number + 1) * size), number))
+        sampler.load(weights, policy.version)
+        ids = tuple(codec.content_hash(codec.encode(group)) for group in groups)
+        step = StepInput(groups, ids, ((min(number, 1),),) * size, policy.version, 1, rho_on)
+        if arm.startswith("one"):
+            part = gradient(policy, step, recipe)
+        else:
+            step = _with_parts(policy, step, recipe, folder)
+            steps.append(step)
+            part = part_file.merge_files(policy, step, recipe.learner)
+            part_bytes = max(part_bytes, *(Path(each.path).stat().st_size for each in step.parts))
+        rho_on = apply_part(policy, part, recipe, rho_on).rho_on
+        policy.version = Version(1, number + 1, policy.write_weights(weights))
+        rewards.append(round(statistics.fmean(each.reward for group in groups for each in group.trajectories), 3))
+        if arm.endswith("killed") and number % KILL_EVERY == KILL_EVERY - 1:
+            policy = _next_leader(policy, steps, recipe, models, weights)
+        if arm == "thinned-killed" and number % KILL_EVERY == COPY_AT:
+            checkpoint.save(policy, folder / "checkpoints", 0.0)
+            steps = []
+    sampler.load(weights, policy.version)
+    share = part_bytes / weights.stat().st_size
+    return {"held_out": sampler.reward(num_prompts), "part_share": round(share, 5), "training": rewards}
+
+
+def _next_leader(dead: Policy, steps: list[StepInput], recipe: Recipe, models: Path, weights: Path) -> Policy:
+    """Return the standby's policy. It has the published version, and in a committee a checkpoint and the steps since."""
+    policy, folder = Policy.load(recipe, models), weights.parent
+    follow = messages.Follow(0, str(weights), dead.version, tuple(steps), steps[0].parent if steps else None)
+    Learner(recipe, policy, Folders(folder, folder), folder / "checkpoints").handle(follow)
+    return policy
+
+
+def gradient(policy: Policy, lot: StepInput, recipe: Recipe) -> Part:
+    return compute_part(policy, collate(lot, recipe.learner.max_age), recipe)
+
+
+def _with_parts(policy: Policy, step: StepInput, recipe: Recipe, folder: Path) -> StepInput:
+    size, files = len(step.groups) // NUM_LOTS, []
+    for first in range(0, len(step.groups), size):
+        lot = lot_of(step, step.group_ids[first : first + size])
+        part_file.write(
+            path := folder / f"{step.parent.step % KILL_EVERY}-{first}",
+            gradient(policy, lot, recipe),
+            lot,
+            recipe.learner,
+        )
+        files.append(PartFile(str(path), len(lot.groups)))
+    return msgspec.structs.replace(step, parts=tuple(files))

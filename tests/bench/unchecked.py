@@ -1,0 +1,26 @@
+"""Start a node that checks nothing that peers send, to measure what the checks cost: see `checked_swarm`."""
+
+from collections.abc import Sequence
+
+from p2prl import codec
+from p2prl.cli.main import main
+from p2prl.environments.client import EnvironmentClient
+from p2prl.environments.messages import Judgement
+from p2prl.groups import admission
+from p2prl.recipe_sections import SamplingSection
+from p2prl.records import Group
+
+
+async def believe(client: EnvironmentClient, groups: Sequence[Group]) -> tuple[Judgement, ...]:
+    return tuple(
+        Judgement(True, tuple(each.reward for each in group.trajectories), ("",) * len(group.trajectories))
+        for group in groups
+    )
+
+
+if __name__ == "__main__":
+    codec.verify = lambda *given: True
+    admission.examine = lambda *given: ""
+    EnvironmentClient.judge = believe  # pyright: ignore[reportAttributeAccessIssue]
+    SamplingSection.is_dictated = property(lambda section: False)  # pyright: ignore[reportAttributeAccessIssue]
+    main()

@@ -1,0 +1,67 @@
+"""A committee of real nodes: all members hang, then die, then the leader does. No group is lost or trained on twice."""
+
+import time
+
+import psutil
+import pytest
+
+from p2prl import recipe
+from p2prl.cli.demo import with_committee
+from tests.e2e.test_chaos import address, agree, check_chains
+
+
+def goes_on(node, after: str) -> None:
+    """Wait for two more versions, and print how long each took, which depends on the machine."""
+    step, began = node.step(), time.monotonic()
+    for more in (1, 2):
+        node.wait(lambda more=more: node.step() >= step + more, f"version after {after}")
+        print(f"{after}: version {step + more} after {time.monotonic() - began:.1f} s")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_committee_outlives_all_of_its_learners(make_node, wait_gone, tmp_path) -> None:
+    path = tmp_path / "three.toml"
+    path.write_text(with_committee(recipe.find("addition")[1], 3))
+    leader = make_node("leader").start(recipe=str(path))
+    leader.wait(leader.step, "first version")
+    members = [make_node(name).start("--join", address(leader), recipe=str(path)) for name in ("one", "other")]
+    leader.wait(lambda: len(leader.status().get("training", {}).get("learners", ())) == 3, "parts of three learners")
+    goes_on(leader, "nothing")
+
+    hanging = [each for node in members for each in (psutil.Process(node.process.pid), *node.descendants())]
+    try:
+        for process in hanging:
+            process.suspend()
+        goes_on(leader, "all members hang")
+    finally:
+        for process in hanging:
+            process.resume()
+    goes_on(leader, "they are back")
+    left = [child for node in members for child in node.kill()]
+    goes_on(leader, "all members die")
+
+    def num_copies() -> int:
+        return sum(node.log.count("copied the leader's optimiser") for node in members)
+
+    before, step = num_copies(), leader.step()
+    for node in members:
+        node.start("--join", address(leader), recipe=str(path))
+    leader.wait(lambda: num_copies() > before and agree(members, step), "standby with the optimiser")
+    goes_on(leader, "they are back")
+    left += leader.kill()
+    goes_on(members[0], "the leader dies")
+
+    newest = members[0].step()
+    members[0].wait(lambda: agree(members, newest + 2), "one leader")
+    for node in members:
+        left += node.descendants()
+        assert node.end() == 0
+    wait_gone(left)
+    check_chains(members, newest, dead=[leader])
+    assert not [
+        text
+        for node in (leader, *members)
+        for text in ("can't be used", "can't be repeated", "corrupt")
+        if text in node.log
+    ]

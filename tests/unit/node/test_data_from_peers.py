@@ -1,0 +1,75 @@
+"""An invite is enough for a swarm whose founder made the data set: members pass it on."""
+
+from pathlib import Path
+
+import pytest
+
+from p2prl.clock import SystemClock
+from p2prl.environments.rows import data_hash
+from p2prl.node.data_from_peers import missing, serve_data
+from p2prl.node.model_from_peers import take_from_peers
+from p2prl.paths import Home
+from p2prl.peers.metered_transport import MeteredTransport
+from p2prl.recipe import Recipe, data_folders
+from tests.unit.version_nodes import Swarm
+
+TEXT = '{"question": "capital of France?", "answer": "Paris"}\n'
+
+
+@pytest.fixture
+def swarm(tmp_path: Path):
+    swarm = Swarm(tmp_path / "swarm")
+    yield swarm
+    swarm.close()
+
+
+def home_with(folder: Path, text: str = "") -> Home:
+    home = Home.locate(folder)
+    home.create()
+    if text:
+        home.datasets.mkdir()
+        (home.datasets / "capitals.jsonl").write_text(text)
+    return home
+
+
+def recipe_for(swarm: Swarm, digest: str, name: str = "dataset:capitals.jsonl") -> Recipe:
+    section = swarm.recipe.environment.model_copy(update={"name": name, "params": {"hash": digest}})
+    return swarm.recipe.model_copy(update={"environment": section})
+
+
+async def join(swarm: Swarm, recipe: Recipe, home: Home) -> list[str]:
+    said: list[str] = []
+    guest = MeteredTransport(swarm.network.transport("guest"), SystemClock())
+    await take_from_peers(recipe, home, guest, list(swarm.learner.here.transport.addresses()), said.append)
+    return said
+
+
+async def test_the_file_comes_and_the_users_own_of_that_name_stays(swarm: Swarm, tmp_path: Path) -> None:
+    founder, guest = home_with(tmp_path / "founder", TEXT), home_with(tmp_path / "guest", "{}\n")
+    recipe = recipe_for(swarm, data_hash(founder.datasets / "capitals.jsonl"))
+    await swarm.learner.here.transport.start()
+    serve_data(swarm.learner.here.transport, recipe, founder)
+    assert not missing(recipe, founder) and [*missing(recipe, guest)] == ["capitals.jsonl"]
+    (line,) = await join(swarm, recipe, guest)
+    assert line == "the data file capitals.jsonl came from a peer (0 kB)"
+    assert not missing(recipe, guest) and (guest.datasets / "capitals.jsonl").read_text() == "{}\n"
+    first, *_ = data_folders((guest.of(recipe.swarm_id).data, guest.datasets))
+    assert [file.read_text() for file in first.iterdir()] == [TEXT]
+
+
+async def test_another_file_than_the_recipes_is_not_kept(swarm: Swarm, tmp_path: Path) -> None:
+    founder, guest = home_with(tmp_path / "founder", TEXT), home_with(tmp_path / "guest")
+    recipe = recipe_for(swarm, data_hash(founder.datasets / "capitals.jsonl"))
+    await swarm.learner.here.transport.start()
+    serve_data(swarm.learner.here.transport, recipe, founder)
+    (founder.datasets / "capitals.jsonl").write_text("changed since")
+    (line,) = await join(swarm, recipe, guest)
+    assert line.endswith("sent another file than capitals.jsonl")
+    assert missing(recipe, guest) and not [*guest.of(recipe.swarm_id).data.iterdir()]
+
+
+@pytest.mark.parametrize(
+    "name", ["dataset:/home/me/private.jsonl", "dataset:../identity.key", "dataset:saved", "addition"]
+)
+def test_a_recipe_asks_for_no_other_file(swarm: Swarm, tmp_path: Path, name: str) -> None:
+    assert not missing(recipe_for(swarm, "00" * 32, name), home_with(tmp_path / "home"))

@@ -1,0 +1,80 @@
+"""Whole nodes of a committee in virtual time: deaths, a change of leader, strangers, liars."""
+
+import itertools
+from typing import Any
+
+import async_solipsism
+import pytest
+
+from p2prl.learner.seats import PROBATION
+from tests.sim.invariants import broken
+from tests.sim.memory_transport import Conditions
+from tests.sim.scenarios import LEADER, Event, Kill, Learning, Pace, Restart, Scenario, Silence
+from tests.sim.swarm import run
+from tests.sim.trace import Trace
+
+SPEEDS = (1.0, 0.6, 0.6, 0.6)  # node 0 leads first
+PACE = Pace(speeds=SPEEDS, lot_group_s=0.5, step_s=0.3)
+
+
+def four(
+    duration_s: float, *events: Event, pace: Pace = PACE, size: int = 4, members: Any = "roster", **more: Any
+) -> Trace:
+    learning = Learning(max_in_flight=16, committee=size, members=members, longest_wait_s=30.0)
+    trace = run(
+        Scenario(4, duration_s, 1, events=events, pace=pace, learning=learning, **more), async_solipsism.EventLoop
+    )
+    assert broken(trace) == ()
+    return trace
+
+
+def gaps(trace: Trace, since: float) -> list[float]:
+    return [after.at - before.at for before, after in itertools.pairwise(trace.chain) if after.at > since]
+
+
+def learners(trace: Trace, since: float = 0.0) -> set[int]:
+    return {node for step in trace.chain if step.at > since for node in step.shares}
+
+
+@pytest.mark.parametrize("event", [Kill(30.0, 2), Silence(30.0, 2, 100.0)], ids=["killed", "hangs"])
+def test_a_member_that_falls_costs_a_lot_and_five_seconds(event: Event) -> None:
+    trace = four(45.0, event)
+    usual_s, lot_s = min(gaps(trace, 20.0)), 3 * PACE.lot_group_s / SPEEDS[2]
+    assert usual_s < 16 * PACE.lot_group_s / 1.5
+    assert max(gaps(trace, 30.0)) <= usual_s + lot_s + 5
+    assert learners(trace) == {0, 1, 2, 3} and learners(trace, 36.0) == {0, 1, 3}
+
+
+def test_all_members_die_at_once_and_come_back() -> None:
+    events = [kind(at, node) for kind, at in ((Kill, 20.0), (Restart, 25.0)) for node in (1, 2, 3)]
+    trace = four(65.0, *events, conditions=Conditions(loss=0.03))
+    assert learners(trace, 45.0) == {0, 1, 2, 3}
+
+
+def test_each_next_leader_has_the_optimiser_and_uses_finished_parts() -> None:
+    trace = four(75.0, Kill(30.0, LEADER), Kill(58.0, LEADER))
+    assert len({step.learner for step in trace.chain}) == 3  # the third was no standby at first
+    assert [step.optimiser_steps for step in trace.chain] == [step.step for step in trace.chain]
+    first = next(step for step in trace.chain if step.learner)
+    assert first.at < 30.0 + 15 and sum(at < 30.0 for at in first.parts_begun) >= 2
+
+
+@pytest.mark.parametrize(("members", "wanted"), [("roster", {0, 1}), ("any", {0, 1, 2, 3})])
+def test_strangers_compute_parts_where_the_recipe_lets_them(members: str, wanted: set[int]) -> None:
+    trace = four(48.0 if members == "any" else 28.0, members=members, num_learners=2)
+    assert learners(trace) == wanted
+    for stranger in wanted - {0, 1}:
+        checks = [checked for step in trace.chain for node, checked in step.parts if node == stranger]
+        assert len(checks) > 2 and all(checks[:PROBATION])
+
+
+def test_a_liar_is_in_no_version_and_loses_its_seat() -> None:
+    trace = four(35.0, pace=Pace(speeds=(2.0, 1.0, 0.5, 0.2), liars=(1,)), size=2)
+    assert learners(trace) == {0, 2}
+
+
+@pytest.mark.parametrize(("generate_s", "wanted"), [(0.1, {0, 1, 2, 3}), (12.0, {0})], ids=["piling up", "starving"])
+def test_members_with_one_gpu_learn_only_while_groups_wait(generate_s: float, wanted: set[int]) -> None:
+    pace = Pace(speeds=SPEEDS, generate_s=generate_s, has_gpu=True)
+    trace = four(400.0, pace=pace, num_versions=7)
+    assert learners(trace, trace.chain[-3].at) == wanted
