@@ -17,7 +17,7 @@ from p2prl.events import TYPES, Ring
 from p2prl.groups import answers, exchange, verdicts
 from p2prl.groups.admission import REASONS
 from p2prl.leadership import second_opinion
-from p2prl.learner import lot_messages
+from p2prl.learner import lent_audits, lot_messages
 from p2prl.node import swarm_news
 from p2prl.peers import cards
 from p2prl.peers import loop as peers_loop
@@ -61,6 +61,7 @@ def wire_records() -> list[type[msgspec.Struct]]:
         messages,
         credit,
         lot_messages,
+        lent_audits,
         second_opinion,
         evaluator,
     )

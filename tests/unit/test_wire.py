@@ -14,6 +14,7 @@ import pytest
 from p2prl import codec
 from p2prl.leadership.second_opinion import Opinion
 from p2prl.records import Announcement, GroupHeader, Lease, PeerInfo, Roster, RosterLearner, Vote, VoteRequest
+from p2prl.versions.chain_check import ChainCheckpoint
 from p2prl.versions.credit import Receipt
 from tests import factories
 from tests.architecture.surface import wire_records
@@ -31,6 +32,7 @@ def sealed() -> dict[str, msgspec.Struct]:
     return {
         "Announcement": Announcement(me, (header,)),
         "Card": factories.card(),
+        "ChainCheckpoint": ChainCheckpoint(bytes(range(32)), 64, bytes(32)),
         "Group": factories.group(0, 7),
         "Lease": Lease(3, me, 17, version(5), bytes(range(32)), 900, 160),
         "Manifest": factories.manifest(),

@@ -109,9 +109,10 @@ async def make_loop(
     write: Write = write_line,
     draws: str = "free",
     sets: tuple[str, ...] = (),
+    groups_per_step: int = 32,
 ) -> tuple[RolloutLoop, Parts]:
     recipe, _ = find("addition")
-    learner = recipe.learner.model_copy(update={"max_in_flight": max_in_flight})
+    learner = recipe.learner.model_copy(update={"max_in_flight": max_in_flight, "groups_per_step": groups_per_step})
     sampling = recipe.sampling.model_copy(update={"draws": draws})
     rule = recipe.eval.model_copy(update={"sets": tuple(MixMember(name=name) for name in sets)})
     recipe = recipe.model_copy(update={"learner": learner, "sampling": sampling, "eval": rule})
@@ -165,7 +166,9 @@ async def test_short_batches_overlap_and_never_more_groups_wait_than_may(tmp_pat
 
 async def test_a_node_rests_while_the_learner_has_enough(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=64)
+    loop, parts = await make_loop(
+        tmp_path, engine, max_in_flight=64, groups_per_step=1
+    )  # a step's share is always allowed
     parts.leadership.allow(Allowance(proven=1.0, new=0.01))
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
