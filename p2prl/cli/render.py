@@ -109,7 +109,8 @@ def status_text(status: Status, now: datetime) -> str:
                  + ("; this node leads the training" if swarm.role == "leader" else ""),
         "model": (f"version {policy.version} ({f'{policy.behind} behind' if policy.behind else 'up to date'})"
                   if policy.version else "none writes answers here")
-                 + f"; the swarm's newest is {swarm.policy_version or '-'}",
+                 + f"; the swarm's newest is {swarm.policy_version or '-'}"
+                 + (f", a change of {size(delta)}" if (delta := training.last.get("delta_bytes", 0)) > 0 else ""),
         "training": f"{_count(training.step, 'step')} on {_count(training.num_groups, 'group')} of answers; "
                     f"{training.buffered} more are waiting" + next_step,
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",

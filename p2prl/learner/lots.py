@@ -24,6 +24,9 @@ LOT_SENDS = (
     12  # on slow ones it may take so many times as long as sending a part, whose size does not depend on the lot
 )
 LATE = 4  # a learner that computes for longer than expected is taken to need so many times its delay more
+GRACE = (
+    0.1  # of a lot's time, is no delay: estimates are hopeful, and the round waits for a copy that the leader begins
+)
 HOPE = 0.95  # shortens the times of a learner that was too slow for a round, so that it is tried again
 SOON_S = 2.0  # after a round's start: shorter times are mostly chance, so all that deliver by then get equal shares
 MIN_S = 1e-3
@@ -96,7 +99,7 @@ class Lots:
         """Return a lot for an idle learner, or (). It gets a lot again until it offers the part: replies can be lost."""
         pace, held = self._paces.setdefault(peer, Pace()), dict(self._held(peer))
         if peer not in self._asked:
-            pace.join_s = _mean(pace.join_s, now - self._began)
+            pace.join_s = _estimate(pace.join_s, now - self._began)
         self._asked[peer] = now
         if again := next((lot for lot, work in held.items() if peer not in work.offered), ()):
             return again
@@ -115,7 +118,7 @@ class Lots:
             return False
         work.offered[peer], pace = now, self._paces[peer]
         if not work.is_inherited:
-            pace.token_s = _mean(pace.token_s, max(now - work.begun[peer], MIN_S) / work.num_tokens)
+            pace.token_s = _estimate(pace.token_s, max(now - work.begun[peer], MIN_S) / work.num_tokens)
         return True
 
     def arrive(self, peer: str, lot: GroupIds, now: float) -> bool:
@@ -193,8 +196,9 @@ class Lots:
         pace = self._paces[peer]
         if peer in work.offered:
             return abs(work.offered[peer] + pace.send_s - now)
-        left_s = work.begun[peer] + pace.token_s * work.num_tokens - now
-        return max(left_s, -LATE * left_s) + pace.send_s
+        work_s = pace.token_s * work.num_tokens
+        left_s = work.begun[peer] + work_s - now
+        return max(left_s, 0.0, -LATE * (left_s + GRACE * work_s)) + pace.send_s
 
     def _copy(self, peer: str, now: float) -> GroupIds:
         """Give the lot that would be done last of those that the peer can deliver sooner."""
@@ -207,6 +211,11 @@ class Lots:
         if lot := max(late, key=late.__getitem__, default=()):
             self.lots[lot].begun[peer] = now
         return lot
+
+
+def _estimate(known: float, measured: float) -> float:
+    """Return a time that rises at once and falls slowly: all wait for a learner that is later than planned."""
+    return max(measured, _mean(known, measured))
 
 
 def _mean(known: float, measured: float) -> float:

@@ -127,12 +127,15 @@ def simulated(model: Model, size: int, mbit: int, num_versions: int) -> float:
 
 @click.command()
 @click.option("--simulate", default=0, metavar="VERSIONS", help="Also run whole nodes for so many versions: minutes.")
-def learners(simulate: int) -> None:
+@click.option("--size", "sizes", multiple=True, type=click.IntRange(1, 16), default=SIZES, help="Numbers of learners.")
+@click.option("--model", "name", type=click.Choice([model.name for model in MODELS]), help="Only this model.")
+@click.option("--mbit", "lines", multiple=True, type=click.IntRange(1), default=LINES, help="Uplinks in Mbit/s.")
+def learners(simulate: int, sizes: tuple[int, ...], name: str | None, lines: tuple[int, ...]) -> None:
     """Find how many versions an hour 1 to 16 learners make."""
-    cases = list(itertools.product(MODELS, LINES))
+    cases = list(itertools.product((model for model in MODELS if name in (None, model.name)), lines))
     click.echo("| learners | " + " | ".join(f"{model.name}, {mbit} Mbit/s" for model, mbit in cases) + " |")
     click.echo("|---:|" + "---:|" * len(cases))
-    for size in SIZES:
+    for size in sizes:
         row = [
             f"{modelled(model, (SPEEDS * size)[:size], mbit):.1f}"
             + (f" / {simulated(model, size, mbit, simulate):.1f}" if simulate else "")

@@ -13,7 +13,7 @@ import click
 
 from p2prl.recipe import find
 
-ARMS = ("one", "thinned", "one-killed", "thinned-killed")
+ARMS = ("one", "thinned", "one-killed", "thinned-killed", "thinned, same rate")
 
 
 @click.command()

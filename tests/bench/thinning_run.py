@@ -1,10 +1,12 @@
 """One run of `bin/bench thinning`.
 
 All runs are in this process, on groups that are one version old. Gradients, parts and steps are the node's own code. In
-the arms "killed" the standby takes over every KILL_EVERY versions.
+the arms "killed" the standby takes over every KILL_EVERY versions. "same rate" is without `thinned_factor`.
 """
 
+import math
 import statistics
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -29,7 +31,7 @@ KILL_EVERY, COPY_AT = 20, 15  # versions
 
 
 def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int, models: Path, folder: Path) -> dict:
-    """Train, and return the rewards with the size of the largest part."""
+    """Train, and return the rewards with the size of the largest part and the distance that the weights have moved."""
     torch.set_num_threads(1)
     sampler, policy = Sampler(recipe, models, seed), Policy.load(recipe, models)
     weights, size = folder / "weights.safetensors", recipe.learner.groups_per_step
@@ -50,6 +52,8 @@ def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int
             steps.append(step)
             part = part_file.merge_files(policy, step, recipe.learner)
             part_bytes = max(part_bytes, *(Path(each.path).stat().st_size for each in step.parts))
+        if arm.endswith("same rate"):
+            part = replace(part, share=1.0)
         rho_on = apply_part(policy, part, recipe, rho_on).rho_on
         policy.version = Version(1, number + 1, policy.write_weights(weights))
         rewards.append(round(statistics.fmean(each.reward for group in groups for each in group.trajectories), 3))
@@ -60,7 +64,10 @@ def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int
             steps = []
     sampler.load(weights, policy.version)
     share = part_bytes / weights.stat().st_size
-    return {"held_out": sampler.reward(num_prompts), "part_share": round(share, 5), "training": rewards}
+    pairs = zip(policy.trained, Policy.load(recipe, models).trained, strict=True)
+    moved = math.hypot(*(torch.dist(now.float(), first.float()).item() for now, first in pairs))
+    found = {"held_out": sampler.reward(num_prompts), "part_share": round(share, 5), "moved": round(moved, 4)}
+    return found | {"training": rewards}
 
 
 def _next_leader(dead: Policy, steps: list[StepInput], recipe: Recipe, models: Path, weights: Path) -> Policy:

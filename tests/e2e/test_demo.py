@@ -54,6 +54,17 @@ def test_a_swarm_survives_its_leader(folder: Path, marked) -> None:
     assert terms[1:] == [second] * 2, "the killed node may still be starting when the reward is reached"
 
 
+@pytest.mark.long
+def test_three_learners_survive_their_leader_and_a_member(folder: Path, marked) -> None:
+    process = demo("--learners", "3", "--kill-leader-at", "5", "--kill-member-at", "12", folder=folder)
+    output, messages = process.communicate(timeout=700)
+    assert process.returncode == 0, messages[-3000:]
+    print(line := output.splitlines()[-1])
+    summary = json.loads(line)
+    assert sum(row["parts"] > 0 for row in summary["learners"].values()) >= 3
+    assert summary["reward_last"] >= 0.9 and len(summary["terms"]) > 1 and summary["member_death_s"] > 0
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGKILL])
 def test_the_nodes_end_with_the_demo_however_it_ends(folder: Path, marked, number: signal.Signals) -> None:
     process = demo("--nodes", "2", folder=folder)

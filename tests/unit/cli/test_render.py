@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from p2prl import typed
 from p2prl.cli.main import COMMANDS
 from p2prl.cli.render import fold, peers_text, plain, size, span, status_text, table
-from p2prl.status import HealthItem, NodeStatus, PeerRow, Status
+from p2prl.status import HealthItem, NodeStatus, PeerRow, Status, TrainingStatus
+from p2prl.step_records import LearnerRow
 from p2prl.typed import as_typed
 
 WORDS = st.text(max_size=30)
@@ -23,6 +24,13 @@ def test_no_control_character_reaches_the_terminal(name: str, role: str, message
         Status(node=NodeStatus(name=name), health=(HealthItem(message=message, fix=role),)), datetime.now(UTC)
     )
     assert text.replace("\n", "").isprintable()
+
+
+def test_the_status_says_what_a_version_weighs_and_who_computed_it() -> None:
+    rows = {"a": LearnerRow(24, 0.75, 1440, 8, 1), "leads alone": LearnerRow(8, 0.25)}
+    text = status_text(Status(training=TrainingStatus(last={"delta_bytes": 2.4e6}, learners=rows)), datetime.now(UTC))
+    assert ", a change of 2.4 MB\n" in text and "a change of" not in status_text(Status(), datetime.now(UTC))
+    assert text.endswith("learner   a: 75% of the groups, 1440 tokens/s, 1 of 8 parts checked")
 
 
 def test_columns_line_up() -> None:

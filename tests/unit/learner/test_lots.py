@@ -1,5 +1,6 @@
 """How a step's work is divided: each group counts once, whoever dies, and fast learners are not held up by slow ones."""
 
+import itertools
 import random
 
 import pytest
@@ -8,7 +9,7 @@ from hypothesis import strategies as st
 
 from p2prl.learner.lots import LOT_S, MAX_HELD, Lots
 from p2prl.learner.seats import IDLE_S, REVIEW_S, Seats
-from tests.bench.learners import GROUPS, LEADER, MODELS, SPEEDS, modelled, race
+from tests.bench.learners import GROUPS, LEADER, MODELS, SPEEDS, Lines, modelled, race
 
 PEERS = st.sampled_from("bcdefgh")
 
@@ -39,6 +40,22 @@ def test_each_group_is_in_one_lot_and_each_lot_is_done(
 )
 def test_unequal_learners_against_the_fastest_alone(shares: tuple[float, ...], mbit: int, gain: float) -> None:
     assert modelled(MODELS[0], shares, mbit, 8) >= gain * modelled(MODELS[0], (1,), mbit, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mbit", [10, 100])
+def test_no_added_member_makes_it_slower(mbit: int) -> None:
+    rates = [modelled(MODELS[0], (SPEEDS * 4)[:size], mbit) for size in range(1, 17)]
+    assert min(more / fewer for fewer, more in itertools.pairwise(rates)) >= 0.97, rates
+
+
+def test_no_groups_are_kept_for_a_learner_that_came_too_late_the_last_time() -> None:
+    lots, speeds = Lots(LEADER), dict[str, float].fromkeys((LEADER, "b"), 6400.0)  # a second for each of the 32 groups
+    now = race(lots, speeds, race(lots, speeds, 0.0))
+    now = race(lots, speeds, now, Lines(joins_s=31.5))
+    lots.begin(GROUPS, {}, now)
+    first = lots.ask(LEADER, now)
+    assert 2 * len(first) == len(GROUPS), "the first of two lots, which have all groups"
 
 
 @pytest.mark.parametrize("after_s", [1.0, 20.0, 45.0])

@@ -21,7 +21,7 @@ from p2prl.learner.gradient_parts import Part, by_group, merge
 from p2prl.learner.learner import Learner, reply_to
 from p2prl.learner.lot_messages import PartHead
 from p2prl.learner.policy import Policy
-from p2prl.learner.step import compute_part
+from p2prl.learner.step import apply_part, compute_part
 from p2prl.learner.version_files import Folders
 from p2prl.objectives.ess import EssState
 from p2prl.recipe import Recipe, find
@@ -120,6 +120,17 @@ def test_a_step_from_files_is_the_step_of_one_learner(learner, policy, tools, tm
     assert isinstance(trained, messages.Trained) and trained.report.version == policy.version
     assert (trained.report.num_answers, trained.report.metrics["skipped"]) == (32, 0.0)
     assert [len(ratios) for ratios in trained.report.log_ratios] == [8] * 4
+
+
+@pytest.mark.parametrize(("share", "times"), [(1.0, 1.0), (0.1, 1.5), (0.01, 2.0), (0.001, 2.0)])
+def test_a_thinned_step_has_a_higher_rate(policy, recipe, tools, tmp_path, share: float, times: float) -> None:
+    recipe, step = recipe_with(recipe, learner={"part_share": share}), tools.make_step(policy, 2, 1)
+    alone = compute_part(policy, collate(step, 8), recipe)
+    part_file.write(path := tmp_path / "part", alone, step, recipe.learner)
+    shared = msgspec.structs.replace(step, parts=(PartFile(str(path), 2),))
+    merged = part_file.merge_files(policy, shared, recipe.learner)
+    one, thinned = (apply_part(policy, part, recipe, 1.0).metrics["lr"] for part in (alone, merged))
+    assert one > 0 and thinned == pytest.approx(times * one, rel=1e-4)
 
 
 def forge(path: Path, **over: Any) -> None:

@@ -6,6 +6,7 @@ from typing import Any
 import async_solipsism
 import pytest
 
+from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.seats import PROBATION
 from tests.sim.invariants import broken
 from tests.sim.memory_transport import Conditions
@@ -68,9 +69,13 @@ def test_strangers_compute_parts_where_the_recipe_lets_them(members: str, wanted
         assert len(checks) > 2 and all(checks[:PROBATION])
 
 
-def test_a_liar_is_in_no_version_and_loses_its_seat() -> None:
+def test_a_liar_is_in_no_version_and_no_member_can_frame_a_maker(monkeypatch: pytest.MonkeyPatch) -> None:
+    judged: list[str] = []
+    monkeypatch.setattr(Verdicts, "check_logprobs", lambda self, maker, group_id, ratios: judged.append(group_id.hex()))
     trace = four(35.0, pace=Pace(speeds=(2.0, 1.0, 0.5, 0.2), liars=(1,)), size=2)
-    assert learners(trace) == {0, 2}
+    assert learners(trace) == {0, 2}, "the liar has lost its seat"
+    for step in trace.chain:
+        assert len({*judged} & {*step.groups}) == step.shares[0], "only log ratios that the leader computed count"
 
 
 @pytest.mark.parametrize(("generate_s", "wanted"), [(0.1, {0, 1, 2, 3}), (12.0, {0})], ids=["piling up", "starving"])
