@@ -96,11 +96,12 @@ def make_here(
     events: Ring | None = None,
     metrics: Metrics | None = None,
     write: Write = write_line,
+    cpu: Callable[[], float] = lambda: 0.0,
 ) -> Here:
     log = NodeLog(clock, events or Ring(), write)
     pause = Pause(log, clock, home.limits_file)
     inner = make_transport(log, pause)
-    transport = MeteredTransport(inner, clock, up=config.swarm.up or None, down=config.swarm.down or None)
+    transport = MeteredTransport(inner, clock, up=config.swarm.up or None, down=config.swarm.down or None, cpu=cpu)
     transport.on_fault = lambda peer, error: log.blame(error, peer)
     home = home.of(recipe.swarm_id)
     rosters = Rosters(recipe, home.roster, clock)

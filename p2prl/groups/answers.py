@@ -114,7 +114,8 @@ class Answers:
                 async with asyncio.timeout(ASK_S / 2):
                     body = codec.encode(EvaluatedRequest(step))
                     items = [item async for item in here.transport.stream(leader, EVALUATED, body, max_bytes=MAX_BYTES)]
-                found += [codec.decode(item, Evaluated, limit=MAX_BYTES) for item in items[:1]]
+                sent = (codec.decode(item, Evaluated, limit=MAX_BYTES) for item in items[:1])
+                found += [each for each in sent if each.maker == leader]
             except (PeerError, TimeoutError) as error:  # it may be of an older release
                 here.log.debug("the leader sent no evaluated answers", why=str(error)[:200])
         return min(filter(None, found), key=lambda each: abs(each.version.step - step), default=None)

@@ -4,7 +4,8 @@ In: groups that the leader must audit in any case; calls of the standby and of m
 
 Invariants: only the roster's learners audit, each at most one step's corner for each version. A finding counts only for a
 group that was lent to its sender. A finding blames no maker: the leader scores a doubtful group itself, and
-some of the others.
+some of the others. The standby scores only groups that it admitted itself: with others, a leader could keep it from
+giving its opinion and from taking over.
 """
 
 from collections.abc import Awaitable, Callable, Collection
@@ -65,6 +66,9 @@ class LentAudits:
         try:
             body = await here.transport.call(leader, ASK, versions.head_id, timeout_s=2.0)
             lent = codec.decode(body, Lot).group_ids[: self._size]
+            if self._leadership.stands_by():
+                admitted = {row.id for row in self._groups.to_train()}
+                lent = tuple(name for name in lent if name in admitted)
             fetched = zip(lent, await self._helper.fetch(leader, lent), strict=True)
             groups = {name: group for name, group in fetched if all(map(versions.has_state, group.versions))}
             ages = tuple((0,) * len(group.versions) for group in groups.values())

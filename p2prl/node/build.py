@@ -13,6 +13,7 @@ import socket
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from time import thread_time
 from typing import IO
 
 from filelock import FileLock, Timeout
@@ -219,7 +220,9 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
             )
 
         events = Ring(first_id=int(clock.unix() * 1000))
-        here = make_here(home, config, recipe, identity, clock, connect, events=events, metrics=metrics)
+        here = make_here(
+            home, config, recipe, identity, clock, connect, events=events, metrics=metrics, cpu=thread_time
+        )
         database = open_database(home.database, clock.unix())
         parts = open_parts(here, database, model.weights)
         web_socket = listen(config.web.host, config.web.port)

@@ -4,24 +4,30 @@ In: a recipe that names files and their hashes, peers. Out: the files that this 
 server for ours.
 
 Invariants: a file is kept only when its content has the recipe's hash. The user's own files stay as they are, also one with
-the same name.
+the same name. No peer holds a download up by sending slowly while another one has the file.
 """
 
 import asyncio
+import re
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 
 from blake3 import blake3
 
 from p2prl.environments.rows import DATA_ENDINGS, data_hash, find_data
-from p2prl.errors import BadRecord, ConfigError, PeerError, Unreachable
+from p2prl.errors import BadRecord, ConfigError, PeerError, PreflightFailed, Unreachable
+from p2prl.foreign_text import quote
 from p2prl.paths import Home
 from p2prl.peers.metered_transport import MeteredTransport
-from p2prl.peers.transport import MAX_ITEM_BYTES, Transport, closing
+from p2prl.peers.transport import Transport, closing
 from p2prl.recipe import Recipe, data_folders
 
 METHOD = "p2prl/data"
-MAX_FILE_BYTES = 2**28
+MAX_FILE_BYTES, MAX_TOTAL_BYTES = 2**28, 2**30
+BRISK, SLOW = 256e3, 8e3  # bytes a second: a peer that is not brisk is asked again after all others
+GRACE_S = 15.0
+BLOCK_BYTES = 2**16  # at the rate SLOW, each comes within an item's timeout
 KIND = "dataset:"
 
 
@@ -34,7 +40,9 @@ def _files(recipe: Recipe, home: Home) -> Iterator[tuple[str, str, Path | None]]
     """Yield name, hash and place of each data file. A folder of files is not sent, and a file elsewhere is private."""
     for member in (*recipe.environment.members, *recipe.eval.sets):
         name, wanted = member.name.removeprefix(KIND), str(member.params.get("hash", ""))
-        if member.name == name or Path(name).name != name or Path(name).suffix not in DATA_ENDINGS or not wanted:
+        if member.name == name or Path(name).name != name or Path(name).suffix not in DATA_ENDINGS:
+            continue
+        if not name.isprintable() or not re.fullmatch("[0-9a-f]{64}", wanted):
             continue
         try:
             path = find_data(name, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
@@ -56,7 +64,7 @@ def serve_data(transport: Transport, recipe: Recipe, home: Home) -> None:
         if path is None:
             raise Unreachable("this node has no such data file")
         with path.open("rb") as file:
-            while block := await asyncio.to_thread(file.read, MAX_ITEM_BYTES):
+            while block := await asyncio.to_thread(file.read, BLOCK_BYTES):
                 yield block
 
     transport.serve_stream(METHOD, answer)
@@ -71,28 +79,40 @@ async def take_data(
     say: Callable[[str], None],
 ) -> None:
     """Download what is missing from the first peer that has it. The environment says what it lacks after that."""
-    folder = home.of(recipe.swarm_id).data
+    folder, left = home.of(recipe.swarm_id).data, MAX_TOTAL_BYTES
     for name, wanted in missing(recipe, home).items():
-        for peer in peers:
+        untried = deque((peer, BRISK) for peer in peers)
+        while untried:
+            peer, rate = untried.popleft()
             try:
-                num_bytes = await _take(transport, peer, wanted, folder / name)
+                num_bytes = await _take(transport, peer, wanted, folder / name, rate, min(left, MAX_FILE_BYTES))
+                left -= num_bytes
                 say(f"the data file {name} came from a peer ({num_bytes / 1e3:,.0f} kB)")
                 break
+            except TimeoutError:
+                blame(Unreachable(f"sent {name} at less than {rate / 1e3:.0f} kB/s", peer=peer))
+                if rate == BRISK:  # this machine's own line may be slow
+                    untried.append((peer, SLOW))
             except PeerError as error:
                 error.peer = error.peer or peer
                 blame(error)
+            except OSError as error:
+                why = f"can't write the data file {quote(name)} into {folder}: {error.strerror}"
+                raise PreflightFailed(f"{why}. Free some space, or choose another disk with --home") from None
 
 
-async def _take(transport: MeteredTransport, peer: str, wanted: str, path: Path) -> int:
+async def _take(transport: MeteredTransport, peer: str, wanted: str, path: Path, rate: float, max_bytes: int) -> int:
+    """Return the size of the file. Raises TimeoutError where fewer than `rate` bytes come in a second."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    staged, digest = path.with_name(f".{path.name}.part"), blake3()
+    staged, digest = path.with_name(f".{wanted}.part"), blake3()
     try:
         with staged.open("wb") as file:
-            stream = transport.stream(peer, METHOD, bytes.fromhex(wanted), max_bytes=MAX_FILE_BYTES)
-            async with closing(stream) as items:
+            stream = transport.stream(peer, METHOD, bytes.fromhex(wanted), max_bytes=max_bytes)
+            async with asyncio.timeout(GRACE_S) as limit, closing(stream) as items:
                 async for item in items:
                     digest.update(item)
                     file.write(item)
+                    limit.reschedule((limit.when() or 0.0) + len(item) / rate)
             num_bytes = file.tell()
         if digest.hexdigest() != wanted:
             raise BadRecord(f"sent another file than {path.name}", peer=peer)

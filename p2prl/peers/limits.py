@@ -3,15 +3,17 @@
 In: a peer, or the key that several peers share; amounts; monotonic seconds. Out: seconds to wait, or OverQuota.
 
 Invariants: in any t seconds a bucket allows at most its burst plus rate * t. A refused request costs nothing, so a peer that
-slows down is served again. Every table is bounded. Only `Slots` waits by itself; nothing here holds a clock.
+slows down is served again. Every table is bounded. Only `Slots` and `LoopTime` wait by themselves.
 """
 
 import asyncio
 import contextlib
 import math
+import types
 from collections import Counter, OrderedDict, deque
-from collections.abc import AsyncIterator, Callable
-from typing import Generic, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from functools import partial
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -24,6 +26,7 @@ NEW_PARTS = 4  # all new keys together have one of so many parts of a step, and 
 BURST_S = 10.0  # an idle peer can save up requests for so many seconds
 MIN_WAIT_S = 1e-4  # event loops can't wait for less: the debt is added to the next wait
 MAX_WAIT_S = 5.0  # a request that would be delayed for longer is refused
+LOOP_SHARE, LOOP_BURST_S = 0.1, 10.0  # of the event loop's time, for the requests of one peer
 UPLINK_S = 3.0  # of uploads without a pause, that are measured at once: buffers take the first second's
 
 T = TypeVar("T")
@@ -139,6 +142,47 @@ class Slots:
                 self._peers[peer] = own, num_held
             else:
                 del self._peers[peer]
+
+
+class LoopTime:
+    """Bounds the event loop's time that requests take: a few bytes can ask for a long search, during which no lease is sent.
+
+    A peer that has used LOOP_SHARE is refused. New keys take turns in a quarter. `cpu` gives this thread's CPU seconds.
+    """
+
+    def __init__(self, now: Callable[[], float], cpu: Callable[[], float]) -> None:
+        self._now, self._cpu = now, cpu
+        self._peers = Recent(lambda: Bucket(LOOP_SHARE, LOOP_BURST_S))
+        self._new, self._new_turn = Bucket(1 / NEW_PARTS, 1.0), asyncio.Lock()
+
+    async def run(self, peer: str, is_new: bool, begin: Callable[[], Awaitable[T]]) -> T:
+        """Do the work of a request when the peer may have it done. Raises OverQuota."""
+        if is_new:
+            async with self._new_turn:
+                if wait_s := self._new.take(0, self._now()):
+                    await asyncio.sleep(wait_s)
+        if wait_s := self._peers[peer].take(0, self._now()):
+            raise OverQuota(f"your requests took too much of this node's time: ask again in {wait_s:.1f} s")
+        return await self._charged(begin().__await__(), [self._peers[peer], *[self._new] * is_new])
+
+    @types.coroutine
+    def _charged(self, work: Generator[Any, Any, T], buckets: list[Bucket]) -> Generator[Any, Any, T]:
+        """Await `work`, and take the time between its waits from the buckets."""
+        resume = partial(work.send, None)
+        while True:
+            began = self._cpu()
+            try:
+                awaited = resume()
+            except StopIteration as end:
+                return end.value
+            finally:
+                spent_s = self._cpu() - began
+                for bucket in buckets:
+                    bucket.take(spent_s, self._now())
+            try:
+                resume = partial(work.send, (yield awaited))
+            except BaseException as error:  # noqa: BLE001  such as a cancellation, which is for `work`
+                resume = partial(work.throw, error)
 
 
 class PeerTraffic(msgspec.Struct):

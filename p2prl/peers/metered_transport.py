@@ -6,8 +6,8 @@ Out: the same Protocol; bytes by peer and by topic or method; a call of `on_faul
 Invariants: a peer that asks too often is delayed, then refused, without delaying other peers. Both caps hold within 5 % over
 any 5 s and may change at any time. Under a cap, peers that download from us at the same time get equal shares, however many
 streams each has; without one, TCP shares the bandwidth between connections, and each peer has one. Gossip and small calls
-never wait for a cap: streams slow down for them. All new keys together have a quarter of the requests that run at once, and
-of the cap while other peers download.
+never wait for a cap: streams slow down for them. All new keys together have a quarter of the requests that run at once, of
+the event loop's time, and of the cap while other peers download.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from functools import partial
 from p2prl.clock import Clock
 from p2prl.errors import PeerError
 from p2prl.peers.addresses import LAN
-from p2prl.peers.limits import NEW_PARTS, Bucket, Meter, PeerTraffic, Quota, Recent, Slots, Uplink
+from p2prl.peers.limits import NEW_PARTS, Bucket, LoopTime, Meter, PeerTraffic, Quota, Recent, Slots, Uplink
 from p2prl.peers.transport import (
     MAX_ITEM_BYTES,
     CallHandler,
@@ -38,7 +38,7 @@ UP_ITEM_S, DOWN_ITEM_S = 0.05, 0.02  # an item has as many bytes as the cap allo
 
 
 class MeteredTransport:
-    """`up` and `down` are caps in bytes a second, None for no cap."""
+    """`up` and `down` are caps in bytes a second, None for no cap. `cpu` gives this thread's CPU seconds."""
 
     def __init__(
         self,
@@ -48,6 +48,7 @@ class MeteredTransport:
         up: float | None = None,
         down: float | None = None,
         limit_key: Callable[[str], str] = lambda peer: peer,
+        cpu: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._inner, self._now, self.limit_key = inner, clock.monotonic, limit_key
         self.peer_id, self.addresses, self.on_state = inner.peer_id, inner.addresses, inner.on_state
@@ -61,6 +62,7 @@ class MeteredTransport:
         self.is_new: Callable[[str], bool] = lambda peer: False
         self._new_turn, self._proven_at = asyncio.Lock(), -math.inf
         self._requests, self._messages = Quota(), Quota()
+        self._loop_time = LoopTime(self._now, cpu)
         self._calls = Slots(per_peer=32, total=256, waiting=96)
         self._streams = Slots(per_peer=8, total=64, waiting=24)
         self._topics: dict[str, list[TopicHandler]] = {}
@@ -99,7 +101,7 @@ class MeteredTransport:
     def serve(self, method: str, handler: CallHandler) -> None:
         async def limited(peer: str, body: bytes) -> bytes:
             async with self._admitted(peer, method, body, self._calls):
-                reply = await handler(peer, body)
+                reply = await self._loop_time.run(self.limit_key(peer), self.is_new(peer), partial(handler, peer, body))
             if len(reply) > SMALL_BYTES:
                 await self._wait_for_cap(peer, len(reply))
                 self._meter.sent(method, len(reply), peer)
@@ -112,12 +114,15 @@ class MeteredTransport:
     def serve_stream(self, method: str, handler: StreamHandler) -> None:
         async def limited(peer: str, body: bytes) -> AsyncIterator[bytes]:
             async with self._admitted(peer, method, body, self._streams), closing(handler(peer, body)) as items:
-                async for item in items:
+                # Later items cost in proportion to their bytes, which the peer must take.
+                item = await self._loop_time.run(self.limit_key(peer), self.is_new(peer), partial(_next, items))
+                while item is not None:
                     await self._wait_for_cap(peer, len(item))
                     self._meter.sent(method, len(item), peer)
                     yield item
                     if self.network(peer) != LAN:
                         self._uplink.sent(len(item), self._now())
+                    item = await _next(items)
 
         self._inner.serve_stream(method, limited)
 
@@ -212,6 +217,10 @@ class MeteredTransport:
         """Count bytes that don't wait for the cap; streams wait for them."""
         self._meter.sent(name, num_bytes, peer)
         self._up.take(num_bytes, self._now())
+
+
+async def _next(items: AsyncIterator[bytes]) -> bytes | None:
+    return await anext(items, None)
 
 
 def _item_bytes(rate: float | None, seconds: float) -> int:

@@ -7,7 +7,7 @@ join while no learner answers. A learner that answers is believed before its che
 
 Invariants: two learners must confirm the chain, and more must confirm than deny it; one is enough only where it answers and
 no other does, or where the roster has no other. A learner confirms what it has on its own head's chain: one of the newest
-manifests, and all milestones.
+manifests, and all older ones: no signer is checked before the version that the roster goes on from.
 """
 
 import asyncio
@@ -74,13 +74,14 @@ class ChainCheck:
         leader, rosters = self._versions.leader, self._here.rosters
         learners = [peer for peer in dict.fromkeys((leader, *peers)) if peer and rosters.may_learn(peer)][:MAX_ASKED]
         spaced = tuple(ids[: num_whole : -(-num_whole // MAX_NEWEST)])
-        body = codec.encode(ChainRequest(spaced, tuple(ids[num_whole:][:MAX_MILESTONES])))
+        starts = range(num_whole, len(ids), MAX_MILESTONES)
+        bodies = [codec.encode(ChainRequest(spaced, tuple(ids[start : start + MAX_MILESTONES]))) for start in starts]
         chain = self._chain() | dict(zip(steps, ids, strict=True))
         replies, found = await asyncio.gather(
-            asyncio.gather(*(self._ask(peer, body) for peer in learners)),
+            asyncio.gather(*(self._ask(peer, bodies) for peer in learners)),
             asyncio.gather(*(self._fetch(peer, chain, steps[:num_whole]) for peer in peers[:MAX_SIGNED])),
         )
-        answers = {peer: reply.is_ours for peer, reply in zip(learners, replies, strict=True) if reply}
+        answers = {peer: reply for peer, reply in zip(learners, replies, strict=True) if reply is not None}
         signed = {signer: data for each in found for signer, data in each.items()}
         if not answers and len(signed) < (1 if len(rosters.learners()) == 1 else 2):
             raise Unreachable("no learner answers whether a long chain is the swarm's, and too few have signed it")
@@ -139,10 +140,14 @@ class ChainCheck:
             here.log.debug("a peer sends no checkpoints of the chain", peer=peer, why=str(error)[:200])
         return found
 
-    async def _ask(self, peer: str, body: bytes) -> ChainReply | None:
+    async def _ask(self, peer: str, bodies: Sequence[bytes]) -> bool | None:
+        """Return whether a learner confirms all parts of a chain; None without its answer."""
         try:
-            reply = await self._here.transport.call(peer, METHOD, body, timeout_s=ASK_S)
-            return codec.decode(reply, ChainReply)
+            for body in bodies:
+                reply = await self._here.transport.call(peer, METHOD, body, timeout_s=ASK_S)
+                if not codec.decode(reply, ChainReply).is_ours:
+                    return False
+            return True
         except PeerError as error:  # it is gone, or of an older release, or has not joined yet
             self._here.log.debug("a learner does not confirm a chain", peer=peer, why=str(error)[:200])
             return None

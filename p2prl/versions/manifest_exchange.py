@@ -200,6 +200,8 @@ class ManifestExchange:
                     if not (request.may_skip and stays and milestone_before(step) <= version.step < step):
                         raise BadRecord("sent a manifest that is not the parent of the one before", peer=peer)
                     num_whole = num_whole or len(found)
+                if found and version.step >= step:
+                    raise BadRecord("sent a manifest that is not older than the one before", peer=peer)
                 if not found and request.version is None and request.head != sealed.id:
                     raise BadRecord("sent a manifest that was not requested", peer=peer)
                 self._versions.check(sealed.record)

@@ -7,6 +7,7 @@ Invariants: a list is used only when its hash is the recipe's. So no name or siz
 every piece is checked when it comes. A peer that sends anything else is blamed, and the next one is asked.
 """
 
+import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated
@@ -27,7 +28,7 @@ from p2prl.versions.transfer.transfer import MAX_CONTENT_BYTES, Surroundings, fe
 
 METHOD = "p2prl/model"
 LIST_NAME = "files.msgpack"
-MAX_LIST_BYTES = 4 * 2**20
+MAX_LIST_BYTES, LIST_S = 4 * 2**20, 60.0
 _KIND = "file"
 _DOMAIN = b"p2prl model files 1\0"
 
@@ -102,7 +103,9 @@ async def fetch_list(
     """Return the list with this hash from the first peer that has it. Raises Unreachable."""
     for peer in peers:
         try:
-            return await _fetch_list(transport, peer, name)
+            return await asyncio.wait_for(_fetch_list(transport, peer, name), LIST_S)
+        except TimeoutError:
+            blame(Unreachable(f"did not list the model's files within {LIST_S:.0f} s", peer=peer))
         except PeerError as error:
             error.peer = error.peer or peer
             blame(error)

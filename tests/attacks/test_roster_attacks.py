@@ -64,7 +64,7 @@ def test_3_a_huge_term_is_refused_and_the_next_election_works(memory_path: Path,
         leader = siege.leader()
         assert leader is not None and all(life.parts.leadership.term < 2**20 for life in siege.lives)
         await siege.kill(leader)
-        assert await siege.until(siege.leader, 10) < 6
+        assert await siege.until(siege.leader, 10) < 5
         await trains_on(siege)
 
     attack(memory_path)
@@ -87,7 +87,7 @@ async def test_5_sixty_keys_that_refuse_their_votes_delay_no_successor(siege: Si
     leader = siege.leader()
     assert leader is not None and len(leader.parts.peers.live()) > 60
     await siege.kill(leader)
-    assert await siege.until(siege.leader, 10) < 6
+    assert await siege.until(siege.leader, 10) < 5
     await trains_on(siege)
 
 
@@ -123,7 +123,7 @@ async def test_7_recorded_leases_of_a_dead_leader_hold_up_nobody(siege: Siege) -
                 await asyncio.sleep(0.1)
 
     replaying = asyncio.create_task(replay())
-    assert await siege.until(siege.leader, 10) < 6
+    assert await siege.until(siege.leader, 10) < 5
     await siege.kill(siege.life(4))
     newcomer = siege.start(4)  # it remembers no lease
     successor = siege.leader()

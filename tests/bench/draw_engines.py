@@ -1,10 +1,10 @@
 """How often the check of dictated draws errs, by engine, precision of the learner and length of answers, with SmolLM2.
 
 In: an engine as ENGINE:DTYPE, a number of groups of short and of long answers. Out: lines appended to a file, which a later
-run goes on from; from the file, a table. The engine runs as in a node, in a process of its own.
+run goes on from; from the file, a table. The engine runs as in a node, in a process of its own. A learner checks each group
+in float32 and in bfloat16.
 
     python -m tests.bench.draw_engines FILE vllm:bfloat16 96 24
-    python -m tests.bench.draw_engines FILE vllm:float32:bfloat16 8    # the learner computes in bfloat16
     python -m tests.bench.draw_engines FILE
 
 The prompts are others than those that the check's limits were set by. `draw_rates` explains "own dice", "typed" and "phrase".
@@ -44,6 +44,7 @@ from tests.bench.sampler import Sampler
 
 SEED = 11  # of the maker, and so of its prompts
 PER_CALL = 2  # groups
+LEARNERS = ("float32", "bfloat16")
 HEAD = (
     "| engine | learner | tokens an answer (longest) | honest groups refused | own dice taken | typed taken "
     "| phrase taken | groups until out, at most |"
@@ -76,7 +77,7 @@ class NodeEngine:
 @contextmanager
 def engine_of(recipe: Recipe, engine: str) -> Iterator[Sampler]:
     """Start an engine as in a node, with the model loaded."""
-    home, (name, dtype, *_) = Home.locate(), engine.split(":")
+    home, (name, dtype) = Home.locate(), engine.split(":")
     files = prepare(recipe.model.source, home.models, print)
     version = Version(0, 0, files.hash)
     with tempfile.TemporaryDirectory() as folder, asyncio.Runner() as runner:
@@ -103,11 +104,15 @@ class Scorer:
         self.recipe, self.policy = recipe, Policy.load(recipe, Home.locate().models)
         self._score, self._known = draw_check._score, dict[bytes, torch.Tensor]()
 
-    def _remembered(self, policy: Policy, rows: Any, picked: torch.Tensor, *tokens: torch.Tensor) -> torch.Tensor:
-        key = rows.ids[picked].numpy().tobytes()
-        if key not in self._known:
-            self._known[key] = self._score(policy, rows, picked, *tokens)
-        return self._known[key]
+    def _remembered(
+        self, policy: Policy, rows: Any, picked: torch.Tensor, row: torch.Tensor, offset: torch.Tensor
+    ) -> torch.Tensor:
+        ends = rows.prompt_length[picked] + rows.batch.mask[picked].sum(1)
+        keys = [ids[:end].numpy().tobytes() for ids, end in zip(rows.ids[picked], ends, strict=True)]
+        if not self._known.keys() >= {*keys}:
+            scores = self._score(policy, rows, picked, row, offset)
+            self._known |= {key: scores[:, row == number] for number, key in enumerate(keys)}
+        return torch.cat([self._known[key] for key in keys], 1)
 
     def _bets(self, groups: Sequence[Group], swarm: bytes) -> list[float]:
         with mock.patch.object(draw_check, "_score", self._remembered):
@@ -130,7 +135,7 @@ def measure(file: Path, kind: str, engine: str, num_groups: int) -> None:
     parts = [first for first in range(0, num_groups, PER_CALL) if first not in done]
     if not parts:
         return
-    recipe, (_, dtype, compute, *_) = recipes()[kind], f"{engine}:float32".split(":")
+    recipe, (_, dtype) = recipes()[kind], engine.split(":")
     lowest = recipe.sampling.model_copy(update={"precisions": (dtype,)})  # the narrowest limits that take this engine
     recipe = recipe.model_copy(update={"sampling": lowest})
     scorer = Scorer(recipe)
@@ -138,10 +143,11 @@ def measure(file: Path, kind: str, engine: str, num_groups: int) -> None:
         for first in parts:
             groups = [group for group, _ in sampler.draw(range(first, min(first + PER_CALL, num_groups)), first)]
             lengths = [len(each.completion.token_ids) for group in groups for each in group.trajectories]
-            line = {"kind": kind, "engine": engine, "learner": compute, "first": first, "lengths": lengths}
-            line |= scorer.score(groups, compute) | {"date": datetime.now().date().isoformat()}
+            about = {"kind": kind, "engine": engine, "first": first, "lengths": lengths}
+            about["date"] = datetime.now().date().isoformat()
+            lines = [about | {"learner": compute} | scorer.score(groups, compute) for compute in LEARNERS]
             with file.open("a") as results:
-                results.write(json.dumps(line) + "\n")
+                results.writelines(json.dumps(line) + "\n" for line in lines)
             print(f"{engine}, {kind}: {first + len(groups)} groups", flush=True)
 
 
@@ -167,7 +173,7 @@ def table(rows: Sequence[dict[str, Any]]) -> str:
         beyond = {kind: sum(bet > LOG_LIMIT for bet in each) for kind, each in bets.items()}
         lengths, count = sorted(length for row in parts for length in row["lengths"]), len(bets["honest"])
         lines.append(
-            f"| {' '.join(engine.split(':')[:2])} | {learner} | {lengths[len(lengths) // 2]} ({lengths[-1]}) | "
+            f"| {engine.replace(':', ' ')} | {learner} | {lengths[len(lengths) // 2]} ({lengths[-1]}) | "
             f"{beyond['honest']} of {count} | {count - beyond['dice']} | {count - beyond['typed']} | "
             f"{count - beyond['phrase']} | {', '.join(str(groups_until_out(bets[kind]) or '-') for kind in list(bets)[1:])} |"
         )

@@ -13,8 +13,11 @@ import pytest
 
 from p2prl import codec
 from p2prl.cli.client import Daemon
+from p2prl.errors import PeerError
 from p2prl.groups.exchange import DigestReply
 from p2prl.paths import Home
+from p2prl.peers import card_exchange
+from p2prl.peers.cards import MAX_CARDS, Cards, read_card
 from p2prl.peers.invites import Invite, parse_invite
 from p2prl.recipe import find
 from p2prl.records import WIRE_SCHEMAS, Hello, Lease, Roster, RosterLearner, Version, Vote, VoteReply
@@ -22,6 +25,7 @@ from p2prl.roster import mark_of
 from tests import factories
 from tests.e2e.attacker import Attacker
 from tests.e2e.conftest import Running
+from tests.sim.life import identity_of
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 
@@ -169,4 +173,36 @@ async def test_2_4_and_8_who_has_a_learners_key_gains_little_and_after_its_time_
         assert roster["number"] == 3 and "Traceback" not in host.log
     finally:
         claiming.cancel()
+        await attacker.transport.stop()
+
+
+@pytest.mark.long
+async def test_46_who_asks_for_long_work_without_end_is_refused_and_the_node_trains_on(
+    make_node, tmp_path: Path
+) -> None:
+    """A node verifies all its cards for each request of no bytes."""
+    host, invite = await asyncio.to_thread(found_swarm, make_node)
+    card, cards = factories.card(expires_at=2**40), Cards(Home.locate(host.home).passed_cards)
+    card = msgspec.structs.replace(card, addresses=card.addresses[:1] * 8)
+    for number in range(MAX_CARDS):
+        cards.add(read_card(codec.seal(card, identity_of(78, number), invite.swarm_id), 0.0))
+    attacker, refusals = Attacker(tmp_path, "attacker", invite.swarm_id), list[str]()
+    victim = await attacker.join(invite.peers[0])
+
+    async def flood() -> None:
+        while True:
+            try:
+                await attacker.transport.call(victim, card_exchange.METHOD, b"", timeout_s=20.0)
+            except PeerError as error:
+                refusals.append(str(error))
+                await asyncio.sleep(1.0)
+
+    flooding = asyncio.gather(*(flood() for _ in range(32)))
+    try:
+        await asyncio.to_thread(host.wait, lambda: any("this node's time" in each for each in refusals), "a refusal")
+        step = await asyncio.to_thread(host.step)
+        await asyncio.to_thread(host.wait, lambda: host.step() > step + 2, "versions during the flood")
+        assert "Traceback" not in host.log
+    finally:
+        flooding.cancel()
         await attacker.transport.stop()

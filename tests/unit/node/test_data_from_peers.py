@@ -6,6 +6,7 @@ import pytest
 
 from p2prl.clock import SystemClock
 from p2prl.environments.rows import data_hash
+from p2prl.node import data_from_peers
 from p2prl.node.data_from_peers import missing, serve_data
 from p2prl.node.model_from_peers import take_from_peers
 from p2prl.paths import Home
@@ -69,7 +70,25 @@ async def test_another_file_than_the_recipes_is_not_kept(swarm: Swarm, tmp_path:
 
 
 @pytest.mark.parametrize(
-    "name", ["dataset:/home/me/private.jsonl", "dataset:../identity.key", "dataset:saved", "addition"]
+    "name",
+    ["dataset:/home/me/private.jsonl", "dataset:../identity.key", "dataset:saved", "dataset:\0.jsonl", "addition"],
 )
 def test_a_recipe_asks_for_no_other_file(swarm: Swarm, tmp_path: Path, name: str) -> None:
     assert not missing(recipe_for(swarm, "00" * 32, name), home_with(tmp_path / "home"))
+
+
+def test_a_hash_that_is_none_is_not_asked_for(swarm: Swarm, tmp_path: Path) -> None:
+    assert not missing(recipe_for(swarm, "no hash"), home_with(tmp_path / "home"))
+
+
+async def test_a_recipe_cannot_fill_the_disk(swarm: Swarm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(data_from_peers, "MAX_TOTAL_BYTES", len(TEXT) + 1)
+    founder, guest = home_with(tmp_path / "founder", TEXT), home_with(tmp_path / "guest")
+    (founder.datasets / "more.jsonl").write_text(TEXT)
+    recipe = recipe_for(swarm, data_hash(founder.datasets / "capitals.jsonl"))
+    more = recipe.environment.members[0].model_copy(update={"name": "dataset:more.jsonl"})
+    recipe = recipe.model_copy(update={"eval": recipe.eval.model_copy(update={"sets": (more,)})})
+    await swarm.learner.here.transport.start()
+    serve_data(swarm.learner.here.transport, recipe, founder)
+    assert "over the limit" in (await join(swarm, recipe, guest))[-1]
+    assert [*missing(recipe, guest)] == ["more.jsonl"]
