@@ -18,6 +18,7 @@ PAUSE_REASONS = (
     *limits.CODES,
     "waiting_for_learner",
     "resting_until_more_groups_are_needed",
+    "evaluating",
     "engine_failed",
     "no_peers",
     "disk_full",

@@ -25,6 +25,7 @@ WHY = {  # code of a reason to wait -> words; those of a `Rest` say more
     "disk_full": "the disk is full",
     "waiting_for_learner": "the learner has enough answers for now",
     "resting_until_more_groups_are_needed": "the swarm writes more answers than the learner can use",
+    "evaluating": "the learner has enough answers for now",
 }
 
 

@@ -20,6 +20,7 @@ from p2prl.versions.best import find_best
 from p2prl.versions.credit import Credit
 
 LEAVE_S = 10.0  # to finish running work
+ROWS_AT_ONCE = 128  # of the table of peers; other tasks run in between
 
 
 class Control:
@@ -44,8 +45,13 @@ class Control:
     def series(self, names: tuple[str, ...], since_s: float, points: int) -> dict[str, list[float | None]]:
         return self._series.columns(names, self._here.unix() - since_s, points)
 
-    def peers(self) -> list[status.PeerRow]:
-        return snapshot.peer_rows(self._parts)
+    async def peers(self) -> list[status.PeerRow]:
+        rows = []
+        for number, row in enumerate(snapshot.peer_rows(self._parts), 1):
+            rows.append(row)
+            if number % ROWS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        return rows
 
     def weights(self) -> status.WeightsReport:
         report, best = snapshot.weights_report(self._parts), find_best(self._here.home.states)

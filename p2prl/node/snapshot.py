@@ -11,7 +11,7 @@ import msgspec
 from p2prl import __version__, figures, status
 from p2prl.node.loops import Loops
 from p2prl.node.parts import Parts
-from p2prl.pause import WHY
+from p2prl.node.waiting import why_waiting
 from p2prl.peers.membership import Member
 from p2prl.records import Version
 from p2prl.status import finite, rfc3339
@@ -57,7 +57,7 @@ def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
         state=status.StateStatus(
             now=_now(parts, health, loaded is not None),
             reasons=tuple(sorted({waiting, *(item.code for item in health)} - {""})),
-            why=rest.why if rest and waiting == rest.code else WHY.get(waiting, ""),
+            why=why_waiting(parts, waiting),
             until=rfc3339(rest.until) if rest and rest.until else None,
             loops=msgspec.convert(supervisor.health, dict[str, status.LoopStatus], from_attributes=True),
         ),
@@ -206,11 +206,11 @@ def _fetches(parts: Parts) -> Iterator[status.FetchStatus]:
         )
 
 
-def peer_rows(parts: Parts) -> list[status.PeerRow]:
-    """Return the members of the swarm, then other peers with faults."""
+def peer_rows(parts: Parts) -> Iterator[status.PeerRow]:
+    """Yield the members of the swarm, then other peers with faults."""
     members = {member.peer_id: member for member in parts.peers.members()}
     strangers = [Member(peer, since=parts.here.now()) for peer in parts.here.log.faults.peers() if peer not in members]
-    return [_peer_row(parts, member) for member in (*members.values(), *strangers)]
+    return (_peer_row(parts, member) for member in (*members.values(), *strangers))
 
 
 def _peer_row(parts: Parts, member: Member) -> status.PeerRow:

@@ -230,6 +230,7 @@ class RolloutLoop:
         """Answer the held-out prompts under a version, when it is this node's turn."""
         if (trial := self._evaluator.due()) is None:
             return
+        self.waiting = self.waiting and "evaluating"
         with self._versions.reading(trial.head.version, *trial.averaged):
             await self._try(trial)
 

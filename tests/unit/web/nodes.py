@@ -96,7 +96,7 @@ class Node:
         self.stopped.append(timeout_s)
         self.on_stop()
 
-    def peers(self) -> list[s.PeerRow]:
+    async def peers(self) -> list[s.PeerRow]:
         return [
             s.PeerRow(
                 peer_id=PEER,

@@ -1,0 +1,23 @@
+"""A node whose answers are not needed says what it does instead."""
+
+from p2prl.config import NodeConfig, NodeSection
+from p2prl.node.waiting import why_waiting
+from p2prl.versions.credit import tag_of
+from tests.unit.conftest import MakeParts
+
+ENOUGH = "waiting_for_learner"
+
+
+def test_a_sampler_rests_evaluates_or_helps(open_node_parts: MakeParts) -> None:
+    parts = open_node_parts(config=NodeConfig(node=NodeSection(role="rollout")))
+    assert why_waiting(parts, "") == ""
+    assert why_waiting(parts, ENOUGH) == "the learner has enough answers for now, so this node rests"
+    assert why_waiting(parts, "evaluating").endswith("so this node evaluates a version")
+    parts.leadership.members = (tag_of(parts.here.me),)
+    assert why_waiting(parts, ENOUGH).endswith("so this node helps to train the model")
+    parts.here.pause.drain()
+    assert why_waiting(parts, "draining") == "it finishes its work before it stops"
+
+
+def test_the_next_learner_stands_by(open_node_parts: MakeParts) -> None:
+    assert why_waiting(open_node_parts(), ENOUGH).endswith("so this node checks answers and stands by to train")
