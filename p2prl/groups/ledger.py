@@ -15,8 +15,9 @@ from p2prl import codec
 from p2prl.database import Database
 from p2prl.errors import BadRecord, PeerError
 from p2prl.groups.difficulty import Difficulty
-from p2prl.groups.pull_queue import Judge, Owner, Pull, PullQueue
+from p2prl.groups.pull_queue import Pull, PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
+from p2prl.groups.tellers import Judge, Owner
 from p2prl.here import Here
 from p2prl.records import Announcement, Group, GroupHeader, Hash, Version
 from p2prl.versions.ledger import Versions

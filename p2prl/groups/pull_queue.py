@@ -18,14 +18,13 @@ Invariants:
 
 import itertools
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from p2prl.groups.tellers import Judge, Owner, Tellers
 from p2prl.records import Announcement, GroupHeader
 
-Judge = Callable[[str], bool]
-Owner = Callable[[str], str]
 PREFIX_BYTES = 8  # of an id in a digest: two of a million ids collide with a chance of 3e-8
 
 
@@ -89,8 +88,9 @@ class PullQueue:
 
     def __init__(self, rules: PullRules | None = None) -> None:
         self._rules = rules or PullRules()
-        self._entries: OrderedDict[bytes, _Entry] = OrderedDict()  # the longest known first
+        self._entries: dict[bytes, _Entry] = {}  # the longest known first
         self._by_teller: dict[str, OrderedDict[bytes, None]] = {}
+        self._tellers = Tellers()
         self._done: OrderedDict[bytes, None] = OrderedDict()
         self._asked: dict[bytes, None] = {}  # groups being pulled, and some that have arrived since
 
@@ -148,9 +148,11 @@ class PullQueue:
         for entry in self._entries.values():
             if not (entry.have or entry.given_up or entry.asked) and now >= entry.next_at:
                 by_step.setdefault(entry.header.version.step, []).append(entry)
+        if by_step:
+            self._tellers.look(self._by_teller, is_new, owner_of)
         ready = itertools.chain.from_iterable(by_step[step] for step in sorted(by_step, reverse=True))
         batches: dict[str, list[GroupHeader]] = {}
-        for entry in itertools.islice(self._rotated(ready, room, limit // 4, is_new, owner_of), room):
+        for entry in itertools.islice(self._rotated(ready, room, limit // 4), room):
             # The source with the fewest failures; of several, the first one, which is the maker.
             peer = min(entry.sources, key=entry.sources.__getitem__)
             entry.asked = peer
@@ -164,30 +166,26 @@ class PullQueue:
             for i in range(0, len(headers), size)
         )
 
-    def _rotated(
-        self, ready: Iterable[_Entry], room: int, max_new: int, is_new: Judge, owner_of: Owner
-    ) -> Iterator[_Entry]:
+    def _rotated(self, ready: Iterable[_Entry], room: int, max_new: int) -> Iterator[_Entry]:
         """Rotate among the tellers, each up to its limit of bodies being pulled, and all new ones up to `max_new`.
 
         It stops at the first entries of `room` tellers: there may be thousands.
         """
-        tellers = [self._entries[group_id].teller for group_id in self._asked]
-        asked, num_new = Counter(map(owner_of, tellers)), sum(map(is_new, tellers))
-        rounds: list[list[_Entry]] = [[] for _ in range(self._rules.max_asked)]
-        places, num_first = itertools.count(num_new), 0  # places of new ones; first entries that will find room
-        first_places = itertools.count(num_new)
+        judged = [self._tellers.of(self._entries[group_id].teller) for group_id in self._asked]
+        asked, new_room = Counter(owner for owner, _ in judged), max_new - sum(is_new for _, is_new in judged)
+        rounds: list[list[tuple[_Entry, bool]]] = [[] for _ in range(self._rules.max_asked)]
+        num_first_new = 0
         for entry in ready:
-            owner = owner_of(entry.teller)
-            if (number := asked[owner]) >= len(rounds):
+            owner, is_new = self._tellers.of(entry.teller)
+            if (is_new and num_first_new >= new_room) or (number := asked[owner]) >= len(rounds):
                 continue
-            rounds[number].append(entry)
+            rounds[number].append((entry, is_new))
             asked[owner] = number + 1
-            num_first += number == 0 and (not is_new(entry.teller) or next(first_places) < max_new)
-            if num_first == room:
+            num_first_new += is_new and number == 0
+            if len(rounds[0]) == room:
                 break
-        for entry in itertools.chain.from_iterable(rounds):
-            if not is_new(entry.teller) or next(places) < max_new:
-                yield entry
+        places = itertools.count()
+        return (entry for entry, is_new in itertools.chain(*rounds) if not is_new or next(places) < new_room)
 
     def forget(self, group_ids: Iterable[bytes]) -> None:
         """Drop groups for good: they are not pulled, not in digests, and don't count as new again."""
@@ -256,6 +254,7 @@ class PullQueue:
         told.pop(entry.header.id, None)
         if not told:
             del self._by_teller[entry.teller]
+            self._tellers.forget(entry.teller)
 
     def _another_source(self, entry: _Entry, header: GroupHeader, source: str, now: float) -> None:
         if source == entry.maker != entry.teller:  # the maker now announces a group that another peer told of

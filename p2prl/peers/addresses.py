@@ -7,6 +7,7 @@ and the peer behind the relay.
 """
 
 from collections.abc import Iterable
+from functools import lru_cache
 from ipaddress import ip_address, ip_network
 
 from multiaddr import Multiaddr
@@ -75,6 +76,7 @@ def is_public(text: str) -> bool:
         return is_name and not host.endswith((".local", ".localhost", ".lan", ".internal", ".home.arpa"))
 
 
+@lru_cache(maxsize=2048)  # asked for each message of a peer
 def network_of(text: str) -> str:
     """Return the network of a connection's address, which one owner usually has: its /24, or its /48 in IPv6.
 

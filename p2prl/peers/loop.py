@@ -10,7 +10,7 @@ An unsolicited call never changes a notice.
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Annotated
 
 from msgspec import Meta
@@ -36,6 +36,7 @@ PING = "ping"  # a tenth of a hello's bytes
 CHECK = "check that a node runs there, that the address is right, and the firewalls between"
 NEWCOMER_S = 60.0  # a wrong clock stops a newcomer alone
 MAX_GREETED, MAX_NEW_GREETED = 64, 32  # in one round
+MAX_CONSIDERED = 128  # unknown peers, of which those of a round are chosen
 WELL_KNOWN, FEW_GREETED = 64, 2  # a voter that knows so many peers meets few more in a round, unless they vote
 MAX_OTHER_SWARMS = 1024
 TOLD = 6  # peers that a node tells of a new roster
@@ -143,6 +144,15 @@ class PeersLoop:
         return codec.encode(Pong(hello.clock, hello.roster, self._records.held(), self._records.sequence))
 
     async def _greet_all(self, connected: frozenset[str]) -> None:
+        greeted = dict.fromkeys(self._to_greet(connected))
+        await asyncio.gather(*((self._ping if self._met.get(peer) else self._greet)(peer) for peer in greeted))
+        self._judge_clock()
+        self._judge_releases()
+        self._rosters.look()
+        self._save_addresses()
+
+    def _to_greet(self, connected: frozenset[str]) -> tuple[str, ...]:
+        """Begin a round, and return the peers to call in it."""
         here = self._here
         known = {member.peer_id for member in self._peers.members()}
         self._met = {peer: pings for peer, pings in self._met.items() if peer in known}
@@ -151,7 +161,7 @@ class PeersLoop:
         if here.rosters.may_learn(here.me):
             newest = list(self._offsets.items())[-neighbours.NUM :]  # voters answer in each round, others rarely
             self._offsets = {peer: each for peer, each in newest if not here.rosters.may_learn(peer)}
-            greeted = self._voters_to_greet(sorted(connected - known))
+            greeted = self._voters_to_greet(connected - known)
         else:
             others = connected | known - live
             learners = frozenset(here.rosters.learners())
@@ -160,13 +170,7 @@ class PeersLoop:
             others = self._peers.others()
             greeted = (*greeted, *self._random.sample(others, min(TOLD, len(others))))
         self._round += 1
-        await asyncio.gather(
-            *((self._ping if self._met.get(peer) else self._greet)(peer) for peer in dict.fromkeys(greeted))
-        )
-        self._judge_clock()
-        self._judge_releases()
-        self._rosters.look()
-        self._save_addresses()
+        return greeted
 
     def _save_addresses(self) -> None:
         try:
@@ -174,14 +178,17 @@ class PeersLoop:
         except StoreError as error:  # a full disk must not end the loop that keeps us findable
             self._here.log.debug("addresses not saved", why=str(error)[:200])
 
-    def _voters_to_greet(self, unknown: Sequence[str]) -> tuple[str, ...]:
+    def _voters_to_greet(self, unknown: frozenset[str]) -> tuple[str, ...]:
         """Return the peers to call by a node that votes. `unknown` are connected and not in the table yet."""
-        new = [peer for peer in unknown if self._peers.has_place(peer)]
+        some = sorted(unknown)
+        if len(some) > MAX_CONSIDERED:
+            some = self._random.sample(some, MAX_CONSIDERED)
+        new = [peer for peer in some if self._peers.has_place(peer)]
         start = self._round * MAX_NEW_GREETED % max(1, len(new))
         new = [*new[start:], *new[:start]][:MAX_NEW_GREETED]  # a crowd that answers nothing must not hide the others
         if self._here.rosters.founder and len(self._met) >= WELL_KNOWN:
             new = [
-                *filter(self._here.rosters.may_learn, unknown),
+                *filter(unknown.__contains__, self._here.rosters.learners()),
                 *self._random.sample(new, min(FEW_GREETED, len(new))),
             ]
         return (*new, *self._peers.to_greet(self._round))[:MAX_GREETED]

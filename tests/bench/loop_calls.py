@@ -5,6 +5,7 @@ Out: milliseconds of CPU time of each call, the median of many. None may keep th
     python -m tests.bench.loop_calls
 """
 
+import asyncio
 import itertools
 import sys
 import tempfile
@@ -16,8 +17,18 @@ import msgspec
 
 from p2prl import codec
 from p2prl.groups import admission
+from p2prl.groups.exchange import MAX_OFFERS, MAX_PREFIXES
+from p2prl.leadership.make_roster import make_roster
+from p2prl.node.control import ROWS_AT_ONCE
 from p2prl.node.parts import Parts
-from p2prl.records import Announcement, Group, GroupHeader, Trajectory
+from p2prl.node.snapshot import peer_rows
+from p2prl.peers.ledger import NEW_GROUPS
+from p2prl.peers.loop import PeersLoop
+from p2prl.peers.record_exchange import RecordExchange
+from p2prl.recipe import Recipe, find
+from p2prl.records import Announcement, Group, GroupHeader, Trajectory, Verdict
+from p2prl.roster import write_roster
+from p2prl.versions.follow import upstream
 from tests import factories
 from tests.bench.report import median
 from tests.parts import database_of, make_parts, status_of
@@ -25,29 +36,60 @@ from tests.parts import database_of, make_parts, status_of
 NUM = 10_000
 ROUNDS = 30
 MAX_MS = 5.0
+FOUNDER = factories.identity(7)
+
+
+class Still:
+    """A clock that stands still, so that all peers stay alive."""
+
+    def monotonic(self) -> float:
+        return 1000.0
+
+    def unix(self) -> float:
+        return 1_790_000_000.0
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        database = database_of(Path(folder))
-        parts = make_parts(Path(folder), database)
-        fill(parts)
-        slow = [name for name, call in (calls(parts) | large_calls(parts)).items() if report(name, call) > MAX_MS]
-        database.close()
+    slow = []
+    for swarm, has_founder in (("friends", False), ("strangers", True)):
+        print(f"among {swarm}:")
+        with tempfile.TemporaryDirectory() as folder:
+            database = database_of(Path(folder))
+            parts = make_parts(Path(folder), database, clock=Still(), recipe=founded() if has_founder else None)
+            if has_founder:
+                name_as_learner(parts)
+            fill(parts)
+            timed = peer_calls(parts) | group_calls(parts) | ({} if has_founder else large_calls(parts))
+            slow += [f"{name} ({swarm})" for name, call in timed.items() if report(name, call) > MAX_MS]
+            database.close()
     sys.exit(f"over {MAX_MS:g} ms: {', '.join(slow)}" if slow else 0)
 
 
+def founded() -> Recipe:
+    recipe, _ = find("addition")
+    return recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"founder": FOUNDER.peer_id})})
+
+
+def name_as_learner(parts: Parts, *others: str) -> None:
+    here = parts.here
+    roster = make_roster(None, here.unix(), until=here.unix() + 3600, add=[here.me, *others])
+    write_roster(here.home.of(here.swarm).roster, codec.seal(roster, FOUNDER, here.swarm))
+    here.rosters.look()
+    assert here.rosters.may_learn(here.me)
+
+
 def fill(parts: Parts) -> None:
-    """Half of the groups wait to be fetched, and half to be trained on."""
+    """Half of the groups are of new keys and wait to be fetched; the others, of proven keys, wait to be trained on."""
     version = parts.versions.base
     info = parts.peers.describe(version)
     for number in range(NUM):
+        for _ in range(2 * NEW_GROUPS * (number >= NUM // 2)):
+            parts.peers.judged(peer(number), Verdict(codec.ZERO_HASH, True, ""))
         parts.peers.heard(peer(number))
         parts.peers.record(msgspec.structs.replace(info, peer_id=peer(number)))
     for number in range(NUM // 2):
-        header = GroupHeader(codec.content_hash(b"%d" % number), 4000, version, 8, 0.5)
-        parts.groups.heard(Announcement(peer(number), (header,)))
-        group = factories.group(counter=number)
+        parts.groups.heard(announcement(parts, number, 1))
+        group = msgspec.structs.replace(factories.group(counter=number), maker=peer(NUM // 2 + number))
         parts.groups.admit(
             group,
             codec.content_hash(b"admitted %d" % number),
@@ -59,20 +101,46 @@ def peer(number: int) -> str:
     return f"12D3KooW{number:044d}"
 
 
-def calls(parts: Parts) -> dict[str, Callable[[], object]]:
-    peers, groups, leadership = parts.peers, parts.groups, parts.leadership
-    limits = itertools.count(64, 64)  # so that each call finds room for more
+def announcement(parts: Parts, number: int, num_groups: int) -> Announcement:
+    ids = (codec.content_hash(b"%d %d" % (number, each)) for each in range(num_groups))
+    return Announcement(peer(number), tuple(GroupHeader(each, 4000, parts.versions.base, 8, 0.5) for each in ids))
+
+
+def peer_calls(parts: Parts) -> dict[str, Callable[[], object]]:
+    here, peers, numbers = parts.here, parts.peers, itertools.count(NUM)
+    records = RecordExchange(here, peers, lambda: parts.versions.head, lambda _: asyncio.sleep(0), print)
+    loop, connected = PeersLoop(here, peers, records, print), frozenset(map(peer, range(NUM)))
+    known = peers.infos()[peers.others()[0]]
+
+    def rank_anew() -> None:
+        peers.record(msgspec.structs.replace(known, sequence=next(numbers)))
+        parts.leadership._facts()
+
     return {
         "live peers": peers.live,
-        "peers to call": lambda: peers.to_greet(0),
-        "facts for the election": leadership._facts,
-        "groups to pull": lambda: groups.to_pull(next(limits), peers.is_new, peers.limit_key),
-        "groups to train on": groups.to_train,
-        "digest of the groups": groups.digest,
-        "one more group is heard of": lambda: groups.heard(Announcement(peer(1), ())),
+        "one more peer is heard": lambda: peers.heard(peer(next(numbers))),
+        "peers to call": lambda: loop._to_greet(connected),
+        "facts for the election": parts.leadership._facts,
+        "the same after a new record": rank_anew,
+        "whom to ask for a version": lambda: upstream(codec.ZERO_HASH, peer(0), here.me, peers.probable(), NUM),
         "the status": lambda: status_of(parts),
+        "rows of the table of peers": lambda: list(itertools.islice(peer_rows(parts), ROWS_AT_ONCE)),
         "the peer table is swept": peers.expire,
         "addresses are saved": peers.save_addresses,
+    }
+
+
+def group_calls(parts: Parts) -> dict[str, Callable[[], object]]:
+    peers, groups, numbers = parts.peers, parts.groups, itertools.count(NUM)
+    limits = itertools.count(64, 64)  # so that each call finds room for more
+    digest = groups.digest()[:MAX_PREFIXES]
+    return {
+        "groups to pull": lambda: groups.to_pull(next(limits), peers.is_new, peers.limit_key),
+        "groups to train on": groups.to_train,
+        "our own waiting groups": groups.waiting,
+        "digest of the groups": groups.digest,
+        "a digest is answered": lambda: list(itertools.islice(groups.missing(digest), MAX_OFFERS)),
+        "eight more groups are heard of": lambda: groups.heard(announcement(parts, next(numbers), 8)),
         "old groups are forgotten": groups.expire,
     }
 
@@ -101,7 +169,7 @@ def report(name: str, call: Callable[[], object]) -> float:
         began = time.process_time()
         call()
         samples.append(1000 * (time.process_time() - began))
-    print(f"{name:30} {median(samples):6.2f} ms, at most {max(samples):6.2f}")
+    print(f"{name:32} {median(samples):6.2f} ms, at most {max(samples):6.2f}")
     return median(samples)
 
 

@@ -26,6 +26,7 @@ from p2prl.peers.libp2p.streams import Streams
 from p2prl.peers.transport import JoinReport, StateHandler
 
 MAX_KEPT_ADDRESSES = 32
+ROUTES_AT_ONCE = 16  # p2pd has up to 512 connections, and to read an address takes long
 LIST_PEERS_S = 5.0
 ROUTES_EVERY = 60  # refreshes of this node's addresses: 75 kB are exchanged each time
 
@@ -128,7 +129,9 @@ class Libp2pTransport:
         except (*NETWORK_ERRORS, Unreachable):
             return frozenset()
         routes: dict[str, str] = {}
-        for info in found:  # a direct connection counts before a relayed one
+        for number, info in enumerate(found, 1):  # a direct connection counts before a relayed one
+            if number % ROUTES_AT_ONCE == 0:
+                await asyncio.sleep(0)
             peer = str(info.peer_id)
             routes[peer] = routes.get(peer) or next(filter(network_of, map(str, info.addrs)), "")
         self._routes = routes

@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.groups.pull_queue import PullQueue, PullRules
+from p2prl.groups.tellers import MAX_JUDGED, RENEWED
 from p2prl.records import Announcement, GroupHeader, Version
 
 
@@ -194,3 +195,23 @@ def test_new_tellers_have_a_quarter_of_the_pulls_and_those_of_one_network_one_pl
     assert counts["old"] == 12 and counts.total() == 16
     assert counts["n8"] and counts["n9"], "the crowd of eight does not hide them"
     assert not queue.to_pull(0.0, 16, lambda peer: True)
+
+
+def test_of_thousands_of_tellers_few_are_judged_at_once_and_each_in_its_turn():
+    queue, judged, proven = PullQueue(), list[str](), {"k1999"}
+    for number in range(2000):
+        announce(queue, f"k{number}", header(number))
+
+    def served_in(num_calls: int) -> set[str]:
+        served = set[str]()
+        for _ in range(num_calls):
+            judged.clear()
+            served |= {
+                pull.peer for pull in queue.to_pull(0.0, 16, lambda key: judged.append(key) or key not in proven)
+            }
+            assert len(judged) <= MAX_JUDGED
+        return served
+
+    assert served_in(2000 // (MAX_JUDGED - RENEWED) + 1) == {"k0", "k1", "k2", "k3", "k1999"}
+    proven.add("k1500")
+    assert served_in(2000 // RENEWED + 1) == {"k1500"}

@@ -14,12 +14,14 @@ from p2prl.clock import LoopClock
 from p2prl.config import NodeConfig, SwarmSection
 from p2prl.errors import P2prlError
 from p2prl.node.parts import Parts
-from p2prl.peers.loop import PeersLoop
+from p2prl.peers.loop import WELL_KNOWN, PeersLoop
 from p2prl.peers.record_exchange import READ_S, RecordExchange
 from p2prl.recipe import find
 from p2prl.records import Hello, PeerInfo
 from p2prl.releases import Outdated
 from p2prl.supervisor import end_tasks
+from tests import factories
+from tests.bench.loop_calls import Still, founded, name_as_learner, peer
 from tests.parts import database_of, make_parts
 from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
@@ -67,6 +69,19 @@ async def test_the_way_into_a_swarm_is_remembered_for_this_swarm(open_node_parts
     recipe, _ = find("addition")
     other = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"max_age": 8})})
     assert open_node_parts(recipe=other).peers.known_addresses() == ()
+
+
+@pytest.mark.parametrize("num_peers", [300, 10_000])
+def test_a_learner_that_knows_many_peers_calls_ten_in_a_round(open_node_parts: MakeParts, num_peers: int) -> None:
+    """Half of the peers were heard, and the others are only connected. One of these is a learner, which it must meet."""
+    parts, peers = open_node_parts(recipe=founded(), clock=Still()), [peer(number) for number in range(num_peers)]
+    name_as_learner(parts, learner := factories.identity(3).peer_id)
+    loop = loop_of(parts)
+    for each in peers[: num_peers // 2]:
+        parts.peers.heard(each)
+    loop._met = dict.fromkeys(peers[:WELL_KNOWN], True)
+    called = loop._to_greet(frozenset({*peers, learner}))
+    assert learner in called and 8 <= len(called) - 1 <= 10
 
 
 def world_in(folder: Path) -> World:
