@@ -5,21 +5,22 @@ version takes to reach all, how much is drawn for nothing, how long the swarm wa
 the power of the number of nodes by which it grows, and what this curve gives for 10,000 nodes.
 
 The nodes' real loops run in virtual time (`tests/sim`), in a swarm whose founder named four learners. Each size runs idle,
-where no engine ever finishes a group; with a real model, whose step takes 10 s; and with a tiny one, at 0.8 s a step.
+where no engine ever finishes a group, and with a real model, whose step takes 10 s. A tiny one needs 0.8 s a step.
 
 Bytes are counted as on a node's page, sent and received: one copy of each gossiped message, and one of the directory for each
 reading. "As p2pd moves it" adds what the network process moves for each message, which was measured with 16 of them.
 """
 
-import gc
 import math
 import statistics
+import time
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
 import async_solipsism
 import click
 import msgspec
+import psutil
 
 from p2prl.peers.record_exchange import RENEW_S
 from tests.bench import idle_nodes
@@ -27,7 +28,7 @@ from tests.bench.report import Report, benchmark
 from tests.sim.life import Place
 from tests.sim.memory_transport import Conditions
 from tests.sim.scenarios import LEADER, Kill, Learning, Pace, Scenario
-from tests.sim.swarm import run
+from tests.sim.swarm import SAMPLE_S, run
 from tests.sim.trace import Trace
 
 WARM_UP_S = 75.0  # until all have met, also in a large swarm, and leader and standby are warm
@@ -57,17 +58,22 @@ Rates = dict[str, float]
 
 
 class Look(msgspec.Struct, frozen=True):
-    """All nodes at one moment: bytes moved since their start by kind, and who leads."""
+    """All nodes at one moment: bytes moved since their start by kind, who leads, their calls, and what this process used."""
 
     at: float
     moved: dict[int, dict[str, float]]
     leaders: frozenset[int]
+    calls: dict[int, int] = {}
+    drawn: int = 0  # groups
+    cpu_s: float = 0.0
+    memory_bytes: int = 0
 
 
 class Row(msgspec.Struct, frozen=True):
     """`follow_s` is the median time until every node holds a new version; None without one, or if most never spread.
 
-    `in_vain` is the share of all groups drawn so far that no step used and that no longer wait for one.
+    `in_vain` is the share of all groups drawn so far that no step used and that no longer wait for one. It says little
+    in a run of fewer versions than `max_age`, in which no group grows too old.
     """
 
     nodes: int
@@ -80,6 +86,9 @@ class Row(msgspec.Struct, frozen=True):
     drawn_per_s: float = 0.0
     in_vain: float = 0.0
     takeover_s: float | None = None  # from the leader's death to the next version
+    leader_calls_per_s: float = 0.0  # made and answered
+    cpu_ms: float = 0.0  # of one node in a virtual second
+    memory_mb: float = 0.0  # of one node
 
 
 def _sizes(_ctx: click.Context, _parameter: click.Parameter, value: str) -> tuple[int, ...]:
@@ -98,7 +107,15 @@ def _sizes(_ctx: click.Context, _parameter: click.Parameter, value: str) -> tupl
 @click.option(
     "--nodes", callback=_sizes, metavar="N,N", default="10,100,300", show_default=True, help="Sizes of the swarms."
 )
-@click.option("--tiny", is_flag=True, help="Add the tiny model, which takes three times as long.")
+@click.option(
+    "--state",
+    "states",
+    type=click.Choice(list(STATES)),
+    multiple=True,
+    default=("idle", "real model"),
+    show_default=True,
+    help="What the nodes do; may be repeated. The tiny model takes the longest.",
+)
 @click.option("--full", is_flag=True, help="Add 1,000 nodes.")
 @click.option(
     "--real", callback=_sizes, metavar="N,N", default="", help="Also start so many real nodes, and let them idle."
@@ -107,20 +124,18 @@ def _sizes(_ctx: click.Context, _parameter: click.Parameter, value: str) -> tupl
     "--seconds", type=click.FloatRange(min=1), default=50.0, show_default=True, help="Virtual seconds to measure."
 )
 def scale(
-    report: Report, nodes: tuple[int, ...], seconds: float, tiny: bool, full: bool, real: tuple[int, ...]
+    report: Report, nodes: tuple[int, ...], seconds: float, states: tuple[str, ...], full: bool, real: tuple[int, ...]
 ) -> None:
     """How a node's traffic grows with the swarm, in virtual time."""
     nodes = (*nodes, *[FULL] * full)
-    gc.set_threshold(
-        500_000, 50, 100
-    )  # the nodes' objects live long: looking at them all the time takes half of the run
     saved = report.home.cache / "bench" / "scale.jsonl"
     saved.parent.mkdir(parents=True, exist_ok=True)
-    rows: dict[str, list[Row]] = {state: [] for state in STATES if tiny or state != "tiny model"}
+    rows: dict[str, list[Row]] = {state: [] for state in states}
+    empty_bytes = psutil.Process().memory_info().rss
     for size in nodes:
         for state, mine in rows.items():
             report.say(f"{size} nodes, {state}, for {seconds:g} virtual seconds")
-            mine.append(measure(size, seconds, state))
+            mine.append(measure(size, seconds, state, empty_bytes))
             with saved.open("ab") as file:
                 file.write(msgspec.json.encode(mine[-1]) + b"\n")
     report.say(f"every row is kept in {saved}")
@@ -135,12 +150,13 @@ def scale(
             click.echo(f"{row.nodes} real idle nodes: {row.ordinary:,.0f} B/s each, the leader {row.leader:,.0f} B/s")
 
 
-def measure(nodes: int, seconds: float, state: str) -> Row:
+def measure(nodes: int, seconds: float, state: str, empty_bytes: int) -> Row:
+    """Run one swarm. `empty_bytes` is the memory of this process before the first one."""
     warm_up_s, looks = WARM_UP_S, list[Look]()  # the first and the last look at the measured time
     dies_at = warm_up_s + seconds
 
     def watch(now: float, places: Sequence[Place]) -> None:
-        if warm_up_s <= now < dies_at:
+        if warm_up_s <= now < dies_at and (not looks or now >= dies_at - SAMPLE_S):
             looks[1:] = [look(now, places)]
 
     works, pace = state != "idle", STATES[state]
@@ -152,7 +168,7 @@ def measure(nodes: int, seconds: float, state: str) -> Row:
     first, last = looks
     span_s = last.at - first.at
     published = [step for step in trace.chain if first.at <= step.at < last.at]
-    made, waiting = trace.groups.made, sum(len(end.waiting) for end in trace.ends)
+    leaders = first.leaders & last.leaders
     delays = [follow_s(trace, step.step, step.at, nodes) for step in published]
     middle = statistics.median(delays) if delays else math.inf
     return Row(
@@ -160,19 +176,16 @@ def measure(nodes: int, seconds: float, state: str) -> Row:
         state=state,
         seconds=span_s,
         ordinary=rates(first, last, set(first.moved) - set(range(NUM_LEARNERS))),
-        leader=rates(first, last, first.leaders & last.leaders),
+        leader=rates(first, last, leaders),
         versions_per_hour=3600 * len(published) / span_s,
         follow_s=middle if math.isfinite(middle) else None,
-        drawn_per_s=made / last.at,
-        in_vain=max(0, made - trace.groups.trained - waiting) / max(1, made),
-        takeover_s=takeover_s(trace) if works else None,
+        drawn_per_s=(last.drawn - first.drawn) / span_s,
+        in_vain=trace.in_vain,
+        takeover_s=trace.takeover_s(*trace.falls) if works else None,
+        leader_calls_per_s=sum(last.calls[node] - first.calls[node] for node in leaders) / span_s,
+        cpu_ms=1000 * (last.cpu_s - first.cpu_s) / span_s / nodes,
+        memory_mb=(last.memory_bytes - empty_bytes) / 1e6 / nodes,
     )
-
-
-def takeover_s(trace: Trace) -> float | None:
-    """Return the seconds from the leader's death to the next version, None if none came."""
-    (fall,) = trace.falls
-    return min((step.at - fall.at for step in trace.chain if step.term > fall.term), default=None)
 
 
 def look(now: float, places: Sequence[Place]) -> Look:
@@ -186,7 +199,8 @@ def look(now: float, places: Sequence[Place]) -> Look:
         found = {kind: traffic.sent.get(kind, 0) + traffic.received.get(kind, 0) for kind in kinds}
         moved[number] = found | {P2PD: p2pd_bytes(found, calls[number])}
     leaders = frozenset(number for number, each in parts.items() if each.leadership.leads)
-    return Look(now, moved, leaders)
+    num_calls, drawn = {number: each.total() for number, each in calls.items()}, sum(p.totals().made for p in places)
+    return Look(now, moved, leaders, num_calls, drawn, time.process_time(), psutil.Process().memory_info().rss)
 
 
 def p2pd_bytes(moved: Mapping[str, int], num_calls: Mapping[str, int]) -> float:
@@ -227,6 +241,9 @@ def figures(row: Row) -> Rates:
                 rate for kind, rate in moved.items() if kind not in {*PAYLOADS, P2PD}
             )
             found |= {f"{node}, B/s: {kind}": rate for kind, rate in moved.items()}
+    found["leader: calls a second"] = row.leader_calls_per_s
+    found["processor time of a node, ms a second"] = row.cpu_ms
+    found["memory of a node, MB"] = row.memory_mb
     found["versions an hour"] = row.versions_per_hour
     found["groups drawn a second"] = row.drawn_per_s
     found["groups drawn for nothing, %"] = 100 * row.in_vain

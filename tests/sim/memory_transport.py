@@ -62,7 +62,8 @@ class MemoryNetwork:
         old = self._nodes.get(peer_id)
         if old is not None and old.is_up:
             raise ValueError(f"{peer_id} is still up: crash or stop it first")
-        node = self._nodes[peer_id] = MemoryTransport(self, peer_id)
+        node = MemoryTransport(self, peer_id)
+        self._nodes = dict(sorted((self._nodes | {peer_id: node}).items()))
         return node
 
     def partition(self, one: Iterable[str], other: Iterable[str]) -> None:
@@ -101,10 +102,11 @@ class MemoryNetwork:
 
     def up(self) -> list["MemoryTransport"]:
         """Nodes that are up, in the order of their peer ids."""
-        return [self._nodes[peer] for peer in sorted(self._nodes) if self._nodes[peer].is_up]
+        return [node for node in self._nodes.values() if node.is_up]
 
     def walled(self, one: str, other: str) -> bool:
-        return any((one in a and other in b) or (one in b and other in a) for a, b in self._walls)
+        walls = self._walls
+        return bool(walls) and any((one in a and other in b) or (one in b and other in a) for a, b in walls)
 
     def reaches(self, one: "MemoryTransport", other: "MemoryTransport") -> bool:
         return one.is_up and other.is_up and one.island == other.island and not self.walled(one.peer_id, other.peer_id)
@@ -272,8 +274,11 @@ class MemoryTransport:
             return {}
         now = asyncio.get_running_loop().time()
         newest: dict[str, tuple[bytes, float]] = {}
+        records = None
         for node in (self, *self._others()):
-            records = node._directory.get(key, {})
+            before, records = records, node._directory.get(key, {})
+            if records == before:
+                continue  # most nodes have the same copy
             for peer in [peer for peer, (_, _, expires) in records.items() if expires <= now]:
                 del records[peer]
             for peer, (value, stored, _) in records.items():

@@ -7,6 +7,7 @@ trace; under a real one the same swarm runs in real time. The loop is the caller
 """
 
 import asyncio
+import gc
 import tempfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -33,6 +34,7 @@ from tests.sim.trace import End, Fall, Groups, HeadMove, LeaderMove, Recorder, S
 
 SAMPLE_S = 0.25
 LEARNERS_S = 1e7  # time of the learners in the founder's roster
+LARGE = 100  # nodes
 MIN_S = 1e-3  # less may be below a virtual clock's resolution: it would stand still
 Watch = Callable[[float, Sequence[Place]], None]  # called with the time and all nodes, every SAMPLE_S
 
@@ -41,9 +43,15 @@ def run(scenario: Scenario, loop_factory: Callable[[], asyncio.AbstractEventLoop
     """`simulate` on a loop of its own, in a folder that is removed."""
     memory = Path("/dev/shm")
     home = memory if memory.is_dir() else None  # many small files that nobody keeps
-    with tempfile.TemporaryDirectory(prefix="p2prl-simulate-", dir=home) as folder:
-        with asyncio.Runner(loop_factory=loop_factory) as runner:
-            return runner.run(simulate(scenario, Path(folder), watch))
+    thresholds = gc.get_threshold()
+    if scenario.num_nodes >= LARGE:  # the nodes' objects live long: looking at them all the time takes half of the run
+        gc.set_threshold(500_000, 50, 100)
+    try:
+        with tempfile.TemporaryDirectory(prefix="p2prl-simulate-", dir=home) as folder:
+            with asyncio.Runner(loop_factory=loop_factory) as runner:
+                return runner.run(simulate(scenario, Path(folder), watch))
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 async def simulate(scenario: Scenario, folder: Path, watch: Watch | None = None) -> Trace:

@@ -113,6 +113,16 @@ class Trace(msgspec.Struct, frozen=True):
         """The groups of that chain, in the order of training."""
         return tuple(group for step in self.chain for group in step.groups)
 
+    @property
+    def in_vain(self) -> float:
+        """The share of all groups drawn that no step used and that no longer wait for one."""
+        useful = {*self.trained, *(group for end in self.ends for group in end.waiting)}
+        return max(0, self.groups.made - len(useful)) / max(1, self.groups.made)
+
+    def takeover_s(self, fall: Fall) -> float | None:
+        """Return the seconds from a leader's fall to the next leader's first version, None if none came."""
+        return min((step.at - fall.at for step in self.chain if step.term > fall.term), default=None)
+
 
 class Recorder:
     """Gathers while the swarm runs."""

@@ -34,8 +34,9 @@ def test_contents_are_no_control_traffic() -> None:
 
 
 def test_five_nodes(tmp_path: Path) -> None:
+    states = [f"--state={state}" for state in scale.STATES]
     done = CliRunner().invoke(
-        bench, ["scale", "--nodes", "5", "--tiny", "--seconds", "20", "--json", "--home", str(tmp_path)]
+        bench, ["scale", "--nodes", "5", *states, "--seconds", "20", "--json", "--home", str(tmp_path)]
     )
     assert done.exit_code == 0, done.output
     rows = json.loads(done.stdout)["rows"]
@@ -45,7 +46,8 @@ def test_five_nodes(tmp_path: Path) -> None:
     assert 0 < working["follow_s"] < 10 and 0 < working["takeover_s"] < 10
     assert working["ordinary"]["announce"] > 100
     assert working["leader"]["group"] > working["ordinary"]["group"]
-    assert idle["ordinary"]["ping"] > 0
+    assert idle["ordinary"]["ping"] > 0 and 0 < idle["leader_calls_per_s"] < working["leader_calls_per_s"]
+    assert idle["drawn_per_s"] == 0 < working["drawn_per_s"]
     kept = (tmp_path / "cache" / "bench" / "scale.jsonl").read_text().splitlines()
     assert [json.loads(line) for line in kept] == [idle, slow, working]
 

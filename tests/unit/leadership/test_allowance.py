@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from p2prl.leadership.allowance import Allowance, Demand, Found, Places, after_step, first
 from p2prl.recipe_sections import LearnerSection
 from p2prl.records import Lease, Version
+from tests.bench.scale import LEARNING, NETWORK
 from tests.sim.memory_transport import Conditions
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import run
@@ -112,8 +113,18 @@ def test_ten_times_more_samplers_than_the_learner_can_take_draw_little_in_vain()
     learning = Learning(groups_per_step=8, max_age=16, max_in_flight=32)
     pace = Pace(generate_s=4.0, step_s=4.0)
     trace = run(Scenario(10, 160.0, 1, Conditions(0.04, 0.03), (), pace, learning), async_solipsism.EventLoop)
-    waiting = sum(len(end.waiting) for end in trace.ends)
-    in_vain = trace.groups.made - len(trace.trained) - waiting
-    assert in_vain < 0.05 * trace.groups.made
-    assert waiting < 6 * learning.groups_per_step
+    assert trace.in_vain < 0.05
+    assert sum(len(end.waiting) for end in trace.ends) < 6 * learning.groups_per_step
     assert len(trace.chain) > 0.9 * (160 - 10) / pace.step_s, "the learner never waits"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_100_samplers_draw_little_in_vain() -> None:
+    """100 nodes could draw 200 groups a second; a step takes 32 in 1.6 seconds. Groups grow too old within the run."""
+    scenario = Scenario(100, 120.0, 1, NETWORK, (), Pace(generate_s=4.0, step_s=1.6), LEARNING, num_learners=4)
+    trace = run(scenario, async_solipsism.EventLoop)
+    print(f"{trace.in_vain:.1%} of {trace.groups.made} groups were drawn in vain, in {len(trace.chain)} versions")
+    assert trace.in_vain < 0.05
+    assert sum(len(end.waiting) for end in trace.ends) < 6 * LEARNING.groups_per_step
+    assert sum(step.at > 40.0 for step in trace.chain) > 0.9 * 80.0 / 1.6, "the learner never waits"

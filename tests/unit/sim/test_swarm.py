@@ -10,6 +10,7 @@ from pathlib import Path
 import async_solipsism
 import pytest
 
+from tests.bench import scale
 from tests.sim.invariants import broken, disturbed
 from tests.sim.memory_transport import Conditions
 from tests.sim.scenarios import (
@@ -141,6 +142,24 @@ def test_a_leader_that_came_back_cold_does_not_displace_the_warm_standby() -> No
     trace = few(125.0, *events, pace=pace)
     assert broken(trace) == ()
     assert [fall.led and (fall.recovered_s or 99) < 12 for fall in trace.falls] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "max_s"),
+    [pytest.param(10, 5.0, marks=pytest.mark.slow), pytest.param(1000, 10.0, marks=pytest.mark.long)],
+)
+@pytest.mark.timeout(7200)
+def test_the_warm_standby_makes_the_next_version_within_seconds(nodes: int, max_s: float) -> None:
+    """Learners take 30 s to start, and 0.8 s for a step."""
+    scenario = Scenario(
+        nodes, 44.0 + max_s, 1, scale.NETWORK, (Kill(44.0, LEADER),), scale.STATES["tiny model"], scale.LEARNING,
+        stagger_s=0.01, num_learners=scale.NUM_LEARNERS,
+    )  # fmt: skip
+    trace = run(scenario, async_solipsism.EventLoop)
+    (fall,) = trace.falls
+    print(f"the next version came {trace.takeover_s(fall)} s after the leader's death")
+    assert fall.led and trace.chain[0].at < fall.at and (trace.takeover_s(fall) or max_s) < max_s
+    assert len({step.term for step in trace.chain}) == 2, "one death, one new leader"
 
 
 def test_engine_and_learner_take_turns_on_a_gpu() -> None:
