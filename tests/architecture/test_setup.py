@@ -44,6 +44,12 @@ def test_extras_that_pip_could_not_install_are_tried_again(checkout: Path) -> No
     assert stamps(checkout) == {".p2prl-tasks", ".p2prl-verifiers", ".p2prl-tasks,verifiers"}
 
 
+def test_extras_that_came_with_others_are_not_installed_again(checkout: Path) -> None:
+    assert set_up(checkout, "tasks,dev,verifiers").returncode == 0
+    assert set_up(checkout, "tasks,dev", NO_NETWORK="1").returncode == 0
+    assert set_up(checkout, "tasks,data", NO_NETWORK="1").returncode == 1
+
+
 @pytest.mark.parametrize("machine", ["Linux aarch64", "Darwin x86_64"])
 def test_where_vllm_is_not_built_for_is_said_by_the_exit_code(checkout: Path, machine: str) -> None:
     (checkout / "tools").mkdir()
