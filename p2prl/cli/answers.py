@@ -32,7 +32,7 @@ def answers(
 ) -> None:  # fmt: skip
     """Read answers that the model was trained on, the newest first, and what each one was worth.
 
-    Learners keep up to 64 groups of each version, for as long as there is room. Other nodes ask the leader.
+    Learners keep up to 64 groups of each version, for as long as there is room. Your node shows its own and the leader's.
 
     --beside 0 shows what the model answered before the training, and what it answers now, prompt by prompt.
     """

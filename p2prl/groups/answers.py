@@ -2,7 +2,8 @@
 
 In: questions of the page and the command line, questions of peers. Out: prompts, answers, rewards with reasons.
 
-Learners keep a sample of all groups (`table`), other nodes of their own ones only, so these ask the leader.
+Learners keep a sample of all groups (`table`), other nodes of their own ones only. A new leader has none from before, so a
+node shows the leader's groups and its own together.
 
 Invariants: a peer that asks gets ids alone, then fetches the groups as a learner does; a group from a peer counts only
 with its maker's signature; long texts are cut. Texts are foreign: whoever shows them escapes them.
@@ -10,7 +11,7 @@ with its maker's signature; long texts are cut. Texts are foreign: whoever shows
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable
 from typing import Annotated
 
 from msgspec import Meta
@@ -21,7 +22,7 @@ from p2prl.errors import PeerError
 from p2prl.groups.evaluated import MAX_BYTES, Evaluated, read_evaluated, shown_group
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.ledger import Groups, reward_mean
-from p2prl.groups.table import ORDERS, SAMPLE
+from p2prl.groups.table import ORDERS, SAMPLE, StoredGroup
 from p2prl.here import Here
 from p2prl.identity import friendly_name
 from p2prl.leadership.ledger import Leadership
@@ -53,6 +54,11 @@ class EvaluatedRequest(Wire, frozen=True):
     step: Count
 
 
+def place(order: str, step: int, reward: float) -> tuple[float, int]:
+    """Return the key that sorts groups as `table.ORDERS` does."""
+    return {"best": -reward, "worst": reward}.get(order, 0.0), -step
+
+
 class Answers:
     def __init__(
         self,
@@ -69,11 +75,11 @@ class Answers:
         here.transport.serve_stream(EVALUATED, self._serve_evaluated)
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
-        return codec.encode(SampleReply(self._own(codec.decode(body, SampleRequest))))
+        return codec.encode(SampleReply(tuple(row.id for row in self._own(codec.decode(body, SampleRequest), SAMPLE))))
 
-    def _own(self, request: SampleRequest, most: int = SAMPLE) -> tuple[Hash, ...]:
+    def _own(self, request: SampleRequest, most: int) -> list[StoredGroup]:
         order = request.order if request.order in ORDERS else "newest"
-        return tuple(row.id for row in self._groups.sample(order, request.step, request.maker, most))
+        return self._groups.sample(order, request.step, request.maker, most)
 
     async def read(self, order: str, step: int | None, peer: str, task: str, limit: int) -> Reading:
         """Return up to `limit` groups: of the peer whose name or id begins with `peer`, of tasks with `task`."""
@@ -81,17 +87,24 @@ class Answers:
         if peer and len(makers) != 1:
             return Reading(note=f"{len(makers) or 'no'} peers have a name or id that begins so. See: p2prl peers")
         request = SampleRequest(order, step, makers[0] if peer else "")
-        leader, note = self._leadership.leader, ""
-        if leader and not self._leadership.stands_by():
+        source, leader, note = self._here.me, self._leadership.leader, ""
+        fetched: dict[Hash, Group] = {}
+        if leader not in ("", source):
             try:
                 async with asyncio.timeout(ASK_S):
-                    sealed = await self._ask(leader, request, SAMPLE if task else limit)
-                return await self._reading(leader, "", sealed, task, limit)
+                    fetched, source = await self._ask(leader, request, SAMPLE if task else limit), leader
             except (PeerError, TimeoutError):
                 note = "the leader did not answer, so these are groups of this node alone"
-        ids = self._own(request, MAX_SEARCHED if task else SAMPLE)
-        sealed = [body for group_id in ids if (body := self._groups.body(group_id))]
-        return await self._reading(self._here.me, note, sealed, task, limit)
+        own = self._own(request, MAX_SEARCHED if task else limit)
+        places = {name: place(order, each.versions[0].step, reward_mean(each)) for name, each in fetched.items()}
+        places |= {row.id: place(order, row.version.step, row.reward_mean) for row in own}
+        ids = sorted(places, key=lambda name: (places[name], name))
+        found = await self._written(
+            filter(None, (fetched.get(name) or self._stored(name) for name in ids)), task, limit
+        )
+        if task and len(found) < limit and len(ids) >= SAMPLE and not note:
+            note = f"{len(found)} found among at most {len(ids)} groups; name a version or a peer to search others"
+        return Reading(source, note, found)
 
     async def compare(self, step: int | None, beside: int, task: str, limit: int) -> Reading:
         """Return pairs of groups: the answers of two evaluated versions to one held-out prompt. None is the newest."""
@@ -129,26 +142,27 @@ class Answers:
         """Return the names of this node and its peers, by id."""
         return {self._here.me: self._here.name} | {peer: info.name for peer, info in self._peers.infos().items()}
 
-    async def _reading(self, source: str, note: str, bodies: Sequence[bytes], task: str, limit: int) -> Reading:
-        """Return what is found among the groups, with a note where a search may have missed some."""
-        found = await self._written(bodies, task, limit)
-        if task and len(found) < limit and len(bodies) >= SAMPLE and not note:
-            note = f"{len(found)} found among at most {len(bodies)} groups; name a version or a peer to search others"
-        return Reading(source, note, found)
-
-    async def _ask(self, leader: str, request: SampleRequest, most: int) -> list[bytes]:
+    async def _ask(self, leader: str, request: SampleRequest, most: int) -> dict[Hash, Group]:
+        """Return the leader's first `most` groups for a request, by id."""
         reply = codec.decode(await self._here.transport.call(leader, METHOD, codec.encode(request)), SampleReply)
-        return [sealed async for sealed in self._exchange.bodies(leader, reply.ids[:most])] if reply.ids else []
+        ids = reply.ids[:most]
+        sealed = [self._unseal(body) async for body in self._exchange.bodies(leader, ids)] if ids else []
+        return {each.id: each.record for each in sealed if each.record.versions and each.record.trajectories}
 
-    async def _written(self, bodies: Sequence[bytes], task: str, limit: int) -> tuple[Written, ...]:
+    def _stored(self, group_id: Hash) -> Group | None:
+        body = self._groups.body(group_id)
+        return self._unseal(body).record if body else None
+
+    def _unseal(self, body: bytes) -> codec.Sealed[Group]:
+        return codec.unseal(body, Group, self._here.swarm, owner=lambda group: group.maker)
+
+    async def _written(self, groups: Iterable[Group], task: str, limit: int) -> tuple[Written, ...]:
         """Return the first `limit` groups with these texts; an empty `task` fits all."""
         names, found, until = self._names(), [], self._here.now() + SEARCH_S
         most = min(MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * self._here.recipe.sampling.max_group_size))
-        for body in bodies:
+        for group in groups:
             if len(found) == limit or self._here.now() > until:
                 break
-            sealed = codec.unseal(body, Group, self._here.swarm, owner=lambda group: group.maker)
-            group = sealed.record
             shown = await shown_group(self._environment, group, most)
             about = [group.environment, shown.prompt, *(answer.detail for answer in shown.answers)]
             about += [turn.text for answer in shown.answers for turn in answer.turns]

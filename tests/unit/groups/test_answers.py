@@ -1,11 +1,13 @@
 """Answers for people to read: from the learners' samples, or from the leader by way of any other node."""
 
+import asyncio
 from collections import Counter
 from pathlib import Path
 
 from p2prl.environments.shown import cut_middle
 from p2prl.groups.replay import teaches
 from p2prl.groups.table import SAMPLE
+from p2prl.pause import Pause
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace
 from tests.unit.groups.nodes import three_nodes
@@ -47,6 +49,26 @@ def test_every_node_shows_what_the_model_learned_from(memory_path: Path) -> None
         await leader.kill()
         found = await read(follower)
         assert "did not answer" in found.note and {group.maker for group in found.groups} == {follower.here.me}
+
+    three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check)
+
+
+def test_a_former_leader_shows_what_the_new_one_never_had(memory_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(Pause, "uploads", True)  # it asks the virtual clock, which threads can't read
+
+    async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
+        former = next(life for life in lives if life.parts.leadership.leads)
+        before = (await read(former, "worst", limit=SAMPLE)).groups
+        for life in [life for life in lives if life.parts.leadership.stands_by()]:  # the third has only its own groups
+            life.here.pause.pause("")
+        await asyncio.sleep(30)  # virtual seconds
+        leader = next(life for life in lives if life.parts.leadership.leads)
+        assert leader is not former
+        old = next(group for group in before if group.maker != leader.here.me)
+        assert old in (await read(former, step=old.step, limit=SAMPLE)).groups
+        assert (await read(former)).groups == (await read(leader)).groups, "the newest ones are the leader's"
+        rewards = [group.reward_mean for group in (await read(former, "worst", limit=SAMPLE)).groups]
+        assert rewards == sorted(rewards) and len(rewards) == SAMPLE
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check)
 
