@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from p2prl.models.tokenizer import Tokenizer
 
 MAX_ROWS, MAX_TOKENS = 16_384, 2**22  # of a part of the file that is in memory at once
+WHY_MISSING = "a node keeps only the steps that it led itself with learner.keep=all, as far as storage.archive has room"
 
 
 @click.group()
@@ -66,11 +67,14 @@ def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
         raise ConfigError(no_archive(versions))
     chain = {manifest.version.step: manifest.version for manifest in versions.history()}
     num_steps, num_rows = write_parquet(file, read_steps(folder, chain), versions)
+    num_missing = max(0, versions.head.step - num_steps)
     if wants_json(ctx, as_json):
         about = {"file": str(file), "steps": num_steps, "answers": num_rows, "num_bytes": file.stat().st_size}
-        print_json({"schema": 1, **about})
+        print_json({"schema": 1, **about, "missing_steps": num_missing})
         return
     echo(f"{file} has {num_rows} answers from {num_steps} training steps, {size(file.stat().st_size)}")
+    if num_missing:
+        echo(f"{num_missing} of the swarm's {versions.head.step} steps are not in it: {WHY_MISSING}", err=True)
 
 
 def no_archive(versions: "Versions") -> str:

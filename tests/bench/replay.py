@@ -62,6 +62,8 @@ def replay(
     archive = Archive(versions, steps)
     num_steps = len(archive.made)
     report.say(f"{num_steps} steps, which made versions {archive.made[0][0].step} to {archive.made[-1][0].step}")
+    if num_gaps := archive.made[-1][0].step - archive.made[0][0].step + 1 - num_steps:
+        report.say(f"{num_gaps} steps between these are left out, so later answers are of a model that learned more")
     settings = Settings(num_steps, eval_every=eval_every, eval_prompts=prompts)
     kept = [_run(name, recipe, versions, archive, settings, report.say) for name, recipe in recipes.items()]
     runs = [run for run, _ in kept]

@@ -61,6 +61,14 @@ async def test_a_row_has_all_that_a_step_used(open_node_parts: MakeParts, tmp_pa
     }  # fmt: skip
 
 
+async def test_steps_that_other_nodes_led_are_named_as_missing(open_node_parts: MakeParts, tmp_path: Path) -> None:
+    home = make_home(tmp_path / "home")
+    report, given = step_of(2)
+    report = msgspec.structs.replace(report, version=add_versions(home, 3, ())[1].version)
+    await keep(open_node_parts(config=config()), [(report, given)])
+    assert "2 of the swarm's 3 steps are not in it" in export(home, tmp_path / "answers.parquet").stderr
+
+
 def test_without_an_archive_it_says_how_to_get_one(tmp_path: Path) -> None:
     home = make_home(tmp_path / "home")
     add_versions(home, 1, ())
