@@ -121,6 +121,8 @@ def values(status: Status) -> dict[str, float]:
     """Return the figures that have a value now."""
     last = status.training.last
     found = {each.name: attrgetter(each.source)(status) if each.source else last.get(each.name) for each in FIGURES}
+    if not (status.policy.version or status.policy.step):  # no engine runs here
+        found["held_version"] = None
     for number, (now, before) in enumerate(status.training.eval_sets.values(), 1):
         found |= {f"eval_set_{number}": now, f"eval_set_{number}_base": before}
     return {name: float(value) for name, value in found.items() if value is not None}

@@ -84,6 +84,7 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     admitted: int = 0  # by learners
     refused: dict[str, int] = {}  # by reason
     waiting: int = 0  # neither trained on nor too old yet
+    too_old: int = 0  # given up here: no step used them in time
     tokens: int = 0
     sent_bytes: int = 0
 

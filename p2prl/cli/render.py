@@ -108,14 +108,14 @@ def status_text(status: Status, now: datetime) -> str:
         "state": status.state.now + (f" ({reasons})" if reasons else "")
                  + ("; this node leads the training" if swarm.role == "leader" else ""),
         "model": (f"version {policy.version} ({f'{policy.behind} behind' if policy.behind else 'up to date'})"
-                  if policy.version else "none writes answers here")
+                  if policy.version else "not loaded here")
                  + f"; the swarm's newest is {swarm.policy_version or '-'}"
                  + (f", a change of {size(delta)}" if (delta := training.last.get("delta_bytes", 0)) > 0 else ""),
         "training": f"{_count(training.step, 'step')} on {_count(training.num_groups, 'group')} of answers; "
                     f"{training.buffered} more are waiting" + next_step,
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
         "you gave": f"{_count(given.groups, 'group')} of answers: {given.admitted} accepted, {given.waiting} not used yet, "
-                    f"refused: {refused or 'none'}",
+                    + f"{given.too_old} grew too old, " * bool(given.too_old) + f"refused: {refused or 'none'}",
         "speed": f"writing {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
                    f"receiving {size(rates.down_bytes_per_s)}/s; {size(given.sent_bytes)} sent in all"

@@ -136,8 +136,8 @@ def answered(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[An
     def show(shown: "Shown", number: int) -> None:
         found.append(shown)
         if sys.stderr.isatty():
-            left = span((time.monotonic() - started) / number * (count - number))
-            print(f"\r{number} of {count} tasks are tried, about {left} left    ", end="", file=sys.stderr, flush=True)
+            left = f", about {span((time.monotonic() - started) / number * (count - number))} left" * (number < count)
+            print(f"\r{number} of {count} tasks are tried{left:<28}", end="", file=sys.stderr, flush=True)
 
     with open_log(home) as log:
         wide = recipe.model_copy(update={"sampling": sampling})
@@ -164,9 +164,8 @@ def teaching(groups: "Sequence[Sequence[Answer]]", size: int) -> float:
 def verdict_on(groups: "Sequence[Sequence[Answer]]", shares: dict[int, float]) -> str:
     rewards = [answer.reward for answers in groups for answer in answers]
     mean, best = sum(rewards) / len(rewards), max(shares.values())
-    told = (
-        f"The model gets {mean:.2f} of the reward, and {best:.0%} of {len(groups)} tasks have better and worse answers."
-    )
+    told = f"The model gets {mean:.2f} of the reward. Asked {SIZES[-1]} times, it gave better and worse answers to "
+    told += f"{best:.0%} of {len(groups)} tasks."
     if best >= GOOD:
         return f"{told} It can learn from them."
     if best >= WEAK:
@@ -188,8 +187,10 @@ def propose(
 ) -> list[Proposal]:
     """Return settings that the trial speaks for, also where the recipe has them already."""
     size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])
-    why = f"a model learns only from groups with better and worse answers. These are {shares[size]:.0%} of such groups"
-    why += f", and {shares[8]:.0%} of those with 8 answers" * (size > 8)
+    why = (
+        f"a task teaches only if its answers differ in reward. With {size} answers, {shares[size]:.0%} of the tasks do"
+    )
+    why += f"; with 8, {shares[8]:.0%}" * (size > 8)
     found = [Proposal("sampling.group_size", size, why)]
     longest, cut = recipe.sampling.max_new_tokens, cut_share(groups)
     lengths = sorted(answer.num_tokens for group in groups for answer in group)

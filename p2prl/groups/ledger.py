@@ -35,6 +35,7 @@ class Counts:
     groups: int = 0  # made here
     answers: int = 0
     admitted: int = 0  # our groups that the leader admitted
+    too_old: int = 0  # our groups that we gave up before a step used them
     refused: dict[str, int] = field(default_factory=dict)  # our groups that the leader refused, by reason
     refused_here: dict[str, int] = field(default_factory=dict)  # peers' groups that this node refused, by reason
 
@@ -199,7 +200,10 @@ class Groups:
 
     def drop(self, group_ids: Iterable[Hash], reason: str) -> None:
         """Give up groups that can no longer be trained on."""
-        self._give_up(tuple(group_ids), "dropped", reason)
+        ids = tuple(group_ids)
+        if ids and reason == "too_old":
+            self.counts.too_old += len({row.id for row in self._table.own_waiting()}.intersection(ids))
+        self._give_up(ids, "dropped", reason)
 
     def leader_admitted(self, num: int) -> None:
         """Count groups of ours that the leader took."""
@@ -217,7 +221,7 @@ class Groups:
             return
         row = self._table.get(group_id)
         if row is not None and row.own and row.state in ("own", "admitted"):
-            self.drop([group_id], reason[:64])
+            self._give_up((group_id,), "dropped", reason[:64])
 
     def _give_up(self, group_ids: Sequence[Hash], state: str, reason: str) -> None:
         if group_ids:

@@ -14,6 +14,7 @@ from p2prl.groups.answers import Answers
 from p2prl.logs import LogLine, Logs
 from p2prl.node import snapshot
 from p2prl.node.credits import Credits
+from p2prl.node.curve import Curve
 from p2prl.node.parts import Parts
 from p2prl.supervisor import Supervisor
 from p2prl.versions.best import find_best
@@ -30,6 +31,7 @@ class Control:
         self._parts, self._here, self._supervisor, self.stop = parts, parts.here, supervisor, stop
         self._series = figures.Series()
         self._credits = Credits(parts.versions, parts.here.me, parts.here.home.own_manifests)
+        self._curve = Curve(parts.versions)
         self.logs_source: Logs | None = None
         self.find_answers: Callable[[], Answers | None] = lambda: None
         self.origins: dict[str, str] = {}
@@ -44,6 +46,9 @@ class Control:
 
     def series(self, names: tuple[str, ...], since_s: float, points: int) -> dict[str, list[float | None]]:
         return self._series.columns(names, self._here.unix() - since_s, points)
+
+    async def curve(self) -> dict[str, list[float | None]]:
+        return await self._curve.columns()
 
     async def peers(self) -> list[status.PeerRow]:
         rows = []

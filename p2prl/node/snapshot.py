@@ -115,6 +115,7 @@ def _given(parts: Parts, num_tokens: int) -> status.GivenStatus:
         admitted=parts.groups.counts.admitted,
         refused=dict(parts.groups.counts.refused),
         waiting=len(parts.groups.waiting()),
+        too_old=parts.groups.counts.too_old,
         tokens=num_tokens,
         sent_bytes=sum(parts.here.transport.traffic().sent.values()),
     )
@@ -251,7 +252,9 @@ def weights_report(parts: Parts) -> status.WeightsReport:
     files = msgspec.structs.replace(held, parts=arriving)
     found = holdings(chain, files, needs, versions.base, versions.beside())
     peers = {peer: info.held for peer, info in parts.peers.infos().items()}
-    scores = scores_by_step(chain)
+    scores = scores_by_step(reversed(chain))  # later versions know the scores of more nodes
+    if newest := versions.evaluations.newest:
+        scores[newest.step] = newest.score.reward
     shown = [each for number, each in enumerate(found.versions) if number < MAX_VERSIONS or each.kept]
     return status.WeightsReport(
         head=str(versions.head),

@@ -31,7 +31,8 @@ def listen(host: str, port: int) -> socket.socket:
         if error.errno == errno.EADDRINUSE:
             raise PreflightFailed(
                 f"the web page can't use port {port} of {host}: another program has it. "
-                "Stop that one, or choose another: --set web.port=PORT (0: any free one)"
+                "Stop that one, or choose another: --set web.port=PORT (0: any free one). "
+                "For a second node on this machine, add: --set web.port=0 --set swarm.port=0"
             ) from None
         raise PreflightFailed(f"the web page can't listen on {host} port {port}: {error.strerror}") from None
     sock.setblocking(False)

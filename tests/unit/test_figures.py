@@ -60,6 +60,7 @@ def test_values_come_from_the_status_and_from_the_last_step() -> None:
     values = figures.values(Status(policy=PolicyStatus(step=6), training=training))
     assert (values["version"], values["held_version"], values["reward"], values["loss"]) == (7.0, 6.0, 0.5, 0.1)
     assert not {"eval_reward", "kl", "unlisted"} & set(values)
+    assert "held_version" not in figures.values(Status(training=training)), "no engine is not version 0"
 
 
 def test_traffic_has_one_table_of_kinds_and_the_names_that_were_there_before() -> None:

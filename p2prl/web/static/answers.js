@@ -9,11 +9,11 @@ const MAX_GROUPS = 64;
 
 export const question = ({ limit = MORE, ...asked }) => `answers?${new URLSearchParams({ ...asked, limit })}`;
 
-export function answers({ reading, asked, status }, ask) {
+export function answers({ reading, asked, status, recipe }, ask) {
   const field = (name, label, type) => html`<label>${label} <input name=${name} type=${type} min="0" .value=${asked[name]}></label>`;
   const submit = (event) => { event.preventDefault(); ask(Object.fromEntries(new FormData(event.target))); };
   const { limit = MORE } = asked;
-  const groups = reading?.groups.map((each) => group(each, status.swarm.recipe));
+  const groups = reading?.groups.map((each) => group(each, status.swarm.recipe, recipe?.title));
   return html`<h1>Answers</h1><p class="dim">Groups of answers to one task each, from which the model learned. Answers with more
       than their group's mean reward become more likely.</p>
     <form id="ask" @submit=${submit}><label>Show the <select name="order">${ORDERS.map((order) => html`
@@ -35,11 +35,11 @@ const distinct = (all) => [...Map.groupBy(all, JSON.stringify).values()].map((sa
 const words = ({ text, pieces }) => (pieces.length > 1 ? pieces.map((piece) => html`${piece.text}<sup
   title="drawn by version ${piece.step}">${piece.step}</sup>`) : text || '(nothing)');
 
-const group = ({ version, name, reward_mean: mean, shown }, swarm) => html`<section class="group">
+const group = ({ version, name, reward_mean: mean, shown }, swarm, title) => html`<section class="group">
   <h2>Mean reward ${number(mean)} <span class="dim">version <code>${version}</code>, by ${name}</span></h2>
   <pre>${shown.prompt}</pre>${shown.error ? html`<p class="bad">${shown.error}</p>` : nothing}
   <ul>${distinct(shown.answers).map(([answer, times]) => html`<li><strong class=${answer.reward >= 1 ? 'ok' : answer.reward > 0 ? 'warn' : 'bad'}>
       ${number(answer.reward)}</strong> <span class="dim">${answer.detail}, ${count(answer.num_tokens, 'token')}${answer.finish_reason === 'stop' ? '' : ', cut'}${times > 1 ? `, ${times} times` : ''}</span>
-    ${picture('answer', 'As a picture', shown.prompt, ...answer.turns.map((turn) => turn.text),
-      `Reward ${number(answer.reward)}, version ${version}, swarm ${swarm}, p2prl`)}
+    ${picture('answer', 'As a picture', `Task: ${shown.prompt}`, ...answer.turns.map((turn) => `${turn.drawn ? 'The model' : 'Task'}: ${turn.text}`),
+      `Score ${number(answer.reward)} of 1: ${answer.detail}`, `${title ?? ''}\nSwarm ${swarm}, version ${version}, p2prl`)}
     ${answer.turns.map((turn) => html`<pre class=${turn.drawn ? nothing : 'dim'}>${words(turn)}</pre>`)}</li>`)}</ul></section>`;

@@ -18,7 +18,7 @@ const GONE = 'This node does not answer. It may have stopped: what you see below
 const LEFT = { stop: 'This computer has left the swarm. To take part again, type: p2prl run',
   join: 'The node is looking for the other swarm. If it finds none, it comes back to this one.' };
 
-const state = { status: null, figures: [], peers: [], steps: [], logs: [], recipe: null, weights: null, series: {}, problem: '',
+const state = { status: null, figures: [], peers: [], steps: [], logs: [], recipe: null, weights: null, series: {}, curve: {}, problem: '',
   mistake: '', credit: null, limits: null, example: null,
   page: 'overview', reading: null, asked: { order: 'newest', step: '', beside: '', peer: '', task: '' }, window: 900, level: 'info', text: '', follow: true };
 let source = null;
@@ -66,7 +66,7 @@ async function refresh() {
   const names = panels(state.figures, state.page).flatMap(([, figures]) => figures.map((each) => each.name));
   if (names.length) show({ series: await get(`series?name=${names}&since_s=${state.window}&points=600`) });
   if (['overview', 'peers'].includes(state.page)) show({ peers: await get('peers') });
-  if (state.page === 'overview') show({ credit: await get('credit'), limits: await get('limits'), swarms: await get('swarms') });
+  if (state.page === 'overview') show({ curve: await get('curve'), credit: await get('credit'), limits: await get('limits'), swarms: await get('swarms') });
   if (state.page === 'overview' && !state.example) {
     const groups = (await get('answers?limit=8')).groups.filter((group) => group.shown.answers.length);
     show({ example: groups.find(({ shown }) => new Set(shown.answers.map((answer) => answer.reward)).size > 1) ?? groups[0] });
@@ -138,7 +138,7 @@ function paint() {
     overview: () => overview(state, (path, body) => send(path, body).catch(lost), span()),
     answers: () => answers(state, (asked) => ask(asked).catch(lost)) }[state.page](), main);
   document.title = `p2prl ${state.status.node.name}`;
-  draw(state.series, panels(state.figures, state.page));
+  draw(panels(state.figures, state.page).map(([, figures], place) => [state.page === 'overview' && !place ? state.curve : state.series, figures]), state.curve);
   if (state.page === 'logs' && state.follow) document.querySelector('.log').scrollTop = 1e9;
 }
 

@@ -18,7 +18,7 @@ export function overview(state, send, span) {
   return html`<h1>${state.recipe?.title || `The swarm ${state.status.swarm.recipe}`}</h1>
     <p class="lead">People lend their computers to teach this to ${model(state.recipe)}, without a data centre. The
       computers write answers to tasks, and the model learns from the better ones. This page is the view from one of them.</p>
-    <div class="cards"><div>${rewards.length ? card(state.series, ['How good the model is', rewards], progress(state.status.training)) : nothing}
+    <div class="cards halves"><div>${rewards.length ? card(state.curve, ['How good the model is', rewards], progress(state.status.training), 'by training step') : nothing}
       ${members(state)}${learners(state)}${example(state)}</div>
       <div>${here(state, send)}${gave(state)}${limits(state, send)}${swarms(state, send)}</div></div>
     <h2>More figures</h2>${span}${cards(state.series, others)}`;
@@ -55,13 +55,13 @@ const problems = (health) => html`<ul class="health">${health.map((item) => html
   <strong class=${item.level === 'error' ? 'bad' : 'warn'}>${item.level}:</strong> ${item.message}
   ${item.fix ? html`<br><span class="dim">To do: ${item.fix}</span>` : nothing}</li>`)}</ul>`;
 
-function members({ status: { node, swarm }, peers }) {
+function members({ status: { node, swarm, state: { now } }, peers }) {
   const others = peers.filter((peer) => peer.version || peer.groups).toSorted((one, two) => two.groups - one.groups);
   const rests = (peer) => (peer.role === 'resting' ? html`<span class="dim">rests</span>` : nothing);
   const leads = html`<span class="dim">trains the model now</span>`;
   return html`<section><h2>Who takes part</h2><p>${count(swarm.peers_alive + 1, 'computer')}${swarm.peers_alive ? ', with this one' : ': this one'}.</p>
-    <ul class="members"><li><strong>${node.name}</strong> <span class="dim">this computer</span> ${swarm.role === 'leader' ? leads : nothing}</li>
-      ${others.slice(0, MAX_PEERS).map((peer) => html`<li>${peer.name} ${peer.leader ? leads : rests(peer)}</li>`)}</ul></section>`;
+    <ul class="members"><li><strong>${node.name}</strong> <span class="dim">this computer</span> ${swarm.role === 'leader' && now !== 'paused' ? leads : nothing}</li>
+      ${others.slice(0, MAX_PEERS).map((peer) => html`<li>${peer.name} ${peer.leader && peer.role !== 'resting' ? leads : rests(peer)}</li>`)}</ul></section>`;
 }
 
 /** The committee's work on the last versions. */
@@ -95,7 +95,7 @@ function gave({ status: { given, swarm, training }, credit, recipe }) {
     <p class="dim">A group is several answers to one task.</p>
     <dl>${credit ? html`${row('used today', share(credit.today))}
         ${row('used so far', `${share(credit.ever)}, in ${count(credit.ever.versions, 'version')}`)}` : nothing}
-      ${row('since its start', `${count(given.groups, 'group')} written, ${number(given.admitted)} accepted, ${number(given.waiting)} not used yet`)}
+      ${row('since its start', `${count(given.groups, 'group')} written, ${number(given.waiting)} not used yet${given.too_old ? `, ${number(given.too_old)} grew too old` : ''}`)}
       ${row('refused', refused || 'none')}${row('sent', bytes(given.sent_bytes))}</dl>
     ${credit?.ever.groups ? picture('my-part', 'A picture of it to share', 'My computer helps to teach a language model:', recipe?.title ?? '',
       `Its answers scored ${score(training.reward_first)} at the start, and ${score(training.reward_last)} now. 1 is perfect.`,
@@ -106,7 +106,7 @@ const swarms = ({ swarms: known = [], mistake }, send) => html`<section id="swar
   <form @submit=${(event) => { event.preventDefault(); send('join', { swarm: new FormData(event.target).get('swarm') }); }}>
     <input name="swarm" required list="known" aria-label="Swarm" placeholder="its invite or name">
     <datalist id="known">${known.map(({ name, task }) => html`<option value=${name}>${task}</option>`)}</datalist><button>Join it instead</button></form>${refusal(mistake.join ?? mistake.stop)}
-  <button id="leave" @click=${() => confirm('The node stops. To start it again: p2prl run') && send('stop')}>Leave this swarm</button></section>`;
+  <button id="leave" @click=${() => confirm('The node stops. To start it again: p2prl run\nAs a service, it comes back with the machine, until: p2prl service remove') && send('stop')}>Leave this swarm</button></section>`;
 
 function limits({ limits: report, mistake }, send) {
   if (!report) return nothing;

@@ -1,6 +1,6 @@
 // The figures that the node lists for a page, plotted by uPlot: one plot a panel, made once and fed afterwards.
 import { html } from './vendor/lit-html.js';
-import { amount } from './words.js';
+import { amount, number } from './words.js';
 
 const HEIGHT = 180;
 const plots = new Map();
@@ -21,20 +21,20 @@ export const cards = (series, list) => html`<div class="cards">${list.map((panel
 const explain = (figures) => html`<p class="dim">${figures.map((each, index) => html`${index ? html`<br>` : ''}
   ${figures.length > 1 ? `${each.label}: ` : ''}${each.text}`)}</p>`;
 
-export const card = (series, [title, figures], words = explain(figures)) => html`<section><h2>${title}</h2>${words}
-  ${hasValues(series, figures) ? html`<div class="plot" role="img" aria-label="${title} over time"></div>`
+export const card = (series, [title, figures], words = explain(figures), over = 'over time') => html`<section><h2>${title}</h2>${words}
+  ${hasValues(series, figures) ? html`<div class="plot" role="img" aria-label="${title} ${over}"></div>`
     : html`<p>${figures[0].name in series ? 'No values yet.' : 'Loading.'}</p>`}</section>`;
 
-/** Draw into the elements that `card` made, in the order of the page's panels. */
-export function draw(series, list) {
+/** Draw into the elements that `card` made. `list` has the series and figures of each; `curve` is the series by training step. */
+export function draw(list, curve) {
   for (const element of plots.keys()) if (!element.isConnected) forget(element);
-  const shown = list.filter(([, figures]) => hasValues(series, figures));
+  const shown = list.filter((each) => hasValues(...each));
   document.querySelectorAll('.plot').forEach((element, index) => {
-    const figures = shown[index][1];
+    const [series, figures] = shown[index];
     const data = [series.t, ...figures.map((each) => series[each.name])];
     const known = plots.get(element);
     if (known?.series === series) return;
-    const plot = known?.plot ?? new window.uPlot(options(element, figures), data, element);
+    const plot = known?.plot ?? new window.uPlot(options(element, figures, series === curve), data, element);
     const observer = known?.observer ?? new ResizeObserver(() => plot.setSize({ width: element.clientWidth, height: HEIGHT }));
     if (known) plot.setData(data);
     else observer.observe(element);
@@ -56,21 +56,22 @@ function clock(seconds, plot) {
   return shown < 86400 ? text : `${new Date(seconds * 1000).toLocaleDateString([], { month: 'short', day: 'numeric' })} ${text}`;
 }
 
-function options(element, figures) {
+function options(element, figures, byStep) {
+  const place = byStep ? (step) => (Number.isInteger(step) ? `step ${number(step)}` : '') : clock;
   const css = getComputedStyle(document.documentElement);
   const colour = (name) => css.getPropertyValue(name).trim();
   const grid = { stroke: colour('--grid'), width: 1 };
   const axis = { stroke: colour('--dim'), grid, ticks: grid };
   const latest = (plot, index) => plot.data[index].findLast((value) => value !== null);
   return {
-    width: element.clientWidth, height: HEIGHT, cursor: { drag: { x: true, y: false } },
-    axes: [{ ...axis, space: 80, values: (plot, ticks) => ticks.map((tick) => clock(tick, plot)) },
+    width: element.clientWidth, height: HEIGHT, padding: [null, 36, null, null], cursor: { drag: { x: true, y: false } }, scales: { x: { time: !byStep } },
+    axes: [{ ...axis, space: 80, values: (plot, ticks) => ticks.map((tick) => place(tick, plot)) },
       { ...axis, size: 85, values: (plot, ticks) => ticks.map((tick) => amount(tick, figures[0].unit)) }],
-    series: [{ label: 'At', value: (plot, value) => (value === null ? 'latest' : clock(value, plot)) },
+    series: [{ label: 'At', value: (plot, value) => (value === null ? 'latest' : place(value, plot)) },
       ...figures.map((each, index) => ({
         label: each.label, stroke: colour(`--plot${index + 1}`), width: 1.5, spanGaps: true,
         points: { show: false, fill: colour('--card') },
-        value: (plot, value, place, at) => amount(at === null ? latest(plot, place) : value, each.unit),
+        value: (plot, value, line, at) => amount(at === null ? latest(plot, line) : value, each.unit),
       }))],
   };
 }

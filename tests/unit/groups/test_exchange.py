@@ -6,7 +6,9 @@ from pathlib import Path
 
 from p2prl import codec
 from p2prl.groups.verdicts import VerdictBatch
+from p2prl.node.parts import Parts
 from p2prl.records import Verdict
+from tests import factories
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace
 from tests.unit.groups.nodes import Check, three_nodes
@@ -20,6 +22,16 @@ def three_nodes_that_wait(folder: Path, check: Check) -> None:
         await check(places, lives, heard)
 
     three_nodes(folder, Pace(step_s=600.0), Learning(groups_per_step=2, max_in_flight=2), waiting)
+
+
+def test_own_groups_that_grow_too_old_are_counted_once(parts: Parts) -> None:
+    groups = parts.groups
+    first, second = (groups.made(factories.group(counter=counter)) for counter in (0, 1))
+    assert first is not None and second is not None
+    groups.leader_refused(second.id, "too_old")
+    for _ in range(2):
+        groups.drop([first.id, second.id, bytes(32)], "too_old")
+    assert (groups.counts.too_old, groups.counts.refused) == (1, {"too_old": 1})
 
 
 def test_what_waits_is_announced_again(memory_path: Path) -> None:

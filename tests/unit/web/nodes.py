@@ -50,7 +50,7 @@ def status(**over: object) -> s.Status:
             rollout_tokens_per_s=1840.0, up_bytes_per_s=1.2e6, down_bytes_per_s=3.4e6, up_cap_bytes_per_s=2e6
         ),
         "given": s.GivenStatus(
-            groups=1204, admitted=1150, refused={"stale": 4}, waiting=50, tokens=31000, sent_bytes=740000
+            groups=1204, admitted=1150, refused={"stale": 4}, waiting=50, too_old=3, tokens=31000, sent_bytes=740000
         ),
         "training": s.TrainingStatus(
             step=42,
@@ -151,6 +151,9 @@ class Node:
 
     def series(self, names: tuple[str, ...], since_s: float, points: int) -> dict[str, list[float | None]]:
         return self.numbers.columns(names, 0.0, points)
+
+    async def curve(self) -> dict[str, list[float | None]]:
+        return {"t": [0, 1, 42], "reward": [None, 0.5, 0.8], "eval_reward": [0.5, None, 0.7], "eval_base": [0.5] * 3}
 
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]:
         lines = [

@@ -23,6 +23,7 @@ READS = [
     "weights",
     "figures",
     "series?name=reward",
+    "curve",
     "steps",
     "logs",
     "answers",

@@ -86,6 +86,8 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         await expect(page.locator("#example pre").first).to_have_text(f"2 + 2 = {HOSTILE}", timeout=SLOW_MS)
         await expect(page.locator("#learners td")).to_contain_text(["25 %", "660", "2 of 5"])
         await expect(page.locator("#gave")).to_contain_text("1,157 groups, 12.9 % of all", timeout=SLOW_MS)
+        await expect(page.locator("#gave")).to_contain_text("3 grew too old")
+        await expect(page.get_by_role("img", name="How good the model is by training step")).to_be_visible()
         await check_on_a_phone(page)
 
         await page.click("nav a[href='#peers']")

@@ -1,0 +1,36 @@
+"""The curve of the whole run, from the chain of versions."""
+
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from p2prl.node import curve, snapshot
+from p2prl.node.curve import Curve
+from p2prl.recipe_sections import EvalSection
+from p2prl.versions.step_row import step_row
+from tests.sim.life import Life, Place
+from tests.sim.scenarios import Learning, Pace
+from tests.unit.groups.nodes import three_nodes
+
+
+def test_a_node_shows_the_run_from_its_first_step_in_few_points(
+    memory_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
+        parts = next(life.parts for life in lives if life.parts.leadership.leads)
+        versions, newest = parts.versions, parts.versions.evaluations.newest
+        rewards = {row.step: row.reward_mean for row in (step_row(each) for _, each in versions.history())}
+        assert newest is not None and versions.evaluations.base is not None and len(rewards) > 8
+        scores = {row.step: row.reward for row in snapshot.weights_report(parts).versions}
+        assert scores[newest.step] == newest.score.reward
+        for most in (256, 4):
+            monkeypatch.setattr(curve, "MAX_POINTS", most)
+            found = await Curve(versions).columns()  # as after a restart: it has seen nothing
+            points = {step: value for step, value in zip(found["t"], found["reward"], strict=True) if value is not None}
+            assert points.items() <= rewards.items() and {1, max(rewards)} <= points.keys()
+            assert len(points) <= most + 1 and (most == 4 or points == rewards)
+            assert found["eval_reward"][found["t"].index(newest.step)] == newest.score.reward
+            assert set(found["eval_base"]) == {versions.evaluations.base.reward}
+
+    three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, EvalSection(prompts=4, every=3))
