@@ -53,7 +53,7 @@ class Loops:
     ) -> None:
         self._parts, self._ports, self._threads, self._vocab_size = parts, ports, threads, vocab_size
         here, versions = parts.here, parts.versions
-        self._turns = Turns(has_gpu and here.generates and (here.can_learn or here.offers_to_help))
+        self._turns = Turns(has_gpu and here.generates and (here.offers_to_learn or here.offers_to_help))
         self.supervisor = Supervisor(here.clock, here.log)
         records = RecordExchange(here, parts.peers, lambda: versions.head, probe, on_fatal)
         self.peers = PeersLoop(here, parts.peers, records, on_fatal)

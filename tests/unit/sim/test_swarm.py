@@ -170,6 +170,12 @@ def test_engine_and_learner_take_turns_on_a_gpu() -> None:
     assert {trace.groups.makers[group] for group in trace.trained} == {0, 1, 2, 3}
 
 
+def test_a_learner_that_hears_of_the_founders_roster_after_its_start_takes_turns_too() -> None:
+    pace = Pace(generate_s=1.0, has_gpu=True)
+    trace = run(Scenario(2, 25.0, 1, events=(Leave(5.0, 0),), pace=pace, num_learners=2), async_solipsism.EventLoop)
+    assert trace.faults == () and any(step.learner == 1 for step in trace.steps)
+
+
 def test_a_silent_leader_is_replaced_and_follows_when_it_is_back() -> None:
     trace = few(50.0, Silence(12.0, LEADER, 12.0))
     assert broken(trace) == ()
