@@ -4,6 +4,7 @@ In: `Parts` and `Loops`. Out: events for the page, gauges; a pause while the dis
 """
 
 import asyncio
+import math
 
 from p2prl.leadership.ledger import NONE_IS_ABLE
 from p2prl.measures import sizes_on_disk
@@ -65,7 +66,7 @@ class StatusLoop:
         if here.offers_to_learn or leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
             here.log.clear(NONE_IS_ABLE)
         elif here.now() >= self._look_from:
-            size = f"{self._plan.needed_bytes / 1e9:.0f} GB" if self._plan else "more"
+            size = f"{math.ceil(self._plan.needed_bytes / 1e9)} GB" if self._plan else "more"
             fix = f"invite one with {size} of free memory, on a GPU or slower in RAM"
             if self._plan and not self._plan.no_learner and here.recipe.may_learn(here.me):
                 fix = f"this machine could: start its node with --role full, or {fix}"

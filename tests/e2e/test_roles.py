@@ -73,7 +73,7 @@ def test_machines_that_are_all_too_small_to_learn_say_what_would_fit(make_node, 
     for node in (first, second):
         node.wait(lambda node=node: "none_is_able" in node.health(), "the notice")
         assert "too small to learn (0.5 GB are needed" in node.log
-        assert "1 GB of free memory" in node.health()["none_is_able"]["fix"]
+        assert "2 GB of free memory" in node.health()["none_is_able"]["fix"]
     able = make_node("able").start("--join", address)
     for node in (first, second):
         node.wait(lambda node=node: node.step() >= 1 and not node.health(), "a version, and nothing to complain about")

@@ -40,7 +40,7 @@ def test_a_swarm_without_a_learner_says_what_would_fit(open_node_parts: MakePart
     assert NONE_IS_ABLE not in notices, "peers are not known yet"
     clock.ahead_s = MEETING_S
     status.look_for_learners()
-    assert "1 GB of free memory" in notices[NONE_IS_ABLE].fix
+    assert 1e9 < plan.needed_bytes < 1.5e9 and "2 GB of free memory" in notices[NONE_IS_ABLE].fix, "1 GB is too little"
     other = factories.identity(1).peer_id
     held = Version(0, 0, bytes(32))
     info = msgspec.structs.replace(parts.peers.describe(held), peer_id=other, boot_id=b"another1", can_learn=True)
