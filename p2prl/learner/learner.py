@@ -196,7 +196,7 @@ class Learner:
             else:
                 write, given = policy.write_weights, (self._folders, step.bases, step.anchor, self._threads)
                 has_parent = not policy.adapters or policy.version.step > 0  # whose tensors are those of the version
-                if has_parent and policy.device.type != "cpu" and policy.ranks.count == 1:
+                if has_parent and policy.device.type != "cpu":
                     finder = ChangeFinder(policy.version.hash)
                     stored = store_version(partial(write, look=finder.add), *given, finder.write)
                 else:
