@@ -89,6 +89,8 @@ class LearnerSection(Section):
     """all: this machine's GPUs compute each training step together."""
     lead: bool = True
     """false: only compute gradients in a leader's committee, which needs a third of a leader's memory."""
+    pass_tokens: Annotated[int, Field(ge=0)] = 0
+    """The most tokens that the learner computes at once; fewer need less memory. 0: as `p2prl plan` says."""
     keep: Literal["sample", "all"] = "sample"
     """all: the groups of each training step of this node go into an archive, for `p2prl data export`."""
 

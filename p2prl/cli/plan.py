@@ -137,7 +137,8 @@ def about(seconds: float) -> str:
 
 def cards_table(recipe: "Recipe") -> str:
     """Compare models and GPUs in Markdown."""
-    from p2prl.node.machine_plan import CARDS, MODELS, make_plan
+    from p2prl.models.shape import MODELS
+    from p2prl.node.machine_plan import CARDS, make_plan
 
     lines = ["| | " + " | ".join(f"{card.memory_bytes / 1e9:.0f} GB" for card in CARDS) + " |"]
     lines.append("|---|" + "---|" * len(CARDS))

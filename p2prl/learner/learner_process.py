@@ -50,6 +50,8 @@ def start(setup: messages.Setup) -> tuple[Learner, messages.Ready]:
         policy = Policy.load(recipe, Path(setup.models_cache), device, rests=setup.shares_gpu, ranks=ranks)
     folders = Folders(Path(setup.states), Path(setup.blobs))
     learner = Learner(recipe, policy, folders, Path(setup.checkpoints), max(1, setup.threads))
+    if setup.pass_tokens:
+        learner.pass_size.tokens = min(learner.pass_size.tokens, setup.pass_tokens)
     if setup.was_killed:
         learner.pass_size.halve()
     unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""

@@ -117,6 +117,7 @@ class LearnerLoop:
                     threads=self._threads,
                     was_killed=self._was_killed,
                     shares_gpu=self._turns.shared,
+                    pass_tokens=here.config.learner.pass_tokens,
                     num_ranks=0 if here.config.learner.gpus == "all" else 1,
                 ),
                 timeout_s=STEP_TIMEOUT_S,  # a large model, a slow disk, a busy machine

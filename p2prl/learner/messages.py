@@ -28,6 +28,7 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     threads: int
     was_killed: bool = False
     shares_gpu: bool = False
+    pass_tokens: int = 0  # at most; 0: as the recipe says
     num_ranks: int = 1
     rank: int = 0
     place: str = ""

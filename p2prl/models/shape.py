@@ -74,6 +74,21 @@ BUILTIN = Shape(
 )  # fmt: skip
 
 
+def _qwen3(num_layers: int, hidden: int, intermediate: int, num_heads: int, is_tied: bool = True) -> Shape:
+    return Shape(
+        num_layers=num_layers, hidden=hidden, intermediate=intermediate, num_heads=num_heads, num_kv_heads=8,
+        head_dim=128, vocab_size=151936, max_positions=40960, is_tied=is_tied, has_head_norms=True,
+    )  # fmt: skip
+
+
+MODELS = {
+    "Qwen3 0.6B": _qwen3(28, 1024, 3072, 16),
+    "Qwen3 1.7B": _qwen3(28, 2048, 6144, 16),
+    "Qwen3 4B": _qwen3(36, 2560, 9728, 32),
+    "Qwen3 8B": _qwen3(36, 4096, 12288, 32, is_tied=False),
+}
+
+
 def parse_config(config: Mapping[str, Any], name: str) -> Shape:
     """Return the shape that a config.json describes. Raises ConfigError for models of another kind."""
     config = config.get("text_config") or config

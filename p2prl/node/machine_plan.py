@@ -57,21 +57,6 @@ THREAD = Speed("a processor's core", 0, 50e9, 10e9)
 LEARN_SHARE, DRAW_SHARE = 0.15, 0.4  # of the peaks, that training and generation reach
 
 
-def _qwen3(num_layers: int, hidden: int, intermediate: int, num_heads: int, is_tied: bool = True) -> Shape:
-    return Shape(
-        num_layers=num_layers, hidden=hidden, intermediate=intermediate, num_heads=num_heads, num_kv_heads=8,
-        head_dim=128, vocab_size=151936, max_positions=40960, is_tied=is_tied, has_head_norms=True,
-    )  # fmt: skip
-
-
-MODELS = {
-    "Qwen3 0.6B": _qwen3(28, 1024, 3072, 16),
-    "Qwen3 1.7B": _qwen3(28, 2048, 6144, 16),
-    "Qwen3 4B": _qwen3(36, 2560, 9728, 32),
-    "Qwen3 8B": _qwen3(36, 4096, 12288, 32, is_tied=False),
-}
-
-
 class Hardware(msgspec.Struct, frozen=True):
     """`machine` is as engines see it, with what is free now. `ram_bytes`: all RAM; `threads`: of engine and learner each.
 
@@ -104,6 +89,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     engine_memory: Parts
     learner_memory: Parts
     pass_tokens: int
+    pass_limit: int  # the same where memory is what bounds it; else 0
     resting: Parts  # of the learner, in RAM while the engine has the GPU
     draw_s: float  # for all answers of a version, drawn here alone and of full length
     learn_s: float
@@ -153,18 +139,21 @@ def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
 
 
 def keep_to(plan: MachinePlan, config: NodeConfig) -> NodeConfig:
-    """Give up a role that this machine can't fill, unless the user asked for it, and leave the learner its memory.
+    """Give up a role that this machine can't fill, unless the user asked for it, and keep engine and learner to their memory.
 
     Where it can't do anything now, it tries to generate: other programs may free the memory.
     """
+
+    def changed(section: str, **values: object) -> NodeConfig:
+        return config.model_copy(update={section: getattr(config, section).model_copy(update=values)})
+
     if "role" not in config.node.model_fields_set:
-        role = "rollout" if plan.role == "relay" else plan.role
-        config = config.model_copy(update={"node": config.node.model_copy(update={"role": role})})
+        config = changed("node", role="rollout" if plan.role == "relay" else plan.role)
     if plan.only_helps and "lead" not in config.learner.model_fields_set:
-        config = config.model_copy(update={"learner": config.learner.model_copy(update={"lead": False})})
-    if not plan.engine_limit or config.node.role != "full":
-        return config
-    return config.model_copy(update={"rollout": config.rollout.model_copy(update={"memory": plan.engine_limit})})
+        config = changed("learner", lead=False)
+    if plan.pass_limit and not config.learner.pass_tokens:
+        config = changed("learner", pass_tokens=plan.pass_limit)
+    return changed("rollout", memory=plan.engine_limit) if plan.engine_limit and config.node.role == "full" else config
 
 
 def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | None = None) -> MachinePlan:
@@ -206,6 +195,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         engine_memory=_engine_parts(engine, hardware),
         learner_memory=learner_memory,
         pass_tokens=pass_tokens,
+        pass_limit=pass_tokens if pass_tokens < _best_pass(recipe, shape, hardware) else 0,
         resting=resting,
         draw_s=0.0 if no_engine else _draw_s(recipe, shape, engine, hardware),
         learn_s=learn_s,
@@ -246,9 +236,7 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
     room = hardware.ram_bytes if device == "cpu" else hardware.machine.free_bytes
     if engine_bytes:
         room -= other if takes_turns else engine_bytes  # an engine that sleeps leaves its context on the GPU
-    least = _least_pass(recipe, shape)
-    most = min(learner.micro_batch_tokens, long_enough(device, shape.size), _num_tokens(recipe))
-    tokens = max(least, most)
+    least, tokens = _least_pass(recipe, shape), _best_pass(recipe, shape, hardware)
     while True:
         needed = msgspec.structs.replace(learner_parts(shape, learner, tokens, leads=leads), other=other)
         num_gpus = hardware.num_gpus  # each has all weights, and its part of the optimiser's state
@@ -264,6 +252,12 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
         have = f"{hardware.ram_bytes / 1e9:.1f} GB"
         why = f"{resting.total / 1e9:.1f} GB of RAM are needed while the engine has the GPU, and {have} are free"
     return tokens, parts, resting, why
+
+
+def _best_pass(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
+    """Return the tokens of a pass where memory is no bound."""
+    enough = long_enough(hardware.machine.device, shape.size)
+    return max(_least_pass(recipe, shape), min(recipe.learner.micro_batch_tokens, enough, _num_tokens(recipe)))
 
 
 def _least_pass(recipe: Recipe, shape: Shape) -> int:

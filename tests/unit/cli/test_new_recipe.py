@@ -11,7 +11,7 @@ import pytest
 from p2prl import recipe
 from p2prl.cli.cards import fit, fit_text, parse_cards
 from p2prl.errors import ConfigError
-from p2prl.node.machine_plan import MODELS
+from p2prl.models.shape import MODELS
 
 
 def typed(folder: Path, *answers: str) -> tuple[int, str]:

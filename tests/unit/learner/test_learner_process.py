@@ -104,6 +104,11 @@ def test_a_recipe_that_no_step_could_be_made_with_fails_the_start(
     assert isinstance(failed, messages.Failed) and says in failed.message
 
 
+def test_it_keeps_to_the_passes_of_its_nodes_plan(recipe, tmp_path) -> None:
+    learner, _ = learner_process.start(msgspec.structs.replace(setup_of(recipe, tmp_path), pass_tokens=100))
+    assert learner.pass_size.tokens == 100 < recipe.learner.micro_batch_tokens
+
+
 # -- steps that fail -----------------------------------------------------------------------------------------------
 
 

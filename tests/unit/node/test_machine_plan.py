@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from p2prl.config import NodeConfig
 from p2prl.engines import BUILT_IN
-from p2prl.models.shape import BUILTIN, Shape
-from p2prl.node.machine_plan import CARDS, MODELS, Hardware, MachinePlan, keep_to, make_plan
+from p2prl.models.shape import BUILTIN, MODELS, Shape
+from p2prl.node.machine_plan import CARDS, Hardware, MachinePlan, keep_to, make_plan
 from p2prl.recipe import Recipe, find
 from p2prl.rollout.plan import MIN_PROMPT, Machine, Wish
 
@@ -76,6 +76,14 @@ def test_an_engine_in_ram_leaves_the_learner_its_memory(free_bytes: int) -> None
         assert make_plan(recipe, SMOLLM2, made.hardware, wish).engine == made.engine
 
 
+def test_a_learner_begins_with_the_passes_that_fit() -> None:
+    small, large = (planned(free_bytes, "Qwen3 0.6B", "full") for free_bytes in (7 * 10**9, 80 * 10**9))
+    assert keep_to(small, NodeConfig()).learner.pass_tokens == small.pass_tokens < large.pass_tokens
+    assert keep_to(large, NodeConfig()).learner.pass_tokens == 0, "score norms are faster with whole groups"
+    asked = NodeConfig.model_validate({"learner": {"pass_tokens": 100}})
+    assert keep_to(small, asked).learner.pass_tokens == 100
+
+
 def test_cards_are_in_order_of_their_memory() -> None:
     assert [card.memory_bytes for card in CARDS] == sorted(card.memory_bytes for card in CARDS)
 
@@ -85,7 +93,7 @@ def test_a_node_gives_up_what_it_cant_do_unless_it_is_told_to() -> None:
     assert weak.role == "rollout"
     assert keep_to(weak, NodeConfig()).node.role == "rollout"
     asked = NodeConfig.model_validate({"node": {"role": "full"}})
-    assert keep_to(weak, asked) == asked
+    assert keep_to(weak, asked).node == asked.node
     full_card = planned(10**9, "Qwen3 1.7B", "full")  # by another program, or another node
     assert full_card.role == "relay"
     assert keep_to(full_card, NodeConfig()).node.role == "rollout", "it must not lead"
