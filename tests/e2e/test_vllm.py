@@ -166,12 +166,17 @@ def adapted(engine: Engine, path: Path, step: int) -> torch.nn.Module:
 
 
 async def draw_over_loads(engine: Engine, paths: dict[Version, Path]) -> list[messages.Generated]:
-    """Answers to LONG that begin under the first version, while the others are loaded."""
+    """Answers to LONG that begin under the first version, while the others are loaded, the last after a sleep.
+
+    On a CPU vLLM keeps its memory in its sleep, but stops and wakes its scheduler as on a GPU.
+    """
     base, *later = paths
     await engine.load(paths[base], base)
     drawing = [asyncio.create_task(engine.draw(base, seed, LONG)) for seed in range(2)]
     for version in later:
         await asyncio.sleep(0)  # what was asked for is on its way; a load waits until each answer of it has begun
+        if version == later[-1]:
+            assert isinstance(await engine.child.request(messages.Sleep, timeout_s=PATIENCE_S), messages.Asleep)
         await engine.load(paths[version], version)
     used, found = set[Version](), []
     for generated in await asyncio.gather(*drawing):

@@ -4,24 +4,23 @@ Both run in threads here, since loading torch twice would take longer than every
 """
 
 import asyncio
+import json
 import os
 import threading
-import time
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
+import torch
 
 from p2prl import warm_start
 from p2prl.learner import learner_process
 from p2prl.learner import messages as learning
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.rollout import engine_process, messages
-from tests.bench import gpu_check
-from tests.bench.gpu_check import Shape
-
-TINY = Shape("tiny", 64, 2, 128, 4, 2, 16, 300)
+from p2prl.rollout.module_weights import ModuleWeights
+from tests.bench import gpu_check, gpu_turn
+from tests.bench.gpu_turn import CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, Case
 
 
 class Thread:
@@ -49,7 +48,7 @@ class Thread:
         try:
             setup = pipe.receive()
             assert isinstance(setup, learning.Setup)
-            learner_process.serve(pipe, msgspec.structs.replace(setup, num_ranks=1), None)
+            learner_process.serve(pipe, setup, None)
         except PipeClosed:
             pipe.detach().close()
 
@@ -58,20 +57,59 @@ class Thread:
         return 0
 
 
-async def test_a_turn_of_one_gpu_for_both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def in_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     async def spawn(*command: str, pass_fds: tuple[int], **options: Any) -> Thread:
         return Thread(command[3], os.dup(pass_fds[0]))
 
     monkeypatch.setattr(asyncio, "create_subprocess_exec", spawn)
     monkeypatch.delenv(warm_start.SOCKET, raising=False)
+    monkeypatch.setattr(os, "cpu_count", lambda: 1)
     monkeypatch.setattr(gpu_check, "installed", lambda: {"transformers"})
-    monkeypatch.setattr(gpu_check, "GROUPS", 2)
-    monkeypatch.setattr(gpu_check, "GROUP_SIZE", 4)
-    found = await gpu_check.check((TINY,), time.monotonic() + 600, 12, tmp_path)
-    assert [each["training"] for each in found] == ["full", "lora", gpu_check.SMALL]
+    monkeypatch.setattr(gpu_check, "gpus", dict)
+    for name, value in (("GROUPS", 2), ("GROUP_SIZE", 4), ("PROMPT_TOKENS", 8)):
+        monkeypatch.setattr(gpu_turn, name, value)
+
+
+def test_a_turn_of_one_gpu_for_both(in_threads: None, tmp_path: Path) -> None:
+    code = gpu_check.main(["--tiny", "--minutes", "60", "--out", str(tmp_path)])
+    found = json.loads((tmp_path / "gpu-check.json").read_text())["found"]
+    assert code == 0, found
+    assert [each["special"] for each in found] == ["", "", SMALL, CROWDED, OPTIONS]
     for each in found:
-        assert "error" not in each, each
-        assert each["answers_after_the_turn"] == 8
         assert each["learned_tokens_s"] > 0 and 0.5 < each["ess_ratio"] <= 1.001
     assert found[0]["learner_planned"] != found[1]["learner_planned"]
-    assert gpu_check.table(found).count("| tiny | transformers |") == 3
+    assert "in int8" in found[2]["engine_plan"]
+    assert (tmp_path / "gpu-check.md").read_text().count("| tiny | transformers |") == 5
+
+
+async def test_an_engine_that_wakes_with_other_weights_is_found(
+    in_threads: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    load = ModuleWeights.load
+
+    @torch.no_grad()
+    def load_badly(self: ModuleWeights, weights: Path, step: int) -> None:
+        load(self, weights, step)
+        self.module.model.norm.weight.mul_(8 if step else 1)
+
+    monkeypatch.setattr(ModuleWeights, "load", load_badly)
+    monkeypatch.setattr(gpu_turn.Turn, "_draw", begun_after_the_turn(gpu_turn.Turn._draw))
+    assert await gpu_check.report([(gpu_check.TINY, Case("transformers", "full"))], 60, 12, tmp_path) == 1
+    assert "engine and learner have different weights" in (tmp_path / "gpu-check.md").read_text()
+
+
+def begun_after_the_turn(draw: Any) -> Any:
+    """Answers of so tiny a model may be complete before the engine sleeps."""
+
+    async def later(turn: gpu_turn.Turn, version: Any, seed: int) -> Any:
+        return messages.Outdated(0, version) if seed and not version.step else await draw(turn, version, seed)
+
+    return later
+
+
+def test_what_there_was_no_time_for_is_listed(tmp_path: Path) -> None:
+    wanted = gpu_check.trials(gpu_check.QWEN3, {"transformers", "vllm"}, 2)
+    assert {case.special for _, case in wanted} == {"", SMALL, CROWDED, OPTIONS, SEVERAL, SPLIT}
+    assert asyncio.run(gpu_check.report(wanted, -1, 12, tmp_path)) == 0
+    assert (tmp_path / "gpu-check.md").read_text().count("no time was left") == len(wanted)

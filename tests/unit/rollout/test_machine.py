@@ -7,7 +7,12 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from p2prl.errors import ConfigError
 from p2prl.models.load import ModelFiles, prepare
 from p2prl.models.tensors import write_state
+from p2prl.records import Sampling, Version
+from p2prl.rollout.engine_process import make_engine, prepare_plan
 from p2prl.rollout.machine import describe, free_memory, measure
+from p2prl.rollout.messages import Setup
+from tests.bench.gpu_check import Shape, make_model
+from tests.live_bytes import LiveBytes
 
 
 def test_the_builtin_policy_is_described(tmp_path: Path) -> None:
@@ -53,3 +58,19 @@ def test_apples_gpu_is_taken_where_torch_has_it(monkeypatch: pytest.MonkeyPatch)
     assert measure().device == "mps" and measure("cpu").device == "cpu"
     with pytest.raises(ConfigError, match="is gone"):
         measure("cuda")
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "int8"])
+def test_the_engines_plan_agrees_with_bytes_that_are_counted(tmp_path: Path, dtype: str) -> None:
+    """More is asked for than the plan has room for at once."""
+    source = f"folder:{make_model(Shape('deep', 64, 12, 128, 4, 2, 32, 320), tmp_path / 'model')}"
+    sizes = {"group_size": 4, "max_new_tokens": 4, "max_batch_tokens": 640}
+    setup = Setup(source, str(tmp_path / "cache"), (), 0, engine="transformers", dtype=dtype, device="cpu", **sizes)
+    plan, files = prepare_plan(setup) or pytest.fail("nothing is planned")
+    with LiveBytes() as live:
+        engine = make_engine(setup, plan)
+        engine.load(files.weights, Version(0, 0, files.hash))
+        weights_bytes = live.peak = live.now
+        engine.generate([range(row, row + 36) for row in range(6)], 4, Sampling(1.0, 1.0, 0, 4), 1)
+    assert plan.weights_bytes == pytest.approx(weights_bytes, rel=0.1)
+    assert plan.cache_bytes == pytest.approx(live.peak - weights_bytes, rel=0.1)
