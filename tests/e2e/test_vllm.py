@@ -176,6 +176,7 @@ async def draw_over_loads(engine: Engine, paths: dict[Version, Path]) -> list[me
     for version in later:
         await asyncio.sleep(0)  # what was asked for is on its way; a load waits until each answer of it has begun
         if version == later[-1]:
+            await engine.draw(later[-2], 2, SHORT, PROMPTS[:1])  # so that the long ones have tokens of that version
             assert isinstance(await engine.child.request(messages.Sleep, timeout_s=PATIENCE_S), messages.Asleep)
         await engine.load(paths[version], version)
     used, found = set[Version](), []
