@@ -150,7 +150,8 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
     solved_from = section.solved_from(part.maxima.get("reward_max", 0.0))
     unsolved = unsolved_share(part.lowest, solved_from) if section.step_unsolved else 1.0
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
-    rate *= thinned_factor(part.share)
+    if learner.training == "full":  # thinned adapters learn at the same rate, and lose their reward at a higher one
+        rate *= thinned_factor(part.share)
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
     skipped = _reason_to_skip(part, rho, norm)

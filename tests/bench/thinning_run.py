@@ -21,6 +21,7 @@ from p2prl.learner.learner import Learner
 from p2prl.learner.policy import Policy
 from p2prl.learner.step import apply_part, compute_part
 from p2prl.learner.version_files import Folders
+from p2prl.models.load import prepare
 from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.step_records import PartFile, StepInput
@@ -37,12 +38,12 @@ def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int
     weights, size = folder / "weights.safetensors", recipe.learner.groups_per_step
     # The same gradient in less time: groups without advantages get no backward pass.
     recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"fill_step": True})})
-    policy.write_weights(weights)
-    sampler.load(weights, policy.version)
+    base = prepare(recipe.model.source, models, lambda _: None).weights
+    sampler.load(base, policy.version)
     rho_on, rewards, part_bytes, steps = 0.0, [], 0, []
     for number in range(num_versions):
         groups = tuple(group for group, _ in sampler.draw(range(number * size, (number + 1) * size), number))
-        sampler.load(weights, policy.version)
+        sampler.load(weights if number else base, policy.version)
         ids = tuple(codec.content_hash(codec.encode(group)) for group in groups)
         step = StepInput(groups, ids, ((min(number, 1),),) * size, policy.version, 1, rho_on)
         if arm.startswith("one"):
@@ -63,7 +64,7 @@ def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int
             checkpoint.save(policy, folder / "checkpoints", 0.0)
             steps = []
     sampler.load(weights, policy.version)
-    share = part_bytes / weights.stat().st_size
+    share = part_bytes / base.stat().st_size
     pairs = zip(policy.trained, Policy.load(recipe, models).trained, strict=True)
     moved = math.hypot(*(torch.dist(now.float(), first.float()).item() for now, first in pairs))
     found = {"held_out": sampler.reward(num_prompts), "part_share": round(share, 5), "moved": round(moved, 4)}

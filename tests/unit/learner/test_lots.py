@@ -50,7 +50,7 @@ def test_no_added_member_makes_it_slower(mbit: int) -> None:
 
 
 def test_no_groups_are_kept_for_a_learner_that_came_too_late_the_last_time() -> None:
-    lots, speeds = Lots(LEADER), dict[str, float].fromkeys((LEADER, "b"), 6400.0)  # a second for each of the 32 groups
+    lots, speeds = Lots(LEADER), {LEADER: 6400.0, "b": 6400.0}  # a second for each of the 32 groups
     now = race(lots, speeds, race(lots, speeds, 0.0))
     now = race(lots, speeds, now, Lines(joins_s=31.5))
     lots.begin(GROUPS, {}, now)

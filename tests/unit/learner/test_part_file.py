@@ -122,9 +122,15 @@ def test_a_step_from_files_is_the_step_of_one_learner(learner, policy, tools, tm
     assert [len(ratios) for ratios in trained.report.log_ratios] == [8] * 4
 
 
-@pytest.mark.parametrize(("share", "times"), [(1.0, 1.0), (0.1, 1.5), (0.01, 2.0), (0.001, 2.0)])
-def test_a_thinned_step_has_a_higher_rate(policy, recipe, tools, tmp_path, share: float, times: float) -> None:
-    recipe, step = recipe_with(recipe, learner={"part_share": share}), tools.make_step(policy, 2, 1)
+@pytest.mark.parametrize(
+    ("name", "share", "times"), [("addition", 1.0, 1.0), ("addition", 0.01, 2.0), ("addition-lora", 0.01, 1.0)]
+)
+def test_a_thinned_step_of_all_weights_has_a_higher_rate(
+    tools, tmp_path, name: str, share: float, times: float
+) -> None:
+    recipe = recipe_with(find(name)[0], learner={"part_share": share})
+    policy = Policy.load(recipe, tmp_path / "models")
+    step = tools.make_step(policy, 2, 1)
     alone = compute_part(policy, collate(step, 8), recipe)
     part_file.write(path := tmp_path / "part", alone, step, recipe.learner)
     shared = msgspec.structs.replace(step, parts=(PartFile(str(path), 2),))
