@@ -6,6 +6,7 @@ The nodes evaluate nothing. Versions are kept as they appear and evaluated after
 """
 
 import math
+import os
 import shutil
 import tempfile
 import time
@@ -46,10 +47,14 @@ class RealRun(msgspec.Struct, frozen=True):
 @click.option("--recipe", default="smollm2-chain-sum", show_default=True)
 @click.option("--runs", default=3, show_default=True, help="With 0, only show the finished ones.")
 @click.option("--versions", default=30, show_default=True, type=click.IntRange(1, 1000))
+@click.option("--bfloat16", is_flag=True, help="Engines and learner compute in bfloat16: faster where the CPU has it.")
 @click.option("--raw", type=click.Path(path_type=Path), required=True, help="Runs to reuse; new ones are added.")
-def real_model(report: Report, recipe: str, runs: int, versions: int, raw: Path) -> None:
+def real_model(report: Report, recipe: str, runs: int, versions: int, bfloat16: bool, raw: Path) -> None:
     """Held-out rewards of a swarm of two nodes on this machine, beside TRL's in the same file."""
     chosen, text = find(recipe, (TASKS,))
+    text = _for_study(text, bfloat16)
+    if bfloat16:
+        os.environ["P2PRL_ROLLOUT__DTYPE"] = "bfloat16"
     done = {(run.trainer, run.swarm, run.seed, max(run.rewards)) for run in read_lines(raw, RealRun)}
     for seed in range(runs):
         if ("p2prl", chosen.swarm_id.hex(), seed, versions) not in done:
@@ -87,11 +92,19 @@ def evaluate(recipe: Recipe, cache: Path, kept: Path) -> dict[int, list[float]]:
     return found
 
 
-def _train(report: Report, text: str, seed: int, versions: int, kept: Path) -> tuple[float, dict[str, list[float]]]:
-    """Run the swarm; return its CPU seconds a version, its start included, and the metrics of its steps."""
+def _for_study(text: str, bfloat16: bool) -> str:
+    """Return the recipe without evaluations, and with full steps however busy the machine is."""
     document = tomlkit.parse(text)
     document["eval"] = {"prompts": 0}
-    swarm, step, moved_at = DemoNodes(2, tomlkit.dumps(document), seed), 0, time.monotonic()
+    document.setdefault("learner", {})["longest_wait_s"] = 3600.0
+    if bfloat16:
+        document.setdefault("learner", {})["compute"] = "bfloat16"
+    return tomlkit.dumps(document)
+
+
+def _train(report: Report, text: str, seed: int, versions: int, kept: Path) -> tuple[float, dict[str, list[float]]]:
+    """Run the swarm; return its CPU seconds a version, its start included, and the metrics of its steps."""
+    swarm, step, moved_at = DemoNodes(2, text, seed), 0, time.monotonic()
     try:
         report.home.models.mkdir(parents=True, exist_ok=True)
         for node in swarm.nodes:

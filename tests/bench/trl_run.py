@@ -38,7 +38,10 @@ from tests.bench.staleness_run import right_answer_probability
 @click.option("--learning-rate", default=3e-4, show_default=True)
 @click.option("--schedule", default="linear", show_default=True, help="TRL's lr_scheduler_type, such as constant.")
 @click.option("--steps", default=300, show_default=True)
-def main(report: Report, recipe: str, seed: int, learning_rate: float, schedule: str, steps: int) -> None:
+@click.option("--bfloat16", is_flag=True, help="TRL's bf16: faster where the CPU has it.")
+def main(
+    report: Report, recipe: str, seed: int, learning_rate: float, schedule: str, steps: int, bfloat16: bool
+) -> None:
     """Train with TRL and print the run."""
     torch.set_num_threads(1)
     chosen, cache, name = find(recipe, (TASKS,))[0], report.home.models, f"trl:{schedule}:{learning_rate:g}"
@@ -46,7 +49,7 @@ def main(report: Report, recipe: str, seed: int, learning_rate: float, schedule:
     with tempfile.TemporaryDirectory() as scratch:
         kept = Path(scratch)
         options = {"seed": seed, "max_steps": steps, "learning_rate": learning_rate, "lr_scheduler_type": schedule}
-        trainer = _trainer(chosen, cache, kept, is_real, options)
+        trainer = _trainer(chosen, cache, kept, is_real, options | {"bf16": bfloat16})
         trainer.add_callback(_Keep(kept, real_model.EVERY if is_real else settings.eval_every))
         started = time.process_time()
         trainer.train()
@@ -106,7 +109,7 @@ def _trainer(recipe: Recipe, cache: Path, scratch: Path, is_real: bool, options:
         output_dir=str(scratch / "trl"), shuffle_dataset=False, gradient_accumulation_steps=num_passes,
         per_device_train_batch_size=num_groups * recipe.sampling.group_size // num_passes,
         num_generations=recipe.sampling.group_size, max_completion_length=recipe.sampling.max_new_tokens,
-        temperature=1.0, adam_beta2=0.99, loss_type="grpo", use_cpu=True, bf16=False, gradient_checkpointing=False,
+        temperature=1.0, adam_beta2=0.99, loss_type="grpo", use_cpu=True, gradient_checkpointing=False,
         report_to="none", save_strategy="no", logging_strategy="no", disable_tqdm=True, **options,
     )  # fmt: skip
     data = importlib.import_module("datasets").Dataset.from_dict({"prompt": prompts, "index": drawn})
