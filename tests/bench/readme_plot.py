@@ -13,7 +13,7 @@ AGES = (0, 4, 32, 64, 256)
 LINES = {  # by objective: label, colour, style
     "gepo_vcpo": ("p2prl", "C0", "o-"),
     "grpo:learning_rate=1e-4": ("GRPO", "C1", "s-"),
-    "gepo_vcpo:near=0.02:versions=300": ("p2prl with near, falling rate", "C9", "^"),
+    "gepo_vcpo:near=0.02": ("p2prl with near", "C9", "^:"),
     "trl:linear:0.0003": ("TRL, falling rate", "C2", "D"),
 }
 
