@@ -29,7 +29,6 @@ from tests.sim.scripted_ports import (
 )
 
 BASE = Version(0, 0, bytes(32))
-SETUP = learning.Setup("{}", "", "", "", "", 1)
 
 
 @pytest.fixture
@@ -114,11 +113,11 @@ def test_an_engine_answers_under_the_version_it_loaded(virtual_time) -> None:
     virtual_time.run(program())
 
 
-def test_a_frozen_child_answers_after_the_thaw_and_dies_at_the_deadline(virtual_time) -> None:
+def test_a_frozen_child_answers_after_the_thaw_and_dies_at_the_deadline(virtual_time, tmp_path: Path) -> None:
     async def program() -> None:
         loop = asyncio.get_running_loop()
-        child = ScriptedChild("learner", lambda setup: LearnerScript(SETUP, Pace(), BASE, Gpu()))
-        await child.start(SETUP)
+        child = ScriptedChild("learner", lambda setup: learner(tmp_path))
+        await child.start(None)
         child.freeze()
         loop.call_later(5.0, child.thaw)
         before = loop.time()
