@@ -15,7 +15,7 @@ ENVIRON = {"MALLOC_MMAP_THRESHOLD_": str(2**20), "MALLOC_TRIM_THRESHOLD_": str(2
 class Setup(msgspec.Struct, frozen=True, tag=True):
     """`recipe_json` is `Recipe.model_dump_json(by_alias=True)`; the folders are absolute paths.
 
-    `was_killed`: the system killed the process before this one, most likely for its memory. `shares_gpu`: the engine needs
+    `was_killed`: the process before this one ended by SIGKILL, perhaps for its memory. `shares_gpu`: the engine needs
     the GPU's memory between two steps. `num_ranks`: processes that compute each step together; 0: one for each GPU. This is
     number `rank` of them, and they meet at `place`.
     """

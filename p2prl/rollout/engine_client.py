@@ -64,7 +64,7 @@ def engine_children(config: NodeConfig, stderr: IO[bytes] | None, gpus_each: int
 
 
 def was_killed(error: P2prlError) -> bool:
-    """Tell whether the system killed the engine, most likely for its memory."""
+    """Tell whether the engine ended by SIGKILL, as it does when the machine runs out of memory."""
     return isinstance(error, ChildDied) and error.module == MODULE and error.killed
 
 
