@@ -3,21 +3,25 @@
 In: a `Shape`, the recipe's [learner], the tokens of one pass. Out: bytes by part, at the moment when most are held.
 
 A parameter in training costs 2 bytes for its bf16 value, 10 for the rest of its master and Adam's moments, 4 for its
-gradient. With LoRA that counts for the adapters alone, and the model costs 2 bytes a parameter, or .56 in 4 bits.
+gradient. With LoRA that counts for the adapters alone, and the model costs 2 bytes a parameter, or .56 in 4 bits. Several
+GPUs divide all that, but for adapters' values and matrices of 4 bits; each also holds the embeddings and two layers whole.
 """
+
+from collections.abc import Sequence
 
 import msgspec
 
 from p2prl.engines import PRECISIONS
 from p2prl.models.shape import Shape
-from p2prl.recipe_sections import LearnerSection
+from p2prl.recipe_sections import LearnerSection, ObjectiveSection
 
 WEIGHT_BYTES, OPTIMISER_BYTES, GRADIENT_BYTES = 2, 10, 4
-MAX_LOGITS = 2**25  # at once, in float32
+MAX_LOGITS = 2**24  # at once, in float32
 
 # Bytes of a token in each layer, for each hidden value, query, key or value, and unit of the gated layer. Counted on the CPU.
 SAVED_BYTES = {"float32": (28, 16, 8, 16), "bfloat16": (28, 10.5, 5, 8)}
 PASSING_BYTES = {"float32": (0, 8, 4, 8), "bfloat16": (0, 13, 6, 4)}
+SCORE_BYTES = {"float32": (32, 16, 8, 12), "bfloat16": (28, 10, 5, 6)}  # inputs and output gradients, for score norms
 NORM_BYTES = 8  # less for norms that are not trained, and for queries and keys without any
 
 
@@ -45,45 +49,66 @@ def num_trained(shape: Shape, learner: LearnerSection) -> int:
     return shape.num_layers * sum(rank * sum(matrices[name]) for name in learner.lora.targets if name in matrices)
 
 
-def learner_parts(
-    shape: Shape, learner: LearnerSection, num_tokens: int, num_drawn: int = 0, leads: bool = True
-) -> Parts:
-    """Return the memory of a step whose passes have `num_tokens` tokens, when it needs most: in its second pass.
+def needs_norms(objective: ObjectiveSection) -> bool:
+    """Return whether a built-in objective needs score norms. Asking the objective itself would take torch."""
+    baseline = objective.options.get("baseline", objective.baseline)
+    return objective.name == "vcpo" or (objective.name == "gepo_vcpo" and baseline == "min_variance")
 
-    `num_drawn` of them are of answers; 0: nearly all. Only a learner that `leads` has the optimiser.
+
+def learner_parts(
+    shape: Shape,
+    learner: LearnerSection,
+    num_tokens: int,
+    num_drawn: int = 0,
+    *,
+    leads: bool = True,
+    norms: bool = False,
+    num_gpus: int = 1,
+) -> Parts:
+    """Return each GPU's memory in a step whose passes have `num_tokens` tokens, when it needs most: in its second pass.
+
+    `num_drawn` of them are of answers; 0: nearly all. Only a learner that `leads` has the optimiser. `norms`: score norms.
     """
     trained = num_trained(shape, learner)
-    lasting, passing = _activation_bytes(shape, learner)
+    lasting, passing = _activation_bytes(shape, learner, norms)
     logits = _logit_bytes(shape, learner, num_drawn or num_tokens)
-    weights = WEIGHT_BYTES * shape.size
+    weights, in_layers = WEIGHT_BYTES * shape.size, shape.size - shape.num_outside
+    if learner.training == "lora" and shape.is_rounded:
+        weights -= int((WEIGHT_BYTES - PRECISIONS["nf4"]) * in_layers)
+    elif num_gpus > 1:
+        weights = weights // num_gpus + WEIGHT_BYTES * (shape.num_outside + 2 * in_layers // shape.num_layers)
     if learner.training == "lora":
-        saved = (WEIGHT_BYTES - PRECISIONS["nf4"]) * (shape.size - shape.num_outside) if shape.is_rounded else 0
-        weights += WEIGHT_BYTES * trained - int(saved)
+        weights += WEIGHT_BYTES * trained
     return Parts(
         weights=weights,
-        gradients=GRADIENT_BYTES * trained,
-        optimiser=OPTIMISER_BYTES * trained * leads,
+        gradients=GRADIENT_BYTES * trained // num_gpus,
+        optimiser=OPTIMISER_BYTES * trained * leads // num_gpus,
         activations=num_tokens * lasting + max(0, num_tokens * passing - logits),  # logits come before the layers' turn
         logits=logits,
     )
 
 
-def _activation_bytes(shape: Shape, learner: LearnerSection) -> tuple[int, int]:
-    """Return the bytes of a token that wait for the backward pass, and those that a layer adds in its turn there."""
+def _activation_bytes(shape: Shape, learner: LearnerSection, norms: bool) -> tuple[int, int]:
+    """Return the bytes of a token that last through a pass, and those that a layer adds in its turn of the backward pass."""
     matrices = shape.matrices
     sizes = (shape.hidden, matrices["q_proj"][1], 2 * matrices["k_proj"][1], shape.intermediate)
-    saved = list(SAVED_BYTES[learner.compute])
-    if learner.training == "lora":
-        saved[0] -= NORM_BYTES
-    if not shape.has_head_norms:
-        saved[1], saved[2] = saved[1] - NORM_BYTES, saved[2] - NORM_BYTES / 2
-    in_layer = round(sum(size * num_bytes for size, num_bytes in zip(sizes, saved, strict=True)))
-    passing = round(
-        sum(size * num_bytes for size, num_bytes in zip(sizes, PASSING_BYTES[learner.compute], strict=True))
+
+    def in_layer(each: Sequence[float], less: Sequence[float] = (0, 0, 0, 0)) -> int:
+        return round(sum(size * (num_bytes - saved) for size, num_bytes, saved in zip(sizes, each, less, strict=True)))
+
+    is_frozen, are_plain = learner.training == "lora", not shape.has_head_norms
+    saved = in_layer(
+        SAVED_BYTES[learner.compute], (NORM_BYTES * is_frozen, NORM_BYTES * are_plain, NORM_BYTES * are_plain / 2, 0)
     )
+    passing, lasting = in_layer(PASSING_BYTES[learner.compute]), saved
     if learner.gradient_checkpointing:
-        return 4 * shape.num_layers * shape.hidden, in_layer - 4 * shape.hidden + passing
-    return shape.num_layers * in_layer, passing
+        passing, lasting = passing + saved - 4 * shape.hidden, 4 * shape.hidden
+    if norms:  # what they keep takes the place of what the backward pass frees
+        untrained = NORM_BYTES * (is_frozen or are_plain)
+        kept = in_layer(SCORE_BYTES[learner.compute], (2 * NORM_BYTES * is_frozen, untrained, untrained / 2, 0))
+        more = max(0, kept - lasting)
+        lasting, passing = lasting + more, max(0, passing - more)
+    return shape.num_layers * lasting, passing
 
 
 def _logit_bytes(shape: Shape, learner: LearnerSection, num_drawn: int) -> int:

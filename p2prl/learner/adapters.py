@@ -12,13 +12,15 @@ adapter changes nothing.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from p2prl.learner.narrow_layers import needs_weight, widen
-from p2prl.models.lora import HALVES, Target, find_targets, merge
+from p2prl.learner.ranks import put
+from p2prl.models.lora import HALVES, Pair, Target, find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.packed import NF4, PackedWeight
 
@@ -45,7 +47,7 @@ class Adapter:
     def update(self) -> None:
         """Merge the layer's weight, unless each pass does so anew from a packed base."""
         if not isinstance(self.base, PackedWeight):
-            self.target.weight.copy_(self.merged())
+            put(self.target.weight, self.merged())
 
     @torch.no_grad()
     def reset(self, source: torch.Generator) -> None:
@@ -119,3 +121,16 @@ def adapt(module: nn.Module, lora: Lora, bases: Mapping[str, Tensor], packs: boo
         target.layer.__class__ = AdaptedLayer
         vars(target.layer)["adapter"] = adapters[name]  # not a submodule, so not in the module's state
     return adapters
+
+
+def read_adapters(adapters: Mapping[str, Adapter], weights: Path) -> dict[str, Pair]:
+    """Return A and B of each adapter from a version's file. Raises BadRecord."""
+    rank = len(next(iter(adapters.values())).a)
+    return read_pairs(weights, {name: adapter.target for name, adapter in adapters.items()}, rank)
+
+
+@torch.no_grad()
+def load_adapters(adapters: Mapping[str, Adapter], pairs: Mapping[str, Pair]) -> None:
+    for name, (a, b) in pairs.items():
+        adapters[name].a.copy_(a)
+        adapters[name].b.copy_(b)

@@ -29,7 +29,6 @@ class ChangeFinder:
 
     @torch.no_grad()
     def add(self, before: Tensor, after: Tensor) -> None:
-        after = after.to(before.device)  # the parts of several GPUs are put together in RAM
         pair = torch.stack([each.detach().bfloat16().flatten().view(torch.int16) for each in (before, after)])
         self._num_parameters += pair.shape[1]
         while pair.shape[1]:

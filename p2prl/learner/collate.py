@@ -62,7 +62,7 @@ class Rows:
     def group_batches(self, budget: int, enough: int) -> list[list[Tensor]]:
         """Return micro-batches of whole groups: of one where it has `enough` tokens.
 
-        A group that is larger than the budget has several pieces.
+        A group that is larger than the budget has several pieces, about equally large.
         """
         live = self.batch.live.nonzero().flatten()
         length, group = self.length[live], self.batch.group[live]
@@ -73,7 +73,11 @@ class Rows:
             rows = torch.cat([members[number] for number in numbers])
             pieces = [live[rows]]
             if len(rows) * longest[numbers[0]] > budget:
-                pieces = [live[rows[piece]] for piece in micro_batches(length[rows].tolist(), budget)]
+                cut = micro_batches(length[rows].tolist(), budget)
+                even = micro_batches(
+                    length[rows].tolist(), min(budget, -(-len(rows) // len(cut)) * longest[numbers[0]])
+                )
+                pieces = [live[rows[piece]] for piece in min(even, cut, key=len)]
             batches.append(pieces)
         return batches
 

@@ -141,10 +141,12 @@ class _Logprobs(torch.autograd.Function):
         logp, entropy, total = (torch.empty(len(ids), device=hidden.device) for _ in range(3))
         for part in _slices(len(ids), len(wide)):
             logits = nn.functional.linear(hidden[part].float(), wide).div_(temperature[part, None])
-            total[part] = logits.logsumexp(-1)
-            every = logits.sub_(total[part, None])
+            every = logits.log_softmax(-1)  # the very bits that whole logits give
+            total[part] = logits.amax(-1) - every.amax(-1)
+            del logits
             logp[part] = every.gather(1, ids[part, None]).squeeze(1)
             entropy[part] = _entropy(every)
+            del every
         ctx.save_for_backward(hidden, weight, ids, temperature, total)
         ctx.mark_non_differentiable(entropy, total)
         return logp, entropy, total

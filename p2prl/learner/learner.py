@@ -44,12 +44,20 @@ CLIP_NOTE_STEPS = 100  # between two notes on it
 class Learner:
     """A policy with its folders; answers one request at a time."""
 
-    def __init__(self, recipe: Recipe, policy: Policy, folders: Folders, checkpoints: Path, threads: int = 1) -> None:
+    def __init__(
+        self,
+        recipe: Recipe,
+        policy: Policy,
+        folders: Folders,
+        checkpoints: Path,
+        threads: int = 1,
+        pass_tokens: int = 0,
+    ) -> None:
+        """`pass_tokens`: the most tokens of a pass, within the recipe's bound; 0: as many as make it faster."""
         self._recipe, self._policy = recipe, policy
         self._folders, self._checkpoints, self._threads = folders, checkpoints, threads
-        most = recipe.learner.micro_batch_tokens
-        if not recipe_objective(recipe).needs_score_norms:  # which cost a second pass where a group is cut
-            most = min(most, long_enough_for(policy.module, policy.work_device.type))
+        enough = long_enough_for(policy.module, policy.work_device.type, recipe_objective(recipe).needs_score_norms)
+        most = min(recipe.learner.micro_batch_tokens, pass_tokens or enough)
         self.ranks = policy.ranks
         self.pass_size = PassSize(checkpoints, policy.work_device.type, most)
         self._repeated = -math.inf  # step of the last version at which the optimiser was the leader's
@@ -126,17 +134,14 @@ class Learner:
             raise LearnerError(f"the learner holds {held}, not the step's parent {step.parent}; follow that first")
 
     def _rows(self, step: StepInput) -> Rows:
-        """Check a step's groups, and return those that this process computes."""
         self._check_parent(step)
-        rows = collate(step, self._recipe.learner.max_age, self._policy.vocab_size)
-        share = self.ranks.share(step)
-        return rows if share is step else collate(share, self._recipe.learner.max_age)
+        return collate(step, self._recipe.learner.max_age, self._policy.vocab_size)
 
     def _compute(self, lot: StepInput, path: Path) -> None:
         """Write the part of a lot."""
         rows = self._rows(lot)
         with self._policy.at_work():
-            part = self._gradient(rows)[0]
+            part = self._whole_gradient(rows)
             if self.ranks.number == 0:
                 part_file.write(path, part, lot, self._recipe.learner)
 
@@ -144,7 +149,7 @@ class Learner:
         """Compare another learner's part of a lot with ours. Raises BadParts."""
         rows = self._rows(lot)
         with self._policy.at_work():
-            part = self._gradient(rows)[0]
+            part = self._whole_gradient(rows)
             if self.ranks.number == 0:
                 part_file.check(self._policy, path, part, lot, self._recipe.learner)
 
@@ -175,14 +180,15 @@ class Learner:
     def _step(self, rows: Rows, step: StepInput, marks: list[float]) -> tuple[Part, Step, StoredVersion]:
         """Compute a gradient, publish what it leads to, then take the step. Return the part without its gradient."""
         if step.parts:
-            part, recipe = part_file.merge_files(self._policy, step, self._recipe.learner), self._recipe
+            part = part_file.merge_files(self._policy, step, self._recipe.learner)
         else:
-            part, recipe = self._gradient(rows)
-        known = (step.rho_on, step.fresh_ess) if step.rho_on else measure_rho_on(self._policy, step, recipe)
+            part = self._in_memory(partial(compute_part, self._policy, rows))
+        measure = partial(measure_rho_on, self._policy, step)
+        known = (step.rho_on, step.fresh_ess) if step.rho_on else self._in_memory(measure)
         rho_on, fresh_ess = self.ranks.of_first(known)  # GPUs may round differently, and all must make the same step
         marks.append(time.perf_counter())
         with self._policy.all_or_nothing():
-            done = apply_part(self._policy, part, recipe, rho_on)
+            done = apply_part(self._policy, part, self._recipe, rho_on)
             marks.append(time.perf_counter())
             stored = self._store(step)
         return replace(part, gradient=[]), replace(done, fresh_ess=fresh_ess), stored
@@ -205,27 +211,29 @@ class Learner:
         assert stored is not None
         return stored
 
-    def _gradient(self, rows: Rows) -> tuple[Part, Recipe]:
-        """Return the gradient of all processes' rows, and the recipe with the size of our passes."""
-        ranks = self._policy.ranks
-        with ranks.agreeing():
-            part, recipe = self._in_memory(lambda recipe: (compute_part(self._policy, rows, recipe), recipe))
-        return ranks.merge(part, self._policy.trained), recipe
+    def _whole_gradient(self, rows: Rows) -> Part:
+        """Return the part of some rows; of several processes only the first gets its gradient."""
+        part = self._in_memory(partial(compute_part, self._policy, rows))
+        parts = zip(part.gradient, self._policy.shapes.values(), strict=False)
+        return replace(part, gradient=[self.ranks.at_first(self.ranks.whole(own, shape)) for own, shape in parts])
 
     def _in_memory(self, run: Callable[[Recipe], T]) -> T:
-        """Run passes with a recipe whose `micro_batch_tokens` fit into memory."""
+        """Run passes with a recipe whose `micro_batch_tokens` fit into memory.
+
+        Several processes can't go on after a pass failed on one: they begin anew, with the size that is remembered.
+        """
         while True:
-            size = {"micro_batch_tokens": self.pass_size.tokens}
+            size = {"micro_batch_tokens": min(self.ranks.tell(self.pass_size.tokens))}
             recipe = self._recipe.model_copy(update={"learner": self._recipe.learner.model_copy(update=size)})
-            try:
-                return run(recipe)
-            except (RuntimeError, MemoryError) as error:
-                if (
-                    isinstance(error, torch.AcceleratorError)
-                    or not is_out_of_memory(error)
-                    or not self.pass_size.halve()
-                ):
-                    raise
+            with self.ranks.in_step():
+                try:
+                    return run(recipe)
+                except (RuntimeError, MemoryError) as error:
+                    is_full = is_out_of_memory(error) and not isinstance(error, torch.AcceleratorError)
+                    if not (is_full and self.pass_size.halve()) or self.ranks.count > 1:
+                        raise
+                finally:
+                    self._policy.shards.release()
 
     def _clip_note(self, metrics: dict[str, float], step: int) -> str:
         share = metrics.get("clip_fraction_fresh", 0.0)

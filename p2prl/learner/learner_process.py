@@ -35,6 +35,8 @@ _NICENESS = 5
 
 def start(setup: messages.Setup) -> tuple[Learner, messages.Ready]:
     torch.set_num_threads(max(1, setup.threads))
+    ranks = Ranks(setup.rank, setup.num_ranks)
+    ranks.meet(setup.place)  # before anything can fail: the others would wait here
     try:
         recipe = Recipe.model_validate_json(setup.recipe_json)
     except ValidationError as error:
@@ -44,15 +46,12 @@ def start(setup: messages.Setup) -> tuple[Learner, messages.Ready]:
     team = cluster.find()
     if device == "cuda":
         torch.cuda.set_device(team.gpu if team else setup.rank)
-    ranks = Ranks(setup.rank, setup.num_ranks)
     # One after the other, since a model takes twice its memory while it is read.
     with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
         policy = Policy.load(recipe, Path(setup.models_cache), device, rests=setup.shares_gpu, ranks=ranks)
     folders = Folders(Path(setup.states), Path(setup.blobs))
-    learner = Learner(recipe, policy, folders, Path(setup.checkpoints), max(1, setup.threads))
-    if setup.pass_tokens:
-        learner.pass_size.tokens = min(learner.pass_size.tokens, setup.pass_tokens)
-    if setup.was_killed:
+    learner = Learner(recipe, policy, folders, Path(setup.checkpoints), max(1, setup.threads), setup.pass_tokens)
+    if setup.was_killed and not setup.rank:  # the others take its size
         learner.pass_size.halve()
     unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""
     notes = (f"steps are slow: score norms take one backward pass an answer, since {unknown}",) if unknown else ()
@@ -94,14 +93,12 @@ def serve(pipe: BlockingPipe[messages.Request], setup: messages.Setup, others: O
         learner, ready = start(setup)
         if others is not None:
             others.wait()
-    except MemoryError:
-        pipe.send(messages.Failed(-1, NO_MEMORY))
-        return 1
-    except (P2prlError, ImportError, OSError, RuntimeError) as error:
-        pipe.send(messages.Failed(-1, str(error)))
+    except (MemoryError, P2prlError, ImportError, OSError, RuntimeError) as error:
+        pipe.send(messages.Failed(-1, NO_MEMORY if isinstance(error, MemoryError) else str(error)))
+        if setup.rank:
+            pipe.receive()  # until the first process has passed the reason on, and hangs up
         return 1
     pipe.send(ready)
-    learner.ranks.meet(setup.place)
     while not isinstance(request := pipe.receive(), messages.Stop):
         if others is not None:
             others.send(request)

@@ -6,8 +6,6 @@ without gradient, for objectives that bound their step by it.
 Invariant: at ages 0 and 1 the interpolated proximal policy is the sampler.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 import torch
@@ -15,6 +13,7 @@ from torch import Tensor
 
 from p2prl.learner.collate import Rows
 from p2prl.learner.head import Tokens
+from p2prl.learner.old_weights import borrowed
 from p2prl.learner.policy import Policy
 from p2prl.objectives.batch import Batch
 
@@ -57,8 +56,9 @@ def recompute_prox(policy: Policy, rows: Rows, budget: int) -> Rows:
 
 
 def with_base(policy: Policy, rows: Rows, budget: int) -> Rows:
-    """Add the log-probs of version 0."""
-    with _as_base(policy):
+    """Add the log-probs of version 0. Meanwhile the policy's own weights take half of what the gradient takes afterwards."""
+    with borrowed(policy, policy.device) as give:
+        give(None if policy.adapters else policy.bases)
         return replace(rows, batch=replace(rows.batch, base_logp=all_logprobs(policy, rows, budget)))
 
 
@@ -66,24 +66,7 @@ def with_base(policy: Policy, rows: Rows, budget: int) -> Rows:
 def all_logprobs(policy: Policy, rows: Rows, budget: int) -> Tensor:
     """Return the log-probs [B, A] of all rows, on the CPU."""
     found = torch.zeros(rows.batch.mask.shape)
-    for picked in rows.micro_batches(budget, policy.shares_prompts):
-        found[picked] = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp.cpu()
-    return found
-
-
-@contextmanager
-def _as_base(policy: Policy) -> Iterator[None]:
-    """Within, the module runs on version 0. Its weights take half of the memory that the gradient takes afterwards."""
-
-    def put(values: list[Tensor]) -> None:
-        for parameter, value in zip(policy.trained, values, strict=True):
-            parameter.data = value
-        for adapter in policy.adapters.values():
-            adapter.update()
-
-    own = dict(zip(policy.shapes, (each.data for each in policy.trained), strict=True))
-    try:
-        put([torch.zeros_like(each) if policy.adapters else policy.bases[name].to(each) for name, each in own.items()])
-        yield
-    finally:
-        put(list(own.values()))
+    for picked, counts in policy.ranks.deal(rows.micro_batches(budget, policy.runs_prompts_once)):
+        logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp.cpu()
+        found[picked] = logp if counts else 0.0
+    return torch.stack(policy.ranks.tell(found)).sum(0)

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2prl.errors import LearnerError
 from p2prl.models.load import load_module
 from p2prl.models.lora import is_conv1d
 
@@ -63,6 +64,21 @@ def narrow(module: nn.Module) -> None:
         for layer in layers:
             forward: Any = _look_up if isinstance(layer, nn.Embedding) else _multiply
             layer.forward = MethodType(forward, layer)
+
+
+def checkpoint_layers(module: nn.Module) -> None:
+    """Make layers keep only their input and run again in the backward pass.
+
+    transformers does so only in training mode; the mode is set on the layers that checkpoint and on nothing inside
+    them, so that dropout stays off: the policy that is trained is the one that was sampled from.
+    """
+    model: Any = module
+    if not getattr(model, "supports_gradient_checkpointing", False):
+        raise LearnerError("this model has no gradient checkpointing; set learner.gradient_checkpointing = false")
+    model.gradient_checkpointing_enable({"use_reentrant": False})
+    for layer in module.modules():
+        if getattr(layer, "gradient_checkpointing", False):
+            layer.training = True
 
 
 def widen(weight: Tensor, value: Tensor) -> Tensor:

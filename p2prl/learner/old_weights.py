@@ -6,7 +6,8 @@ Invariants: a file is used only when it has its version's hash, so a damaged dis
 policy is what it was, bit for bit; meanwhile its weights lie in the CPU's memory, where they take less than a gradient.
 """
 
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
@@ -14,10 +15,32 @@ import torch
 from torch import Tensor
 
 from p2prl.learner.policy import HalfStep, Policy
+from p2prl.learner.ranks import held, put
 from p2prl.models.tensors import map_state
 from p2prl.records import Version
 from p2prl.step_records import DeltaBase
 from p2prl.versions.weight_files import wrong_state
+
+
+@contextmanager
+def borrowed(policy: Policy, shelf: torch.device) -> Iterator[Callable[[Mapping[str, Tensor] | None], None]]:
+    """Yield a function that gives the policy other weights; None: adapters of 0. Its own wait on `shelf` meanwhile."""
+
+    def give(weights: Mapping[str, Tensor] | None) -> None:
+        for name, value in zip(policy.shapes, policy.trained, strict=True):
+            put(value, torch.zeros(()) if weights is None else weights[name])
+        policy.merge_adapters()
+
+    own = [held(value).to(shelf, copy=True) for value in policy.trained]
+    try:
+        yield give
+    finally:
+        try:
+            for value, kept in zip(policy.trained, own, strict=True):
+                held(value).copy_(kept)
+            policy.merge_adapters()
+        except (RuntimeError, MemoryError) as error:
+            raise HalfStep(f"the learner's own weights could not be put back: {error}") from error
 
 
 class OldWeights:
@@ -27,9 +50,9 @@ class OldWeights:
 
     def nearest(self, version: Version) -> Version:
         """Return a version with these weights, or else the nearest one whose weights are here."""
-        held = [self._policy.version, *self._paths]
-        held.sort(key=lambda each: (each.hash != version.hash, abs(each.step - version.step)))
-        return next(filter(self._is_whole, held))
+        here = [self._policy.version, *self._paths]
+        here.sort(key=lambda each: (each.hash != version.hash, abs(each.step - version.step)))
+        return next(filter(self._is_whole, here))
 
     def visit(self, versions: Iterable[Version]) -> Generator[Version, None, None]:
         """Yield each version while the policy has its weights. The caller must close the generator."""
@@ -38,22 +61,8 @@ class OldWeights:
             yield policy.version
         if not (older := [version for version in wanted if version != policy.version]):
             return
-        values = zip(policy.shapes, policy.trained, strict=True)
-        own = {name: value.detach().to("cpu", copy=True) for name, value in values}
-        try:
+        with borrowed(policy, torch.device("cpu")) as give:
             for version in older:
                 is_bare = policy.adapters and version.step == 0  # the file of version 0 has no adapters
-                self._set(dict.fromkeys(own, torch.zeros(())) if is_bare else map_state(self._paths[version]))
+                give(None if is_bare else map_state(self._paths[version]))
                 yield version
-        finally:
-            try:
-                self._set(own)
-            except (RuntimeError, MemoryError) as error:
-                raise HalfStep(f"the weights could not be put back after an audit: {error}") from error
-
-    @torch.no_grad()
-    def _set(self, weights: Mapping[str, Tensor]) -> None:
-        for name, value in zip(self._policy.shapes, self._policy.trained, strict=True):
-            value.copy_(weights[name])
-        for adapter in self._policy.adapters.values():
-            adapter.update()

@@ -39,6 +39,7 @@ class OtherRanks:
         self._pipes = [BlockingPipe[messages.Reply](each, messages.Reply) for each in sockets]
         for rank, pipe in enumerate(self._pipes, 1):
             pipe.send(msgspec.structs.replace(setup, rank=rank, place=self.place))
+            on_hangup(pipe.detach(), lambda rank=rank: self._lost(rank))
 
     def _start(self) -> socket.socket:
         ours, theirs = socket.socketpair()
@@ -52,8 +53,6 @@ class OtherRanks:
         for reply in self._receive():
             if isinstance(reply, messages.Failed):
                 raise LearnerError(reply.message)
-        for rank, pipe in enumerate(self._pipes, 1):
-            on_hangup(pipe.detach(), lambda rank=rank: self._lost(rank))
 
     def send(self, request: messages.Request) -> None:
         for pipe in self._pipes:

@@ -11,6 +11,7 @@ contradicts them is named, and then nothing is trained.
 
 import math
 import struct
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -63,7 +64,7 @@ def write(path: Path, part: Part, lot: StepInput, learner: LearnerSection) -> No
 
 def merge_files(policy: Policy, step: StepInput, learner: LearnerSection) -> Part:
     """Return the merged part of `step.parts`. Raises BadParts."""
-    gradient = [torch.zeros(shape, device=policy.device) for shape in policy.shapes.values()]
+    gradient, begins = [policy.shards.zeros(value) for value in policy.trained], policy.ranks.begins(policy.trained)
     parts, bad, first = [], dict[int, str](), 0
     for number, file in enumerate(step.parts):
         groups = slice(first, first + file.num_groups)
@@ -71,7 +72,8 @@ def merge_files(policy: Policy, step: StepInput, learner: LearnerSection) -> Par
             step, groups=step.groups[groups], group_ids=step.group_ids[groups], ages=step.ages[groups]
         )
         try:
-            part = _read(Path(file.path), lot, collate(lot, learner.max_age, policy.vocab_size), gradient, learner)
+            rows = collate(lot, learner.max_age, policy.vocab_size)
+            part = _read(Path(file.path), lot, rows, gradient, learner, begins)
             parts.append(replace(part, log_ratios=tuple((first + group, value) for group, value in part.log_ratios)))
         except BadRecord as error:
             bad[number] = str(error)
@@ -99,7 +101,9 @@ def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: Learn
         raise BadParts({0: wrong})
 
 
-def _read(path: Path, lot: StepInput, rows: Rows, gradient: list[Tensor], learner: LearnerSection) -> Part:
+def _read(
+    path: Path, lot: StepInput, rows: Rows, gradient: list[Tensor], learner: LearnerSection, begins: Sequence[int] = ()
+) -> Part:
     """Return a part without its gradient, which is added to `gradient`."""
     data = memoryview(path.read_bytes())
     length = _HEAD.unpack(data[: _HEAD.size])[0] if len(data) >= _HEAD.size else len(data)
@@ -111,7 +115,7 @@ def _read(path: Path, lot: StepInput, rows: Rows, gradient: list[Tensor], learne
     part = summary(rows)
     _check(head, part, rows)
     if part.num_answers:
-        sparse_gradient.add(data[_HEAD.size + length :], gradient, learner.part_share, learner.part_bits)
+        sparse_gradient.add(data[_HEAD.size + length :], gradient, learner.part_share, learner.part_bits, begins)
     return replace(
         part,
         ess=EssState.of(torch.tensor([value for values in head.log_ratios for value in values], dtype=torch.float64)),

@@ -15,13 +15,16 @@ MIN_TOKENS = 64
 FLOPS = {"cpu": 2**38, "cuda": 2**46}  # of a pass that is long enough: a longer one only needs more memory
 
 
-def long_enough(device: str, num_parameters: int) -> int:
-    """Return the tokens beyond which a pass is no faster."""
-    return max(MIN_TOKENS, FLOPS.get(device, 2**46) // (6 * num_parameters))
+def long_enough(device: str, num_parameters: int, needs_norms: bool = False) -> int:
+    """Return the tokens beyond which a pass is no faster.
+
+    Score norms get twice as many, since the pieces of a group that is cut run twice, all but one.
+    """
+    return max(MIN_TOKENS, (1 + needs_norms) * FLOPS.get(device, 2**46) // (6 * num_parameters))
 
 
-def long_enough_for(module: Any, device: str) -> int:
-    return long_enough(device, sum(parameter.numel() for parameter in module.parameters()))
+def long_enough_for(module: Any, device: str, needs_norms: bool = False) -> int:
+    return long_enough(device, sum(parameter.numel() for parameter in module.parameters()), needs_norms)
 
 
 class PassSize:

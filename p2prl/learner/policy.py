@@ -22,19 +22,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2prl.errors import LearnerError
-from p2prl.learner.adapters import Adapter, adapt
+from p2prl.learner.adapters import Adapter, adapt, load_adapters, read_adapters
 from p2prl.learner.head import Head
-from p2prl.learner.narrow_layers import load_narrow
+from p2prl.learner.narrow_layers import checkpoint_layers, load_narrow
 from p2prl.learner.optimiser import EPS, HalfStep, Moments, Optimiser
-from p2prl.learner.ranks import Ranks, SharedOptimiser
+from p2prl.learner.ranks import Ranks, SharedOptimiser, put
+from p2prl.learner.shards import Shards
 from p2prl.learner.shared_prompt import continue_prompts, distinct_prompts, distinct_rows
 from p2prl.memory_plan import OPTIMISER_BYTES
 from p2prl.models.load import ROUNDED, prepare
-from p2prl.models.lora import Pair, read_pairs
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.state import Payload, write_payloads
-from p2prl.models.tensors import load_into, map_state, payload_of
+from p2prl.models.tensors import checked_tensors, map_state, payload_of
 from p2prl.recipe import Recipe
 from p2prl.recipe_sections import LearnerSection
 from p2prl.records import Version
@@ -55,10 +54,14 @@ class Policy:
         *,
         bases: Mapping[str, Tensor] | None = None,
         device: str = "",
+        home: str = "cpu",
         ranks: Ranks | None = None,
         packs: bool = False,
     ) -> None:
-        """`bases`: the module's weights, where another copy lies. `device`: see `at_work`. `packs`: see `adapt`."""
+        """`bases`: the module's weights, where another copy lies. `device`: see `at_work`. `packs`: see `adapt`.
+
+        With several `ranks` the module comes in the CPU's memory, and this process's share of it goes to `home`.
+        """
         self.module, self.version, self._learner = module, version, learner
         self.ranks, self.bases = ranks or Ranks(), bases or {}
         embeddings: Any = module.get_input_embeddings()  # pyright: ignore[reportCallIssue]
@@ -67,25 +70,29 @@ class Policy:
         # False where each row must be one whole answer, as score norms need, or where layers keep no keys and values.
         self.shares_prompts = self._takes_positions and not learner.gradient_checkpointing
         if learner.gradient_checkpointing:
-            _checkpoint_layers(module)
+            checkpoint_layers(module)
         self.adapters: dict[str, Adapter] = {}
-        # The roundings of the masters, under their names in the version's file; backward passes leave gradients there.
-        self._trained: dict[str, torch.nn.Parameter] = dict(module.named_parameters())
         lora = lora_of(learner)
         with torch.no_grad():
             for value in module.parameters():
                 value.copy_(value.bfloat16())
         if lora is not None:
             self.adapters = adapt(module, lora, self.bases, packs)
-            self._trained = {name + half: value for name, each in self.adapters.items() for half, value in each.halves}
-        self._take_float32_gradients()
-        self.head = Head(module)
-        self._halves = torch.nn.ParameterList(self._trained.values() if lora else ())  # no part of the module
-        self.work_device = torch.device(device or self.device)
+        self.head, self.shards = Head(module), Shards(self.ranks)
+        self.work_device = torch.device(device or next(module.parameters()).device)
+        if self.ranks.count > 1 and not packs:
+            self.shards.divide(module, self.work_device, torch.device(home))
+        # The roundings of the masters, under their names in the version's file; backward passes leave gradients there.
+        halves = {name + half: value for name, each in self.adapters.items() for half, value in each.halves}
+        self._trained: dict[str, torch.nn.Parameter] = halves or dict(module.named_parameters())
+        self._halves = torch.nn.ParameterList(halves.values())  # no part of the module
+        self.shards.train(self._trained)
+        if self.ranks.count > 1:
+            self._move(torch.device(home))
         self.optimiser = self._new_optimiser()
         if lora is not None:
             self._reset_adapters()
-            self._merge_adapters()
+            self.merge_adapters()
         self._next: tuple[Gradient, float] | None = None  # a step that waits for the end of `all_or_nothing`
         self._waits = False
 
@@ -98,12 +105,18 @@ class Policy:
         module = load_narrow(source, cache)
         packs = device == "cuda" and source.endswith(ROUNDED) and find_spec("bitsandbytes") is not None
         bases = map_state(prepare(source, cache, lambda _: None).weights) if recipe.needs_base else None
+        count = ranks.count if ranks else 1
         if device == "cuda" and not lora_of(recipe.learner):
             num_values = sum(value.numel() for value in module.parameters())
-            state_bytes = OPTIMISER_BYTES / (ranks.count if ranks else 1)
-            rests |= torch.cuda.mem_get_info()[0] < (BYTES + state_bytes) * num_values
-        module = module if rests else module.to(device)
-        return cls(module, recipe.learner, version, bases=bases, device=device, ranks=ranks, packs=packs)
+            rests |= torch.cuda.mem_get_info()[0] < (BYTES + OPTIMISER_BYTES) * num_values / count
+        home = "cpu" if rests else device
+        module = module if count > 1 else module.to(home)
+        return cls(module, recipe.learner, version, bases=bases, device=device, home=home, ranks=ranks, packs=packs)
+
+    @property
+    def runs_prompts_once(self) -> bool:
+        """Not on several GPUs: each would hold the whole gradient between the answers' backward pass and the prompt's."""
+        return self.shares_prompts and self.ranks.count == 1
 
     @property
     def device(self) -> torch.device:
@@ -120,7 +133,7 @@ class Policy:
     @property
     def masters(self) -> dict[str, Tensor]:
         """Return copies of the float32 masters."""
-        return {name: self.optimiser.master(name) for name in self._trained}
+        return {name: self.ranks.at_first(self.optimiser.master(name)) for name in self._trained}
 
     def follow(self, weights: Path, version: Version, *, keeps_optimiser: bool = False) -> None:
         """Set the masters to a version's bf16 values and reset the optimiser. Changes nothing when it fails.
@@ -129,13 +142,14 @@ class Policy:
         With LoRA version 0 is the model itself, with new adapters.
         """
         if not self.adapters:
-            load_into(self.module, weights)
+            for name, value in checked_tensors(weights, self.shapes):
+                put(self._trained[name], value)
             self.optimiser = self.optimiser if keeps_optimiser else self._new_optimiser()
         else:
-            pairs = self._read_adapters(weights) if version.step else None
+            pairs = read_adapters(self.adapters, weights) if version.step else None
             self.optimiser = self.optimiser if keeps_optimiser else self._new_optimiser()
-            self._reset_adapters() if pairs is None else self._load_adapters(pairs)
-            self._merge_adapters()
+            self._reset_adapters() if pairs is None else load_adapters(self.adapters, pairs)
+            self.merge_adapters()
         self.version = version
 
     def restore(self, masters: Mapping[str, Tensor], moments: Moments, version: Version) -> None:
@@ -144,7 +158,7 @@ class Policy:
             self.optimiser.set_master(name, masters[name])
         self.optimiser.set_moments(moments)
         self.version = version
-        self._merge_adapters()
+        self.merge_adapters()
 
     def usual_gradient_norm(self) -> float:
         """Return the root mean square of recent gradients' norms, from Adam's second moments; 0.0 when it is unknown.
@@ -165,6 +179,7 @@ class Policy:
             self._move(self.work_device)
             yield
         finally:
+            self.shards.release()
             self._move(home)
 
     def _move(self, device: torch.device) -> None:
@@ -172,7 +187,7 @@ class Policy:
             return
         self.module.to(device)
         self._halves.to(device)
-        self._take_float32_gradients()
+        self.shards.train(self._trained)
         if device.type == "cpu" and torch.cuda.is_available():
             torch.cuda.empty_cache()
 
@@ -195,21 +210,31 @@ class Policy:
         """Write the version's file, all weights or the adapters; return its state hash. `look` sees each value change."""
         gradients, rate = self._next or ([], 0.0)
         given = dict(zip(self._trained, gradients, strict=False))
-        waiting = dict.fromkeys(sorted(given))  # in the order of reading
+        ranks = self.ranks
+
+        def changes() -> Iterator[tuple[Tensor, Tensor]]:
+            for name, value in sorted(self._trained.items()):  # in the order of the file
+                with ranks.in_step():
+                    before = ranks.whole(ranks.own(value), value.shape)
+                    after = (
+                        ranks.whole(self.optimiser.preview(name, given[name], rate), value.shape) if given else before
+                    )
+                yield before, after
 
         def read(name: str) -> memoryview:
-            waiting.pop(name, None)
-            before = self._trained[name]
-            value = self.optimiser.preview(name, given[name], rate) if given else before
-            look(before, value)
-            return payload_of(name, value).read()
+            before, after = next(waiting)
+            look(before, after)
+            return payload_of(name, after).read()
 
+        waiting = changes()
         try:
             payloads = [Payload(name, shape, partial(read, name)) for name, shape in self.shapes.items()]
-            return write_payloads(path, payloads) if self.ranks.number == 0 else b""
+            return write_payloads(path, payloads) if ranks.number == 0 else b""
         finally:
-            for name in waiting if self.ranks.count > 1 else ():  # all ask for each value, whatever becomes of the file
-                self.optimiser.preview(name, given[name], rate)
+            for _ in (
+                waiting if ranks.count > 1 else ()
+            ):  # all give their part of each value, whatever becomes of the file
+                pass
 
     def answer_states(self, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
         """Return what `head` makes log-probs of for the tokens at (rows[n], positions[n]) of ids [B, T].
@@ -222,7 +247,7 @@ class Policy:
         with self.head.cut(), torch.autocast(ids.device.type, torch.bfloat16) if low else contextlib.nullcontext():
             if not self._takes_positions:
                 return self.module(input_ids=ids[:, :last], use_cache=False).logits[rows, positions - 1]
-            shared = distinct_prompts(ids[:, :last], first - 1) if self.shares_prompts else None
+            shared = distinct_prompts(ids[:, :last], first - 1) if self.runs_prompts_once else None
             if shared is not None:
                 states = continue_prompts(self.module, *shared, ids[:, first - 1 : last])
             else:
@@ -230,22 +255,12 @@ class Policy:
                 states = self.module(input_ids=ids[:, :last], use_cache=False, logits_to_keep=wanted).logits
         return states[rows, positions - first]
 
-    def _take_float32_gradients(self) -> None:
-        for value in self._trained.values():
-            value.grad_dtype = torch.float32
-
     def zero_gradient(self) -> None:
-        for value in self._trained.values():
-            value.grad = None
+        self.shards.zero_gradient()
 
     def take_gradient(self) -> Gradient:
-        """Return the float32 gradient since `zero_gradient` and remove it from the module."""
-        found = [value.grad for value in self._trained.values()]
-        self.zero_gradient()
-        return [
-            torch.zeros(shape, device=self.device) if value is None else value.float()
-            for value, shape in zip(found, self.shapes.values(), strict=True)
-        ]
+        """Return the float32 gradient since `zero_gradient`, or this process's part of it, and keep none."""
+        return self.shards.take_gradient()
 
     def apply(self, gradient: Gradient, learning_rate: float) -> None:
         """Make one optimiser step of the masters with this learning rate, and round them."""
@@ -255,7 +270,7 @@ class Policy:
         gradients = dict(zip(self._trained, gradient, strict=True))
         try:
             self.optimiser.step(gradients, learning_rate)
-            self._merge_adapters()
+            self.merge_adapters()
         except Exception as error:
             raise HalfStep(f"an optimiser step failed half-way: {error}") from error
 
@@ -266,35 +281,12 @@ class Policy:
             for half, value in adapter.halves:
                 self.optimiser.set_master(name + half, value.detach().clone())
 
-    def _read_adapters(self, weights: Path) -> dict[str, Pair]:
-        targets = {name: adapter.target for name, adapter in self.adapters.items()}
-        return read_pairs(weights, targets, self._learner.lora.rank)
-
-    @torch.no_grad()
-    def _load_adapters(self, pairs: Mapping[str, Pair]) -> None:
-        for name, (a, b) in pairs.items():
-            self.adapters[name].a.copy_(a)
-            self.adapters[name].b.copy_(b)
-
-    def _merge_adapters(self) -> None:
+    def merge_adapters(self) -> None:
+        """Make the module run on the trained parameters, after these have changed."""
+        self.shards.release()
         for adapter in self.adapters.values():
             adapter.update()
 
     def _new_optimiser(self) -> Optimiser:
         given = self._trained, self._learner, self.device
         return SharedOptimiser(self.ranks, *given) if self.ranks.count > 1 else Optimiser(*given)
-
-
-def _checkpoint_layers(module: torch.nn.Module) -> None:
-    """Make layers keep only their input and run again in the backward pass.
-
-    transformers does so only in training mode; the mode is set on the layers that checkpoint and on nothing inside
-    them, so that dropout stays off: the policy that is trained is the one that was sampled from.
-    """
-    model: Any = module
-    if not getattr(model, "supports_gradient_checkpointing", False):
-        raise LearnerError("this model has no gradient checkpointing; set learner.gradient_checkpointing = false")
-    model.gradient_checkpointing_enable({"use_reentrant": False})
-    for layer in module.modules():
-        if getattr(layer, "gradient_checkpointing", False):
-            layer.training = True

@@ -1,34 +1,53 @@
-"""The processes of a learner on several GPUs: each has one GPU, all weights, and a part of the optimiser's state.
+"""The processes of a learner on several GPUs: who runs which pass, and which part of a tensor each one keeps.
 
-In: a step's groups, gradients, the optimiser's options. Out: each process's share of the groups; sums and whole tensors.
+In: a step's passes, tensors, failures. Out: each process's passes and parts; whole tensors; what all processes found.
 
-Every process runs whole answers through the whole model, so score norms stay exact and passes need nothing from others.
-A parameter costs a GPU 6 bytes, and 10 bytes divided by the number of GPUs.
+Every process runs whole answers, so score norms stay exact. Passes fetch their weights from all processes (`shards`), so all
+run equally many.
 
-Invariants: processes call the same functions here in the same order; all have the same weights after each step. With one
-process nothing is sent, and everything is as without this file.
+Invariants: processes call the same functions here in the same order. With one process nothing is sent, and everything is as
+without this file.
 """
 
+import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from datetime import timedelta
+from itertools import accumulate
 from typing import Any, TypeVar
 
-import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from p2prl.errors import LearnerError
-from p2prl.learner.gradient_parts import Part, merge
+from p2prl.errors import BatchError, LearnerError, P2prlError
 from p2prl.learner.optimiser import HalfStep, Moments, Optimiser
 from p2prl.recipe_sections import LearnerSection
-from p2prl.step_records import StepInput
 
 TIMEOUT = timedelta(hours=1)  # the daemon gives up a step long before
 T = TypeVar("T")
+
+
+def is_sharded(value: Tensor) -> bool:
+    """Return whether it is one of FSDP's tensors, whose module takes long to import."""
+    return hasattr(value, "device_mesh")
+
+
+@torch.no_grad()
+def held(value: Any) -> Tensor:
+    """Return the values of a parameter that lie in this process, without a copy."""
+    return (value.to_local() if is_sharded(value) else value).detach()
+
+
+@torch.no_grad()
+def put(value: Any, whole: Tensor) -> None:
+    """Copy a whole tensor, or one number, into a parameter, of which this process may have only some rows."""
+    if is_sharded(value):
+        ranks = Ranks(value.device_mesh.get_local_rank(), value.device_mesh.size())
+        ranks.own(value).copy_(ranks.own(whole.contiguous()) if whole.ndim else whole)
+    else:
+        value.copy_(whole)
 
 
 class Ranks:
@@ -36,6 +55,7 @@ class Ranks:
 
     def __init__(self, number: int = 0, count: int = 1) -> None:
         self.number, self.count = number, count
+        self._agreed: Exception | None = None  # the last failure that all processes know of
 
     def meet(self, place: str) -> None:
         """Wait for the other processes, which all name the same place: a new file, or an address of the first one."""
@@ -51,74 +71,89 @@ class Ranks:
             kind = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
             dist.init_process_group(kind, store=store, rank=self.number, world_size=self.count, timeout=TIMEOUT)
 
-    def share(self, step: StepInput) -> StepInput:
-        """Return the step with the groups that this process computes."""
-        if self.count == 1:
-            return step
-        mine = slice(self.number, None, self.count)
-        return msgspec.structs.replace(
-            step, groups=step.groups[mine], group_ids=step.group_ids[mine], ages=step.ages[mine]
-        )
+    def deal(self, passes: Sequence[T]) -> Iterator[tuple[T, bool]]:
+        """Yield this process's passes, and whether each counts: where none is left for it, it repeats the last one."""
+        for begin in range(0, len(passes), self.count):
+            place = begin + self.number
+            yield passes[min(place, len(passes) - 1)], place < len(passes)
 
-    def merge(self, part: Part, empty: Sequence[Tensor]) -> Part:
-        """Return the merged parts of all shares. `empty` gives the gradient's shapes where a share had no answers."""
-        if self.count == 1:
-            return part
-        told = self._tell_all((replace(part, gradient=[]), bool(part.gradient)))
-        parts = [each for each, _ in told]
-        gradient = []
-        if any(has_gradient for _, has_gradient in told):
-            gradient = part.gradient or [torch.zeros_like(each, dtype=torch.float32) for each in empty]
-            for value in gradient:
-                dist.all_reduce(value)
-        places = [
-            (place * self.count + number, ratio)
-            for number, each in enumerate(parts)
-            for place, ratio in each.log_ratios
-        ]
-        return replace(merge(parts), gradient=gradient, log_ratios=tuple(places))
+    def tell(self, value: T) -> list[T]:
+        """Return what each process gave."""
+        told = [value]
+        if self.count > 1:
+            told = [value] * self.count
+            dist.all_gather_object(told, value)
+        return told
+
+    def of_first(self, value: T) -> T:
+        return self.tell(value)[0]
 
     @contextmanager
     def agreeing(self) -> Iterator[None]:
-        """Fail on every process where the work within fails on one."""
+        """Fail alike on every process where the work within fails on one."""
         try:
             yield
         except (torch.AcceleratorError, HalfStep):
             raise  # this process ends, and the others with it
-        except Exception:  # raised again when the other processes know of it
-            self._tell_all(False)
+        except Exception as error:  # raised again when the other processes know of it
+            known = LearnerError if isinstance(error, P2prlError | OSError) else RuntimeError
+            self.tell((BatchError if isinstance(error, BatchError) else known)(str(error)))
+            self._agreed = error if self.count > 1 else None
             raise
-        if not all(self._tell_all(True)):
-            raise LearnerError("another GPU of this learner failed")
+        if failure := next(filter(None, self.tell(None)), None):
+            self._agreed = failure
+            raise failure
 
-    def of_first(self, value: T) -> T:
-        """Return what the first process gave."""
-        return self._tell_all(value if self.number == 0 else None)[0]
+    @contextmanager
+    def in_step(self) -> Iterator[None]:
+        """End the process on a failure within that the others don't know of: they wait for its part."""
+        try:
+            yield
+        except Exception as error:
+            if self.count == 1 or error is self._agreed:
+                raise
+            raise HalfStep(f"a GPU could not do its part of a step: {error}") from error
+        finally:
+            self._agreed = None
 
-    def total(self, value: float) -> float:
-        return sum(self._tell_all(value))
-
-    def _tell_all(self, value: Any) -> list[Any]:
-        told = [value]
-        if self.count > 1:
-            told = [None] * self.count
-            dist.all_gather_object(told, value)
-        return told
+    def height(self, shape: Sequence[int]) -> int:
+        """Return the values in a process's part of a tensor: whole rows, as FSDP divides it."""
+        return -(-shape[0] // self.count) * math.prod(shape[1:]) if shape else 1
 
     def own(self, value: Tensor) -> Tensor:
         """Return this process's part of a tensor, flat, without a copy. The last parts may be shorter, or empty."""
-        return value.view(-1)[self.number * self._height(value) :][: self._height(value)]
+        flat, height = held(value).view(-1), self.height(value.shape)
+        return flat if is_sharded(value) else flat[self.number * height :][:height]
 
-    def whole(self, own: Tensor, like: Tensor) -> Tensor:
-        """Return the tensor that has the shape of `like`, and each process's `own` part."""
-        parts = own.new_zeros(self.count * self._height(like))
-        mine = parts[self.number * self._height(like) :][: self._height(like)]
-        mine[: own.numel()] = own
-        dist.all_gather(list(parts.chunk(self.count)), mine.clone())
-        return parts[: like.numel()].view(like.shape)
+    def begins(self, values: Sequence[Tensor]) -> list[int]:
+        """Return where this process's part of each tensor begins in one long row of them all, and the row's length."""
+        *firsts, length = accumulate((value.numel() for value in values), initial=0)
+        return [*(at + self.number * self.height(each.shape) for at, each in zip(firsts, values, strict=True)), length]
 
-    def _height(self, value: Tensor) -> int:
-        return -(-value.numel() // self.count)
+    def whole(self, own: Tensor, shape: Sequence[int]) -> Tensor:
+        """Return the tensor that has each process's `own` part."""
+        if self.count == 1:
+            return own.view(shape)
+        parts, mine = own.new_empty(self.count, self.height(shape)), own.new_zeros(self.height(shape))
+        mine[: len(own)] = own
+        dist.all_gather(list(parts), mine)
+        return parts.view(-1)[: math.prod(shape)].view(shape)
+
+    def at_first(self, whole: Tensor) -> Tensor:
+        """Return a tensor to keep: one of several processes has it in RAM, and the others only its shape."""
+        return whole.to("meta" if self.number else "cpu") if self.count > 1 else whole
+
+    def add_parts(self, value: Tensor, total: Tensor) -> None:
+        """Add this process's part of each one's `value` to `total`.
+
+        It is a reduce-scatter that adds in the order of the passes, so that it rounds as a single process does.
+        """
+        flat, size = value.reshape(-1), self.count * self.height(value.shape)
+        flat = flat if len(flat) == size else torch.nn.functional.pad(flat, (0, size - len(flat)))
+        parts = torch.empty_like(flat)
+        dist.all_to_all_single(parts, flat)
+        for part in parts.view(self.count, -1):
+            total += part[: len(total)]
 
 
 class _Own(Mapping[str, Tensor]):
@@ -128,7 +163,7 @@ class _Own(Mapping[str, Tensor]):
         self._ranks, self._trained = ranks, trained
 
     def __getitem__(self, name: str) -> Tensor:
-        return self._ranks.own(self._trained[name].detach())
+        return self._ranks.own(self._trained[name])
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._trained)
@@ -138,30 +173,32 @@ class _Own(Mapping[str, Tensor]):
 
 
 class SharedOptimiser(Optimiser):
-    """An optimiser whose state is divided among the processes. What it takes and returns is whole.
+    """The optimiser of this process's parts. Gradients and previews are such parts; masters and moments are whole.
 
-    Only the first process gets `master`, `moments` and `preview`; all must ask for them.
+    All processes must ask for those two, and only the first one gets `moments`.
     """
 
     def __init__(
         self, ranks: Ranks, trained: Mapping[str, torch.nn.Parameter], learner: LearnerSection, device: torch.device
     ) -> None:
-        self._ranks, self._whole_trained = ranks, trained
+        self._ranks, self._parameters = ranks, trained
         super().__init__(_Own(ranks, trained), learner, device)
 
     def master(self, name: str) -> Tensor:
-        return self._gather(name, super().master(name))
+        return self._ranks.whole(super().master(name), self._parameters[name].shape)
 
-    @torch.no_grad()
     def set_master(self, name: str, master: Tensor) -> None:
-        self._whole_trained[name].copy_(master.bfloat16())
+        put(self._parameters[name], master.bfloat16())
         super().set_master(name, self._ranks.own(master.contiguous()))
 
     @property
     def moments(self) -> Moments:
-        names = list(self._whole_trained)
+        shapes, ranks = [value.shape for value in self._parameters.values()], self._ranks
         return {
-            number: {key: self._gather(names[number], value) if value.ndim else value for key, value in state.items()}
+            number: {
+                key: ranks.at_first(ranks.whole(value, shapes[number])) if value.ndim else value
+                for key, value in state.items()
+            }
             for number, state in super().moments.items()
         }
 
@@ -177,30 +214,11 @@ class SharedOptimiser(Optimiser):
         )
 
     def usual_square(self) -> float:
-        return self._ranks.total(super().usual_square())
-
-    @torch.no_grad()
-    def preview(self, name: str, gradient: Tensor, learning_rate: float) -> Tensor:
-        with _no_way_back():
-            return self._gather(name, super().preview(name, self._ranks.own(gradient), learning_rate))
+        return sum(self._ranks.tell(super().usual_square()))
 
     @torch.no_grad()
     def step(self, gradients: Mapping[str, Tensor], learning_rate: float) -> None:
-        super().step({name: self._ranks.own(gradient) for name, gradient in gradients.items()}, learning_rate)
-        for name, value in self._whole_trained.items():
-            value.copy_(self._ranks.whole(self._trained[name], value))
-
-    def _gather(self, name: str, own: Tensor) -> Tensor:
-        """Return the whole tensor in the CPU's memory, and on other processes than the first only its shape."""
-        device = self._whole_trained[name].device  # where the processes can exchange it
-        whole = self._ranks.whole(own.to(device), self._whole_trained[name])
-        return whole.to("meta" if self._ranks.number else "cpu")
-
-
-@contextmanager
-def _no_way_back() -> Iterator[None]:
-    """End the process on a failure within: the others wait for its part."""
-    try:
-        yield
-    except Exception as error:
-        raise HalfStep(f"a GPU could not do its part of a step: {error}") from error
+        super().step(gradients, learning_rate)
+        for name, value in self._parameters.items():
+            if not is_sharded(value):
+                value.copy_(self._ranks.whole(self._trained[name], value.shape))

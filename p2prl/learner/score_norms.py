@@ -27,6 +27,7 @@ from p2prl.learner.head import Head, HeadUse
 from p2prl.learner.narrow_layers import activations_only
 from p2prl.learner.score_layers import Grams, ParameterUse
 from p2prl.learner.score_rules import Rule, find_rule, trained
+from p2prl.learner.shards import Shards
 
 
 class ScoreNormWarning(UserWarning):
@@ -61,12 +62,11 @@ class _Call:
 class ScoreNorms:
     """The rules for a module's layers; make a new one when layers or trained parameters change."""
 
-    def __init__(self, module: torch.nn.Module, head: Head | None = None) -> None:
+    def __init__(self, module: torch.nn.Module, head: Head | None = None, shards: Shards | None = None) -> None:
         """`head`: what makes log-probs of the module's result, if it is no part of the module."""
-        self._module, self._head = module, head
+        self._module, self._head, self.shards = module, head, shards or Shards()
         # A tied parameter is listed once, wherever it is used.
         self._trained = list({id(item): item for layer in module.modules() for item in trained(layer)}.values())
-        self._names = {id(item): name for name, item in module.named_parameters()}
         self._rules: dict[torch.nn.Module, Rule] = {}
         self._rows = 1
         self.unknown = ""  # why every pass falls back
@@ -84,7 +84,7 @@ class ScoreNorms:
         calls, heads = list[_Call](), list[HeadUse]()
         with nullcontext() if self.unknown else self._hooked(calls, heads):
             logp = logprobs()
-        reason = self.unknown or self._obstacle(logp, calls, heads)
+        reason = max(self.shards.ranks.tell(self.unknown or self._obstacle(logp, calls, heads)))
         if reason:
             warnings.warn(f"score norms take one backward pass an answer: {reason}", ScoreNormWarning, stacklevel=2)
             return self._one_by_one(logp, reason)
@@ -128,6 +128,7 @@ class ScoreNorms:
         """Return why the calls don't determine each answer's gradient, else an empty text."""
         uses = Counter(id(head.weight) for head in heads)
         found, nodes = _graph_uses(logp)
+        names = {id(self.shards.in_use(item)): name for name, item in self._module.named_parameters()}
         if len(heads) > 1:
             return "the output layer ran more than once"
         of_head = [head.weight for head in heads]
@@ -150,10 +151,10 @@ class ScoreNorms:
             if not len(call.value) == call.rows == len(logp):
                 return f"a {kind} ran on {len(call.value)} rows for {len(logp)} answers"
             if call.edge.node in nodes:
-                uses.update(id(item) for item in trained(call.layer))
+                uses.update(id(self.shards.in_use(item)) for item in trained(call.layer))
         for parameter, number in found.items():
-            if number > uses[parameter] and parameter in self._names:
-                return f"the parameter {self._names[parameter]} is used outside of a layer that is known"
+            if number > uses[parameter] and parameter in names:
+                return f"the parameter {names[parameter]} is used outside of a layer that is known"
         return ""
 
     def _batched(self, logp: Tensor, calls: list[_Call], heads: list[HeadUse]) -> ScorePass:
@@ -173,14 +174,17 @@ class ScoreNorms:
         @torch.no_grad()
         def gradient(weights: Tensor) -> None:
             for use in uses.values():
+                use.parameter = self.shards.in_use(use.parameter)
                 use.accumulate(weights)
+                self.shards.collect(use.parameter)
 
         return ScorePass(square.clamp(min=0.0).sqrt(), logp.detach(), "", gradient)
 
     def _one_by_one(self, logp: Tensor, reason: str) -> ScorePass:
-        square = _zeros(logp)
-        for row in range(len(logp)):
-            found = torch.autograd.grad(logp[row].sum(), self._trained, retain_graph=True, allow_unused=True)
+        square, wanted = _zeros(logp), [self.shards.in_use(item) for item in self._trained]
+        for turn in range(max(self.shards.ranks.tell(len(logp)))):  # all processes run equally many passes
+            row = turn % len(logp)
+            found = torch.autograd.grad(logp[row].sum(), wanted, retain_graph=True, allow_unused=True)
             square[row] = sum(value.to(square.dtype).square().sum() for value in found if value is not None)
 
         def gradient(weights: Tensor) -> None:

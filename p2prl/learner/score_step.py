@@ -4,8 +4,8 @@ In: a batch of whole groups, a function that runs some of its rows. Out: log-pro
 is added to `.grad` of the policy's parameters.
 
 The loss is computed on log-probs cut from the model. Where its gradient there is one number for each answer, the weight
-of the answer's score, `ScorePass.gradient` takes that. Otherwise, and for a group too large for one pass (norms piece by
-piece), an ordinary pass follows.
+of the answer's score, `ScorePass.gradient` takes that. Otherwise an ordinary pass follows. A group too large for one
+pass gets its norms piece by piece, and then an ordinary pass for each piece but the one that is still there.
 
 Invariant: the gradient is that of the objective itself with the exact norms, whatever the pieces.
 """
@@ -25,10 +25,16 @@ Run = Callable[[Tensor], TokenLogprobs]  # of rows of the batch (long [N]), with
 
 
 def scored_step(
-    norms: ScoreNorms, run: Run, batch: Batch, sizes: Sequence[int], loss_of: Callable[[Batch, Tensor], Loss]
+    norms: ScoreNorms,
+    run: Run,
+    batch: Batch,
+    sizes: Sequence[int],
+    loss_of: Callable[[Batch, Tensor], Loss],
+    counts: bool = True,
 ) -> tuple[TokenLogprobs, Loss]:
-    """`sizes`: how many rows of the batch are run at a time; they add up to all."""
-    pieces = torch.arange(len(batch.reward)).split(list(sizes))
+    """`sizes`: how many rows of the batch are run at a time; they add up to all. `counts`: else the gradient is 0."""
+    ranks, pieces = norms.shards.ranks, torch.arange(len(batch.reward)).split(list(sizes))
+    idle = [pieces[-1][:1]] * (max(ranks.tell(len(pieces))) - len(pieces))  # while other processes have more pieces
     norm = torch.zeros(len(batch.reward), device=batch.reward.device)
     logp = torch.zeros(batch.mask.shape, device=norm.device)
     entropy = torch.zeros_like(logp)
@@ -39,21 +45,21 @@ def scored_step(
         return tokens.logp
 
     done = None
-    for rows in pieces:
+    for rows in (*idle, *reversed(pieces)):  # the first piece, with the longest rows, stays
         done = None  # free one piece before the next is run
         done = norms.run(lambda rows=rows: logprobs(rows))
         norm[rows], logp[rows] = done.norms.to(norm.dtype), done.logp.to(logp.dtype)
 
     leaf = logp.clone().requires_grad_()
-    loss, metrics = loss_of(replace(batch, score_norm=norm, entropy=entropy), leaf)
-    loss.backward()
+    with ranks.agreeing():
+        loss, metrics = loss_of(replace(batch, score_norm=norm, entropy=entropy), leaf)
+        (loss * counts).backward()
     assert leaf.grad is not None and done is not None
     weight = leaf.grad.sum(1) / batch.length
-    is_per_answer = torch.allclose(leaf.grad, weight[:, None] * batch.mask, rtol=1e-4, atol=0.0)
-    if len(pieces) == 1 and is_per_answer:
-        done.gradient(weight)
-    else:
-        done = None
-        for rows in pieces:
-            (run(rows).logp * leaf.grad[rows]).sum().backward()
+    is_per_answer = all(ranks.tell(torch.allclose(leaf.grad, weight[:, None] * batch.mask, rtol=1e-4, atol=0.0)))
+    if is_per_answer:
+        done.gradient(weight[pieces[0]])
+    done = None
+    for rows, factor in (*((each, 1) for each in pieces[is_per_answer:]), *((each, 0) for each in idle)):
+        (run(rows).logp * leaf.grad[rows] * factor).sum().backward()
     return TokenLogprobs(logp, entropy), (loss.detach(), metrics)

@@ -43,9 +43,12 @@ def encode(gradient: Sequence[Tensor], share: float, bits: int) -> bytes:
     return b"".join(runs)
 
 
-def add(data: memoryview, gradient: Sequence[Tensor], share: float, bits: int) -> None:
-    """Add an encoded gradient to `gradient`, which a BadRecord leaves partly changed."""
-    num_values = sum(value.numel() for value in gradient)
+def add(data: memoryview, gradient: Sequence[Tensor], share: float, bits: int, begins: Sequence[int] = ()) -> None:
+    """Add an encoded gradient to `gradient`, which a BadRecord leaves partly changed.
+
+    `begins`: where `gradient` has only parts of the tensors, the place of each in the long row, and then the row's length.
+    """
+    num_values = begins[-1] if begins else sum(value.numel() for value in gradient)
     left, before = num_sent(num_values, share), -1
     while data:
         (num,) = _HEAD.unpack(take(data, _HEAD.size))
@@ -55,7 +58,7 @@ def add(data: memoryview, gradient: Sequence[Tensor], share: float, bits: int) -
         left, before = left - num, int(places[-1])
         if before >= num_values:
             raise BadRecord("a part has an entry past the end of the gradient")
-        _add_at(gradient, places, values)
+        _add_at(gradient, places, values, begins)
 
 
 def thin(gradient: Sequence[Tensor], share: float, bits: int) -> None:
@@ -67,12 +70,13 @@ def thin(gradient: Sequence[Tensor], share: float, bits: int) -> None:
     _add_at(gradient, places, np.sign(values) * np.repeat(steps, BLOCK)[: len(values)] * magnitudes)
 
 
-def _add_at(gradient: Sequence[Tensor], places: np.ndarray, values: np.ndarray) -> None:
-    ends = np.cumsum([value.numel() for value in gradient])
-    bounds = np.searchsorted(places, [0, *ends])
-    for number in np.flatnonzero(np.diff(bounds)):
-        of_tensor, flat = slice(bounds[number], bounds[number + 1]), gradient[number].view(-1)
-        index = torch.from_numpy(places[of_tensor] - (ends[number] - len(flat))).to(flat.device)
+def _add_at(gradient: Sequence[Tensor], places: np.ndarray, values: np.ndarray, begins: Sequence[int] = ()) -> None:
+    sizes = np.array([value.numel() for value in gradient])
+    firsts = np.array(begins[:-1]) if begins else sizes.cumsum() - sizes
+    low, high = np.searchsorted(places, firsts), np.searchsorted(places, firsts + sizes)
+    for number in np.flatnonzero(high - low):
+        of_tensor, flat = slice(low[number], high[number]), gradient[number].view(-1)
+        index = torch.from_numpy(places[of_tensor] - firsts[number]).to(flat.device)
         flat[index] += torch.from_numpy(values[of_tensor]).to(flat.device)
 
 

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from p2prl.errors import BatchError
 from p2prl.learner.collate import Rows
-from p2prl.learner.gradient_parts import Part
+from p2prl.learner.gradient_parts import Part, merge
 from p2prl.learner.logprobs import TokenLogprobs, interpolate_prox, recompute_prox, token_logprobs, with_base
 from p2prl.learner.objective_options import recipe_objective
 from p2prl.learner.pass_size import long_enough_for
@@ -47,7 +47,10 @@ class Step:
 
 
 def compute_part(policy: Policy, rows: Rows, recipe: Recipe) -> Part:
-    """Run the forward and backward passes of all micro-batches; the weights stay as they are."""
+    """Run the forward and backward passes of all micro-batches; the weights stay as they are.
+
+    Several processes share the passes. Each gets its part of the gradient, and all else whole.
+    """
     objective, budget = recipe_objective(recipe), recipe.learner.micro_batch_tokens
     part = summary(rows)
     if not part.num_answers:
@@ -67,29 +70,32 @@ def compute_part(policy: Policy, rows: Rows, recipe: Recipe) -> Part:
 
 def _with_gradient(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_of: LossOf) -> Part:
     objective, budget = recipe_objective(recipe), recipe.learner.micro_batch_tokens
-    norms = ScoreNorms(policy.module, policy.head) if objective.needs_score_norms else None
+    norms = ScoreNorms(policy.module, policy.head, policy.shards) if objective.needs_score_norms else None
     if norms:
         batches = rows.group_batches(budget, long_enough_for(policy.module, policy.device.type))
     else:
-        batches = [[picked] for picked in rows.micro_batches(budget, policy.shares_prompts)]
+        batches = [[picked] for picked in rows.micro_batches(budget, policy.runs_prompts_once)]
     shares_prompts = policy.shares_prompts
     policy.shares_prompts = shares_prompts and norms is None
     policy.zero_gradient()
     try:
-        for pieces in batches:
+        for pieces, counts in policy.ranks.deal(batches):
             picked = torch.cat(pieces)
             batch = rows.batch.split(picked).to(policy.device)
             if norms is None:
                 tokens = token_logprobs(policy, rows, batch, picked)
-                loss = loss_of(replace(batch, entropy=tokens.entropy), tokens.logp)
-                loss[0].backward()
+                with policy.ranks.agreeing():
+                    loss = loss_of(replace(batch, entropy=tokens.entropy), tokens.logp)
+                (loss[0] * counts).backward()
             else:
 
                 def run(chosen: Tensor, batch: Batch = batch, picked: Tensor = picked) -> TokenLogprobs:
                     return token_logprobs(policy, rows, batch.split(chosen), picked[chosen])
 
-                tokens, loss = scored_step(norms, run, batch, [len(piece) for piece in pieces], loss_of)
-            part = with_sums(part, batch, tokens, loss, objective)
+                tokens, loss = scored_step(norms, run, batch, [len(piece) for piece in pieces], loss_of, counts)
+            with policy.ranks.agreeing():
+                found = with_sums(Part(), batch, tokens, loss, objective)
+            part = merge([part, *policy.ranks.tell(found if counts else Part())])
         return replace(part, gradient=policy.take_gradient())
     finally:
         policy.shares_prompts = shares_prompts
@@ -125,10 +131,13 @@ def _skips_equal(objective: Objective, recipe: Recipe) -> bool:
 def _measure_equal(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_of: LossOf) -> tuple[Part, Rows]:
     """Measure the groups whose rewards are all equal, and return the rows of the others, which have a gradient."""
     equal, objective = rows.batch.group_spread == 0, recipe_objective(recipe)
-    for picked in rows.only(equal).micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts):
+    passes = rows.only(equal).micro_batches(recipe.learner.micro_batch_tokens, policy.runs_prompts_once)
+    for picked, counts in policy.ranks.deal(passes):
         batch = rows.batch.split(picked).to(policy.device)
         tokens = token_logprobs(policy, rows, batch, picked)
-        part = with_sums(part, batch, tokens, loss_of(batch, tokens.logp), objective)
+        with policy.ranks.agreeing():
+            found = with_sums(Part(), batch, tokens, loss_of(batch, tokens.logp), objective)
+        part = merge([part, *policy.ranks.tell(found if counts else Part())])
     return part, rows.only(~equal)
 
 
@@ -146,7 +155,7 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
         multiplier = 1.0
     divisor = max(part.num_answers if per == "answer" else part.num_tokens, 1)
     norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in part.gradient]
-    norm = math.hypot(*norms) / divisor
+    norm = math.hypot(*policy.ranks.tell(math.hypot(*norms))) / divisor
     solved_from = section.solved_from(part.maxima.get("reward_max", 0.0))
     unsolved = unsolved_share(part.lowest, solved_from) if section.step_unsolved else 1.0
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)

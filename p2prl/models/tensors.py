@@ -63,8 +63,13 @@ def load_into(module: torch.nn.Module, path: Path, packed: Mapping[str, Any] = {
     `packed`: matrices that are no parameters, see `models.packed`.
     """
     parameters = dict(module.named_parameters()) | dict(packed)
-    with open_state(path) as (places, data), torch.no_grad():
-        shapes = {name: parameter.shape for name, parameter in parameters.items()}
-        require_tensors(places, shapes, "these weights are of another model than the recipe's")
-        for name, tensor in _tensors(places, data):
+    with torch.no_grad():
+        for name, tensor in checked_tensors(path, {name: parameter.shape for name, parameter in parameters.items()}):
             parameters[name].copy_(tensor)
+
+
+def checked_tensors(path: Path, shapes: Mapping[str, torch.Size]) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the file's tensors one by one. Raises BadRecord before the first unless they have these shapes."""
+    with open_state(path) as (places, data):
+        require_tensors(places, shapes, "these weights are of another model than the recipe's")
+        yield from _tensors(places, data)

@@ -18,7 +18,7 @@ from p2prl.engines import GIB, WIDE, installed
 from p2prl.errors import ConfigError
 from p2prl.learner import cluster
 from p2prl.learner.pass_size import long_enough
-from p2prl.memory_plan import WEIGHT_BYTES, Parts, learner_parts, num_trained
+from p2prl.memory_plan import GRADIENT_BYTES, WEIGHT_BYTES, Parts, learner_parts, needs_norms, num_trained
 from p2prl.models.shape import BUILTIN, Shape
 from p2prl.node.disk import floor_bytes
 from p2prl.recipe import Recipe
@@ -168,7 +168,8 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     shared = shape.num_embedded if shape.is_tied else 0
     model = Model(*sizes, is_folder=shape != BUILTIN, num_shared=shared, num_embedded=shape.num_outside)
     engine, no_engine = _fit_engine(wish, model, hardware)
-    needed, engine_limit = learner_parts(shape, recipe.learner, _least_pass(recipe, shape)).total, 0
+    needed = learner_parts(shape, recipe.learner, _least_pass(recipe, shape), norms=needs_norms(recipe.objective)).total
+    engine_limit = 0
     pass_tokens, learner_memory, resting, no_learner = _fit_learner(recipe, shape, hardware, engine)
     if no_learner and not no_engine and hardware.machine.device == "cpu":  # an engine with less memory is only slower
         limit = max(1, hardware.ram_bytes - needed - 2 * overhead(hardware))
@@ -182,7 +183,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     trained = num_trained(shape, recipe.learner)
     version_bytes = WEIGHT_BYTES * trained
     turn_s = 2 * (resting.total + engine.weights_bytes) / BUS_BYTES if resting.total else 0.0
-    learn_s = 0.0 if no_learner else _learn_s(recipe, shape, hardware) + turn_s
+    learn_s = 0.0 if no_learner else _learn_s(recipe, shape, hardware, pass_tokens) + turn_s
     return MachinePlan(
         recipe=recipe.name,
         num_parameters=shape.size,
@@ -237,14 +238,17 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
     if engine_bytes:
         room -= other if takes_turns else engine_bytes  # an engine that sleeps leaves its context on the GPU
     least, tokens = _least_pass(recipe, shape), _best_pass(recipe, shape, hardware)
+    num_gpus = hardware.num_gpus
     while True:
-        needed = msgspec.structs.replace(learner_parts(shape, learner, tokens, leads=leads), other=other)
-        num_gpus = hardware.num_gpus  # each has all weights, and its part of the optimiser's state
-        resting = Parts(weights=num_gpus * needed.weights, optimiser=needed.optimiser) if takes_turns else Parts()
-        parts = msgspec.structs.replace(needed, optimiser=0 if takes_turns else needed.optimiser // num_gpus)
+        needed = learner_parts(
+            shape, learner, tokens, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus
+        )
+        parts = msgspec.structs.replace(needed, optimiser=0 if takes_turns else needed.optimiser, other=other)
         if parts.total <= room or tokens == least:
             break
         tokens = max(least, tokens // 2)
+    alone = learner_parts(shape, learner, tokens, leads=leads)  # what all GPUs hold together
+    resting = Parts(weights=alone.weights, optimiser=alone.optimiser) if takes_turns else Parts()
     why = ""
     if parts.total > room:
         why = f"{parts.total / 1e9:.1f} GB are needed, and {max(0, room) / 1e9:.1f} GB are free for it"
@@ -256,7 +260,7 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
 
 def _best_pass(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
     """Return the tokens of a pass where memory is no bound."""
-    enough = long_enough(hardware.machine.device, shape.size)
+    enough = long_enough(hardware.machine.device, shape.size, needs_norms(recipe.objective))
     return max(_least_pass(recipe, shape), min(recipe.learner.micro_batch_tokens, enough, _num_tokens(recipe)))
 
 
@@ -284,10 +288,13 @@ def _draw_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) -> f
     return _num_tokens(recipe) / at_once * max(reading, reckoning) / DRAW_SHARE / num_engines
 
 
-def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware) -> float:
+def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int) -> float:
     """Return the time for passes, and for writing the version."""
     learner = recipe.learner
     passes = 3 + learner.gradient_checkpointing - (learner.training == "lora")
     flops = hardware.num_gpus * LEARN_SHARE * hardware.speed.flops
     training_s = 2 * passes * shape.size * _num_tokens(recipe) / flops
+    if hardware.num_gpus > 1:  # each round of passes fetches the weights twice, and sends the gradient
+        sent = 2 * WEIGHT_BYTES * shape.size + GRADIENT_BYTES * num_trained(shape, learner)
+        training_s += -(-_num_tokens(recipe) // (pass_tokens * hardware.num_gpus)) * sent / BUS_BYTES
     return training_s + PUBLISH_S * WEIGHT_BYTES * num_trained(shape, learner) / 1e9

@@ -100,6 +100,8 @@ def trials(shapes: Sequence[Shape], engines: Collection[str], num_gpus: int) -> 
     if num_gpus > 1:
         small += [Case(best, "full", SEVERAL), *([Case(best, "lora", SPLIT)] if best != plain else [])]
     first = [(shape, Case(best, training)) for shape in shapes for training in ("full", "lora")]
+    if num_gpus > 1 and len(shapes) > 1:  # which may fit only because they divide it
+        first.append((shapes[-1], Case(best, "full", SEVERAL)))
     return first + [(shapes[0], case) for case in small]
 
 

@@ -111,5 +111,6 @@ def begun_after_the_turn(draw: Any) -> Any:
 def test_what_there_was_no_time_for_is_listed(tmp_path: Path) -> None:
     wanted = gpu_check.trials(gpu_check.QWEN3, {"transformers", "vllm"}, 2)
     assert {case.special for _, case in wanted} == {"", SMALL, CROWDED, OPTIONS, SEVERAL, SPLIT}
+    assert (gpu_check.QWEN3[-1], ("vllm", "full", SEVERAL)) in wanted
     assert asyncio.run(gpu_check.report(wanted, -1, 12, tmp_path)) == 0
     assert (tmp_path / "gpu-check.md").read_text().count("no time was left") == len(wanted)

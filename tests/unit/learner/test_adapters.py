@@ -53,7 +53,7 @@ def disturb(policy: Policy, seed: int) -> None:
     for name, master in policy.masters.items():
         if name.endswith(".lora_b"):
             policy.optimiser.set_master(name, 0.05 * torch.randn(master.shape, generator=source))
-    policy._merge_adapters()
+    policy.merge_adapters()
 
 
 def advance(policy: Policy, recipe, tools, seed: int) -> None:

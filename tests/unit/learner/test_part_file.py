@@ -65,7 +65,7 @@ def test_any_split_gives_the_gradient_of_one_learner(tools, tmp_path, name: str,
     with torch.no_grad():  # so that the answers are off-policy
         for value in policy._trained.values():
             value.add_(0.01 * torch.randn(value.shape, generator=torch.Generator().manual_seed(3)).bfloat16())
-    policy._merge_adapters()
+    policy.merge_adapters()
 
     def compute(lot: StepInput) -> Part:
         return compute_part(policy, collate(lot, recipe.learner.max_age), recipe)

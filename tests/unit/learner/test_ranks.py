@@ -26,7 +26,7 @@ from p2prl.step_records import StepInput
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 PATIENCE_S = 400.0  # two processes in step take long where others have the cores
-PASS_TOKENS = 130  # one group of 8 answers, so that both learners add up the same passes
+PASS_TOKENS = 130  # one group of 8 answers, so that each process has a pass
 
 
 def earning_step(tools, policy: Policy) -> StepInput:

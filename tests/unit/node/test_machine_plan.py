@@ -79,9 +79,25 @@ def test_an_engine_in_ram_leaves_the_learner_its_memory(free_bytes: int) -> None
 def test_a_learner_begins_with_the_passes_that_fit() -> None:
     small, large = (planned(free_bytes, "Qwen3 0.6B", "full") for free_bytes in (7 * 10**9, 80 * 10**9))
     assert keep_to(small, NodeConfig()).learner.pass_tokens == small.pass_tokens < large.pass_tokens
-    assert keep_to(large, NodeConfig()).learner.pass_tokens == 0, "score norms are faster with whole groups"
+    assert keep_to(large, NodeConfig()).learner.pass_tokens == 0
     asked = NodeConfig.model_validate({"learner": {"pass_tokens": 100}})
     assert keep_to(small, asked).learner.pass_tokens == 100
+
+
+@pytest.mark.parametrize(("model", "enough"), [("Qwen3 4B", 2), ("Qwen3 8B", 4)])
+def test_cards_together_train_what_fewer_cannot(model: str, enough: int) -> None:
+    cards = (msgspec.structs.replace(on_gpu(24 * 10**9), num_gpus=each) for each in (enough // 2, enough))
+    few, many = (make_plan(recipe_of("full"), MODELS[model], each) for each in cards)
+    assert (few.role, many.role) == ("rollout", "full")
+    assert many.resting.total == 12 * MODELS[model].size
+
+
+def test_score_norms_get_smaller_passes_where_they_need_more_memory() -> None:
+    plain = planned(12 * 10**9, "Qwen3 0.6B", "full")
+    objective = QWEN.objective.model_copy(update={"baseline": "min_variance"})
+    recipe = recipe_of("full").model_copy(update={"objective": objective})
+    made = make_plan(recipe, MODELS["Qwen3 0.6B"], plain.hardware)
+    assert made.role == "full" and keep_to(made, NodeConfig()).learner.pass_tokens < plain.pass_tokens / 2
 
 
 def test_cards_are_in_order_of_their_memory() -> None:
