@@ -212,7 +212,8 @@ class LearnerSection(Section):
     members: Literal["roster", "any"] = "roster"
     """roster: only peers that may lead compute gradients. any: other peers get the committee's remaining seats."""
     part_share: Annotated[float, Field(gt=0, le=1)] = 0.01
-    """The share of a gradient, its largest entries, that a learner of a committee sends. Not used with committee = 1."""
+    """The share of a gradient, its largest entries, that a learner of a committee sends. Not used with committee = 1.
+    With LoRA write 1.0: adapters are small, and learn less from thinned gradients."""
     part_bits: Annotated[int, Field(ge=3, le=8)] = 4
     """The bits for the value of each entry that is sent."""
     learners: tuple[Name, ...] = ()

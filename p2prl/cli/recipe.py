@@ -128,10 +128,12 @@ def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
 
 
 def _warnings(found: "Recipe", home: "Home") -> list[str]:
-    """Describe what runs here and may not run on another machine."""
+    """Describe what runs here and may not run on another machine, or learns badly."""
     warnings = []
     if found.model.source.startswith("folder:"):
         warnings.append("the model is a folder of this machine: every node needs the same folder at the same path")
+    if found.learner.training == "lora" and found.learner.committee > 1 and found.learner.part_share < 1:
+        warnings.append("adapters learn less from thinned gradients: write part_share = 1.0 into [learner]")
     for member in found.environment.members:
         kind, colon, rest = member.name.partition(":")
         if not colon and member.name != "addition":

@@ -36,7 +36,7 @@ class VerdictBatch(Wire, frozen=True):
 class Verdicts:
     def __init__(self, here: Here, peers: Peers, leadership: Leadership, groups: Groups) -> None:
         self._here, self._peers, self._leadership, self._groups = here, peers, leadership, groups
-        self._logprobs, self.audits = LogprobCheck(), Audits(here.identity.sign(b"p2prl audits 1\0" + here.swarm))
+        self.logprobs, self.audits = LogprobCheck(), Audits(here.identity.sign(b"p2prl audits 1\0" + here.swarm))
         self._counters = CounterCheck()
         self._waiting: dict[str, list[Verdict]] = {}
         self._calls: dict[str, asyncio.Task] = {}
@@ -70,7 +70,7 @@ class Verdicts:
 
     def check_logprobs(self, maker: str, group_id: Hash, log_ratios: Sequence[float]) -> None:
         """Quarantine a maker whose answers contradict the log-probs that it reports, and refuse its pending groups."""
-        if not self._logprobs.is_implausible(maker, log_ratios):
+        if not self.logprobs.is_implausible(maker, log_ratios):
             return
         if maker == self._here.me:
             fix = "restart the node; if it happens again, start it with --engine transformers"

@@ -7,6 +7,7 @@ is checked against the manifest's blake3 before it is used; a corrupt checkpoint
 newest is taken.
 """
 
+import math
 from collections.abc import Callable
 from pathlib import Path
 
@@ -18,12 +19,14 @@ from torch import Tensor
 
 from p2prl.errors import StoreError
 from p2prl.learner.checkpoint_files import KEEP, RULE, Manifest, hash_of, paths_of, prune
-from p2prl.learner.optimiser import Moments
+from p2prl.learner.optimiser import EPS, Moments
 from p2prl.learner.policy import Policy
 from p2prl.models.state import commit
+from p2prl.recipe_sections import LearnerSection
 from p2prl.records import Version
 
 MAX_BEHIND = 100
+SLACK = 1.01  # for rounding
 
 Found = tuple[Version, dict[str, Tensor], Moments]
 
@@ -67,16 +70,21 @@ def restore_newest(policy: Policy, folder: Path, wanted: Version | None = None) 
 
 
 def restore_moments(policy: Policy, folder: Path) -> tuple[Version | None, list[str]]:
-    """Restore only the optimiser's moments, from a checkpoint up to MAX_BEHIND steps older than the policy.
+    """Restore what still holds of a checkpoint up to MAX_BEHIND steps older than the policy, whose weights stay.
 
-    Moments that are some steps old are a better start than none; old weights are not.
+    Moments that are some steps old are a better start than none. A master is taken where it still rounds to the weight: at
+    low rates it holds the progress of many steps.
     """
     now = policy.version.step
-    found, notes = _newest(policy, folder, lambda version: now - MAX_BEHIND <= version.step < now)
-    if found is None:
+    found, notes = _newest(policy, folder, lambda version: now - MAX_BEHIND <= version.step <= now)
+    if len({*policy.ranks.tell(found and found[0])}) > 1 or found is None:  # all processes take the same, or none
         return None, notes
-    policy.optimiser.set_moments(found[2])
-    return found[0], notes
+    version, masters, moments = found
+    for name, old in masters.items():
+        held = policy.optimiser.master(name).cpu()
+        masters[name] = torch.where(old.bfloat16() == held.bfloat16(), old, held)
+    policy.restore(masters, moments, policy.version)
+    return version, notes
 
 
 def _newest(policy: Policy, folder: Path, wanted: Callable[[Version], bool]) -> tuple[Found | None, list[str]]:
@@ -110,7 +118,7 @@ def _load(policy: Policy, folder: Path, manifest: Manifest) -> Found:
         if name not in masters or masters[name].shape != shape:
             raise StoreError(f"it is of another model: {name!r} is missing or has another shape")
         if moments:
-            _check_moments(moments.get(numbers[name], {}), masters[name])
+            _check_moments(moments.get(numbers[name], {}), masters[name], policy.optimiser.settings)
     return manifest.version, masters, moments
 
 
@@ -128,7 +136,7 @@ def _set_aside(manifest: Path, why: str) -> str:
     return f"checkpoint {manifest.stem} is corrupt ({why}); renamed to {aside.name}"
 
 
-def _check_moments(state: dict[str, Tensor], master: Tensor) -> None:
+def _check_moments(state: dict[str, Tensor], master: Tensor, learner: LearnerSection) -> None:
     """Raise StoreError for values that would spoil every step. A checkpoint may come from another peer."""
     wanted = {"step": (), "exp_avg": master.shape, "exp_avg_sq": master.shape}
     if {key: value.shape for key, value in state.items()} != wanted:
@@ -136,3 +144,10 @@ def _check_moments(state: dict[str, Tensor], master: Tensor) -> None:
     are_finite = all(value.dtype == torch.float32 and value.isfinite().all() for value in (master, *state.values()))
     if not are_finite or state["step"] < 1 or (state["exp_avg_sq"] < 0).any():
         raise StoreError("it has impossible values")
+    (first, second), squares = learner.betas, state["exp_avg_sq"]
+    if squares.sum() > (SLACK * learner.max_grad_norm) ** 2:  # steps would stand still
+        raise StoreError("its moments are impossible with clipped gradients")
+    if first**2 < second:  # then Cauchy-Schwarz bounds the length of a step
+        most = SLACK * (1 - first) / math.sqrt((1 - second) * (1 - first**2 / second))
+        if (state["exp_avg"].abs() > most * squares.sqrt() + EPS).any():
+            raise StoreError("its momentum is impossible with its second moments")

@@ -17,14 +17,16 @@ from pathlib import Path
 import msgspec
 
 from p2prl import codec
-from p2prl.errors import BadRecord, PeerError
+from p2prl.errors import BadRecord, LearnerError, PeerError
 from p2prl.here import Here
 from p2prl.leadership.ledger import Leadership
 from p2prl.leadership.rank import rank
+from p2prl.learner import messages
+from p2prl.learner.hearsay import Hearsay
 from p2prl.learner.helper import Compute, Helper
 from p2prl.learner.lot_messages import BUSY, HELD, LOT, PART, WAIT_S, GroupIds, HeldLots, Lot, LotRequest, PartOffer
 from p2prl.learner.lots import Lots
-from p2prl.learner.part_exchange import download
+from p2prl.learner.part_exchange import download, told_ratios
 from p2prl.learner.part_size import gradient_bytes
 from p2prl.learner.seats import Seats
 from p2prl.peers.ledger import Peers
@@ -39,7 +41,7 @@ TICK_S = 0.2
 SEAT_S = 1.0
 SILENT_S = 4.0  # without a call of a member, until its lots go to others
 HELD_S = 1.0  # that a new leader waits to hear which lots the members have
-Check = Callable[[StepInput], Awaitable[str]]  # compute the lot of a part again; return what is wrong with the part
+Check = Callable[[StepInput], Awaitable[messages.Reply]]  # compute the lot of a part again
 
 
 class Gathered(msgspec.Struct, frozen=True):
@@ -51,7 +53,10 @@ class Gathered(msgspec.Struct, frozen=True):
 
 
 class Committee:
-    def __init__(self, here: Here, peers: Peers, versions: Versions, leadership: Leadership, helper: Helper) -> None:
+    def __init__(
+        self, here: Here, peers: Peers, versions: Versions, leadership: Leadership, helper: Helper, hearsay: Hearsay
+    ) -> None:
+        self.hearsay = hearsay
         self._here, self._peers, self._versions, self._leadership = here, peers, versions, leadership
         self._helper, self._lots, self._seats = helper, Lots(here.me), Seats(here.recipe.learner.committee - 1)
         self._step: StepInput | None = None  # while its round is open
@@ -134,8 +139,9 @@ class Committee:
             await end_tasks(self._pulls)
         if num := sum(work.is_inherited for work in self._lots.lots.values()):
             self._here.log.info("took over lots of the last leader", lots=num)
-        parts = [self._gathered(lot, work.done_by) for lot, work in self._lots.lots.items()]
-        faults = {n: await check(with_parts(step, [part])) for n, part in enumerate(parts) if part.receipt.checked}
+        self.hearsay.begin()
+        parts = [await self._gathered(lot_of(step, lot), work.done_by) for lot, work in self._lots.lots.items()]
+        faults = {n: await self._fault(step, part, check) for n, part in enumerate(parts) if part.receipt.checked}
         return self.refuse(parts, {number: why for number, why in faults.items() if why})
 
     async def _work(self, step: StepInput, compute: Compute) -> bool:
@@ -154,12 +160,26 @@ class Committee:
                 return False
         return True
 
-    def _gathered(self, lot: GroupIds, peer: str) -> Gathered:
-        is_stranger = not self._here.rosters.may_learn(peer)
-        checked = peer != self._here.me and self._seats.is_to_check(peer, is_stranger, self._random.random())
-        path, speed = self._files[lot], self._lots.speeds().get(peer, 0)
-        receipt = PartReceipt(peer, bytes.fromhex(path.name), len(lot), speed, checked)
-        return Gathered(receipt, lot, PartFile(str(path), len(lot)))
+    async def _gathered(self, lot: StepInput, peer: str) -> Gathered:
+        path, size, is_stranger = self._files[lot.group_ids], len(lot.groups), not self._here.rosters.may_learn(peer)
+        is_suspect = self.hearsay.is_to_score(lot, await asyncio.to_thread(told_ratios, path))
+        chance = 0.0 if is_suspect else self._random.random()
+        checked = peer != self._here.me and self._seats.is_to_check(peer, is_stranger, chance)
+        receipt = PartReceipt(peer, bytes.fromhex(path.name), size, self._lots.speeds().get(peer, 0), checked)
+        return Gathered(receipt, lot.group_ids, PartFile(str(path), size))
+
+    async def _fault(self, step: StepInput, part: Gathered, check: Check) -> str:
+        """Compute a part again, and return what is wrong with it."""
+        match await check(lot := with_parts(step, [part])):
+            case messages.Checked(_, log_ratios, looks_old):
+                self.hearsay.scored(lot, log_ratios)
+                return "it is of the version before" if self._seats.is_behind(part.receipt.member, looks_old) else ""
+            case messages.BadParts(_, found):
+                return found[0]
+            case messages.Untrainable(_, message):  # an honest member would have found so too
+                return message
+            case other:
+                raise LearnerError(f"the learner answered a check with {type(other).__name__}")
 
     def refuse(self, parts: Sequence[Gathered], faults: dict[int, str]) -> tuple[Gathered, ...]:
         """Blame the members whose parts are at fault, and return the parts of the others."""
@@ -244,13 +264,6 @@ def with_parts(step: StepInput, parts: Sequence[Gathered]) -> StepInput:
     """Return the step of these parts, with its groups in their order."""
     picked = [group_id for part in parts for group_id in part.group_ids]
     return msgspec.structs.replace(lot_of(step, picked), parts=tuple(part.file for part in parts))
-
-
-def computed_by(peer: str, receipts: Sequence[PartReceipt], num_groups: int) -> list[bool]:
-    """Return for each group of a step whether `peer` computed its gradient; without receipts, the caller did."""
-    if not receipts:
-        return [True] * num_groups
-    return [receipt.member == peer for receipt in receipts for _ in range(receipt.num_groups)]
 
 
 def lot_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:

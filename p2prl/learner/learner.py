@@ -5,6 +5,7 @@ In: messages of the daemon. Out: a reply each; new versions as files.
 Invariant: a request that fails gets a reply with the reason, and the policy is what it was before, bit for bit.
 """
 
+import contextlib
 import itertools
 import math
 import time
@@ -18,7 +19,7 @@ import torch
 
 from p2prl.accelerator import is_out_of_memory
 from p2prl.errors import LearnerError, P2prlError
-from p2prl.learner import checkpoint, messages, part_file
+from p2prl.learner import checkpoint, messages, part_check, part_file
 from p2prl.learner.changes import ChangeFinder
 from p2prl.learner.checkpoint_files import has_after
 from p2prl.learner.collate import BadGroups, Rows, collate
@@ -33,7 +34,7 @@ from p2prl.learner.step import Step, apply_part, compute_part
 from p2prl.learner.version_files import Folders, StoredVersion, store_version
 from p2prl.recipe import Recipe
 from p2prl.records import Version
-from p2prl.step_records import StepInput, StepReport
+from p2prl.step_records import DeltaBase, StepInput, StepReport
 
 T = TypeVar("T")
 NO_MEMORY = "the learner's memory ran out; free some, or run with --role rollout"
@@ -75,9 +76,8 @@ class Learner:
             case messages.Compute(id, lot, path):
                 self._compute(lot, Path(path))
                 return messages.Computed(id)
-            case messages.Check(id, lot, path):
-                self._check(lot, Path(path))
-                return messages.Computed(id)
+            case messages.Check(id, lot, path, before):
+                return self._check(id, lot, Path(path), before)
             case messages.Audit(id, step, states):
                 return self._audit(id, step, OldWeights(self._policy, states))
             case messages.Checkpoint(id):
@@ -97,13 +97,14 @@ class Learner:
             is_near = 0 <= version.step - self._repeated <= checkpoint.MAX_BEHIND
             self._policy.follow(path, version, keeps_optimiser=is_near)
             if not self._has_followed:  # after a restart an older checkpoint may still have useful moments
-                older, more = checkpoint.restore_moments(self._policy, self._checkpoints)
-                notes += more
-                if older is not None:
-                    notes.append(f"{version}: optimiser taken from the checkpoint of {older}")
+                notes += self._restore_moments()
         # A node that rebuilds its newest weights passes older versions on the way to its checkpoints.
         self._has_followed |= not has_after(self._checkpoints, version)
         return notes
+
+    def _restore_moments(self) -> list[str]:
+        older, notes = checkpoint.restore_moments(self._policy, self._checkpoints)
+        return notes + ([f"{self._policy.version}: optimiser taken from the checkpoint of {older}"] if older else [])
 
     def _repeat(self, steps: Sequence[StepInput], copied: Version | None, path: Path, version: Version) -> list[str]:
         """Make the leader's steps, to have its optimiser. Where machines round differently, the published version wins."""
@@ -145,17 +146,27 @@ class Learner:
             if self.ranks.number == 0:
                 part_file.write(path, part, lot, self._recipe.learner)
 
-    def _check(self, lot: StepInput, path: Path) -> None:
+    def _check(self, number: int, lot: StepInput, path: Path, before: DeltaBase | None) -> messages.Reply:
         """Compare another learner's part of a lot with ours. Raises BadParts."""
-        rows = self._rows(lot)
+        rows, size = self._rows(lot), len(lot.groups)
         with self._policy.at_work():
+            older = self._probe(lot, before) if before and not part_check.is_wide(self._recipe.learner) else ()
             part = self._whole_gradient(rows)
-            if self.ranks.number == 0:
-                part_file.check(self._policy, path, part, lot, self._recipe.learner)
+            if self.ranks.number:
+                return messages.Checked(number, ())
+            theirs = by_group(part_file.check(self._policy, path, part, lot, self._recipe.learner), size)
+        return messages.Checked(number, by_group(part, size), part_check.looks_old(theirs, by_group(part, size), older))
+
+    def _probe(self, lot: StepInput, before: DeltaBase) -> part_check.Ratios:
+        old = OldWeights(self._policy, [before])
+        with contextlib.closing(old.visit([old.nearest(before.version)])) as visit:
+            next(visit)
+            return self._in_memory(lambda recipe: part_check.probe(self._policy, lot, recipe.learner))
 
     def _train(self, number: int, step: StepInput) -> messages.Trained:
         policy, marks = self._policy, [time.perf_counter()]
         rows = self._rows(step)
+        restored = [] if policy.optimiser.num_steps else self._restore_moments()  # a copy from the last leader
         marks.append(time.perf_counter())
         with policy.at_work():
             part, done, stored = self._step(rows, step, marks)
@@ -174,7 +185,7 @@ class Learner:
             log_ratios=by_group(part, len(step.groups)),
             fresh_ess=done.fresh_ess,
         )
-        notes = (done.skipped, self._clip_note(done.metrics, policy.version.step), *stored.notes)
+        notes = (*restored, done.skipped, self._clip_note(done.metrics, policy.version.step), *stored.notes)
         return messages.Trained(number, report, tuple(note for note in notes if note))
 
     def _step(self, rows: Rows, step: StepInput, marks: list[float]) -> tuple[Part, Step, StoredVersion]:

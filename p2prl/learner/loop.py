@@ -24,7 +24,7 @@ from p2prl.leadership.allowance import Demand
 from p2prl.leadership.ledger import Leadership
 from p2prl.learner import messages
 from p2prl.learner.archive import Archive
-from p2prl.learner.committee import Committee, computed_by, with_parts
+from p2prl.learner.committee import Committee, with_parts
 from p2prl.learner.helper import Helper
 from p2prl.learner.lent_audits import LentAudits
 from p2prl.learner.next_batch import NextBatch
@@ -219,10 +219,7 @@ class LearnerLoop:
         self._progress.made(report.metrics, len(batch))
         if (culprit := self._suspects.worked(step.group_ids)) is not None:
             self._refuse(culprit)
-        seen_here = computed_by(self._here.me, receipts, len(batch))
-        for (group_id, group), log_ratios, is_ours in zip(batch.items(), report.log_ratios, seen_here, strict=True):
-            if is_ours:  # another learner could frame a maker
-                self._verdicts.check_logprobs(group.maker, group_id, log_ratios)
+        self._committee.hearsay.judge(step, receipts, report.log_ratios)
         return True
 
     async def _train(self, step: StepInput):
@@ -238,11 +235,10 @@ class LearnerLoop:
             parts = self._committee.refuse(parts, reply.found)
         return step, (), None
 
-    async def _check(self, lot: StepInput) -> str:
-        reply = await self._request(lambda number: messages.Check(number, lot, lot.parts[0].path))
-        if isinstance(reply, messages.Untrainable):  # an honest member would have found so too
-            return reply.message
-        return reply.found[0] if isinstance(reply, messages.BadParts) else ""
+    async def _check(self, lot: StepInput) -> messages.Reply:
+        before = self._next.state_before()
+        with self._versions.reading(*([before.version] if before else [])):
+            return await self._request(lambda number: messages.Check(number, lot, lot.parts[0].path, before))
 
     async def _compute(self, lot: StepInput, path: Path) -> bool:
         """Write the part of a lot; return False when its groups can't be trained on."""

@@ -5,10 +5,14 @@ calls `lot` for work, `busy` while it computes, and `part` when it is done; the 
 `gradient`. A new leader calls `held`. The standby calls `checkpoint`, and pulls its file by the stream `optimiser`.
 """
 
+import struct
 from typing import Annotated
 
 from msgspec import Meta
 
+from p2prl import codec
+from p2prl.errors import BadRecord
+from p2prl.learner.part_size import HEADER_BYTES
 from p2prl.records import Count, Hash, Name, Version, Wire
 
 LOT, BUSY, PART, HELD, CHECKPOINT = "lot", "busy", "part", "held", "checkpoint"
@@ -16,6 +20,8 @@ GRADIENT, OPTIMISER = "gradient", "optimiser"
 WAIT_S = 2.0  # that the leader keeps an idle learner waiting for work
 MAX_LOT = 256  # groups
 MAX_LOTS = 64  # that a member brings to a new leader
+_LENGTH = struct.Struct("<I")
+MAX_HEAD_BYTES = _LENGTH.size + HEADER_BYTES
 GroupIds = Annotated[tuple[Hash, ...], Meta(max_length=MAX_LOT)]
 
 
@@ -65,3 +71,17 @@ class PartHead(Wire, frozen=True):
     log_ratios: Annotated[tuple[Annotated[tuple[float, ...], Meta(max_length=256)], ...], Meta(max_length=MAX_LOT)]
     ess_weights: tuple[float, float, float, Count]
     sums: Annotated[dict[Name, float], Meta(max_length=48)]
+
+
+def head_bytes(head: PartHead) -> bytes:
+    """Return the beginning of a part's file."""
+    data = codec.encode(head)
+    return _LENGTH.pack(len(data)) + data
+
+
+def split_part(data: memoryview) -> tuple[PartHead, memoryview]:
+    """Return the head of a part's file, and what follows it. Raises BadRecord."""
+    end = _LENGTH.size + (_LENGTH.unpack_from(data)[0] if len(data) >= _LENGTH.size else 0)
+    if end > min(len(data), MAX_HEAD_BYTES):
+        raise BadRecord("the file is cut off")
+    return codec.decode(bytes(data[_LENGTH.size : end]), PartHead, limit=HEADER_BYTES), data[end:]

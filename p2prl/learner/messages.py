@@ -63,11 +63,15 @@ class Compute(msgspec.Struct, frozen=True, tag=True):
 
 
 class Check(msgspec.Struct, frozen=True, tag=True):
-    """Compute the part of a lot again. The reply is `Computed` if it is like the one at `path`, else `BadParts`."""
+    """Compute the part of a lot again. The reply is `Checked` if it is like the one at `path`, else `BadParts`.
+
+    `before`: the version before the lot's parent.
+    """
 
     id: int
     lot: StepInput
     path: str
+    before: DeltaBase | None = None
 
 
 class Audit(msgspec.Struct, frozen=True, tag=True):
@@ -133,6 +137,14 @@ class Computed(msgspec.Struct, frozen=True, tag=True):
     id: int
 
 
+class Checked(msgspec.Struct, frozen=True, tag=True):
+    """`log_ratios` were computed here, as in a `StepReport`. `looks_old`: the part's are more like those of `before`."""
+
+    id: int
+    log_ratios: tuple[tuple[float, ...], ...]
+    looks_old: bool = False
+
+
 class BadParts(msgspec.Struct, frozen=True, tag=True):
     """Some of the step's parts can't be used, and nothing was trained. `found`: their numbers, each with the reason."""
 
@@ -153,4 +165,4 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 
 
 Request = Setup | Follow | Train | Compute | Check | Audit | Checkpoint | Stop
-Reply = Ready | Followed | Trained | Untrainable | Computed | BadParts | Audited | Checkpointed | Failed
+Reply = Ready | Followed | Trained | Untrainable | Computed | Checked | BadParts | Audited | Checkpointed | Failed

@@ -83,6 +83,13 @@ class NextBatch:
         wanted = dict.fromkeys([*(version for group in audit.groups for version in group.versions), *recent])
         return tuple(DeltaBase(each, str(versions.state_path(each))) for each in wanted if versions.has_state(each))
 
+    def state_before(self) -> DeltaBase | None:
+        """Return the weights of the head's parent, if they are on disk."""
+        versions = self._versions
+        if (head := versions.manifest(versions.head_id)) is None or not versions.has_state(head.parent):
+            return None
+        return DeltaBase(head.parent, str(versions.state_path(head.parent)))
+
     def audited(self, batch: Mapping[Hash, Group], audit: StepInput, reply: Audited) -> dict[Hash, Group]:
         """Take the evidence against each answer; return the groups of the batch that can still be trained on."""
         for group, group_id, evidence in zip(audit.groups, audit.group_ids, reply.evidence, strict=True):

@@ -37,6 +37,10 @@ class Optimiser:
         self._averages: dict[str, tuple[Tensor, Tensor]] = {}  # none before the first step
         self.num_steps = 0
 
+    @property
+    def settings(self) -> LearnerSection:
+        return self._learner
+
     @cached_property
     def _rest(self) -> dict[str, Tensor]:
         """Allocated at its first use: a member of a committee makes no steps."""

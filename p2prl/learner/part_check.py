@@ -2,14 +2,23 @@
 
 In: two parts of one lot, both with the entries that are sent. Out: what is wrong with the first; "" when nothing is.
 
-Machines and precisions round differently, so the parts of honest learners are alike, not equal.
+Machines and precisions round differently, so the parts of honest learners are alike, not equal. In bfloat16 a step may move
+the log ratios by less than the limits allow. So some are also compared with those under the version before: `looks_old`.
 """
 
 import math
+from collections.abc import Sequence
 
+import msgspec
 import torch
 
+from p2prl.learner.collate import collate
 from p2prl.learner.gradient_parts import Part, by_group
+from p2prl.learner.logprobs import all_logprobs
+from p2prl.learner.policy import Policy
+from p2prl.objectives.batch import log_ratio
+from p2prl.recipe_sections import LearnerSection
+from p2prl.step_records import StepInput
 
 MIN_COSINE = 0.9
 MAX_NORMS = 1.15  # times as long, or as short
@@ -18,13 +27,39 @@ TOKEN_LOG_RATIO = 0.05  # the same for long answers, times the root of their tok
 WIDE_LOG_RATIO = 0.002  # instead of both, in float32: one step moves the ratios more, so an old parent shows
 WORST = 6  # times the mean, for one answer: a single false ratio can bring down the effective sample size
 MAX_RHO = 0.1
+PROBED = 2  # groups of a lot that are scored under the version before, too
+NEARER = 2.0  # times
+Ratios = Sequence[Sequence[float]]  # by group
+
+
+def is_wide(learner: LearnerSection) -> bool:
+    """Whether all learners compute in float32, from the same bits."""
+    return learner.compute == "float32" and learner.training == "full"
+
+
+def probe(policy: Policy, lot: StepInput, learner: LearnerSection) -> Ratios:
+    """Return the log ratios of a lot's first groups under the weights that the policy has now."""
+    first = {name: getattr(lot, name)[:PROBED] for name in ("groups", "group_ids", "ages")}
+    rows = collate(msgspec.structs.replace(lot, **first), learner.max_age)
+    batch = rows.batch
+    ratios = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens))
+    return [ratios[batch.group[batch.live] == group].tolist() for group in range(len(first["groups"]))]
+
+
+def looks_old(theirs: Ratios, mine: Ratios, older: Ratios) -> bool:
+    """Whether log ratios are much nearer to those under the version before than to ours. Rounding can do that too."""
+    return NEARER * sum(_gaps(theirs[: len(older)], older)) < sum(_gaps(theirs[: len(older)], mine[: len(older)]))
+
+
+def _gaps(one: Ratios, other: Ratios) -> list[float]:
+    pairs = zip(one, other, strict=True)  # in order, whatever the passes
+    return [abs(left - right) for pair in pairs for left, right in zip(*map(sorted, pair), strict=True)]
 
 
 def difference(theirs: Part, mine: Part, is_wide: bool = False) -> str:
-    """`is_wide`: all learners compute in float32, from the same bits."""
+    """Return what is wrong with their part, or "". Where `is_wide`, the limits are narrower."""
     num_groups = 1 + max((group for group, _ in mine.log_ratios), default=-1)
-    pairs = zip(by_group(theirs, num_groups), by_group(mine, num_groups), strict=True)  # in order, whatever the passes
-    gaps = [abs(one - other) for pair in pairs for one, other in zip(*map(sorted, pair), strict=True)]
+    gaps = _gaps(by_group(theirs, num_groups), by_group(mine, num_groups))
     root = math.sqrt(mine.num_tokens / max(1, mine.num_answers))
     limit = WIDE_LOG_RATIO * root if is_wide else max(MAX_LOG_RATIO, TOKEN_LOG_RATIO * root)
     if sum(gaps) > limit * len(gaps) or max(gaps, default=0.0) > WORST * limit:

@@ -15,7 +15,7 @@ from p2prl import codec
 from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.here import Here
 from p2prl.learner.checkpoint_files import hash_of
-from p2prl.learner.lot_messages import GRADIENT, PartRequest
+from p2prl.learner.lot_messages import GRADIENT, MAX_HEAD_BYTES, PartRequest, split_part
 from p2prl.learner.part_size import max_part_bytes
 from p2prl.records import Hash
 from p2prl.versions.ledger import Versions
@@ -33,6 +33,15 @@ def folder_for(parts: Path, parent_id: Hash) -> Path:
                 shutil.rmtree(old, ignore_errors=True)
             folder.mkdir()
     return folder
+
+
+def told_ratios(path: Path) -> tuple[tuple[float, ...], ...]:
+    """Return the log ratios that a part tells; () if it is malformed, which the learner finds when it merges."""
+    try:
+        with path.open("rb") as file:
+            return split_part(memoryview(file.read(MAX_HEAD_BYTES)))[0].log_ratios
+    except BadRecord:
+        return ()
 
 
 def serve_part(here: Here, body: bytes) -> AsyncIterator[bytes]:

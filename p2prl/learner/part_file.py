@@ -10,7 +10,6 @@ contradicts them is named, and then nothing is trained.
 """
 
 import math
-import struct
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -19,14 +18,12 @@ import msgspec
 import torch
 from torch import Tensor
 
-from p2prl import codec
 from p2prl.errors import BadRecord, LearnerError
 from p2prl.learner import sparse_gradient
 from p2prl.learner.collate import Rows, collate
 from p2prl.learner.gradient_parts import Part, by_group, merge
-from p2prl.learner.lot_messages import PartHead
-from p2prl.learner.part_check import difference
-from p2prl.learner.part_size import HEADER_BYTES
+from p2prl.learner.lot_messages import PartHead, head_bytes, split_part
+from p2prl.learner.part_check import difference, is_wide
 from p2prl.learner.policy import Policy
 from p2prl.learner.step_metrics import summary
 from p2prl.objectives.batch import num_segments
@@ -34,7 +31,6 @@ from p2prl.objectives.ess import EssState
 from p2prl.recipe_sections import LearnerSection
 from p2prl.step_records import StepInput
 
-_HEAD = struct.Struct("<I")
 _ROUNDING = 1e-9
 
 
@@ -57,9 +53,8 @@ def write(path: Path, part: Part, lot: StepInput, learner: LearnerSection) -> No
         ess_weights=msgspec.structs.astuple(part.ess_weights),
         sums=part.sums,
     )
-    data = codec.encode(head)
     gradient = sparse_gradient.encode(part.gradient, learner.part_share, learner.part_bits) if part.gradient else b""
-    path.write_bytes(_HEAD.pack(len(data)) + data + gradient)
+    path.write_bytes(head_bytes(head) + gradient)
 
 
 def merge_files(policy: Policy, step: StepInput, learner: LearnerSection) -> Part:
@@ -84,8 +79,8 @@ def merge_files(policy: Policy, step: StepInput, learner: LearnerSection) -> Par
     return replace(merged, gradient=gradient if merged.num_answers else [], share=learner.part_share)
 
 
-def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: LearnerSection) -> None:
-    """Compare a part with the one that was computed here. Raises BadParts, with the part as number 0."""
+def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: LearnerSection) -> Part:
+    """Return a part without its gradient, if it is like the one that was computed here. Raises BadParts, as number 0."""
     if mine.faults:
         raise LearnerError(mine.faults[0])
     gradient = [torch.zeros_like(value) for value in mine.gradient]
@@ -93,29 +88,24 @@ def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: Learn
         sparse_gradient.thin(mine.gradient, learner.part_share, learner.part_bits)
     try:
         theirs = _read(path, lot, collate(lot, learner.max_age, policy.vocab_size), gradient, learner)
-        is_wide = learner.compute == "float32" and not policy.adapters
-        wrong = difference(replace(theirs, gradient=gradient), mine, is_wide)
     except BadRecord as error:
-        wrong = str(error)
-    if wrong:
+        raise BadParts({0: str(error)}) from None
+    if wrong := difference(replace(theirs, gradient=gradient), mine, is_wide(learner)):
         raise BadParts({0: wrong})
+    return theirs
 
 
 def _read(
     path: Path, lot: StepInput, rows: Rows, gradient: list[Tensor], learner: LearnerSection, begins: Sequence[int] = ()
 ) -> Part:
     """Return a part without its gradient, which is added to `gradient`."""
-    data = memoryview(path.read_bytes())
-    length = _HEAD.unpack(data[: _HEAD.size])[0] if len(data) >= _HEAD.size else len(data)
-    if length > min(len(data) - _HEAD.size, HEADER_BYTES):
-        raise BadRecord("the file is cut off")
-    head = codec.decode(bytes(data[_HEAD.size : _HEAD.size + length]), PartHead, limit=HEADER_BYTES)
+    head, data = split_part(memoryview(path.read_bytes()))
     if head.parent != lot.parent or head.group_ids != lot.group_ids:
         raise BadRecord("it is of another version or of other groups")
     part = summary(rows)
     _check(head, part, rows)
     if part.num_answers:
-        sparse_gradient.add(data[_HEAD.size + length :], gradient, learner.part_share, learner.part_bits, begins)
+        sparse_gradient.add(data, gradient, learner.part_share, learner.part_bits, begins)
     return replace(
         part,
         ess=EssState.of(torch.tensor([value for values in head.log_ratios for value in values], dtype=torch.float64)),

@@ -15,6 +15,7 @@ IDLE_S = 900.0  # of rounds without a part of a member
 STARVED, FED = 0.25, 0.05  # time that the leader waited for groups, in steps
 FIRST_PARTS, PROBATION = 2, 10  # parts that are all checked: the roster's first; a stranger's, or after a false one
 CHECKED_SHARE = 1 / 32  # of the other parts
+FIRST_DOUBT, MAX_DOUBT = 2, 5  # see `is_behind`
 FORGIVEN = 30  # checks, after which a false part no longer counts
 
 
@@ -25,6 +26,7 @@ class Seats:
         self._num_seats = self._num_learning = num_seats
         self.num_parts: Counter[str] = Counter()
         self._since_false: dict[str, int] = {}  # checks
+        self._doubts: Counter[str] = Counter()
         self._idle_s: dict[str, float] = {}
         self._review_at: float | None = None
 
@@ -46,10 +48,20 @@ class Seats:
         """Count a part that is here, and return whether to compute it again. `chance` is a random number from 0 to 1."""
         self.num_parts[peer] += 1
         is_new = self.num_parts[peer] <= (PROBATION if is_stranger else FIRST_PARTS)
-        is_due = is_new or self._since_false.get(peer, PROBATION) < PROBATION or chance < CHECKED_SHARE
+        is_doubted = self._doubts[peer] > 0 or self._since_false.get(peer, PROBATION) < PROBATION
+        is_due = is_new or is_doubted or chance < CHECKED_SHARE
         if is_due and peer in self._since_false:
             self._since_false[peer] += 1
         return is_due
+
+    def is_behind(self, peer: str, looks_old: bool) -> bool:
+        """Note a part that passed its check, and return whether too many looked old to be chance.
+
+        One that looks old raises a doubt. While there is one, all parts are checked, and each adds 1 or takes 1 off.
+        """
+        doubt = self._doubts[peer]
+        doubt = self._doubts[peer] = min(max(doubt + 1, FIRST_DOUBT), MAX_DOUBT) if looks_old else max(doubt - 1, 0)
+        return doubt == MAX_DOUBT
 
     def sent_false_part(self, peer: str) -> None:
         if self._since_false.get(peer, FORGIVEN) < FORGIVEN:

@@ -1,4 +1,7 @@
-"""Gives the standby of a committee the leader's optimiser: it copies a checkpoint once, then repeats every step.
+"""Gives the standby the leader's optimiser: it copies a checkpoint once, then repeats every step.
+
+A single learner thins nothing, so there are no parts to repeat its steps with. Its standby copies again and again,
+and its learner takes the newest when it has to make a step.
 
 In: manifests with parts; the leader's checkpoint. Out: the steps for the learner to repeat.
 
@@ -29,6 +32,10 @@ from p2prl.versions.ledger import Versions
 
 COPY_S = 600.0
 ASK_S = 1.0
+COPY_SHARE, COPY_AFTER = (
+    0.05,
+    4,
+)  # a single learner's checkpoints: at most this share of the time, after so many versions
 YIELD_S = 1.0  # between the items of a part for the standby, while other uploads are more urgent
 MAX_YIELD_S = 30.0
 SIZE = 6  # of a checkpoint, in versions: a master and two moments of 4 bytes for each value of 2
@@ -42,6 +49,8 @@ class Standby:
         self.copied: Version | None = None  # a checkpoint that our learner has yet to load
         self._saved: Version | None = None  # our newest checkpoint as leader
         self._is_asked = False
+        self._is_alone = here.recipe.learner.committee == 1
+        self._newest: Version | None = None  # of the checkpoints that were copied
         self._urgent_at = -math.inf  # when bytes of a part went to the leader last
         here.transport.serve(CHECKPOINT, self._on_checkpoint)
         here.transport.serve_stream(OPTIMISER, self._serve)
@@ -99,22 +108,36 @@ class Standby:
 
     async def run(self) -> None:
         """Copy the leader's checkpoint when this node stands by without its optimiser. Training goes on meanwhile."""
-        here, leadership, last, pause_s, until = self._here, self._leadership, "", ASK_S, 0.0
+        here, leadership, last, pause_s, until, asked = self._here, self._leadership, "", ASK_S, 0.0, b""
         while True:
             await asyncio.sleep(ASK_S)
-            leader = leadership.leader
-            if self._is_exact or self.copied or leader in ("", here.me) or not leadership.stands_by():
+            leader, began = leadership.leader, here.now()
+            if not self._needs_copy() or leader in ("", here.me) or not leadership.stands_by():
                 continue
-            if leader == last and here.now() < until:
+            if (leader == last and began < until) or (self._is_alone and asked == self._versions.head_id):
                 continue
+            asked = self._versions.head_id
             try:
                 async with asyncio.timeout(COPY_S):
                     if not await self._copy(leader):
                         continue
+                pause_s = ASK_S / 4 if self._is_alone else pause_s
             except (PeerError, OSError) as error:
                 here.log.info("can't copy the leader's optimiser", why=str(error)[:200] or "it takes too long")
             last, pause_s = leader, 4 * pause_s if leader == last else ASK_S  # each copy costs the leader's uplink
-            until = here.now() + pause_s
+            until = max(here.now() + pause_s, began + self._is_alone * (here.now() - began) / COPY_SHARE)
+
+    def _needs_copy(self) -> bool:
+        if not self._is_alone:
+            return not (self._is_exact or self.copied)
+        step = self._versions.head.step
+        is_behind = self._newest is None or step - self._newest.step not in range(COPY_AFTER)
+        return step > 0 and is_behind and not self._saves_traffic()
+
+    def _saves_traffic(self) -> bool:
+        """Whether copy after copy would use up the traffic that this node's user allows."""
+        limits = self._here.pause.limits
+        return self._is_alone and bool(limits.daily_traffic or limits.monthly_traffic)
 
     async def _copy(self, leader: str) -> bool:
         """Download the leader's checkpoint; return False while it has no recent one."""
@@ -132,7 +155,7 @@ class Standby:
             manifest.write_bytes, msgspec.json.encode(msgspec.structs.replace(told, data=data.name))
         )
         await asyncio.to_thread(checkpoint_files.prune, data.parent)
-        self.copied = told.version
+        self._newest, self.copied = told.version, None if self._is_alone else told.version
         here.log.info("copied the leader's optimiser", version=str(told.version))
         return True
 
@@ -146,13 +169,14 @@ class Standby:
 
     def _gives_to(self, peer: str) -> bool:
         is_fast = SIZE * self._versions.max_bytes <= COPY_S * (self._here.transport.uplink or math.inf)
-        return is_fast and self._here.offers_to_help and self._leadership.leads and peer in self._leadership.judges()
+        return is_fast and not self._saves_traffic() and self._leadership.leads and peer in self._leadership.judges()
 
     async def _on_checkpoint(self, peer: str, body: bytes) -> bytes:
         """Answer with the manifest of a recent checkpoint, or with b"" and write one after the next step."""
         if not self._gives_to(peer):
             return b""
-        if self._saved is None or self._versions.age_of(self._saved) not in range(KEPT_STEPS // 2):
+        recent = range(self._here.recipe.learner.checkpoint_every if self._is_alone else KEPT_STEPS // 2)
+        if self._saved is None or self._versions.age_of(self._saved) not in recent:
             self._is_asked = True
             return b""
         try:
@@ -166,4 +190,6 @@ class Standby:
     def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         if not self._gives_to(peer):
             raise Unreachable("only the standby gets the optimiser")
+        if self._is_alone:
+            self._saved = None  # the next copy is of a new one
         return send(self._here, checkpoint_files.paths_of(self._here.home.checkpoints, codec.decode(body, Version))[0])

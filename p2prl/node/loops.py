@@ -16,6 +16,7 @@ from p2prl.groups.answers import Answers
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.committee import Committee
+from p2prl.learner.hearsay import Hearsay
 from p2prl.learner.helper import Helper
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
@@ -112,14 +113,14 @@ class Loops:
     def _start_learner(self, exchange: GroupExchange) -> None:
         here, peers, versions, leadership, groups = self._unpacked()
         helper = Helper(here, leadership, groups, exchange, self._turns)
-        committee = Committee(here, peers, versions, leadership, helper)
+        committee = Committee(here, peers, versions, leadership, helper, Hearsay(here.me, self.verdicts))
         standby = Standby(here, versions, leadership, groups, helper)
         owners, process = (versions, self.follower.weights, leadership, groups, self.verdicts), self._ports.learner
         self.learner = LearnerLoop(here, *owners, committee, helper, standby, process, self._threads, self._turns)
         self.supervisor.start("train", partial(self._work, self.learner.run, process))
+        self.supervisor.start("standby", standby.run)
         if here.offers_to_help:
             self.supervisor.start("committee", committee.run)
-            self.supervisor.start("standby", standby.run)
 
     async def _work(self, run: Callable[[], Awaitable[None]], process: ChildPort) -> None:
         """Keep a loop running while the node may work. At rest its process ends, so that its memory is free."""

@@ -46,7 +46,7 @@ class Model(msgspec.Struct, frozen=True):
 
 MODELS = (
     Model("1.5B", 1440, 1.54e9 * 2 * 0.0047, 4e6),  # the largest part of SmolLM2 in docs/thinning.jsonl
-    Model("7B LoRA", 388, 40.4e6 * 0.01 * 12 / 8, DELTA_SHARE["lora"] * 81e6),
+    Model("7B LoRA", 388, 0.171 * 81e6, DELTA_SHARE["lora"] * 81e6),  # whole parts, as measured with addition-lora
 )
 
 

@@ -7,6 +7,10 @@ In: groups that an engine draws as in a node. Out: a JSON line with the parts th
 The leader computes in float32, one version after the engine's. Honest members compute in bfloat16, which differs more than
 two machines do that follow one recipe. Lots are small, the hardest case, and only those with a gradient count. Under
 "float32" are the narrower limits of such recipes, with an honest member whose passes have another size.
+
+"looks old" compares with the version before. The liar's part is in bfloat16 there. The worst case for an honest member is a
+step that moves the log ratios less than rounding does: for "tiny step", the leader's move in float32 is taken out of
+its two results in bfloat16, and the member computes in float32.
 """
 
 import itertools
@@ -18,8 +22,8 @@ from dataclasses import replace
 
 import torch
 
-from p2prl.learner.gradient_parts import Part
-from p2prl.learner.part_check import difference
+from p2prl.learner.gradient_parts import Part, by_group
+from p2prl.learner.part_check import Ratios, difference, looks_old, probe
 from p2prl.learner.policy import Policy
 from p2prl.learner.sparse_gradient import thin
 from p2prl.learner.step import apply_part
@@ -57,15 +61,26 @@ def lies(part: Part, half: Part, old: Part, other: Part) -> Iterator[tuple[str, 
     yield "false log ratios", replace(part, log_ratios=tuple((n, x + 2.0 * (n == 0)) for n, x in part.log_ratios))
 
 
+def step_of(policy: Policy, lot: list[Group]) -> StepInput:
+    return StepInput(tuple(lot), (), ((1,),) * len(lot), policy.version, 1, 1.0)
+
+
+def old_looks(wide: Ratios, narrow: Ratios, old_wide: Ratios, old_narrow: Ratios) -> Iterator[tuple[str, bool]]:
+    yield "honest", looks_old(narrow, wide, old_wide)
+    yield "old parent", looks_old(old_narrow, wide, old_wide)
+    groups = (zip(*map(sorted, each), strict=True) for each in zip(old_narrow, old_wide, wide, strict=False))
+    yield "tiny step", looks_old(wide, narrow, [[one - before + now for one, before, now in each] for each in groups])
+
+
 def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[str, list[bool]]:
     sizes, models = [1 + number % most for number in range(num_lots)], Home.locate().models
     groups = draw(recipe, engine, sum(sizes) + most)
     narrow = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"compute": "bfloat16"})})
     small = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"micro_batch_tokens": 96})})
-    leader, old, member = (Policy.load(each, models) for each in (recipe, recipe, narrow))
+    leader, old, member, liar = (Policy.load(each, models) for each in (recipe, recipe, narrow, narrow))
 
     def part_of(policy: Policy, lot: list[Group], recipe: Recipe = recipe) -> Part:
-        part = gradient(policy, StepInput(tuple(lot), (), ((1,),) * len(lot), policy.version, 1, 1.0), recipe)
+        part = gradient(policy, step_of(policy, lot), recipe)
         thin(part.gradient, recipe.learner.part_share, recipe.learner.part_bits)
         return part
 
@@ -75,7 +90,10 @@ def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[s
     for number, (size, end) in enumerate(zip(sizes, itertools.accumulate(sizes), strict=True)):
         mine = part_of(leader, lot := groups[end - size : end])
         if any(value.any() for value in mine.gradient):
-            failed["honest"].append(bool(difference(part_of(member, lot), mine)))
+            failed["honest"].append(bool(difference(theirs := part_of(member, lot), mine)))
+            older = (probe(each, step_of(each, lot), recipe.learner) for each in (old, liar))
+            for name, is_old in old_looks(by_group(mine, size), by_group(theirs, size), *older):
+                failed[f"{name} looks old"].append(is_old)
             failed["honest, float32"].append(bool(difference(part_of(leader, lot, small), mine, True)))
             if number % LIES_EVERY == 1:
                 for name, lie in lies(mine, part_of(leader, lot[: max(1, size // 2)]), part_of(old, lot), last):

@@ -13,7 +13,16 @@ import click
 
 from p2prl.recipe import find
 
-ARMS = ("one", "thinned", "one-killed", "thinned-killed", "thinned, same rate")
+ARMS = (
+    "one",
+    "thinned",
+    "one-killed",
+    "thinned-killed",
+    "thinned, same rate",
+    "one-killed, empty",
+    "whole",
+    "a tenth",
+)
 
 
 @click.command()

@@ -1,7 +1,8 @@
 """One run of `bin/bench thinning`.
 
 All runs are in this process, on groups that are one version old. Gradients, parts and steps are the node's own code. In
-the arms "killed" the standby takes over every KILL_EVERY versions. "same rate" is without `thinned_factor`.
+the arms "killed" the standby takes over every KILL_EVERY versions; that of one learner has a
+checkpoint that is 7 versions old, or with "empty" none. "same rate" is without `thinned_factor`.
 """
 
 import math
@@ -28,7 +29,8 @@ from p2prl.step_records import PartFile, StepInput
 from tests.bench.sampler import Sampler
 
 NUM_LOTS = 4
-KILL_EVERY, COPY_AT = 20, 15  # versions
+SHARES = {"whole": 1.0, "a tenth": 0.1}  # by arm; else the recipe's
+KILL_EVERY, COPY_AT = 20, {"thinned-killed": 15, "one-killed": 12}  # versions
 
 
 def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int, models: Path, folder: Path) -> dict:
@@ -37,7 +39,8 @@ def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int
     sampler, policy = Sampler(recipe, models, seed), Policy.load(recipe, models)
     weights, size = folder / "weights.safetensors", recipe.learner.groups_per_step
     # The same gradient in less time: groups without advantages get no backward pass.
-    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"fill_step": True})})
+    keys = {"fill_step": True, "part_share": SHARES.get(arm, recipe.learner.part_share)}
+    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=keys)})
     base = prepare(recipe.model.source, models, lambda _: None).weights
     sampler.load(base, policy.version)
     rho_on, rewards, part_bytes, steps = 0.0, [], 0, []
@@ -58,9 +61,9 @@ def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int
         rho_on = apply_part(policy, part, recipe, rho_on).rho_on
         policy.version = Version(1, number + 1, policy.write_weights(weights))
         rewards.append(round(statistics.fmean(each.reward for group in groups for each in group.trajectories), 3))
-        if arm.endswith("killed") and number % KILL_EVERY == KILL_EVERY - 1:
+        if "killed" in arm and number % KILL_EVERY == KILL_EVERY - 1:
             policy = _next_leader(policy, steps, recipe, models, weights)
-        if arm == "thinned-killed" and number % KILL_EVERY == COPY_AT:
+        if number % KILL_EVERY == COPY_AT.get(arm):
             checkpoint.save(policy, folder / "checkpoints", 0.0)
             steps = []
     sampler.load(weights, policy.version)
@@ -72,7 +75,7 @@ def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int
 
 
 def _next_leader(dead: Policy, steps: list[StepInput], recipe: Recipe, models: Path, weights: Path) -> Policy:
-    """Return the standby's policy. It has the published version, and in a committee a checkpoint and the steps since."""
+    """Return the standby's policy. It has the published version, a checkpoint, and in a committee the steps since."""
     policy, folder = Policy.load(recipe, models), weights.parent
     follow = messages.Follow(0, str(weights), dead.version, tuple(steps), steps[0].parent if steps else None)
     Learner(recipe, policy, Folders(folder, folder), folder / "checkpoints").handle(follow)

@@ -65,3 +65,20 @@ def test_a_committee_outlives_all_of_its_learners(make_node, wait_gone, tmp_path
         for text in ("can't be used", "can't be repeated", "corrupt")
         if text in node.log
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, wait_gone) -> None:
+    leader = make_node("leader").start(recipe="addition")
+    leader.wait(leader.step, "first version")
+    standby = make_node("standby").start("--join", address(leader), recipe="addition")
+    standby.wait(lambda: standby.log.count("copied the leader's optimiser") > 2, "third copy")
+    print(*(line for line in standby.log.splitlines() if "copied the" in line), sep="\n")
+    before = standby.log.count("optimiser taken from the checkpoint")
+    left = leader.kill()
+    goes_on(standby, "the leader dies")
+    assert standby.log.count("optimiser taken from the checkpoint") > before and "corrupt" not in standby.log
+    left += standby.descendants()
+    assert standby.end() == 0
+    wait_gone(left)

@@ -27,6 +27,8 @@ from p2prl.errors import P2prlError
 from p2prl.groups.lottery import numbers_of
 from p2prl.learner import checkpoint_files
 from p2prl.learner import messages as learning
+from p2prl.learner.lot_messages import PartHead, head_bytes, split_part
+from p2prl.learner.part_exchange import told_ratios
 from p2prl.learner.version_files import Folders, store_version
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
 from p2prl.models.state import Payload, open_state, write_payloads
@@ -193,7 +195,7 @@ class LearnerScript:
             case learning.Train(id, step):
                 self._check_parent(step)
                 _check_parts(step)
-                self._num_steps += 1
+                self._num_steps = (self._num_steps or self._saved_steps()) + 1
                 report = self._train(step)
                 self._held = report.version
                 return learning.Trained(id, report)
@@ -201,11 +203,13 @@ class LearnerScript:
                 self._check_parent(lot)
                 begun = asyncio.get_running_loop().time() - self.takes_s(request)
                 part = _PART.pack(_digest(() if self._lies else lot.group_ids), begun)
-                Path(path).write_bytes(part.ljust(self._pace.part_bytes))
+                head = PartHead(lot.parent, (), log_ratios(lot, self._lies), (0.0, 1.0, 1.0, 1), {})
+                Path(path).write_bytes((head_bytes(head) + part).ljust(self._pace.part_bytes))
                 return learning.Computed(id)
             case learning.Check(id, lot, path):
-                is_honest = _read_part(path)[0] == _digest(lot.group_ids)
-                return learning.Computed(id) if is_honest else learning.BadParts(id, {0: "it is of other groups"})
+                if _read_part(path)[0] != _digest(lot.group_ids):
+                    return learning.BadParts(id, {0: "it is of other groups"})
+                return learning.Checked(id, log_ratios(lot))
             case learning.Audit(id, step):
                 return learning.Audited(id, tuple(map(self._evidence, step.groups)))
             case learning.Checkpoint(id):
@@ -223,6 +227,10 @@ class LearnerScript:
         for step in steps if steps and steps[0].parent == self._held else ():
             _check_parts(step)
             self._num_steps += 1
+
+    def _saved_steps(self) -> int:
+        newest = max(self._checkpoints.glob("*.json"), default=None)
+        return int(newest.with_suffix(".safetensors").read_text()) if newest else 0
 
     def _save(self) -> None:
         data, path = checkpoint_files.paths_of(self._checkpoints, self._held)
@@ -254,7 +262,7 @@ class LearnerScript:
             lambda path: write_version(path, self._weights), self._folders, step.bases, step.anchor
         )
         metrics = {"age_mean": sum(ages) / len(ages), "age_max": max(ages), "reward_mean": sum(rewards) / len(rewards)}
-        if step.parts:
+        if step.parts or step.term > step.parent.term > 0:
             metrics["optimiser_steps"] = self._num_steps
             metrics |= {f"part_begun_{number}": _read_part(part.path)[1] for number, part in enumerate(step.parts[:8])}
         return StepReport(
@@ -266,7 +274,7 @@ class LearnerScript:
             num_answers=len(rewards),
             num_tokens=sum(len(t.completion.token_ids) for group in step.groups for t in group.trajectories),
             wall_s=self._pace.step_s,
-            log_ratios=tuple((0.0,) * len(group.trajectories) for group in step.groups),
+            log_ratios=tuple(each for part in step.parts for each in told_ratios(Path(part.path))) or log_ratios(step),
             fresh_ess={"": (0.0, 1.0, 1.0, 1)},
         )
 
@@ -275,12 +283,17 @@ def base_weights(pace: Pace) -> bytes:
     return bytes(max(WEIGHTS_BYTES, 4 * pace.delta_bytes))
 
 
+def log_ratios(step: StepInput, lies: bool = False) -> tuple[tuple[float, ...], ...]:
+    """Return the log ratios of honest makers. A liar's would frame them."""
+    return tuple((30.0 * lies,) * len(group.trajectories) for group in step.groups)
+
+
 def _digest(group_ids: Sequence[Hash]) -> bytes:
     return blake3(b"".join(group_ids)).digest()
 
 
 def _read_part(path: str) -> tuple[bytes, float]:
-    return _PART.unpack_from(Path(path).read_bytes())
+    return _PART.unpack_from(split_part(memoryview(Path(path).read_bytes()))[1])
 
 
 def _check_parts(step: StepInput) -> None:

@@ -8,8 +8,11 @@ import pytest
 from click.testing import CliRunner, Result
 
 from p2prl import recipe
+from p2prl.cli.demo import with_committee
 from p2prl.cli.main import group
+from p2prl.cli.recipe import _warnings
 from p2prl.environments.rows import data_hash
+from p2prl.paths import Home
 
 
 def p2prl(home: Path, *args: str) -> Result:
@@ -45,6 +48,13 @@ def test_check_prints_the_id_and_what_was_tried(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     assert recipe.find("addition")[0].swarm_id.hex() in result.output
     assert "right answers  1.000" in result.output
+
+
+def test_check_warns_of_a_committee_that_thins_adapters(tmp_path: Path) -> None:
+    text = with_committee(recipe.find("addition-lora")[1], 4)
+    whole = text.replace("committee = 4", "committee = 4\npart_share = 1.0")
+    found = [_warnings(recipe.parse(each, "mine"), Home.locate(tmp_path)) for each in (text, whole)]
+    assert "part_share = 1.0" in found[0][0] and not found[1]
 
 
 def test_check_refuses_prompts_that_the_model_can_not_read(tmp_path: Path) -> None:

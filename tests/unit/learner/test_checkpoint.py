@@ -1,3 +1,5 @@
+import copy
+
 import pytest
 import torch
 
@@ -97,7 +99,7 @@ def test_a_full_disk_keeps_the_previous_checkpoint_and_leaves_no_files(policy, r
 def test_moments_are_restored_without_the_older_weights(policy, recipe, tools, tmp_path) -> None:
     advance(policy, recipe, tools, 1)
     checkpoint.save(policy, tmp_path, 1.0)
-    first = policy.version
+    first, old, saved = policy.version, policy.masters, copy.deepcopy(policy.optimiser.moments[0])
     advance(policy, recipe, tools, 2)
     checkpoint.save(policy, tmp_path, 2.0).write_bytes(b"{")
     advance(policy, recipe, tools, 3)
@@ -110,8 +112,14 @@ def test_moments_are_restored_without_the_older_weights(policy, recipe, tools, t
     assert found == first
     assert len(notes) == 1 and "corrupt" in notes[0]
     assert policy.version == version
-    assert all(torch.equal(masters[name], policy.masters[name]) for name in masters)
-    assert policy.optimiser.moments
+    for name, master in policy.masters.items():
+        assert torch.equal(master.bfloat16(), masters[name].bfloat16())
+        assert ((master == old[name]) | (master == masters[name])).all()
+    assert not all(torch.equal(masters[name], master) for name, master in policy.masters.items()), (
+        "what rounding left out"
+    )
+    assert torch.equal(policy.optimiser.moments[0]["exp_avg_sq"], saved["exp_avg_sq"])
+    assert torch.equal(policy.optimiser.moments[0]["exp_avg"], saved["exp_avg"])
     advance(policy, recipe, tools, 4)
     policy.version = Version(1, first.step + checkpoint.MAX_BEHIND + 1, bytes(32))
     assert checkpoint.restore_moments(policy, tmp_path) == (None, [])

@@ -108,6 +108,19 @@ def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most:
     assert least <= num_parts / max(1, len(seats.barred)) <= most
 
 
+@pytest.mark.parametrize(
+    ("looks_old", "least", "most"), [(0.926, 33, 40), (0.161, 5000, 10**9)], ids=["liar", "honest"]
+)
+def test_parts_until_an_old_parent_is_found_in_bfloat16(looks_old: float, least: int, most: int) -> None:
+    """`looks_old` of its checks do, as docs/several-learners.md has measured it; the honest member's worst case."""
+    seats, source, num_parts, num_found = Seats(1), random.Random(0), 100_000, 0
+    for _ in range(num_parts):
+        seats.num_parts[peer := str(num_found)] = 100
+        if seats.is_to_check(peer, False, source.random()):
+            num_found += seats.is_behind(peer, source.random() < looks_old)
+    assert least <= num_parts / max(1, num_found) <= most
+
+
 def test_members_draw_while_the_leader_starves_and_learn_while_groups_wait() -> None:
     seats, learning = Seats(2), []
     seats.fill("ab", (), 0.0)

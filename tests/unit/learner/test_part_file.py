@@ -25,7 +25,7 @@ from p2prl.learner.step import apply_part, compute_part
 from p2prl.learner.version_files import Folders
 from p2prl.objectives.ess import EssState
 from p2prl.recipe import Recipe, find
-from p2prl.step_records import PartFile, StepInput
+from p2prl.step_records import DeltaBase, PartFile, StepInput
 
 NUM_GROUPS = 16
 SPLITS = st.lists(st.integers(0, 15), min_size=NUM_GROUPS, max_size=NUM_GROUPS)  # the member that computes each group
@@ -205,17 +205,56 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
     learner = Learner(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
     lot, path = tools.make_step(policy, 6, 1), tmp_path / "part"
 
-    def reply_after(part: Part) -> messages.Reply:
+    def passes(part: Part) -> bool:
         part_file.write(path, part, lot, recipe.learner)
-        return reply_to(learner, messages.Check(5, lot, str(path)))
+        reply = reply_to(learner, messages.Check(5, lot, str(path)))
+        assert isinstance(reply, messages.BadParts) or reply == messages.Checked(5, by_group(honest, 6))
+        return isinstance(reply, messages.Checked)
 
     honest, half = (compute_part(policy, collate(each, 8), recipe) for each in (lot, lot_of(lot, [0, 1, 2])))
-    assert reply_after(honest) == messages.Computed(5)
+    assert passes(honest)
     low = Policy.load(recipe_with(recipe, learner={"compute": "bfloat16"}), tmp_path / "models")
-    assert compute == "float32" or reply_after(compute_part(low, collate(lot, 8), recipe)) == messages.Computed(5)
+    assert compute == "float32" or passes(compute_part(low, collate(lot, 8), recipe))
     moved = changed(honest, log_ratios=tuple((group, value + 0.02) for group, value in honest.log_ratios))
-    assert (reply_after(moved) == messages.Computed(5)) == (compute == "bfloat16"), "as under the version before"
-    assert {name for name, lie in LIES.items() if reply_after(lie(honest, half)) == messages.Computed(5)} == set()
+    assert passes(moved) == (compute == "bfloat16"), "as under the version before"
+    assert {name for name, lie in LIES.items() if passes(lie(honest, half))} == set()
+
+
+@pytest.mark.parametrize("name", ["addition", "addition-lora"])
+def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(tools, tmp_path, name: str) -> None:
+    recipe = find(name)[0]
+    rate = recipe.learner.learning_rate / 40
+    recipe = recipe_with(recipe, learner={"compute": "bfloat16", "learning_rate": rate, "part_share": 1.0})
+    policy = Policy.load(recipe, tmp_path / "models")
+    learner = Learner(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
+    first = reply_to(learner, messages.Train(1, tools.make_step(policy, 4, 1)))
+    lot = tools.make_step(policy, 3, 2)
+    old = compute_part(policy, collate(lot, 8), recipe)
+    assert isinstance(first, messages.Trained) and isinstance(
+        reply_to(learner, messages.Train(2, lot)), messages.Trained
+    )
+    lot, masters = msgspec.structs.replace(lot, parent=policy.version), policy.masters
+    before = DeltaBase(first.report.version, first.report.path)
+    for part, is_old in ((old, True), (compute_part(policy, collate(lot, 8), recipe), False)):
+        part_file.write(tmp_path / "part", part, lot, recipe.learner)
+        reply = reply_to(learner, messages.Check(3, lot, str(tmp_path / "part"), before))
+        assert isinstance(reply, messages.Checked) and reply.looks_old == is_old
+    assert all(torch.equal(master, masters[key]) for key, master in policy.masters.items())
+
+
+def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learner, recipe, tools, tmp_path) -> None:
+    leader, other = learner._policy, Policy.load(recipe, tmp_path / "models")
+    standby = Learner(recipe, other, Folders(tmp_path, tmp_path), tmp_path / "copied")
+    for seed in (1, 2, 3):
+        trained = reply_to(learner, messages.Train(2, tools.make_step(leader, 2, seed)))
+        assert isinstance(trained, messages.Trained)
+        reply_to(standby, messages.Follow(3, trained.report.path, leader.version))
+        if seed == 2:
+            checkpoint.save(leader, tmp_path / "copied", 0.0)
+    assert not other.optimiser.num_steps, "it takes no memory before"
+    trained = reply_to(standby, messages.Train(4, tools.make_step(other, 2, 4)))
+    assert isinstance(trained, messages.Trained) and "taken from the checkpoint" in trained.notes[0]
+    assert other.optimiser.num_steps == 3
 
 
 @pytest.mark.parametrize("copies", [False, True], ids=["from the start", "from a checkpoint"])
@@ -244,12 +283,14 @@ def test_a_standby_that_repeats_the_steps_has_the_leaders_optimiser(
         assert all(torch.equal(mine[key], theirs[key]) for key in mine)
 
 
-@pytest.mark.parametrize("value", [math.nan, -1.0])
+@pytest.mark.parametrize(
+    ("key", "value"), [("exp_avg_sq", math.nan), ("exp_avg_sq", -1.0), ("exp_avg_sq", 1e9), ("exp_avg", 0.5)]
+)
 def test_a_copied_checkpoint_with_impossible_moments_is_set_aside(
-    learner, policy, recipe, tools, tmp_path, value: float
+    learner, policy, recipe, tools, tmp_path, key: str, value: float
 ) -> None:
     reply_to(learner, messages.Train(2, tools.make_step(policy, 4, 1)))
-    policy.optimiser.moments[0]["exp_avg_sq"].view(-1)[0] = value
+    policy.optimiser.moments[0][key].view(-1)[0] = value
     checkpoint.save(policy, tmp_path / "copied", 0.0)
     restored, notes = checkpoint.restore_newest(policy, tmp_path / "copied")
     assert restored is None and "impossible" in notes[0]

@@ -229,7 +229,7 @@ class Suspicious(LogprobCheck):
 def test_who_claims_what_nobody_draws_is_out_for_hours_and_hears_it(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         leader, maker = lives[0].parts, lives[1].parts
-        lives[0].loops.verdicts._logprobs = Suspicious(maker.here.me)
+        lives[0].loops.verdicts.logprobs = Suspicious(maker.here.me)
         await asyncio.sleep(20)
         assert leader.peers.is_quarantined(maker.here.me)
         assert not [row for row in leader.groups.to_train() if row.maker == maker.here.me]

@@ -6,8 +6,12 @@ from typing import Any
 import async_solipsism
 import pytest
 
-from p2prl.groups.verdicts import Verdicts
+from p2prl.learner import seats
+from p2prl.learner.helper import Helper
+from p2prl.learner.lot_messages import Lot
 from p2prl.learner.seats import PROBATION
+from p2prl.step_records import StepInput
+from tests.sim import scripted_ports
 from tests.sim.invariants import broken
 from tests.sim.memory_transport import Conditions
 from tests.sim.scenarios import LEADER, Event, Kill, Learning, Pace, Restart, Scenario, Silence
@@ -69,13 +73,46 @@ def test_strangers_compute_parts_where_the_recipe_lets_them(members: str, wanted
         assert len(checks) > 2 and all(checks[:PROBATION])
 
 
-def test_a_liar_is_in_no_version_and_no_member_can_frame_a_maker(monkeypatch: pytest.MonkeyPatch) -> None:
-    judged: list[str] = []
-    monkeypatch.setattr(Verdicts, "check_logprobs", lambda self, maker, group_id, ratios: judged.append(group_id.hex()))
+def test_a_liar_is_in_no_version_and_no_member_can_frame_a_maker() -> None:
     trace = four(35.0, pace=Pace(speeds=(2.0, 1.0, 0.5, 0.2), liars=(1,)), size=2)
     assert learners(trace) == {0, 2}, "the liar has lost its seat"
-    for step in trace.chain:
-        assert len({*judged} & {*step.groups}) == step.shares[0], "only log ratios that the leader computed count"
+    assert "unlikely_draws" not in trace.groups.refused
+
+
+def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The member's part would not be checked otherwise."""
+    false: list[bytes] = []
+    honest = scripted_ports.log_ratios
+
+    def log_ratios(lot: StepInput, lies: bool = False) -> tuple[tuple[float, ...], ...]:
+        return tuple(
+            (30.0, 0.0) if name in false else each for name, each in zip(lot.group_ids, honest(lot), strict=True)
+        )
+
+    async def deliver(helper: Helper, lot: Lot, *more: Any) -> None:
+        groups = await helper.fetch(helper._leadership.leader, lot.group_ids)
+        if not false and groups[0].maker != helper._leadership.leader:
+            false.append(lot.group_ids[0])
+        await delivers(helper, lot, *more)
+
+    delivers = Helper._deliver
+    monkeypatch.setattr(Helper, "_deliver", deliver)
+    monkeypatch.setattr(scripted_ports, "log_ratios", log_ratios)
+    monkeypatch.setattr(seats, "FIRST_PARTS", 0)
+    monkeypatch.setattr(seats, "CHECKED_SHARE", 1e-9)
+    trace = four(30.0, num_versions=4)
+    (found,) = (step for step in trace.chain if false[0].hex() in step.groups)
+    assert any(checked for _, checked in found.parts)
+    later = {trace.groups.makers[name] for step in trace.chain[found.step :] for name in step.groups}
+    assert later and trace.groups.makers[false[0].hex()] not in later
+
+
+def test_the_next_leader_of_a_single_learner_has_a_recent_optimiser() -> None:
+    learning = Learning(groups_per_step=2, max_in_flight=8)
+    scenario = Scenario(2, 35.0, 1, events=(Kill(27.0, LEADER),), learning=learning)
+    trace = run(scenario, async_solipsism.EventLoop)
+    first = next(step for step in trace.chain if step.term > trace.chain[0].term)
+    assert broken(trace) == () and first.step > 15 and first.step - 7 <= first.optimiser_steps <= first.step
 
 
 @pytest.mark.parametrize(("generate_s", "wanted"), [(0.1, {0, 1, 2, 3}), (12.0, {0})], ids=["piling up", "starving"])
