@@ -95,7 +95,8 @@ def status_text(status: Status, now: datetime) -> str:
     """Return the screen of `p2prl status`."""
     node, swarm, given, training, rates = status.node, status.swarm, status.given, status.training, status.rates
     policy, codes = status.policy, ", ".join(reason.replace("_", " ") for reason in status.state.reasons)
-    reasons = status.state.why or codes
+    faults = ", ".join(sorted({item.code.replace("_", " ") for item in status.health if item.level == "error"}))
+    reasons = (faults if status.state.now == "degraded" else status.state.why) or codes
     next_step = f"; computing the next step, for {span(training.next_s)} so far" if training.next_s else ""
     running = span((now - datetime.fromisoformat(node.started_at)).total_seconds()) if node.started_at else "-"
     relayed = f" ({swarm.peers_relayed} relayed)" if swarm.peers_relayed else ""

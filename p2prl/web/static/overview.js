@@ -75,11 +75,12 @@ function learners({ status: { node, training }, peers }) {
 
 function here({ status: { node, swarm, state: now, rates, health }, mistake }, send) {
   const rests = now.now === 'paused';
+  const why = now.now === 'degraded' ? '' : now.why;
   const does = STATES[now.now] ?? (swarm.role === 'leader' ? 'It trains the model for all now.' : DOES[node.role] ?? '');
   const pause = (event) => { event.preventDefault(); send('pause', { time: new FormData(event.target).get('time') }); };
   return html`<section><h2>This computer</h2>
-    <p role="status"><span id="state" class="badge ${COLOURS[now.now] ?? 'warn'}">${now.why && !rests ? 'waiting' : now.now}</span>
-      <span id="why">${now.why ? `${rests ? 'It rests' : 'It waits'}: ${now.why}.` : does}</span></p>
+    <p role="status"><span id="state" class="badge ${COLOURS[now.now] ?? 'warn'}">${why && !rests ? 'waiting' : now.now}</span>
+      <span id="why">${why ? `${rests ? 'It rests' : 'It waits'}: ${why}.` : does}</span></p>
     ${rests ? nothing : html`<p>It writes ${number(Math.round(rates.rollout_tokens_per_s))} pieces of words a second, sends
       ${amount(rates.up_bytes_per_s, 'bytes/s')} and receives ${amount(rates.down_bytes_per_s, 'bytes/s')}.</p>`}
     ${now.reasons.includes('user') ? html`<button id="resume" @click=${() => send('resume')}>Go on</button>` : html`

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from p2prl import typed
 from p2prl.cli.main import COMMANDS
 from p2prl.cli.render import fold, peers_text, plain, size, span, status_text, table
-from p2prl.status import HealthItem, NodeStatus, PeerRow, Status, TrainingStatus
+from p2prl.status import HealthItem, NodeStatus, PeerRow, StateStatus, Status, TrainingStatus
 from p2prl.step_records import LearnerRow
 from p2prl.typed import as_typed
 
@@ -76,3 +76,9 @@ def test_messages_name_the_command_that_the_user_typed(monkeypatch: pytest.Monke
     monkeypatch.setenv("P2PRL_COMMAND", "bin/p2prl")
     assert as_typed("see `p2prl logs`; p2prl knows bin/p2prl run") == "see `bin/p2prl logs`; p2prl knows bin/p2prl run"
     assert sorted([*COMMANDS, "COMMAND"]) == sorted(typed.COMMANDS.split("|")), "all commands are known"
+
+
+def test_a_degraded_node_names_its_fault_and_not_what_it_waits_for() -> None:
+    state = StateStatus(now="degraded", reasons=("engine_failed", "waiting_for_learner"), why="the learner is busy")
+    health = (HealthItem(code="engine_failed", level="error"), HealthItem(code="no_peers", level="warning"))
+    assert "degraded (engine failed)" in status_text(Status(state=state, health=health), datetime.now(UTC))
