@@ -23,6 +23,7 @@ from p2prl.cli.versions import read_versions
 from p2prl.paths import Home
 
 SEED = 7
+NUM_NODES = 5
 DISK_MIB = 400
 CLOCK = """
 import os, sys, time
@@ -93,13 +94,12 @@ def _each(processes: Sequence[psutil.Process], action: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("num_nodes", "seconds"),
-    [pytest.param(2, 90.0, marks=pytest.mark.slow), pytest.param(5, 900.0, marks=pytest.mark.long)],
+    "seconds", [pytest.param(120, marks=pytest.mark.slow), pytest.param(900, marks=pytest.mark.long)]
 )
 @pytest.mark.timeout(1800)
-def test_one_chain_outlives_every_fault(make_node, small_disk, wait_gone, num_nodes: int, seconds: float) -> None:
+def test_one_chain_outlives_every_fault(make_node, small_disk, wait_gone, seconds: int) -> None:
     draw = random.Random(SEED)
-    disks = [small_disk(DISK_MIB) for _ in range(num_nodes)]
+    disks = [small_disk(DISK_MIB) for _ in range(NUM_NODES)]
     machines = [Machine(make_node(f"node{number}", disk.path / "home"), disk) for number, disk in enumerate(disks)]
     nodes = [machine.node for machine in machines]
     machines[0].start()
@@ -110,19 +110,20 @@ def test_one_chain_outlives_every_fault(make_node, small_disk, wait_gone, num_no
     left, progress = [], Progress(nodes)
     faults = itertools.cycle(draw.sample(FAULTS, len(FAULTS)))
     progress.start()
-    ends_at = time.monotonic() + seconds
-    while time.monotonic() < ends_at:
-        next_at = time.monotonic() + EVERY_S
+    next_at = time.monotonic()
+    ends_at = next_at + seconds
+    while next_at < ends_at:
+        time.sleep(max(0.0, next_at - time.monotonic()))
         machine = draw.choice(machines)
         left += suffer(next(faults), machine, [other for other in machines if other is not machine], draw)
-        time.sleep(max(0.0, next_at - time.monotonic()))
+        next_at = max(next_at + EVERY_S, time.monotonic())
     newest = progress.stop()
     nodes[0].wait(lambda: agree(nodes, newest), f"one leader and a version after {newest} on all nodes", SETTLE_S)
 
     left += [child for node in nodes for child in node.descendants()]
     for node in nodes:
         node.process.terminate()
-    assert [node.process.wait(90) for node in nodes] == [0] * num_nodes
+    assert [node.process.wait(90) for node in nodes] == [0] * NUM_NODES
     wait_gone(left)
     check_chains(nodes, newest)
 
