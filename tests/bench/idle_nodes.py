@@ -58,11 +58,19 @@ def measure(sizes: Sequence[int], seconds: float, say: Say) -> Iterator[Idle]:
 def moved(pid: int) -> tuple[int, int]:
     """Return the bytes that the p2pd of a node has exchanged with peers, and all that it has read and written."""
     children = psutil.Process(pid).children(recursive=True)
-    (p2pd,) = (child for child in children if child.name().startswith("p2pd"))
+    (found,) = moved_by([child.pid for child in children if child.name().startswith("p2pd")])
+    return found
+
+
+def moved_by(p2pds: Sequence[int]) -> list[tuple[int, int]]:
+    """Return the same for each of these processes."""
     sockets = subprocess.run(["ss", "-tinpHO"], capture_output=True, text=True, check=True).stdout.splitlines()
-    own = " ".join(line for line in sockets if f"pid={p2pd.pid}," in line)
-    counted = p2pd.io_counters()
-    return sum(map(int, re.findall(r"bytes_(?:sent|received):(\d+)", own))), counted.read_chars + counted.write_chars
+    found = []
+    for pid in p2pds:
+        own, counted = " ".join(line for line in sockets if f"pid={pid}," in line), psutil.Process(pid).io_counters()
+        with_peers = sum(map(int, re.findall(r"bytes_(?:sent|received):(\d+)", own)))
+        found.append((with_peers, counted.read_chars + counted.write_chars))
+    return found
 
 
 def _wait(processes: Processes, name: str) -> None:

@@ -8,7 +8,7 @@ The nodes' real loops run in virtual time (`tests/sim`), in a swarm whose founde
 where no engine ever finishes a group, and with a real model, whose step takes 10 s. A tiny one needs 0.8 s a step.
 
 Bytes are counted as on a node's page, sent and received: one copy of each gossiped message, and one of the directory for each
-reading. "As p2pd moves it" adds what the network process moves for each message, which was measured with 16 of them.
+reading. "On the line" adds what the network process, p2pd, exchanges with its peers for each message: see `wire_costs`.
 """
 
 import math
@@ -22,6 +22,7 @@ import click
 import msgspec
 import psutil
 
+from p2prl.peers.libp2p.pubsub import SHORT
 from p2prl.peers.record_exchange import RENEW_S
 from tests.bench import idle_nodes
 from tests.bench.report import Report, benchmark
@@ -38,11 +39,8 @@ NUM_LEARNERS = 4  # whom the founder named
 MIN_NODES = NUM_LEARNERS + 1
 PAYLOADS = frozenset({"group", "weights"})  # everything else is control traffic
 GOSSIPED = frozenset({"lease", "news", "opinion", "signed_chain"})
-GOSSIP_FACTOR, CALL_FACTOR, CALL_BYTES = (
-    29,
-    2,
-    790,
-)  # what p2pd reads and writes for a byte of gossip and of calls, and for a call
+GOSSIP_COPIES, GOSSIP_BYTES, CALL_BYTES = 16, 4500, 620  # of a message's bytes; for each message; for each call
+LONG_TOPIC_BYTES = 1300  # more for each message, on a topic that has the whole id of the swarm in its name
 NETWORK = Conditions(latency_s=0.04, jitter_s=0.03)
 LEARNING = Learning(group_size=2, groups_per_step=32, longest_wait_s=5.0, max_age=16, max_in_flight=32)
 STATES = {
@@ -51,7 +49,7 @@ STATES = {
     "tiny model": Pace(generate_s=4.0, learner_start_s=LEARNER_START_S),
 }
 
-P2PD = "all control, as p2pd moves it"
+P2PD = "all control, on the line"
 FULL = 1000
 FAR = 10_000  # nodes, for which the fitted curves are read
 Rates = dict[str, float]
@@ -189,27 +187,27 @@ def measure(nodes: int, seconds: float, state: str, empty_bytes: int) -> Row:
 
 
 def look(now: float, places: Sequence[Place]) -> Look:
-    parts, moved, calls = {}, {}, {}
+    parts, moved, calls, gossiped = {}, {}, {}, {}
     for place in places:
         if place.life is not None and (node := place.life.world.network.node(place.peer)):  # else it starts still
             parts[place.number], calls[place.number] = place.life.parts, node.num_calls
+            gossiped[place.number] = node.num_gossiped
     for number, each in parts.items():
         traffic = each.here.transport.traffic()
         kinds = traffic.sent.keys() | traffic.received.keys()
         found = {kind: traffic.sent.get(kind, 0) + traffic.received.get(kind, 0) for kind in kinds}
-        moved[number] = found | {P2PD: p2pd_bytes(found, calls[number])}
+        moved[number] = found | {P2PD: p2pd_bytes(found, calls[number], gossiped[number])}
     leaders = frozenset(number for number, each in parts.items() if each.leadership.leads)
     num_calls, drawn = {number: each.total() for number, each in calls.items()}, sum(p.totals().made for p in places)
     return Look(now, moved, leaders, num_calls, drawn, time.process_time(), psutil.Process().memory_info().rss)
 
 
-def p2pd_bytes(moved: Mapping[str, int], num_calls: Mapping[str, int]) -> float:
-    """Return what p2pd reads and writes for control traffic."""
+def p2pd_bytes(moved: Mapping[str, int], num_calls: Mapping[str, int], num_gossiped: Mapping[str, int]) -> float:
+    """Return what p2pd exchanges with its peers for control traffic."""
     control = {kind: num_bytes for kind, num_bytes in moved.items() if kind not in PAYLOADS}
-    messages = sum(
-        (GOSSIP_FACTOR if kind in GOSSIPED else CALL_FACTOR) * num_bytes for kind, num_bytes in control.items()
-    )
-    return messages + CALL_BYTES * sum(count for kind, count in num_calls.items() if kind not in PAYLOADS)
+    messages = sum((GOSSIP_COPIES if kind in GOSSIPED else 1) * num_bytes for kind, num_bytes in control.items())
+    gossip = sum((GOSSIP_BYTES + LONG_TOPIC_BYTES * (kind not in SHORT)) * n for kind, n in num_gossiped.items())
+    return messages + gossip + CALL_BYTES * sum(count for kind, count in num_calls.items() if kind not in PAYLOADS)
 
 
 def rates(first: Look, last: Look, nodes: AbstractSet[int]) -> Rates:

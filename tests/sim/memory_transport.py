@@ -147,6 +147,7 @@ class MemoryTransport:
         self._state_handlers: list[StateHandler] = []
         self._tasks: dict[asyncio.Future[Any], None] = {}  # handlers at work; a dict: cancelled in a fixed order
         self.num_calls = Counter[str]()  # made or answered, by the last part of the method; a stream is one
+        self.num_gossiped = Counter[str]()  # messages published or heard, by topic
         self._directory: dict[str, dict[str, tuple[bytes, float, float]]] = {}  # key, peer -> value, stored, expires
 
     async def start(self) -> None:
@@ -195,6 +196,7 @@ class MemoryTransport:
         wire.check_size("a message", len(data), MAX_TOPIC_BYTES)
         network = self._network
         loop = asyncio.get_running_loop()
+        self.num_gossiped[topic] += 1
         for node in self._others():
             if topic not in node._topics:
                 continue
@@ -211,6 +213,7 @@ class MemoryTransport:
         # A message already on its way survives its sender, not a wall or its receiver.
         if not self.is_up or self._network.walled(source.peer_id, self.peer_id):
             return
+        self.num_gossiped[topic] += 1
         self._network.note("gossip", source.peer_id, self.peer_id, topic)
         try:
             self._topics[topic](source.peer_id, data)
