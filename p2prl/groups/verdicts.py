@@ -3,7 +3,8 @@
 In: verdicts of our own admission, batches of verdicts from the leader. Out: reputations, figures, calls to makers.
 
 Invariants: only the leader sends verdicts, and only its verdicts count; each maker gets one call at a time, and a slow
-maker delays no other.
+maker delays no other. A refusal is sent at once. Makers with only admitted groups take turns, as each call costs the leader
+more than the verdicts in it.
 """
 
 import asyncio
@@ -19,11 +20,14 @@ from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.here import Here
 from p2prl.leadership.ledger import Leadership
 from p2prl.peers.ledger import Peers
+from p2prl.peers.limits import Bucket
 from p2prl.records import Group, Hash, Verdict, Version, Wire
 from p2prl.supervisor import end_tasks
 
 WARN_EVERY = 50  # groups that could not be audited
 BATCH = 160  # verdicts in one call: they fit, however long their reasons are
+CALLS_PER_S, BURST_S = 8.0, 2.0  # to makers with only admitted groups
+MAX_WAITING = 16_384  # makers; further ones are called at once
 
 
 class VerdictBatch(Wire, frozen=True):
@@ -38,7 +42,9 @@ class Verdicts:
         self._here, self._peers, self._leadership, self._groups = here, peers, leadership, groups
         self.logprobs, self.audits = LogprobCheck(), Audits(here.identity.sign(b"p2prl audits 1\0" + here.swarm))
         self._counters = CounterCheck()
-        self._waiting: dict[str, list[Verdict]] = {}
+        self._waiting: dict[str, list[Verdict]] = {}  # the longest waiting first
+        self._urgent: dict[str, None] = {}  # makers that don't wait for their turn
+        self._turns = Bucket(CALLS_PER_S, BURST_S)
         self._calls: dict[str, asyncio.Task] = {}
         here.transport.serve("verdicts", self._on_verdicts)
 
@@ -61,6 +67,8 @@ class Verdicts:
             batch = self._waiting.setdefault(maker, [])
             if len(batch) < BATCH:
                 batch.append(verdict)
+            if not verdict.admitted or len(batch) >= BATCH // 2 or len(self._waiting) > MAX_WAITING:
+                self._urgent[maker] = None
 
     def refuse(self, maker: str, group_id: Hash, reason: str, detail: str = "") -> None:
         """Refuse a group that was admitted before."""
@@ -111,11 +119,20 @@ class Verdicts:
         self._peers.save_reputations()
 
     def send(self) -> None:
-        """Start a call to each maker that has verdicts waiting and no call under way."""
-        for maker in [maker for maker in self._waiting if maker not in self._calls]:
-            call = self._send(maker, tuple(self._waiting.pop(maker)))
-            self._calls[maker] = task = asyncio.create_task(call, name=f"verdicts to {maker}")
-            task.add_done_callback(lambda _, maker=maker: self._calls.pop(maker, None))
+        """Start a call to each maker whose verdicts are due, and that has no call under way."""
+        for maker in [maker for maker in self._urgent if maker not in self._calls]:
+            self._call(maker)
+        while maker := next((maker for maker in self._waiting if maker not in self._calls), ""):
+            if self._turns.take(1, now := self._here.now()):
+                self._turns.take(-1, now)
+                return
+            self._call(maker)
+
+    def _call(self, maker: str) -> None:
+        self._urgent.pop(maker, None)
+        call = self._send(maker, tuple(self._waiting.pop(maker)))
+        self._calls[maker] = task = asyncio.create_task(call, name=f"verdicts to {maker}")
+        task.add_done_callback(lambda _: self._calls.pop(maker, None))
 
     async def _send(self, maker: str, verdicts: tuple[Verdict, ...]) -> None:
         try:

@@ -99,7 +99,9 @@ class Follower:
             return self._below(upstream, holder) if served and not is_late else self._holders(holder)
 
         if versions.is_better(manifest_id):
-            await self.weights.obtain(versions.tree.link(manifest_id).version, holders)
+            is_large = self._peers.num_members() > FAN_OUT + 1  # else a search for holders spares the leader
+            first = next(iter(holders()), "") if is_large else ""
+            await self.weights.obtain(versions.tree.link(manifest_id).version, holders, first)
         if versions.is_better(manifest_id):
             if not versions.head.step:
                 self._joined_at = versions.tree.link(manifest_id).version.step

@@ -50,6 +50,7 @@ class ManifestsRequest(Wire, frozen=True):
     may_skip: bool = False  # milestones are enough where the chain is long
     may_pack: bool = False  # the manifests may come compressed
     within: Count = 0  # 0: any number
+    may_refer: bool = False  # each may be compressed against the one sent before it
 
 
 class Branch(NamedTuple):
@@ -84,7 +85,7 @@ class ManifestExchange:
         tree = self._versions.tree
         try:
             if head not in tree:
-                request = ManifestsRequest(head, self._known(), None, True, True)
+                request = ManifestsRequest(head, self._known(), None, True, True, may_refer=True)
                 await self._fetch(request, peers, lambda: head in tree, upstream)
             self._followed = head
             self._here.log.clear("other_history")
@@ -192,7 +193,7 @@ class ManifestExchange:
             num_before, body = len(found), codec.encode(request)
             stream = self._here.transport.stream(peer, "manifests", body, item_timeout_s=item_s, max_bytes=left)
             async for data in stream:
-                item = unpacked(data)
+                item = unpacked(data, found[-1] if len(found) > num_before else b"")
                 sealed = self._unsealed(item)
                 version, is_past = sealed.record.version, is_past or rosters.goes_on_from(sealed.id)
                 if found and parent_id != sealed.id:
@@ -215,7 +216,7 @@ class ManifestExchange:
                     raise BadRecord("sent more manifests than the limit", peer=peer)
             if len(found) - num_before < MAX_MANIFESTS or parent_id in self._versions.tree:
                 return Branch(found, ids, steps, num_whole or len(found))
-            request = ManifestsRequest(parent_id, request.known, may_pack=request.may_pack)
+            request = ManifestsRequest(parent_id, request.known, may_pack=request.may_pack, may_refer=request.may_refer)
 
     def _unsealed(self, data: bytes) -> codec.Sealed[Manifest]:
         return codec.unseal(data, Manifest, self._here.swarm, owner=lambda manifest: manifest.learner)
@@ -229,12 +230,13 @@ class ManifestExchange:
                     await asyncio.wait_for(self._arrived.wait_for(lambda: request.head in tree), UPSTREAM_S)
         if head is None or head not in tree:
             raise Unreachable("this node does not know that head")
-        wanted = self._wanted(head, request)
+        wanted, before = self._wanted(head, request), b""
         for manifest_id in wanted if len(wanted) <= (request.within or len(wanted)) else ():
             sealed = self._versions.sealed(manifest_id)
             if sealed is None:
                 raise Unreachable("this node lost a manifest of that chain")
-            yield zlib.compress(sealed) if request.may_pack else sealed
+            yield packed(sealed, before) if request.may_pack else sealed
+            before = sealed if request.may_refer else b""
 
     def _wanted(self, head: bytes, request: ManifestsRequest) -> list[bytes]:
         """Return the manifests to send: all back to a known one, or the newest and milestones where that is far."""
@@ -262,11 +264,17 @@ class ManifestExchange:
         return found
 
 
-def unpacked(data: bytes) -> bytes:
+def packed(sealed: bytes, before: bytes) -> bytes:
+    """Return a manifest without what the one `before` it has said already: keys, the names of metrics, most makers."""
+    writer = zlib.compressobj(zdict=before)
+    return writer.compress(sealed) + writer.flush()
+
+
+def unpacked(data: bytes, before: bytes = b"") -> bytes:
     """Return a manifest as it was sealed. Releases before 0.2 send it like that."""
     if data[:1] != PACKED:
         return data
-    reader = zlib.decompressobj()
+    reader = zlib.decompressobj(zdict=before)
     try:
         sealed = reader.decompress(data, codec.limit_of(Manifest) + 1)
     except zlib.error as error:

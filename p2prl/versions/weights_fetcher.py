@@ -63,8 +63,8 @@ class WeightsFetcher:
         states = {*held.states, self._versions.base.hash}
         return chain.cheapest(target, sources, states, held.contents.keys(), without, self._bad.keys(), held.parts)
 
-    async def obtain(self, target: Version, holders: Holders) -> None:
-        """Fetch and build the weights of a version. Raises the last PeerError when all paths fail."""
+    async def obtain(self, target: Version, holders: Holders, giver: str = "") -> None:
+        """Fetch and build the weights of a version, small files from `giver`. Raises the last PeerError of all paths."""
         failures: list[PeerError] = []
         if self._served_path(target) is None:
             self._unserved.clear()  # perhaps it was our network that failed
@@ -76,7 +76,7 @@ class WeightsFetcher:
                 failures.append(Unreachable(f"{what}, more than {MAX_STATES} times the size of a state"))
                 break
             try:
-                await self._walk(path, holders)
+                await self._walk(path, holders, "" if failures else giver)
                 return
             except PeerError as error:
                 self._here.measures.not_applied(error.code)
@@ -98,12 +98,12 @@ class WeightsFetcher:
         unserved = frozenset(self._unserved)
         return self.plan(target, unserved | older) or self.plan(target, unserved)
 
-    async def _walk(self, path: chain.Path, holders: Holders) -> None:
+    async def _walk(self, path: chain.Path, holders: Holders, giver: str) -> None:
         sources, base = path.sources, path.base
         self._in_work = frozenset(source.content.content_hash for source in sources)
         try:
             with self._versions.reading(*([base] if base else []), *(source.version for source in sources)):
-                await self._fetch(sources, holders)
+                await self._fetch(sources, holders, giver)
                 self._versions.is_applying = True
                 if sources and base is None:
                     await asyncio.to_thread(self._take_anchor, sources[0])
@@ -116,7 +116,7 @@ class WeightsFetcher:
                 self._files.found_content(name)
             self._in_work, self._versions.is_applying = frozenset(), False
 
-    async def _fetch(self, sources: Sequence[WeightSource], holders: Holders) -> None:
+    async def _fetch(self, sources: Sequence[WeightSource], holders: Holders, giver: str = "") -> None:
         here, gate = self._here, asyncio.Semaphore(MAX_FETCHES)
 
         async def fetch_one(source: WeightSource) -> None:
@@ -124,7 +124,7 @@ class WeightsFetcher:
             seed = int.from_bytes(blake3(here.me.encode() + name).digest(length=8))  # repeatable in simulations
             try:
                 async with gate:
-                    options = Options(seed, PATIENCE_S if source.version == sources[-1].version else OLD_S)
+                    options = Options(seed, PATIENCE_S if source.version == sources[-1].version else OLD_S, giver)
                     await fetch(
                         here.transport,
                         source.content,

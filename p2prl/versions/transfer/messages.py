@@ -15,6 +15,7 @@ HAVE, PIECES = "have", "weights"
 MAX_PIECES = 2**16  # in one content: 256 GiB
 MAX_REQUESTED = 64  # pieces in one stream
 MAX_NAMED = 16  # peers in one message
+SMALL_BYTES = 128 * 2**10  # of a content that has arrived before a search for its holders would end
 MIN_ITEM_BYTES = 4 * 2**10  # except for the last item of a piece
 
 

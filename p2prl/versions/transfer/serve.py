@@ -11,6 +11,7 @@ import contextlib
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from pathlib import Path
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -25,6 +26,7 @@ from p2prl.versions.transfer.messages import (
     MAX_NAMED,
     MIN_ITEM_BYTES,
     PIECES,
+    SMALL_BYTES,
     HaveReply,
     HaveRequest,
     PieceHead,
@@ -33,9 +35,17 @@ from p2prl.versions.transfer.messages import (
 )
 from p2prl.versions.transfer.partial import Partial
 from p2prl.versions.transfer.recent_uploads import RecentUploads
-from p2prl.versions.transfer.upload_policy import HOLDER, LEARNER, UploadPolicy
+from p2prl.versions.transfer.upload_policy import HOLDER, LEARNER, OF_SMALL, UploadPolicy
 
 SOON_S = 1.0  # less than `piece_scheduler.SILENT_S`, after which the peer asks others
+
+
+class Held(NamedTuple):
+    """The hashes of all pieces of a content, and the pieces that we have."""
+
+    pieces: tuple[Hash, ...] = ()
+    have: Collection[int] = ()
+    is_small: bool = False
 
 
 class PieceServer:
@@ -67,21 +77,22 @@ class PieceServer:
         transport.serve_stream(PIECES, self._serve_pieces)
 
     async def _serve_have(self, peer: str, body: bytes) -> bytes:
-        name = codec.decode(body, HaveRequest).content_hash
-        partial = self.partials.get(name)
-        if (
-            partial is not None and not partial.have
-        ):  # an answer without pieces would only bring the same question again
+        pieces, have, _ = await self._look_soon(codec.decode(body, HaveRequest).content_hash)
+        return codec.encode(HaveReply(to_bits(tuple(have), len(pieces))))
+
+    async def _look_soon(self, content_hash: Hash) -> Held:
+        """Wait a moment for the first piece of a download: an answer without pieces would bring the same question again."""
+        partial = self.partials.get(content_hash)
+        if partial is not None and not partial.have:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(partial.begun.wait(), SOON_S)
-        pieces, have = await asyncio.to_thread(self._look, name)
-        return codec.encode(HaveReply(to_bits(tuple(have), len(pieces))))
+        return await asyncio.to_thread(self._look, content_hash)
 
     async def _serve_pieces(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         request = codec.decode(body, PieceRequest)
         name, policy, now = request.content_hash, self._policy, self._clock.monotonic
         item_bytes = max(MIN_ITEM_BYTES, min(request.item_bytes, self._item_bytes(), MAX_ITEM_BYTES))
-        pieces, have = await asyncio.to_thread(self._look, name)
+        pieces, have, is_small = await self._look_soon(name)
         if not pieces:
             raise Unreachable("this node does not have that content")
         if max(request.indexes) >= len(pieces):
@@ -90,7 +101,7 @@ class PieceServer:
         while left:
             index = min(left, key=lambda index: policy.num_copies(name, index))  # peers get different pieces first
             del left[index]
-            rules = LEARNER if self._spares() else HOLDER
+            rules = LEARNER if self._spares() else OF_SMALL if is_small else HOLDER
             referrals = policy.refer(rules, name, index, peer, request.without, now())
             if referrals is not None or index not in have:
                 yield codec.encode(PieceHead(index, 0, (referrals or ())[-MAX_NAMED:]))
@@ -110,13 +121,14 @@ class PieceServer:
 
     # -- blocking ---------------------------------------------------------------------------------------------------
 
-    def _look(self, content_hash: Hash) -> tuple[tuple[Hash, ...], Collection[int]]:
-        """Return the hashes of all pieces, and the pieces that we have."""
-        if self._find(content_hash) is not None:
+    def _look(self, content_hash: Hash) -> Held:
+        partial = self.partials.get(content_hash)  # first, as the download may end in between
+        if (path := self._find(content_hash)) is not None:
             pieces = self._expect(content_hash)
-            return pieces, range(len(pieces))
-        partial = self.partials.get(content_hash)
-        return ((), ()) if partial is None else (partial.content.pieces, partial.have)
+            return Held(pieces, range(len(pieces)), _is_small(path))
+        if partial is None:
+            return Held()
+        return Held(partial.content.pieces, partial.have, partial.content.content_bytes <= SMALL_BYTES)
 
     def _read(self, content_hash: Hash, index: int) -> tuple[bytes, Hash]:
         """Return a piece and its hash. Raises Unreachable."""
@@ -130,3 +142,10 @@ class PieceServer:
             except OSError:
                 continue
         raise Unreachable("this node can't read that content any more")
+
+
+def _is_small(path: Path) -> bool:
+    try:
+        return path.stat().st_size <= SMALL_BYTES
+    except OSError:  # it was just renamed or deleted
+        return False

@@ -27,6 +27,7 @@ from p2prl.versions.contents import check_content
 from p2prl.versions.transfer.messages import (
     HAVE,
     PIECES,
+    SMALL_BYTES,
     HaveReply,
     HaveRequest,
     PieceHead,
@@ -62,6 +63,7 @@ class Progress(msgspec.Struct):
 class Options(msgspec.Struct, frozen=True):
     seed: int | None = None  # makes random choices repeatable
     patience_s: float = PATIENCE_S  # once all peers have said that they lack the content
+    giver: str = ""  # probably has it: a small content is requested there at once, and others are asked if that fails
 
 
 class Surroundings(msgspec.Struct):
@@ -128,6 +130,10 @@ class _Download:
         self._last_error: PeerError = Unreachable("no peer serves this content")
         self._offer_at = self._measured_at = now
         self._num_received = 0  # bytes since `_measured_at`
+        if options.giver and partial.content.content_bytes <= SMALL_BYTES and not self._scheduler.holders:
+            self._scheduler.offer([options.giver])
+            self._scheduler.answered(options.giver, frozenset({0}), now)
+            self._offer_at += OFFER_S
 
     async def run(self) -> None:
         try:
@@ -209,6 +215,8 @@ class _Download:
         finally:
             del self._streams[start.stream]
             self._scheduler.ended(start.stream, self._now(), failed=failed)
+            if len(self._scheduler.holders) == 1:  # the giver may have failed
+                self._offer_at = self._now()
 
     async def _read_pieces(self, start: Start) -> None:
         scheduler, stream = self._scheduler, start.stream

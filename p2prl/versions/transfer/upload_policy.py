@@ -37,6 +37,7 @@ class UploadRules(msgspec.Struct, frozen=True):
 
 LEARNER = UploadRules(copies=3, piece_at_once=1, peers_at_once=3)
 HOLDER = UploadRules()
+OF_SMALL = UploadRules(piece_at_once=16, peers_at_once=16)  # for the holder of a content that is sent in a moment
 
 
 class Upload(msgspec.Struct, eq=False):

@@ -50,8 +50,9 @@ def few(
     nodes: int = 7,
     pace: Pace = Pace(generate_s=2.0),
     conditions: Conditions = LOSSY,
+    longest_wait_s: float = 2.0,
 ) -> Trace:
-    learning = Learning(groups_per_step=8, longest_wait_s=2.0)
+    learning = Learning(groups_per_step=8, longest_wait_s=longest_wait_s)
     scenario = Scenario(nodes, duration_s, seed, conditions, events, pace, learning)
     return run(scenario, async_solipsism.EventLoop)
 
@@ -126,7 +127,8 @@ def test_after_the_leaders_death_the_next_version_comes_within_15_s(seed: int) -
 
 @pytest.mark.parametrize("nodes", [2, 7])
 def test_a_leader_that_rests_hands_over_at_once(nodes: int) -> None:
-    trace = few(45.0, Rest(20.0, LEADER, 12.0), nodes=nodes, conditions=Conditions())  # its last lease could be lost
+    """With losses its last lease could be lost, and a long wait for groups would look like one for the lease's end."""
+    trace = few(45.0, Rest(20.0, LEADER, 12.0), nodes=nodes, conditions=Conditions(), longest_wait_s=1.0)
     assert broken(trace) == () and trace.faults == ()
     (fall,) = trace.falls
     later = [step for step in trace.chain if step.at > fall.at]

@@ -283,6 +283,16 @@ async def test_a_short_question_is_answered_only_if_few_manifests_are_missing(pa
         assert [codec.sealed_id(item) for item in items] == answer
 
 
+async def test_a_manifest_is_sent_without_what_the_one_before_it_said(parts: Parts) -> None:
+    exchange, ids = ManifestExchange(parts.here, parts.versions), grow(parts, 2)
+    requests = (ManifestsRequest(ids[-1], (), may_pack=True, may_refer=may_refer) for may_refer in (False, True))
+    alone, together = [[item async for item in exchange._serve("peer", codec.encode(each))] for each in requests]
+    assert unpacked(together[1], unpacked(together[0])) == unpacked(alone[1]) == parts.versions.sealed(ids[0])
+    assert len(together[1]) < len(alone[1]) - 100
+    with pytest.raises(BadRecord, match="damaged"):
+        unpacked(together[1], b"another manifest")
+
+
 @pytest.mark.parametrize(
     "data", [zlib.compress(bytes(2**24)), zlib.compress(b"a manifest")[:-9], PACKED], ids=["bomb", "cut", "short"]
 )

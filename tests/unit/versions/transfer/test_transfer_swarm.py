@@ -11,7 +11,7 @@ from p2prl import codec
 from p2prl.errors import PeerError, Unreachable
 from p2prl.peers.metered_transport import closing
 from p2prl.records import PIECE_BYTES, Content
-from p2prl.versions.transfer.messages import HAVE, PIECES, HaveReply, PieceHead, PieceRequest
+from p2prl.versions.transfer.messages import HAVE, PIECES, SMALL_BYTES, HaveReply, PieceHead, PieceRequest
 from p2prl.versions.transfer.piece_scheduler import STALLED_S, STARVING_S
 from p2prl.versions.transfer.upload_policy import LEARNER
 from tests.unit.versions.transfer.transfers import MIB, Node, Swarm, data_of, now, virtual
@@ -249,5 +249,40 @@ def test_a_peer_that_takes_the_only_piece_again_and_again_delays_nobody(memory_p
         assert path.stat().st_size == PIECE_BYTES and now() < 20.0
         hogging.cancel()
         await asyncio.gather(hogging, return_exceptions=True)
+
+    virtual(program)
+
+
+def test_a_small_content_comes_from_its_giver_without_a_question(memory_path: Path):
+    """Eight peers want it at once, while the giver still waits for it."""
+
+    async def program():
+        swarm = await Swarm(memory_path, 10).start()
+        holder, giver, *others = swarm.nodes
+        content = holder.hold(data_of(SMALL_BYTES))
+        await asyncio.gather(
+            giver.fetch(content, giver=holder.peer), *(node.fetch(content, giver=giver.peer) for node in others)
+        )
+        assert [dict(node.inner.num_calls) for node in others] == [{PIECES: 1}] * 8
+
+    virtual(program)
+
+
+@pytest.mark.parametrize(("fault", "max_s"), [("lacks it", 0.2), ("lies", 0.2), ("is gone", 0.2), ("is silent", 2.5)])
+def test_others_are_asked_when_the_giver_fails(memory_path: Path, fault: str, max_s: float):
+    async def program():
+        swarm = await Swarm(memory_path, 3).start()
+        (holder, giver, fetcher), data = swarm.nodes, data_of(1000)
+        content = holder.hold(data)
+        if fault == "lies":
+            giver.hold(data)
+            giver.served.spoil = lambda item: item[::-1] if len(item) == len(data) else item
+        if fault == "is gone":
+            swarm.network.crash(giver.peer)
+        if fault == "is silent":
+            swarm.network.partition([giver.peer], [fetcher.peer])
+        began = now()
+        assert (await fetcher.fetch(content, giver=giver.peer)).read_bytes() == data
+        assert now() - began < max_s
 
     virtual(program)

@@ -1,0 +1,45 @@
+"""The leader's calls to makers: refusals at once, admissions in turns."""
+
+import asyncio
+from pathlib import Path
+
+import async_solipsism
+import pytest
+
+from p2prl import codec
+from p2prl.clock import LoopClock
+from p2prl.groups.verdicts import BURST_S, CALLS_PER_S, VerdictBatch, Verdicts
+from p2prl.leadership.ledger import Leadership
+from p2prl.records import Verdict
+from tests.parts import database_of, make_parts
+
+NUM_MAKERS = 100
+
+
+def test_makers_of_admitted_groups_take_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    told: dict[str, tuple[Verdict, ...]] = {}
+    admitted, refused = Verdict(codec.ZERO_HASH, True, ""), Verdict(codec.ZERO_HASH, False, "too_old")
+
+    async def call(peer: str, method: str, body: bytes) -> bytes:
+        told[peer] = (*told.get(peer, ()), *codec.decode(body, VerdictBatch).verdicts)
+        return b""
+
+    async def program() -> None:
+        parts = make_parts(tmp_path, database, clock=LoopClock())
+        monkeypatch.setattr(Leadership, "leads", True)
+        monkeypatch.setattr(parts.here.transport, "call", call)
+        verdicts = Verdicts(parts.here, parts.peers, parts.leadership, parts.groups)
+        for number in range(NUM_MAKERS):
+            verdicts.judged(f"maker {number}", admitted)
+        verdicts.judged("maker 99", refused)
+        for second in range(int(NUM_MAKERS / CALLS_PER_S)):
+            verdicts.send()
+            await asyncio.sleep(1)
+            assert told["maker 99"] == (admitted, refused)
+            assert len(told) == min(NUM_MAKERS, 1 + CALLS_PER_S * (BURST_S + second))
+        assert sum(map(len, told.values())) == NUM_MAKERS + 1
+
+    database = database_of(tmp_path)
+    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+        runner.run(program())
+    database.close()
