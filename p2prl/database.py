@@ -121,6 +121,16 @@ class Database:
         with self._lock:
             self._connection.close()
 
+    def checkpoint(self) -> None:
+        """Move the write-ahead log into the file, which SQLite would else do within some commit. For a thread of its own.
+
+        Statements go on meanwhile. After a failure SQLite does it later, and the next statement reports a full disk.
+        """
+        if self.path != MEMORY:
+            with contextlib.suppress(sqlite3.Error):
+                with contextlib.closing(sqlite3.connect(f"{self.path.resolve().as_uri()}?mode=rw", uri=True)) as second:
+                    second.execute("PRAGMA wal_checkpoint(PASSIVE)")
+
     def run(self, sql: str, values: Sequence[Any] = ()) -> list[tuple]:
         """Execute one statement and return its rows."""
         with self._failures():

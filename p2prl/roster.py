@@ -53,7 +53,7 @@ class Rosters:
         """Whether this peer may vote, lead and publish versions now."""
         if not self.founder:
             return self._recipe.may_learn(peer)
-        return self._until.get(peer, 0) > self._clock.unix()
+        return peer in self._until and self._until[peer] > self._clock.unix()
 
     def names(self, peer: str) -> bool:
         """Whether the founder named this learner, whose time may be over, or which others may have stopped."""

@@ -23,6 +23,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Sampling, Verdict, Version
 
 MAX_LOGPROB = 1e-4  # rounding may lift the log-prob of a certain token a little over 0
+SURE_BYTES = bytes([*range(0x38), *range(0x80, 0xFF)])  # highest bytes of float32s that are finite and below that
 REWARD_TOLERANCE = 1e-6
 MAX_VERDICT_MESSAGE = 256
 PROMPT_BYTES = 512 * 2**10  # for a group without its answers: a prompt of 100,000 tokens
@@ -291,6 +292,8 @@ def _in_vocabulary(tokens: tuple[int, ...], rules: AdmissionRules) -> bool:
 
 def are_logprobs(data: bytes) -> bool:
     """Whether these are little-endian float32 log-probs, finite and not above 0."""
+    if not data[3::4].translate(None, SURE_BYTES):
+        return True
     values = array("f", data)
     if sys.byteorder == "big":
         values.byteswap()

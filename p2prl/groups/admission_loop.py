@@ -74,7 +74,7 @@ class AdmissionLoop:
     async def take(self, peer: str, data: bytes) -> None:
         """Queue a group that `peer` sent; waits while the queue is full."""
         try:
-            sealed = codec.unseal(data, Group, self._here.swarm, owner=lambda group: group.maker)
+            sealed = await self._groups.unseal(data)
         except PeerError as error:
             self._here.log.blame(error, peer)
             self._groups.count_refused(error.code)
@@ -113,7 +113,9 @@ class AdmissionLoop:
                 reason = "quarantined"
             else:
                 reason = admission.examine(sealed.record, sealed.id, sealed.signer, self._rules, self._known)
-            if reason:
+            if reason == "too_old" and self._is_behind(sealed.record):
+                self._groups.let_come_again([sealed.id])
+            elif reason:
                 self._refuse(arrived, admission.refusal(sealed.id, reason))
             else:
                 self._verdicts.took(sealed.signer, sealed.record.counter, sealed.record.versions[0].step)
@@ -131,9 +133,15 @@ class AdmissionLoop:
             return
         self._peers.save_reputations()
 
+    def _is_behind(self, group: Group) -> bool:
+        """Whether this node is yet to follow the group's versions: ages count from its own head, in both directions."""
+        versions = self._versions
+        return versions.leader != self._here.me and max(each.step for each in group.versions) > versions.head.step
+
     async def _conclude(self, examined: Sequence[Arrived], judgements: Sequence[Judgement]) -> None:
         for arrived, judgement in zip(examined, judgements, strict=True):
             await asyncio.sleep(0)  # saving a large group takes a moment too
+            await self._groups.make_room()
             sealed = arrived.sealed
             verdict = admission.conclude(sealed.record, sealed.id, judgement)
             if reason := admission.already_here(sealed.record, sealed.id, self._known):  # earlier in this batch

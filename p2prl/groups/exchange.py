@@ -171,7 +171,7 @@ class GroupExchange:
     # -- bodies -----------------------------------------------------------------------------------------------------
 
     def _pull_some(self) -> None:
-        if self._leadership.stands_by() and not self._here.pause.disk_full:
+        if self._leadership.stands_by() and not (self._here.pause.disk_full or self._leadership.is_far_ahead()):
             for pull in self._groups.to_pull(PULL_LIMIT, self._peers.is_new, self._peers.limit_key):
                 self._start(self._pull(pull), f"pull from {pull.peer}")
 
@@ -226,7 +226,7 @@ class GroupExchange:
         chosen = others[:MAX_ASKED] if self._is_new_leader() else self._random.sample(others, min(2, len(others)))
         if self._leadership.leads:
             self._asked_term = self._leadership.term
-        body = codec.encode(DigestRequest(self._groups.digest()[:MAX_PREFIXES]))
+        body = codec.encode(DigestRequest(self._groups.digest(MAX_PREFIXES)))
         self._digest_at = self._here.now() + len(body) / DIGEST_BYTES_PER_S
         for peer in chosen:  # in parallel: a silent peer delays no other
             self._start(self._ask_digest(peer, body), f"digest of {peer}")

@@ -8,8 +8,10 @@ consistent. A group is in at most one manifest of the head's chain. Groups of a 
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import TypeVar
 
 from p2prl import codec
 from p2prl.database import Database
@@ -26,6 +28,9 @@ MAX_REASONS = 64  # different reasons for refusals that the leader may name
 KNOWN_S = 3600.0  # an announced group that was not trained on by then is forgotten
 KEEP_BODIES_S = 600.0  # bodies of trained groups are kept so long: they are needed again if their branch loses
 MAX_BODIES_BYTES = 512 * 2**20
+LARGE_BYTES, LARGE_TOKENS = 2**17, 2**14  # of a group whose signature takes long enough to be worth a thread
+LOG_BYTES, ROW_BYTES = 2**21, 2**15  # of the database's log: half of what SQLite lets it grow to; for a group's row
+T = TypeVar("T")
 
 
 @dataclass
@@ -44,7 +49,7 @@ class Groups:
     def __init__(self, here: Here, database: Database, versions: Versions) -> None:
         self._here, self._versions = here, versions
         self._table, self._queue = GroupTable(database, here.swarm), PullQueue()
-        self.counts = Counts()
+        self.counts, self._database, self._logged_bytes = Counts(), database, 0
         self.period: int | None = None  # of the prompts, once the environment has started
         # Whether we share the allowance of new makers, until the leader's verdicts say it.
         self.is_new_maker = bool(here.rosters.founder) and not here.can_learn
@@ -57,7 +62,7 @@ class Groups:
 
     def _drop_unread(self) -> None:
         """Drop waiting groups that another release made and this one can't read."""
-        unread = [row.id for row in self._table.to_train() if self._read(row.id) is None]
+        unread = [row.id for row in self._table.to_train() if self._read(self._table.body(row.id)) is None]
         self.drop(unread, "unread")
 
     # -- the lottery ------------------------------------------------------------------------------------------------
@@ -86,21 +91,38 @@ class Groups:
         """Return numbers that no group of this node has had."""
         return self._table.next_counters(num)
 
-    def made(self, group: Group) -> GroupHeader | None:
+    async def keep(self, group: Group) -> GroupHeader | None:
+        """Do as `made` does; other tasks go on while a large group is signed."""
+        if sum(len(trajectory.completion.token_ids) for trajectory in group.trajectories) <= LARGE_TOKENS:
+            return self.made(group)
+        await self.make_room()
+        return self.made(group, await asyncio.to_thread(self._here.seal, group))
+
+    def made(self, group: Group, sealed: bytes = b"") -> GroupHeader | None:
         """Keep a group of ours and return its header; None when it is too large for the swarm."""
-        sealed = self._here.seal(group)
+        sealed = sealed or self._here.seal(group)
         if len(sealed) > codec.limit_of(Group):
             why = f"it has {len(sealed)} bytes, over the limit of {codec.limit_of(Group)}"
             fix = "run a recipe with smaller groups or shorter answers"
             self._here.log.warning("a group made here is too large for the swarm and was dropped", why=why, fix=fix)
             return None
         header = header_of(group, codec.sealed_id(sealed), len(sealed))
-        self._table.save(group, header, sealed, "own", self._here.unix())
-        self._queue.own(group.maker, header, self._here.now())
+        self._save(group, header, sealed, "own")
         self.counts.groups += 1
         self.counts.answers += len(group.trajectories)
-        self.ready.set()
         return header
+
+    def _save(self, group: Group, header: GroupHeader, sealed: bytes, state: str) -> None:
+        self._table.save(group, header, sealed, state, self._here.unix())
+        self._queue.own(group.maker, header, self._here.now())
+        self._logged_bytes += ROW_BYTES + len(sealed)
+        self.ready.set()
+
+    async def make_room(self) -> None:
+        """Empty the database's log when it is half full, so that saving the next group doesn't hold up other tasks."""
+        if self._logged_bytes >= LOG_BYTES:
+            self._logged_bytes = 0
+            await asyncio.to_thread(self._database.checkpoint)
 
     def waiting(self) -> list[StoredGroup]:
         """Return our groups that are in no manifest yet, and drop those that are too old to be trained on."""
@@ -125,6 +147,10 @@ class Groups:
 
     def to_pull(self, limit: int, is_new: Judge, owner_of: Owner) -> tuple[Pull, ...]:
         return self._queue.to_pull(self._here.now(), limit, is_new, owner_of)
+
+    async def unseal(self, data: bytes) -> codec.Sealed[Group]:
+        """Verify and decode a group, while other tasks go on. Raises PeerError."""
+        return await _aside(lambda data: codec.unseal(data, Group, self._here.swarm, owner=attrgetter("maker")), data)
 
     def arrived(self, group_id: Hash) -> None:
         self._queue.have(group_id)
@@ -152,10 +178,7 @@ class Groups:
 
     def admit(self, group: Group, group_id: Hash, sealed: bytes) -> None:
         """Keep a group of a peer for training."""
-        header = header_of(group, group_id, len(sealed))
-        self._table.save(group, header, sealed, "admitted", self._here.unix())
-        self._queue.own(group.maker, header, self._here.now())
-        self.ready.set()
+        self._save(group, header_of(group, group_id, len(sealed)), sealed, "admitted")
 
     def refuse(self, group_id: Hash, reason: str) -> None:
         """Never train on this group."""
@@ -168,9 +191,9 @@ class Groups:
 
     # -- what peers may ask for -------------------------------------------------------------------------------------
 
-    def digest(self) -> tuple[bytes, ...]:
-        """Return prefixes of the ids of all groups known here."""
-        return self._queue.digest()
+    def digest(self, limit: int | None = None) -> tuple[bytes, ...]:
+        """Return prefixes of the ids of the newest groups known here."""
+        return self._queue.digest(limit)
 
     def missing(self, prefixes: Iterable[bytes]) -> Iterator[tuple[str, GroupHeader]]:
         """Yield (maker, header) of groups that we can offer to a peer with this digest."""
@@ -188,13 +211,19 @@ class Groups:
 
     def load(self, group_ids: Iterable[Hash]) -> dict[Hash, Group]:
         """Read groups for a step, and drop those that can't be read."""
-        found = {group_id: self._read(group_id) for group_id in group_ids}
+        found = {group_id: self._read(self._table.body(group_id)) for group_id in group_ids}
         self.drop([group_id for group_id, group in found.items() if group is None], "lost")
         return {group_id: group for group_id, group in found.items() if group is not None}
 
-    def _read(self, group_id: Hash) -> Group | None:
+    async def load_one(self, group_id: Hash) -> dict[Hash, Group]:
+        """Do the same for one group, while other tasks go on."""
+        if (group := await _aside(self._read, self._table.body(group_id) or b"")) is None:
+            self.drop([group_id], "lost")
+        return {} if group is None else {group_id: group}
+
+    def _read(self, data: bytes | None) -> Group | None:
         try:
-            return codec.unseal(self._table.body(group_id) or b"", Group, self._here.swarm).record
+            return codec.unseal(data or b"", Group, self._here.swarm).record
         except PeerError:
             return None
 
@@ -256,6 +285,10 @@ class Groups:
         learner, older_than = self._here.recipe.learner, self._here.unix() - KEEP_BODIES_S
         num_young = 2 * (learner.max_age + 1) * learner.max_groups
         await asyncio.to_thread(self._table.prune, MAX_BODIES_BYTES, older_than, num_young)
+
+
+async def _aside(read: Callable[[bytes], T], data: bytes) -> T:
+    return await asyncio.to_thread(read, data) if len(data) > LARGE_BYTES else read(data)
 
 
 def header_of(group: Group, group_id: Hash, num_bytes: int) -> GroupHeader:

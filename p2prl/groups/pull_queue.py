@@ -19,13 +19,15 @@ Invariants:
 import itertools
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 
 import msgspec
 
-from p2prl.groups.tellers import Judge, Owner, Tellers
+from p2prl.groups.tellers import Judge, Owner, Shares, Tellers
 from p2prl.records import Announcement, GroupHeader
 
 PREFIX_BYTES = 8  # of an id in a digest: two of a million ids collide with a chance of 3e-8
+MAX_SEEN, MAX_EXPIRED = 2048, 512  # groups in one call of `to_pull` and `expire`; the others follow in the next ones
 
 
 def never(peer: str) -> bool:
@@ -89,8 +91,9 @@ class PullQueue:
     def __init__(self, rules: PullRules | None = None) -> None:
         self._rules = rules or PullRules()
         self._entries: dict[bytes, _Entry] = {}  # the longest known first
-        self._by_teller: dict[str, OrderedDict[bytes, None]] = {}
-        self._tellers = Tellers()
+        self._by_step: dict[int, dict[bytes, _Entry]] = {}  # the same, by the step of their first version
+        self._start = 0  # of the groups that the last `to_pull` saw
+        self._shares, self._tellers = Shares(), Tellers()
         self._done: OrderedDict[bytes, None] = OrderedDict()
         self._asked: dict[bytes, None] = {}  # groups being pulled, and some that have arrived since
 
@@ -143,14 +146,12 @@ class PullQueue:
         room = limit - len(self._asked)
         if room <= 0:
             return ()
-        # In the order of `_entries`, the longest known first: sorting thousands of groups takes too long.
-        by_step: dict[int, list[_Entry]] = {}
-        for entry in self._entries.values():
-            if not (entry.have or entry.given_up or entry.asked) and now >= entry.next_at:
-                by_step.setdefault(entry.header.version.step, []).append(entry)
-        if by_step:
-            self._tellers.look(self._by_teller, is_new, owner_of)
-        ready = itertools.chain.from_iterable(by_step[step] for step in sorted(by_step, reverse=True))
+        self._start = self._start + MAX_SEEN if self._start + MAX_SEEN < len(self._entries) else 0
+        by_step = (self._by_step[step].values() for step in sorted(self._by_step, reverse=True))
+        entries = itertools.islice(itertools.chain.from_iterable(by_step), self._start, self._start + MAX_SEEN)
+        ready = [each for each in entries if not (each.have or each.given_up or each.asked) and now >= each.next_at]
+        if ready:
+            self._tellers.look(self._shares.ids, is_new, owner_of)
         batches: dict[str, list[GroupHeader]] = {}
         for entry in itertools.islice(self._rotated(ready, room, limit // 4), room):
             # The source with the fewest failures; of several, the first one, which is the maker.
@@ -166,17 +167,16 @@ class PullQueue:
             for i in range(0, len(headers), size)
         )
 
-    def _rotated(self, ready: Iterable[_Entry], room: int, max_new: int) -> Iterator[_Entry]:
+    def _rotated(self, ready: list[_Entry], room: int, max_new: int) -> Iterator[_Entry]:
         """Rotate among the tellers, each up to its limit of bodies being pulled, and all new ones up to `max_new`.
 
         It stops at the first entries of `room` tellers: there may be thousands.
         """
-        judged = [self._tellers.of(self._entries[group_id].teller) for group_id in self._asked]
+        judged = list(self._tellers.of(self._entries[group_id].teller for group_id in self._asked))
         asked, new_room = Counter(owner for owner, _ in judged), max_new - sum(is_new for _, is_new in judged)
         rounds: list[list[tuple[_Entry, bool]]] = [[] for _ in range(self._rules.max_asked)]
         num_first_new = 0
-        for entry in ready:
-            owner, is_new = self._tellers.of(entry.teller)
+        for entry, (owner, is_new) in zip(ready, self._tellers.of(map(attrgetter("teller"), ready)), strict=True):
             if (is_new and num_first_new >= new_room) or (number := asked[owner]) >= len(rounds):
                 continue
             rounds[number].append((entry, is_new))
@@ -200,17 +200,15 @@ class PullQueue:
 
     def expire(self, now: float, max_age_s: float, min_step: int = 0) -> tuple[bytes, ...]:
         """Forget groups that were announced over `max_age_s` ago or drawn before version step `min_step`."""
-        old = tuple(
-            group_id
-            for group_id, entry in self._entries.items()
-            if now - entry.heard_at > max_age_s or entry.header.version.step < min_step
-        )
+        known_long = itertools.takewhile(lambda each: now - self._entries[each].heard_at > max_age_s, self._entries)
+        drawn_early = (group_id for step, ids in self._by_step.items() if step < min_step for group_id in ids)
+        old = tuple(dict.fromkeys(itertools.islice(itertools.chain(known_long, drawn_early), MAX_EXPIRED)))
         self.forget(old)
         return old
 
-    def digest(self) -> tuple[bytes, ...]:
-        """Return prefixes of the ids of all known groups, the newest first, for a peer to compare with its own."""
-        return tuple(dict.fromkeys(group_id[:PREFIX_BYTES] for group_id in reversed(self._entries)))
+    def digest(self, limit: int | None = None) -> tuple[bytes, ...]:
+        """Return prefixes of the ids of known groups, the newest first, for a peer to compare with its own."""
+        return tuple([group_id[:PREFIX_BYTES] for group_id in itertools.islice(reversed(self._entries), limit)])
 
     def missing(self, prefixes: Iterable[bytes]) -> Iterator[tuple[str, GroupHeader]]:
         """Yield (maker, header) of the groups whose body is here and that a peer with this digest does not know."""
@@ -241,19 +239,21 @@ class PullQueue:
 
     def _charge(self, entry: _Entry) -> None:
         """Count the group towards its teller; over a limit, the teller with the most groups loses its oldest one."""
-        told = self._by_teller.setdefault(entry.teller, OrderedDict())
-        told[entry.header.id] = None
-        if len(told) > self._rules.max_per_teller:
-            self.forget([next(iter(told))])
+        shares = self._shares
+        shares.add(entry.teller, entry.header.id)
+        self._by_step.setdefault(entry.header.version.step, {})[entry.header.id] = entry
+        if len(shares.ids[entry.teller]) > self._rules.max_per_teller:
+            self.forget([shares.oldest(entry.teller)])
         elif len(self._entries) > self._rules.max_groups:
-            most = max(self._by_teller.values(), key=len)
-            self._drop(next(iter(most)))  # not for good: its maker will announce it again
+            self._drop(shares.oldest(shares.largest()))  # not for good: its maker will announce it again
 
     def _uncharge(self, entry: _Entry) -> None:
-        told = self._by_teller[entry.teller]
-        told.pop(entry.header.id, None)
-        if not told:
-            del self._by_teller[entry.teller]
+        step = entry.header.version.step
+        del self._by_step[step][entry.header.id]
+        if not self._by_step[step]:
+            del self._by_step[step]
+        self._shares.remove(entry.teller, entry.header.id)
+        if entry.teller not in self._shares.ids:
             self._tellers.forget(entry.teller)
 
     def _another_source(self, entry: _Entry, header: GroupHeader, source: str, now: float) -> None:

@@ -64,7 +64,7 @@ class NextBatch:
         """Read the groups of a batch. Other tasks run in between, since a large group takes milliseconds."""
         batch: dict[Hash, Group] = {}
         for group_id in group_ids:
-            batch |= self._groups.load([group_id])
+            batch |= await self._groups.load_one(group_id)
             await asyncio.sleep(0)
         for group in batch.values():
             self._queue.pop(group.maker, None)

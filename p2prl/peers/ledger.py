@@ -5,7 +5,7 @@ In: messages heard from peers, directory records, verdicts on groups. Out: the l
 Invariant: this object alone knows the state of peers, in memory and in the tables `addresses`, `standings` and `marks`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 from p2prl import __version__
 from p2prl.accelerator import accelerator_bytes
@@ -102,6 +102,10 @@ class Peers:
         """Whether the peer's newest record, by its number, is newer than the one here."""
         member = self._members.get(peer)
         return member is not None and member.info is not None and member.info.sequence < sequence
+
+    def known(self) -> Set[str]:
+        """Return the ids of `members`, as a view that changes with them."""
+        return self._members.known()
 
     def members(self) -> tuple[Member, ...]:
         return self._members.members()

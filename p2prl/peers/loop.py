@@ -37,6 +37,7 @@ CHECK = "check that a node runs there, that the address is right, and the firewa
 NEWCOMER_S = 60.0  # a wrong clock stops a newcomer alone
 MAX_GREETED, MAX_NEW_GREETED = 64, 32  # in one round
 MAX_CONSIDERED = 128  # unknown peers, of which those of a round are chosen
+MAX_SORTED = 1024  # unknown peers; their order only makes simulations repeatable
 WELL_KNOWN, FEW_GREETED = 64, 2  # a voter that knows so many peers meets few more in a round, unless they vote
 MAX_OTHER_SWARMS = 1024
 TOLD = 6  # peers that a node tells of a new roster
@@ -154,7 +155,7 @@ class PeersLoop:
     def _to_greet(self, connected: frozenset[str]) -> tuple[str, ...]:
         """Begin a round, and return the peers to call in it."""
         here = self._here
-        known = {member.peer_id for member in self._peers.members()}
+        known = frozenset(self._peers.known())
         self._met = {peer: pings for peer, pings in self._met.items() if peer in known}
         live = self._peers.live()
         self._offsets = {peer: offset_s for peer, offset_s in self._offsets.items() if peer in live}
@@ -180,7 +181,7 @@ class PeersLoop:
 
     def _voters_to_greet(self, unknown: frozenset[str]) -> tuple[str, ...]:
         """Return the peers to call by a node that votes. `unknown` are connected and not in the table yet."""
-        some = sorted(unknown)
+        some = sorted(unknown) if len(unknown) <= MAX_SORTED else list(unknown)
         if len(some) > MAX_CONSIDERED:
             some = self._random.sample(some, MAX_CONSIDERED)
         new = [peer for peer in some if self._peers.has_place(peer)]

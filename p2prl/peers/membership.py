@@ -10,8 +10,9 @@ The table is bounded, and new keys have a quarter of it, with a few places for e
 or from an earlier run of its peer, changes nothing.
 """
 
+import heapq
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from enum import StrEnum
 
 import msgspec
@@ -21,6 +22,7 @@ from p2prl.peers.addresses import LAN
 from p2prl.records import PeerInfo, Version
 
 COUNT_S = 1.0  # between two counts of the new peers
+JUDGED_AGAIN = 64  # new peers for each count, which may have proven themselves: judging all takes milliseconds
 RTT_WEIGHT = 0.2  # of a new sample in the moving average
 KEPT_BOOTS = 4  # boot ids of earlier runs that are remembered for each peer
 
@@ -90,6 +92,7 @@ class Membership:
         self.me, self._is_new, self._network_of, self._votes = me, is_new, network_of, votes
         self._new = Counter[str]()  # new peers in the table that are not gone, by network, as of `_counted_at`
         self._counted_at = float("-inf")
+        self._came_new: dict[str, None] = {}  # the one that was judged longest ago first
         self._boot_id = boot_id
         self._rules = rules or MembershipRules()
         self._members: dict[str, Member] = {}
@@ -112,8 +115,12 @@ class Membership:
             return True
         rules, network = self._rules, self._network_of(peer)
         if now - self._counted_at >= COUNT_S:
-            here = (m.peer_id for m in self._members.values() if self._liveness(m, now) is not Liveness.GONE)
-            self._new = Counter(self._network_of(each) for each in here if self._is_new(each))
+            here = [each for each in self._came_new if self._liveness(self._members[each], now) is not Liveness.GONE]
+            for each in here[:JUDGED_AGAIN]:
+                del self._came_new[each]
+                if self._is_new(each):
+                    self._came_new[each] = None
+            self._new = Counter(self._network_of(each) for each in here if each in self._came_new)
             self._counted_at = now
         limit = {LAN: rules.max_new, "": rules.max_new_unknown}.get(network, rules.max_new_in_network)
         return self._new.total() < rules.max_new and self._new[network] < limit
@@ -207,6 +214,9 @@ class Membership:
         """Return all known peers except this node, by peer id."""
         return tuple(self._members[peer] for peer in sorted(self._members))
 
+    def known(self) -> Set[str]:
+        return self._members.keys()
+
     def get(self, peer: str) -> Member | None:
         return self._members.get(peer)
 
@@ -218,8 +228,7 @@ class Membership:
         """Remove and return the peers that were not heard for `forget_s`."""
         lost = tuple(m.peer_id for m in self.members() if now - _last(m) > self._rules.forget_s)
         for peer in lost:
-            del self._members[peer]
-            self.num_changes += 1
+            self._remove(peer)
         return lost
 
     def to_greet(self, now: float, round_number: int) -> tuple[str, ...]:
@@ -228,17 +237,17 @@ class Membership:
         Peers that were heard lately need no call, unless their record is missing, or they left the last call unanswered: only
         an answer makes them live again. In a large swarm, gossip and calls from other peers cover most of them.
         """
-        rules, members = self._rules, self.members()
-        here = [m for m in members if now - _last(m) <= rules.gone_s]
-        here.sort(key=lambda m: (m.heard_at is not None, _last(m), m.peer_id))
-        here = [m for m in here if self._votes(m.peer_id) or now - m.measured_at > rules.greet_others_after_s]
-        due, silent_since = here[: rules.min_greeted], now - rules.greet_after_s
-        voters = (m for m in here[rules.min_greeted :] if self._votes(m.peer_id))
-        due += [m for m in voters if _last(m) < silent_since or m.num_unanswered or not m.info]
-        gone = [m for m in members if now - _last(m) > rules.gone_s]
+        rules, here, gone = self._rules, list[tuple[bool, float, str, bool]](), list[str]()
+        for peer, m in self._members.items():
+            if now - (last := _last(m)) > rules.gone_s:
+                gone.append(peer)
+            elif (votes := self._votes(peer)) or now - m.measured_at > rules.greet_others_after_s:
+                is_due = votes and bool(last < now - rules.greet_after_s or m.num_unanswered or not m.info)
+                here.append((m.heard_at is not None, last, peer, is_due))
+        due = {*heapq.nsmallest(rules.min_greeted, here), *(each for each in here if each[-1])}
         num_gone = min(rules.greet_gone, len(gone))
         start = (round_number * num_gone) % max(1, len(gone))
-        return tuple(m.peer_id for m in (*due, *[*gone, *gone][start : start + num_gone]))
+        return (*(peer for _, _, peer, _ in sorted(due)), *(2 * sorted(gone))[start : start + num_gone])
 
     def good_addresses(self, limit: int = 32) -> tuple[str, ...]:
         """Return addresses to save and dial at the next start, of peers that we heard ourselves.
@@ -270,12 +279,17 @@ class Membership:
             weakest = min(self._members.values(), key=lambda m: (m.heard_at is not None, _last(m), m.peer_id))
             if self._liveness(weakest, now) is Liveness.ALIVE:
                 return None
-            del self._members[weakest.peer_id]
-            self.num_changes += 1
+            self._remove(weakest.peer_id)
         member = self._members[peer] = Member(peer, now)
         if self._is_new(peer):
             self._new[self._network_of(peer)] += 1
+            self._came_new[peer] = None
         return member
+
+    def _remove(self, peer: str) -> None:
+        del self._members[peer]
+        self._came_new.pop(peer, None)
+        self.num_changes += 1
 
 
 def _last(member: Member) -> float:

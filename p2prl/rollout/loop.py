@@ -194,7 +194,7 @@ class RolloutLoop:
             groups = self._make_groups(batch)
             self.num_tokens += batch.num_tokens
             here.measures.drawn(groups, batch.wall_s, here.unix())
-            self._publish(groups)
+            await self._publish(groups)
 
     def _make_groups(self, batch: Batch) -> list[Group]:
         """Return the records; a group that receivers would refuse is left out."""
@@ -217,8 +217,9 @@ class RolloutLoop:
             groups.append(make_groups.make_group(origin, *parts, judgement, made_at))
         return groups
 
-    def _publish(self, groups: Sequence[Group]) -> None:
-        headers = [header for group in groups if (header := self._groups.made(group)) is not None]
+    async def _publish(self, groups: Sequence[Group]) -> None:
+        await self._groups.make_room()
+        headers = [header for group in groups if (header := await self._groups.keep(group)) is not None]
         if headers:
             reward = sum(header.reward_mean for header in headers) / len(headers)
             self._here.log.events.publish("rollout", {"groups": len(headers), "reward": reward})

@@ -1,12 +1,15 @@
 """Measure what a node's event loop does in one go in a large swarm: 10,000 peers known, 10,000 groups waiting.
 
-Out: milliseconds of CPU time of each call, the median of many. None may keep the other tasks waiting.
+Out: milliseconds of CPU time of each call, the median and the worst of many, and the median of wall time, which
+includes waits for the disk and for other processes. No round may keep the other tasks waiting. Signatures of large groups
+are made and checked in a thread; of that work, only encoding and decoding hold up the loop.
 
     python -m tests.bench.loop_calls
 """
 
 import asyncio
 import itertools
+import math
 import sys
 import tempfile
 import time
@@ -18,6 +21,7 @@ import msgspec
 from p2prl import codec
 from p2prl.groups import admission
 from p2prl.groups.exchange import MAX_OFFERS, MAX_PREFIXES
+from p2prl.groups.ledger import KNOWN_S
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.control import ROWS_AT_ONCE
 from p2prl.node.parts import Parts
@@ -60,7 +64,7 @@ def main() -> None:
                 name_as_learner(parts)
             fill(parts)
             timed = peer_calls(parts) | group_calls(parts) | ({} if has_founder else large_calls(parts))
-            slow += [f"{name} ({swarm})" for name, call in timed.items() if report(name, call) > MAX_MS]
+            slow += [f"{name} ({swarm})" for name, call in timed.items() if report(name, call, parts) > MAX_MS]
             database.close()
     sys.exit(f"over {MAX_MS:g} ms: {', '.join(slow)}" if slow else 0)
 
@@ -116,10 +120,14 @@ def peer_calls(parts: Parts) -> dict[str, Callable[[], object]]:
         peers.record(msgspec.structs.replace(known, sequence=next(numbers)))
         parts.leadership._facts()
 
+    def count_anew() -> None:
+        peers._members._counted_at = -math.inf  # as once a second
+        loop._to_greet(connected)
+
     return {
         "live peers": peers.live,
         "one more peer is heard": lambda: peers.heard(peer(next(numbers))),
-        "peers to call": lambda: loop._to_greet(connected),
+        "peers to call": count_anew,
         "facts for the election": parts.leadership._facts,
         "the same after a new record": rank_anew,
         "whom to ask for a version": lambda: upstream(codec.ZERO_HASH, peer(0), here.me, peers.probable(), NUM),
@@ -133,15 +141,24 @@ def peer_calls(parts: Parts) -> dict[str, Callable[[], object]]:
 def group_calls(parts: Parts) -> dict[str, Callable[[], object]]:
     peers, groups, numbers = parts.peers, parts.groups, itertools.count(NUM)
     limits = itertools.count(64, 64)  # so that each call finds room for more
-    digest = groups.digest()[:MAX_PREFIXES]
+    digest = groups.digest(MAX_PREFIXES)
+    offers = [announcement(parts, next(numbers), MAX_OFFERS) for _ in range(ROUNDS)]
+
+    def take_offers() -> None:
+        offered = offers.pop()
+        for header in offered.headers:
+            groups.told(offered.maker, offered.maker, header)
+
     return {
         "groups to pull": lambda: groups.to_pull(next(limits), peers.is_new, peers.limit_key),
         "groups to train on": groups.to_train,
         "our own waiting groups": groups.waiting,
-        "digest of the groups": groups.digest,
+        "digest of the groups": lambda: groups.digest(MAX_PREFIXES),
         "a digest is answered": lambda: list(itertools.islice(groups.missing(digest), MAX_OFFERS)),
         "eight more groups are heard of": lambda: groups.heard(announcement(parts, next(numbers), 8)),
+        "a digest's offers are taken": take_offers,
         "old groups are forgotten": groups.expire,
+        "the same when all are old": lambda: groups._queue.expire(parts.here.now(), KNOWN_S, min_step=1),
     }
 
 
@@ -155,22 +172,26 @@ def large_calls(parts: Parts) -> dict[str, Callable[[], object]]:
     known = admission.Knowledge(lambda _: 0, lambda _: False, lambda *_: None, lambda *_: group.prompt_index)
     assert not (reason := admission.examine(group, group_id, group.maker, rules, known)), reason
     ids = (codec.content_hash(b"large %d" % number) for number in itertools.count())
+    payload = codec.encode(group)
     return {
-        "a large group is unpacked": lambda: codec.unseal(data, Group, factories.SWARM),
+        "a large group is packed": lambda: codec.encode(group),
+        "a large group is unpacked": lambda: codec.decode(payload, Group),
         "a large group is examined": lambda: admission.examine(group, group_id, group.maker, rules, known),
         "a large group is saved": lambda: parts.groups.admit(group, next(ids), data),
     }
 
 
-def report(name: str, call: Callable[[], object]) -> float:
-    """Print and return the milliseconds of a call."""
-    samples = []
+def report(name: str, call: Callable[[], object], parts: Parts) -> float:
+    """Print the milliseconds of a call, and return those of its worst round."""
+    cpu_ms, wall_ms = [], []
     for _ in range(ROUNDS):
-        began = time.process_time()
+        asyncio.run(parts.groups.make_room())  # as the loops do before they save a group
+        began, began_cpu = time.perf_counter(), time.thread_time()
         call()
-        samples.append(1000 * (time.process_time() - began))
-    print(f"{name:32} {median(samples):6.2f} ms, at most {max(samples):6.2f}")
-    return median(samples)
+        cpu_ms.append(1000 * (time.thread_time() - began_cpu))
+        wall_ms.append(1000 * (time.perf_counter() - began))
+    print(f"{name:32} {median(cpu_ms):6.2f} ms, at most {max(cpu_ms):6.2f}; wall {median(wall_ms):6.2f}")
+    return max(cpu_ms)
 
 
 if __name__ == "__main__":

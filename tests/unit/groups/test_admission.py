@@ -10,6 +10,7 @@ from p2prl import codec, recipe
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.messages import Judgement
 from p2prl.groups.admission import (
+    MAX_LOGPROB,
     REASONS,
     AdmissionRules,
     are_logprobs,
@@ -140,6 +141,11 @@ def test_every_reason_given_has_its_sentence() -> None:
 @given(st.lists(st.floats(-100, 0, width=32), max_size=20))
 def test_real_logprobs_pass(values: list[float]) -> None:
     assert are_logprobs(logprobs(*values))
+
+
+@given(st.floats(width=32) | st.floats(2**-16, 2**-12, width=32))
+def test_a_logprob_is_finite_and_hardly_above_0(value: float) -> None:
+    assert are_logprobs(logprobs(-1.0, value)) == (float("-inf") < value <= MAX_LOGPROB)
 
 
 FIELDS = st.sampled_from(Group.__struct_fields__)

@@ -7,7 +7,7 @@ from pathlib import Path
 from p2prl import codec
 from p2prl.groups.verdicts import VerdictBatch
 from p2prl.node.parts import Parts
-from p2prl.records import Verdict
+from p2prl.records import Trajectory, Verdict
 from tests import factories
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace
@@ -22,6 +22,19 @@ def three_nodes_that_wait(folder: Path, check: Check) -> None:
         await check(places, lives, heard)
 
     three_nodes(folder, Pace(step_s=600.0), Learning(groups_per_step=2, max_in_flight=2), waiting)
+
+
+async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_database(parts: Parts) -> None:
+    """SQLite would move its log at 4 MB, within a commit."""
+    groups, log = parts.groups, Path(f"{parts.here.home.database}-wal")
+    answer = Trajectory(factories.completion(*range(70_000, 74_095), factories.END_ID), 1.0)
+    for counter in range(10):
+        group = factories.group(counter=counter, trajectories=(answer,) * 16)
+        header = await groups.keep(group)
+        assert header and header.content_bytes > 500_000
+    assert (await groups.unseal(groups.body(header.id) or b"")).record == group
+    assert await groups.load_one(header.id) == {header.id: group}
+    assert log.stat().st_size < 3_500_000
 
 
 def test_own_groups_that_grow_too_old_are_counted_once(parts: Parts) -> None:

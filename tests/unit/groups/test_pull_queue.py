@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.groups.pull_queue import PullQueue, PullRules
+from p2prl.groups.pull_queue import MAX_EXPIRED, MAX_SEEN, PullQueue, PullRules
 from p2prl.groups.tellers import MAX_JUDGED, RENEWED
 from p2prl.records import Announcement, GroupHeader, Version
 
@@ -181,7 +181,7 @@ def test_tables_are_bounded_whatever_is_announced(plan):
             queue.failed(pull.headers[0].id, pull.peer, float(now))
         assert len(queue) <= 10 and len(queue._done) <= 12
         assert all(len(entry.sources) <= 2 for entry in queue._entries.values())
-        assert sum(map(len, queue._by_teller.values())) == len(queue)
+        assert sum(map(len, queue._shares.ids.values())) == sum(map(len, queue._by_step.values())) == len(queue)
 
 
 def test_new_tellers_have_a_quarter_of_the_pulls_and_those_of_one_network_one_place():
@@ -215,3 +215,20 @@ def test_of_thousands_of_tellers_few_are_judged_at_once_and_each_in_its_turn():
     assert served_in(2000 // (MAX_JUDGED - RENEWED) + 1) == {"k0", "k1", "k2", "k3", "k1999"}
     proven.add("k1500")
     assert served_in(2000 // RENEWED + 1) == {"k1500"}
+
+
+def test_a_crowd_of_new_keys_hides_no_group_from_calls_that_see_a_part_of_the_queue():
+    queue = PullQueue()
+    announce(queue, "proven", header(0, step=0))
+    for number in range(1, 3 * MAX_SEEN):
+        announce(queue, f"k{number}", header(number, step=1))
+    pulls = [pull for _ in range(3) for pull in queue.to_pull(0.0, 16, lambda key: key != "proven")]
+    assert len(pulls) == 5 and "proven" in {pull.peer for pull in pulls}
+
+
+def test_many_old_groups_are_forgotten_in_parts():
+    queue = PullQueue()
+    for number in range(MAX_EXPIRED + 3):
+        announce(queue, f"k{number}", header(number, step=int(number == 1)))
+    assert [len(queue.expire(0.0, 60.0, min_step=1)) for _ in range(3)] == [MAX_EXPIRED, 2, 0]
+    assert known(queue) == (("k1", header(1, step=1)),)

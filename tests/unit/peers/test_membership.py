@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.peers.membership import Liveness, Membership, MembershipRules, Recorded
+from p2prl.peers.membership import JUDGED_AGAIN, Liveness, Membership, MembershipRules, Recorded
 from p2prl.records import WIRE_SCHEMAS, PeerInfo, Version
 
 ME = "12D3KooW" + "m" * 38
@@ -218,3 +218,13 @@ def test_a_node_that_does_not_vote_believes_longer_that_peers_live():
         members.heard(peer(number), 10.0)
     assert len(members.live(39.0)) == 11 and members.live(41.0) == {ME}
     assert len(members.probable(600.0)) == 10
+
+
+def test_peers_that_have_proven_themselves_make_room_for_new_ones():
+    proven, num = set[str](), 3 * JUDGED_AGAIN
+    members = Membership(ME, BOOT, MembershipRules(max_new=num), is_new=lambda one: one not in proven)
+    for each in range(num):
+        members.heard(f"key {each}", 1.0)
+    assert not members.has_place("another", 2.0)
+    proven.add(f"key {num - 1}")
+    assert any(members.has_place("another", now) for now in (3.0, 4.0, 5.0))
