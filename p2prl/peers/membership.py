@@ -5,7 +5,7 @@ elections, the records of known peers, addresses worth saving.
 
 Invariants: only `heard` makes a peer alive, not a directory record, which may outlive its peer. A peer that gossips but
 answers no call is not live, since elections would wait for its vote; nor is a peer whose release can't talk to this one.
-Peers that vote together call each other all the time, all others now and then: a call costs 800 bytes.
+Peers that vote together call each other all the time, all others now and then: a call costs 600 bytes.
 The table is bounded, and new keys have a quarter of it, with a few places for each network. A record with an older sequence,
 or from an earlier run of its peer, changes nothing.
 """
