@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 
     from p2prl.recipe import Recipe
 
+NEAR = (
+    "{ near = 0.2, near_age = 4 }"  # see docs/learning.md; the shipped recipes keep their options, and so their swarms
+)
+
 
 @click.command()
 @click.argument("name", required=False)
@@ -107,6 +111,8 @@ def _write(
     if values["environment"] is not None and before.objective.step_unsolved:  # a task may be long, or never give 1
         for key, value in (("step_size", "segments"), ("solved", "best")):
             document.setdefault("objective", {}).setdefault(key, value)
+    if (model or values["environment"]) and any(before == recipes.find(name)[0] for name in (FOR_BUILTIN, FOR_HUB)):
+        document.setdefault("objective", {})["options"] = tomlkit.value(NEAR)
     if parse_params(given).get("objective.name", before.objective.name) != before.objective.name:
         document.get("objective", {}).pop("options", None)  # they belong to the old objective
     _set(document, given)

@@ -52,7 +52,9 @@ def main(
         trainer = _trainer(chosen, cache, kept, is_real, options | {"bf16": bfloat16})
         trainer.add_callback(_Keep(kept, real_model.EVERY if is_real else settings.eval_every))
         started = time.process_time()
+        torch.set_float32_matmul_precision("medium" if bfloat16 else "highest")  # TRL's head multiplies in float32
         trainer.train()
+        torch.set_float32_matmul_precision("highest")
         cpu_s = (time.process_time() - started) / steps
         report.say(f"{cpu_s:.3f} CPU s a version")
         if is_real:

@@ -1,6 +1,7 @@
 """GEPO's options `near` and `kl` against a computation in numpy, answer by answer."""
 
 import math
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -60,3 +61,19 @@ def test_a_fresh_answer_weighs_1_and_is_never_clipped() -> None:
         near.log_weights(batch.prepare(), batch.behavior_logp), torch.zeros(int(batch.mask.any(1).sum())).double()
     )
     assert near(batch, batch.behavior_logp, near=0.0)[1]["clip_fraction"] > 0.3
+
+
+@pytest.mark.parametrize("name", ["gepo", "gepo_vcpo"])
+def test_an_answer_with_a_token_older_than_near_age_keeps_gepos_weight(name: str) -> None:
+    batch, logp = draw(3, num_groups=6)
+    is_old = torch.arange(len(logp)) % 2 == 1
+    age = torch.where(batch.mask, 4, 99)  # padding has no age
+    age[is_old, batch.mask.int().argmax(1)[is_old]] = 5
+    batch = replace(batch, age=age).prepare()
+
+    def weights(**options: float) -> torch.Tensor:
+        return find_objective(name).with_options({"clip": None, **options}).log_weights(batch, logp)
+
+    wanted = torch.where(is_old[batch.live], weights(), weights(near=9.0))
+    assert not torch.allclose(wanted, weights()) and not torch.allclose(wanted, weights(near=9.0))
+    torch.testing.assert_close(weights(near=9.0, near_age=4), wanted)
