@@ -176,7 +176,10 @@ class LearnerScript:
 
     def takes_s(self, request: learning.Request) -> float:
         if isinstance(request, learning.Compute | learning.Check):
-            return self._pace.lot_group_s * len(request.lot.group_ids)
+            size, probes = len(request.lot.group_ids), isinstance(request, learning.Check) and bool(request.before)
+            return self._pace.lot_group_s * (
+                size + probes * min(size, 2) / 3
+            )  # two groups' forward pass, as in bfloat16
         return self._pace.step_s if isinstance(request, learning.Train) else self._pace.follow_s
 
     def begin(self, request: learning.Request) -> Callable[[], learning.Reply]:
