@@ -118,6 +118,9 @@ def _write(
     _set(document, given)
     if cards is not None:
         model = _fit(ctx, recipes.parse(tomlkit.dumps(document), str(path)), document, model, cards)
+    learner = document.get("learner")
+    if isinstance(learner, dict) and learner.get("training") == "lora" and before.learner.training != "lora":
+        learner.setdefault("part_share", 1.0)  # thinned adapters learn less
     if model is not None:
         prepared = asyncio.run(prepare_model(model, home_of(ctx)))
         document["model"] = {"source": prepared.source, "hash": prepared.hash}

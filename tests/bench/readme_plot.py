@@ -11,9 +11,8 @@ from tests.bench.staleness import Run
 DOCS = Path(__file__).parents[2] / "docs"
 AGES = (0, 4, 32, 64, 256)
 LINES = {  # by objective: label, colour, style
-    "gepo_vcpo": ("p2prl", "C0", "o-"),
+    "gepo_vcpo:near=0.2:near_age=4": ("p2prl", "C0", "o-"),
     "grpo:learning_rate=1e-4": ("GRPO", "C1", "s-"),
-    "gepo_vcpo:near=0.02": ("p2prl with near", "C9", "^:"),
     "trl:linear:0.0003": ("TRL, falling rate", "C2", "D"),
 }
 
@@ -29,7 +28,7 @@ def main() -> None:
             axes.scatter([AGES.index(run.age) for run in mine], [run.reward_final for run in mine], 8, color, alpha=0.4)
         axes.set_xticks(range(len(AGES)), [*map(str, AGES)])
         axes.set(title=f"{task}, tiny model", xlabel="age of the answers, in versions", ylabel="final held-out reward")
-    figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)
+    figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False)
     figure.savefig(DOCS / "staleness.png", dpi=110)
 
 

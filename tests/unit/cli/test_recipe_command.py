@@ -90,6 +90,14 @@ def test_new_with_another_objective_drops_the_options_of_the_old_one(tmp_path: P
     assert recipe.load(path).objective.options == {}
 
 
+@pytest.mark.parametrize(("given", "share"), [((), 1.0), (("--set", "learner.part_share=0.1"), 0.1)])
+def test_new_does_not_thin_adapters_unless_asked(tmp_path: Path, given: tuple[str, ...], share: float) -> None:
+    path = tmp_path / "mine.toml"
+    result = p2prl(tmp_path, "new", "mine", "--set", "learner.training=lora", *given, "--out", str(path))
+    assert result.exit_code == 0, result.output
+    assert recipe.load(path).learner.part_share == share
+
+
 def test_new_writes_the_newest_schema_and_keeps_what_an_older_recipe_means(tmp_path: Path) -> None:
     older = changed(tmp_path, "schema = 5", "schema = 3")
     for origin, rules in ((str(older), (0.5, False, 0.0)), ("addition", (1.0, True, 1.0))):
