@@ -22,7 +22,6 @@ import click
 import msgspec
 import psutil
 
-from p2prl.peers.libp2p.pubsub import SHORT
 from p2prl.peers.record_exchange import RENEW_S
 from tests.bench import idle_nodes
 from tests.bench.report import Report, benchmark
@@ -206,6 +205,8 @@ def p2pd_bytes(moved: Mapping[str, int], num_calls: Mapping[str, int], num_gossi
     """Return what p2pd exchanges with its peers for control traffic."""
     control = {kind: num_bytes for kind, num_bytes in moved.items() if kind not in PAYLOADS}
     messages = sum((GOSSIP_COPIES if kind in GOSSIPED else 1) * num_bytes for kind, num_bytes in control.items())
+    from p2prl.peers.libp2p.pubsub import SHORT  # imports hivemind, which the other benchmarks do without
+
     gossip = sum((GOSSIP_BYTES + LONG_TOPIC_BYTES * (kind not in SHORT)) * n for kind, n in num_gossiped.items())
     return messages + gossip + CALL_BYTES * sum(count for kind, count in num_calls.items() if kind not in PAYLOADS)
 

@@ -71,7 +71,8 @@ def test_a_clock_that_goes_wrong_later_is_told_of_and_ends_nothing(make_node) ->
     assert "clock_skew" not in late.health()
     late.wait(lambda: late.health().get("clock_skew", {}).get("level") == "error", "the clock in the status")
     late.wait(lambda: late.now() == "degraded", "degraded")
-    assert "7.0 s ahead of the swarm's, as 3 peers tell" in late.health()["clock_skew"]["message"]
+    told = "7.0 s ahead of the swarm's, as 3 peers tell"  # a call during the jump measures half of it
+    late.wait(lambda: told in late.health().get("clock_skew", {}).get("message", ""), "the whole offset")
     assert late.end() == 0
 
 

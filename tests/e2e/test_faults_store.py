@@ -1,5 +1,7 @@
 """Files that rotted while a node was stopped: said, set aside, and the node goes on."""
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -54,7 +56,12 @@ def test_corrupt_weights_and_checkpoints_are_found_before_they_are_used(make_nod
     node.wait(lambda: node.step() >= 6, "sixth version")
     assert node.end() == 0
     before = node.step_at_rest()
-    weights = max((node.home / "cache" / "states").glob("*/*/*"), key=lambda path: path.stat().st_mtime_ns)
+    with closing(sqlite3.connect(node.home / "state" / "node.db")) as database:
+        (head,) = database.execute("SELECT sealed FROM manifests WHERE step = ?", (before,)).fetchone()
+    states = (node.home / "cache" / "states").glob("*/*/" + "[0-9a-f]" * 64)  # a stop may leave an unpublished one
+    weights = max(
+        (path for path in states if bytes.fromhex(path.name) in head), key=lambda path: path.stat().st_mtime_ns
+    )
     folder = node.home / "state" / "checkpoints"
     newest, previous = sorted(folder.rglob("*.json"), reverse=True)[:2]
     spoil(weights)
