@@ -5,7 +5,7 @@ In: an exit code as `subprocess` gives it, negative for a signal. Out: a phrase 
 
 import signal
 
-KILLED = "killed: either somebody sent it SIGKILL, or the machine ran out of memory"
+KILLED = "killed: another program sent SIGKILL, or the machine ran out of memory"
 MEANINGS = {
     "SIGXCPU": "it used more of the processor than allowed",
     "SIGPROF": "it used more of the processor than allowed, in code that can't be interrupted",

@@ -1,8 +1,12 @@
 """The records of one optimiser step, between the daemon and its learner process. No torch, no I/O."""
 
+from collections.abc import Sequence
+
 import msgspec
 
 from p2prl.records import Content, Count, FreshEss, Group, Hash, Version
+
+Ratios = Sequence[Sequence[float]]  # log importance ratios of answers, by group
 
 
 class DeltaBase(msgspec.Struct, frozen=True):

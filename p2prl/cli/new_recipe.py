@@ -26,9 +26,7 @@ if TYPE_CHECKING:
 
     from p2prl.recipe import Recipe
 
-NEAR = (
-    "{ near = 0.2, near_age = 4 }"  # see docs/learning.md; the shipped recipes keep their options, and so their swarms
-)
+NEAR = "{ near = 0.2, near_age = 4 }"  # measured in docs/learning.md
 
 
 @click.command()
@@ -108,11 +106,7 @@ def _write(
     document.update({key: value for key, value in values.items() if value is not None})
     if model is not None:
         check_source(model)
-    if values["environment"] is not None and before.objective.step_unsolved:  # a task may be long, or never give 1
-        for key, value in (("step_size", "segments"), ("solved", "best")):
-            document.setdefault("objective", {}).setdefault(key, value)
-    if (model or values["environment"]) and any(before == recipes.find(name)[0] for name in (FOR_BUILTIN, FOR_HUB)):
-        document.setdefault("objective", {})["options"] = tomlkit.value(NEAR)
+    _choose_objective(document, before, values["environment"] is not None, model is not None)
     if parse_params(given).get("objective.name", before.objective.name) != before.objective.name:
         document.get("objective", {}).pop("options", None)  # they belong to the old objective
     _set(document, given)
@@ -139,6 +133,19 @@ def _write(
     except OSError as error:
         raise ConfigError(f"can't write {path}: {error.strerror}. Choose another file with --out") from error
     return made
+
+
+def _choose_objective(document: "TOMLDocument", before: "Recipe", is_new_task: bool, is_new_model: bool) -> None:
+    """Write the objective's settings for a new task or model. The shipped recipes lack them, to keep their swarm ids."""
+    import tomlkit
+
+    from p2prl import recipe as recipes
+
+    if is_new_task and before.objective.step_unsolved:  # a task may be long, or never give 1
+        for key, value in (("step_size", "segments"), ("solved", "best")):
+            document.setdefault("objective", {}).setdefault(key, value)
+    if (is_new_task or is_new_model) and any(before == recipes.find(name)[0] for name in (FOR_BUILTIN, FOR_HUB)):
+        document.setdefault("objective", {})["options"] = tomlkit.value(NEAR)
 
 
 def _title(recipe: "Recipe") -> str:

@@ -22,10 +22,10 @@ from p2prl.here import Here
 from p2prl.leadership.ledger import Leadership
 from p2prl.leadership.rank import rank
 from p2prl.learner import messages
-from p2prl.learner.hearsay import Hearsay
 from p2prl.learner.helper import Compute, Helper
 from p2prl.learner.lot_messages import BUSY, HELD, LOT, PART, WAIT_S, GroupIds, HeldLots, Lot, LotRequest, PartOffer
 from p2prl.learner.lots import Lots
+from p2prl.learner.maker_suspicion import MakerSuspicion
 from p2prl.learner.part_exchange import download, told_ratios
 from p2prl.learner.part_size import gradient_bytes
 from p2prl.learner.seats import Seats
@@ -54,9 +54,15 @@ class Gathered(msgspec.Struct, frozen=True):
 
 class Committee:
     def __init__(
-        self, here: Here, peers: Peers, versions: Versions, leadership: Leadership, helper: Helper, hearsay: Hearsay
+        self,
+        here: Here,
+        peers: Peers,
+        versions: Versions,
+        leadership: Leadership,
+        helper: Helper,
+        suspicion: MakerSuspicion,
     ) -> None:
-        self.hearsay = hearsay
+        self.suspicion = suspicion
         self._here, self._peers, self._versions, self._leadership = here, peers, versions, leadership
         self._helper, self._lots, self._seats = helper, Lots(here.me), Seats(here.recipe.learner.committee - 1)
         self._step: StepInput | None = None  # while its round is open
@@ -139,7 +145,7 @@ class Committee:
             await end_tasks(self._pulls)
         if num := sum(work.is_inherited for work in self._lots.lots.values()):
             self._here.log.info("took over lots of the last leader", lots=num)
-        self.hearsay.begin()
+        self.suspicion.begin()
         parts = [await self._gathered(lot_of(step, lot), work.done_by) for lot, work in self._lots.lots.items()]
         faults = {n: await self._fault(step, part, check) for n, part in enumerate(parts) if part.receipt.checked}
         return self.refuse(parts, {number: why for number, why in faults.items() if why})
@@ -162,7 +168,7 @@ class Committee:
 
     async def _gathered(self, lot: StepInput, peer: str) -> Gathered:
         path, size, is_stranger = self._files[lot.group_ids], len(lot.groups), not self._here.rosters.may_learn(peer)
-        is_suspect = self.hearsay.is_to_score(lot, await asyncio.to_thread(told_ratios, path))
+        is_suspect = self.suspicion.is_to_score(lot, await asyncio.to_thread(told_ratios, path))
         chance = 0.0 if is_suspect else self._random.random()
         checked = peer != self._here.me and self._seats.is_to_check(peer, is_stranger, chance)
         receipt = PartReceipt(peer, bytes.fromhex(path.name), size, self._lots.speeds().get(peer, 0), checked)
@@ -172,7 +178,7 @@ class Committee:
         """Compute a part again, and return what is wrong with it."""
         match await check(lot := with_parts(step, [part])):
             case messages.Checked(_, log_ratios, looks_old):
-                self.hearsay.scored(lot, log_ratios)
+                self.suspicion.scored(lot, log_ratios)
                 return "it is of the version before" if self._seats.is_behind(part.receipt.member, looks_old) else ""
             case messages.BadParts(_, found):
                 return found[0]

@@ -34,7 +34,7 @@ from p2prl.learner.step import Step, apply_part, compute_part
 from p2prl.learner.version_files import Folders, StoredVersion, store_version
 from p2prl.recipe import Recipe
 from p2prl.records import Version
-from p2prl.step_records import DeltaBase, StepInput, StepReport
+from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 
 T = TypeVar("T")
 NO_MEMORY = "the learner's memory ran out; free some, or run with --role rollout"
@@ -157,7 +157,7 @@ class Learner:
             theirs = by_group(part_file.check(self._policy, path, part, lot, self._recipe.learner), size)
         return messages.Checked(number, by_group(part, size), part_check.looks_old(theirs, by_group(part, size), older))
 
-    def _probe(self, lot: StepInput, before: DeltaBase) -> part_check.Ratios:
+    def _probe(self, lot: StepInput, before: DeltaBase) -> Ratios:
         old = OldWeights(self._policy, [before])
         with contextlib.closing(old.visit([old.nearest(before.version)])) as visit:
             next(visit)

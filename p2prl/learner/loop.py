@@ -219,7 +219,7 @@ class LearnerLoop:
         self._progress.made(report.metrics, len(batch))
         if (culprit := self._suspects.worked(step.group_ids)) is not None:
             self._refuse(culprit)
-        self._committee.hearsay.judge(step, receipts, report.log_ratios)
+        self._committee.suspicion.judge(step, receipts, report.log_ratios)
         return True
 
     async def _train(self, step: StepInput):

@@ -7,7 +7,6 @@ the log ratios by less than the limits allow. So some are also compared with tho
 """
 
 import math
-from collections.abc import Sequence
 
 import msgspec
 import torch
@@ -18,7 +17,7 @@ from p2prl.learner.logprobs import all_logprobs
 from p2prl.learner.policy import Policy
 from p2prl.objectives.batch import log_ratio
 from p2prl.recipe_sections import LearnerSection
-from p2prl.step_records import StepInput
+from p2prl.step_records import Ratios, StepInput
 
 MIN_COSINE = 0.9
 MAX_NORMS = 1.15  # times as long, or as short
@@ -29,7 +28,6 @@ WORST = 6  # times the mean, for one answer: a single false ratio can bring down
 MAX_RHO = 0.1
 PROBED = 2  # groups of a lot that are scored under the version before, too
 NEARER = 2.0  # times
-Ratios = Sequence[Sequence[float]]  # by group
 
 
 def is_wide(learner: LearnerSection) -> bool:

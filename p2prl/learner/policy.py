@@ -13,6 +13,7 @@ outlives that step.
 import contextlib
 import inspect
 import math
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from importlib.util import find_spec
@@ -231,10 +232,8 @@ class Policy:
             payloads = [Payload(name, shape, partial(read, name)) for name, shape in self.shapes.items()]
             return write_payloads(path, payloads) if ranks.number == 0 else b""
         finally:
-            for _ in (
-                waiting if ranks.count > 1 else ()
-            ):  # all give their part of each value, whatever becomes of the file
-                pass
+            if ranks.count > 1:  # the other processes wait for our part of each value, whatever becomes of the file
+                deque(waiting, maxlen=0)
 
     def answer_states(self, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
         """Return what `head` makes log-probs of for the tokens at (rows[n], positions[n]) of ids [B, T].

@@ -32,10 +32,8 @@ from p2prl.versions.ledger import Versions
 
 COPY_S = 600.0
 ASK_S = 1.0
-COPY_SHARE, COPY_AFTER = (
-    0.05,
-    4,
-)  # a single learner's checkpoints: at most this share of the time, after so many versions
+COPY_SHARE = 0.05  # of the time, at most, for copies of a single learner's checkpoints
+COPY_AFTER = 4  # versions between two such copies
 YIELD_S = 1.0  # between the items of a part for the standby, while other uploads are more urgent
 MAX_YIELD_S = 30.0
 SIZE = 6  # of a checkpoint, in versions: a master and two moments of 4 bytes for each value of 2

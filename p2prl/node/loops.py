@@ -16,9 +16,9 @@ from p2prl.groups.answers import Answers
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.committee import Committee
-from p2prl.learner.hearsay import Hearsay
 from p2prl.learner.helper import Helper
 from p2prl.learner.loop import LearnerLoop
+from p2prl.learner.maker_suspicion import MakerSuspicion
 from p2prl.learner.standby import Standby
 from p2prl.node.parts import Parts
 from p2prl.node.swarm_news import serve_news
@@ -113,7 +113,7 @@ class Loops:
     def _start_learner(self, exchange: GroupExchange) -> None:
         here, peers, versions, leadership, groups = self._unpacked()
         helper = Helper(here, leadership, groups, exchange, self._turns)
-        committee = Committee(here, peers, versions, leadership, helper, Hearsay(here.me, self.verdicts))
+        committee = Committee(here, peers, versions, leadership, helper, MakerSuspicion(here.me, self.verdicts))
         standby = Standby(here, versions, leadership, groups, helper)
         owners, process = (versions, self.follower.weights, leadership, groups, self.verdicts), self._ports.learner
         self.learner = LearnerLoop(here, *owners, committee, helper, standby, process, self._threads, self._turns)

@@ -23,7 +23,7 @@ from dataclasses import replace
 import torch
 
 from p2prl.learner.gradient_parts import Part, by_group
-from p2prl.learner.part_check import Ratios, difference, looks_old, probe
+from p2prl.learner.part_check import difference, looks_old, probe
 from p2prl.learner.policy import Policy
 from p2prl.learner.sparse_gradient import thin
 from p2prl.learner.step import apply_part
@@ -31,7 +31,7 @@ from p2prl.objectives.ess import EssState
 from p2prl.paths import Home
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group
-from p2prl.step_records import StepInput
+from p2prl.step_records import Ratios, StepInput
 from tests.bench.draw_engines import engine_of
 from tests.bench.thinning_run import gradient
 

@@ -177,9 +177,8 @@ class LearnerScript:
     def takes_s(self, request: learning.Request) -> float:
         if isinstance(request, learning.Compute | learning.Check):
             size, probes = len(request.lot.group_ids), isinstance(request, learning.Check) and bool(request.before)
-            return self._pace.lot_group_s * (
-                size + probes * min(size, 2) / 3
-            )  # two groups' forward pass, as in bfloat16
+            forward = probes * min(size, 2) / 3  # of two groups under the version before, as in bfloat16
+            return self._pace.lot_group_s * (size + forward)
         return self._pace.step_s if isinstance(request, learning.Train) else self._pace.follow_s
 
     def begin(self, request: learning.Request) -> Callable[[], learning.Reply]:

@@ -17,13 +17,12 @@ from p2prl.groups.audits import SUSPICION
 from p2prl.groups.logprob_check import LOG_LIMIT, MAX_MAKERS, LogprobCheck, after
 from p2prl.groups.verdicts import Verdicts
 from p2prl.records import Hash, PartReceipt
-from p2prl.step_records import StepInput
+from p2prl.step_records import Ratios, StepInput
 
 WATCHED = 32  # groups after a suspicion; more while the leader's own test has one
-Ratios = Sequence[Sequence[float]]  # by group
 
 
-class Hearsay:
+class MakerSuspicion:
     def __init__(self, me: str, verdicts: Verdicts) -> None:
         self._me, self._verdicts, self._told = me, verdicts, LogprobCheck()
         self._watched: dict[str, int] = {}  # makers, with the groups that are left

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2prl.groups.logprob_check import LogprobCheck
-from p2prl.learner.hearsay import WATCHED, Hearsay
+from p2prl.learner.maker_suspicion import WATCHED, MakerSuspicion
 from p2prl.records import PartReceipt
 
 Ratios = Sequence[float]
@@ -23,15 +23,15 @@ def play(num_steps: int, true: Callable[[int], Ratios], tell: Callable[[Ratios],
             blamed.append(number)
 
     verdicts: Any = SimpleNamespace(logprobs=test, check_logprobs=check_logprobs)
-    hearsay = Hearsay("leader", verdicts)
+    suspicion = MakerSuspicion("leader", verdicts)
     for number in range(num_steps):
         step: Any = SimpleNamespace(groups=(SimpleNamespace(maker="maker"),), group_ids=(number.to_bytes(32),))
         told = tell(ratios := true(number))
-        hearsay.begin()
-        if hearsay.is_to_score(step, [told]):
-            hearsay.scored(step, [ratios])
+        suspicion.begin()
+        if suspicion.is_to_score(step, [told]):
+            suspicion.scored(step, [ratios])
             num_scored += 1
-        hearsay.judge(step, [PartReceipt("member", bytes(32), 1, 0, False)], [told])
+        suspicion.judge(step, [PartReceipt("member", bytes(32), 1, 0, False)], [told])
     return blamed, num_scored
 
 
