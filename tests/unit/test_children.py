@@ -55,7 +55,7 @@ async def test_a_death_between_two_requests_is_reported(tmp_path) -> None:
     assert child.pid is not None
     os.kill(child.pid, signal.SIGKILL)
     why = await asyncio.wait_for(told.get(), 20)
-    assert why.startswith("the environment process ended (killed: either somebody")
+    assert why.startswith("the environment process ended (killed: another program")
     assert not child.alive
     await child.start(None)
     await child.stop()  # as we asked for it: not told
