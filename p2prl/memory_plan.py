@@ -17,6 +17,7 @@ from p2prl.recipe_sections import LearnerSection, ObjectiveSection
 
 WEIGHT_BYTES, OPTIMISER_BYTES, GRADIENT_BYTES = 2, 10, 4
 MAX_LOGITS = 2**24  # at once, in float32
+MAX_SHARING = 10**9  # trained parameters; see `may_share_prompts`
 
 # Bytes of a token in each layer, for each hidden value, query, key or value, and unit of the gated layer. Counted on the CPU.
 SAVED_BYTES = {"float32": (28, 16, 8, 16), "bfloat16": (28, 10.5, 5, 8)}
@@ -49,6 +50,14 @@ def num_trained(shape: Shape, learner: LearnerSection) -> int:
     return shape.num_layers * sum(rank * sum(matrices[name]) for name in learner.lora.targets if name in matrices)
 
 
+def may_share_prompts(learner: LearnerSection, trained: int) -> bool:
+    """Return whether a prompt may be run once for all its answers. The number of GPUs has no say: it changes no result.
+
+    A second gradient then waits for the prompt's backward pass, whole on each GPU. Checkpointed layers keep no cache.
+    """
+    return trained <= MAX_SHARING and not learner.gradient_checkpointing
+
+
 def needs_norms(objective: ObjectiveSection) -> bool:
     """Return whether a built-in objective needs score norms. Asking the objective itself would take torch."""
     baseline = objective.options.get("baseline", objective.baseline)
@@ -79,11 +88,14 @@ def learner_parts(
         weights = weights // num_gpus + WEIGHT_BYTES * (shape.num_outside + 2 * in_layers // shape.num_layers)
     if learner.training == "lora":
         weights += WEIGHT_BYTES * trained
+    activations = num_tokens * lasting + max(0, num_tokens * passing - logits)  # logits come before the layers' turn
+    if num_gpus > 1 and not norms and may_share_prompts(learner, trained):
+        activations = max(activations, GRADIENT_BYTES * trained - logits)  # the second gradient grows as they go
     return Parts(
         weights=weights,
         gradients=GRADIENT_BYTES * trained // num_gpus,
         optimiser=OPTIMISER_BYTES * trained * leads // num_gpus,
-        activations=num_tokens * lasting + max(0, num_tokens * passing - logits),  # logits come before the layers' turn
+        activations=activations,
         logits=logits,
     )
 

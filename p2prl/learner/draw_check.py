@@ -69,7 +69,7 @@ def check_draws(
     with closing(old.visit(masks)) as versions:
         for version in versions:
             drawn = replace(rows, batch=replace(rows.batch, mask=rows.batch.mask & masks[version]))
-            for picked in drawn.micro_batches(recipe.learner.micro_batch_tokens, policy.runs_prompts_once):
+            for picked in drawn.micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts):
                 row, offset = drawn.batch.mask[picked].nonzero(as_tuple=True)
                 at, (low, high, own) = (picked[row], offset), _score(policy, rows, picked, row, offset)
                 odds[at] = _odds(low, high, numbers[at], limits)

@@ -58,7 +58,7 @@ def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Re
         step, groups=tuple(group for group, _ in groups), group_ids=(), ages=tuple(ages for _, ages in groups)
     )
     rows = collate(chosen, recipe.learner.max_age)
-    for picked in rows.micro_batches(recipe.learner.micro_batch_tokens, policy.runs_prompts_once):
+    for picked in rows.micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts):
         batch = rows.batch.split(picked).to(policy.device)
         part = with_ess(part, batch, token_logprobs(policy, rows, batch, picked).logp, objective)
     return driving_ess(part, recipe)

@@ -114,7 +114,9 @@ class Learner:
             with policy.at_work():
                 for step in steps if steps and steps[0].parent == policy.version else ():
                     policy.version = step.parent
-                    apply_part(policy, part_file.merge_files(policy, step, recipe.learner), recipe, step.rho_on)
+                    part = part_file.merge_files(policy, step, recipe.learner, is_repeated=True)
+                    apply_part(policy, part, recipe, step.rho_on)
+                    del part  # its gradient, before the next one is made
         except (part_file.BadParts, BadGroups, OSError) as error:
             notes.append(f"the step from {policy.version} can't be repeated: {error}")
         finally:
@@ -142,9 +144,9 @@ class Learner:
         """Write the part of a lot."""
         rows = self._rows(lot)
         with self._policy.at_work():
-            part = self._whole_gradient(rows)
+            part, sample = self._whole_gradient(rows), part_check.weights_sample(self._policy, lot)
             if self.ranks.number == 0:
-                part_file.write(path, part, lot, self._recipe.learner)
+                part_file.write(path, part, lot, self._recipe.learner, sample)
 
     def _check(self, number: int, lot: StepInput, path: Path, before: DeltaBase | None) -> messages.Reply:
         """Compare another learner's part of a lot with ours. Raises BadParts."""
@@ -207,6 +209,9 @@ class Learner:
     def _store(self, step: StepInput) -> StoredVersion:
         """Write the version's files; of several processes the first does it, with values from all."""
         policy, stored = self._policy, None
+        if policy.ranks.count > 1:  # a failure before the first value would leave the others waiting
+            with policy.ranks.agreeing():
+                self._folders.states.mkdir(mode=0o700, parents=True, exist_ok=True)
         with policy.ranks.agreeing():
             if policy.ranks.number:
                 policy.write_weights(Path())

@@ -66,7 +66,7 @@ def with_base(policy: Policy, rows: Rows, budget: int) -> Rows:
 def all_logprobs(policy: Policy, rows: Rows, budget: int) -> Tensor:
     """Return the log-probs [B, A] of all rows, on the CPU."""
     found = torch.zeros(rows.batch.mask.shape)
-    for picked, counts in policy.ranks.deal(rows.micro_batches(budget, policy.runs_prompts_once)):
+    for picked, counts in policy.ranks.deal(rows.micro_batches(budget, policy.shares_prompts)):
         logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp.cpu()
         found[picked] = logp if counts else 0.0
     return torch.stack(policy.ranks.tell(found)).sum(0)

@@ -63,7 +63,8 @@ class PartHead(Wire, frozen=True):
     """Precedes the gradient in a part's file.
 
     `log_ratios[g]` belongs to the lot's group `g`, as in a `StepReport`. `ess_weights` are the fields of the `EssState` of
-    the weights that the objective used. `sums` are metrics that only the forward pass gives.
+    the weights that the objective used. `sums` are metrics that only the forward pass gives. `weights_sample` shows
+    which weights the learner had: see `part_check.weights_sample`.
     """
 
     parent: Version
@@ -71,6 +72,7 @@ class PartHead(Wire, frozen=True):
     log_ratios: Annotated[tuple[Annotated[tuple[float, ...], Meta(max_length=256)], ...], Meta(max_length=MAX_LOT)]
     ess_weights: tuple[float, float, float, Count]
     sums: Annotated[dict[Name, float], Meta(max_length=48)]
+    weights_sample: Hash = bytes(32)
 
 
 def head_bytes(head: PartHead) -> bytes:

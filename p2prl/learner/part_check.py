@@ -3,13 +3,15 @@
 In: two parts of one lot, both with the entries that are sent. Out: what is wrong with the first; "" when nothing is.
 
 Machines and precisions round differently, so the parts of honest learners are alike, not equal. In bfloat16 a step may move
-the log ratios by less than the limits allow. So some are also compared with those under the version before: `looks_old`.
+the log ratios by less than the limits allow. A learner that lacks the version shows in `weights_sample`, which is
+exact. One that has the version and still computes on the one before shows in `looks_old`, if the step was above rounding.
 """
 
 import math
 
 import msgspec
 import torch
+from blake3 import blake3
 
 from p2prl.learner.collate import collate
 from p2prl.learner.gradient_parts import Part, by_group
@@ -28,11 +30,28 @@ WORST = 6  # times the mean, for one answer: a single false ratio can bring down
 MAX_RHO = 0.1
 PROBED = 2  # groups of a lot that are scored under the version before, too
 NEARER = 2.0  # times
+SAMPLED = 2**20  # weights; a step changes thousands of them
 
 
 def is_wide(learner: LearnerSection) -> bool:
     """Whether all learners compute in float32, from the same bits."""
     return learner.compute == "float32" and learner.training == "full"
+
+
+def weights_sample(policy: Policy, lot: StepInput) -> bytes:
+    """Return a hash over a lot and some of the trained weights. No manifest or other part gives it away.
+
+    Every process of a learner must call it.
+    """
+    ranks, digest = policy.ranks, blake3(b"p2prl weights sample 1\0" + b"".join(lot.group_ids))
+    *begins, length = ranks.begins(policy.trained)
+    stride = length // SAMPLED | 1
+    first = int.from_bytes(digest.digest(8))
+    picked = [
+        ranks.own(value)[(first - begin) % stride :: stride].bfloat16().cpu().view(torch.int16).numpy().tobytes()
+        for value, begin in zip(policy.trained, begins, strict=True)
+    ]
+    return digest.update(b"".join(map(b"".join, zip(*ranks.tell(picked), strict=True)))).digest()
 
 
 def probe(policy: Policy, lot: StepInput, learner: LearnerSection) -> Ratios:

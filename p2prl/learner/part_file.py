@@ -23,7 +23,7 @@ from p2prl.learner import sparse_gradient
 from p2prl.learner.collate import Rows, collate
 from p2prl.learner.gradient_parts import Part, by_group, merge
 from p2prl.learner.lot_messages import PartHead, head_bytes, split_part
-from p2prl.learner.part_check import difference, is_wide
+from p2prl.learner.part_check import difference, is_wide, weights_sample
 from p2prl.learner.policy import Policy
 from p2prl.learner.step_metrics import summary
 from p2prl.objectives.batch import num_segments
@@ -42,8 +42,8 @@ class BadParts(LearnerError):
         self.found = found
 
 
-def write(path: Path, part: Part, lot: StepInput, learner: LearnerSection) -> None:
-    """Write the part of a lot. Raises LearnerError for one that would spoil a step."""
+def write(path: Path, part: Part, lot: StepInput, learner: LearnerSection, sample: bytes) -> None:
+    """Write the part of a lot, with its `weights_sample`. Raises LearnerError for one that would spoil a step."""
     if part.faults:
         raise LearnerError(part.faults[0])
     head = PartHead(
@@ -52,13 +52,17 @@ def write(path: Path, part: Part, lot: StepInput, learner: LearnerSection) -> No
         log_ratios=by_group(part, len(lot.groups)),
         ess_weights=msgspec.structs.astuple(part.ess_weights),
         sums=part.sums,
+        weights_sample=sample,
     )
     gradient = sparse_gradient.encode(part.gradient, learner.part_share, learner.part_bits) if part.gradient else b""
     path.write_bytes(head_bytes(head) + gradient)
 
 
-def merge_files(policy: Policy, step: StepInput, learner: LearnerSection) -> Part:
-    """Return the merged part of `step.parts`. Raises BadParts."""
+def merge_files(policy: Policy, step: StepInput, learner: LearnerSection, *, is_repeated: bool = False) -> Part:
+    """Return the merged part of `step.parts`. Raises BadParts.
+
+    `is_repeated`: the leader has accepted these parts, and the policy may differ from their parent by rounding.
+    """
     gradient, begins = [policy.shards.zeros(value) for value in policy.trained], policy.ranks.begins(policy.trained)
     parts, bad, first = [], dict[int, str](), 0
     for number, file in enumerate(step.parts):
@@ -68,7 +72,8 @@ def merge_files(policy: Policy, step: StepInput, learner: LearnerSection) -> Par
         )
         try:
             rows = collate(lot, learner.max_age, policy.vocab_size)
-            part = _read(Path(file.path), lot, rows, gradient, learner, begins)
+            sample = b"" if is_repeated else weights_sample(policy, lot)
+            part = _read(Path(file.path), lot, rows, gradient, learner, begins, sample)
             parts.append(replace(part, log_ratios=tuple((first + group, value) for group, value in part.log_ratios)))
         except BadRecord as error:
             bad[number] = str(error)
@@ -96,12 +101,20 @@ def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: Learn
 
 
 def _read(
-    path: Path, lot: StepInput, rows: Rows, gradient: list[Tensor], learner: LearnerSection, begins: Sequence[int] = ()
+    path: Path,
+    lot: StepInput,
+    rows: Rows,
+    gradient: list[Tensor],
+    learner: LearnerSection,
+    begins: Sequence[int] = (),
+    sample: bytes = b"",
 ) -> Part:
     """Return a part without its gradient, which is added to `gradient`."""
     head, data = split_part(memoryview(path.read_bytes()))
     if head.parent != lot.parent or head.group_ids != lot.group_ids:
         raise BadRecord("it is of another version or of other groups")
+    if sample and head.weights_sample != sample:
+        raise BadRecord("it was computed with other weights than the version's")
     part = summary(rows)
     _check(head, part, rows)
     if part.num_answers:

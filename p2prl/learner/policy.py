@@ -29,8 +29,8 @@ from p2prl.learner.narrow_layers import checkpoint_layers, load_narrow
 from p2prl.learner.optimiser import EPS, HalfStep, Moments, Optimiser
 from p2prl.learner.ranks import Ranks, SharedOptimiser, put
 from p2prl.learner.shards import Shards
-from p2prl.learner.shared_prompt import continue_prompts, distinct_prompts, distinct_rows
-from p2prl.memory_plan import OPTIMISER_BYTES
+from p2prl.learner.shared_prompt import distinct_prompts, distinct_rows, run_prompts
+from p2prl.memory_plan import OPTIMISER_BYTES, may_share_prompts
 from p2prl.models.load import ROUNDED, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.state import Payload, write_payloads
@@ -68,8 +68,6 @@ class Policy:
         embeddings: Any = module.get_input_embeddings()  # pyright: ignore[reportCallIssue]
         self.vocab_size: int = embeddings.num_embeddings
         self._takes_positions = "logits_to_keep" in inspect.signature(module.forward).parameters
-        # False where each row must be one whole answer, as score norms need, or where layers keep no keys and values.
-        self.shares_prompts = self._takes_positions and not learner.gradient_checkpointing
         if learner.gradient_checkpointing:
             checkpoint_layers(module)
         self.adapters: dict[str, Adapter] = {}
@@ -88,6 +86,8 @@ class Policy:
         self._trained: dict[str, torch.nn.Parameter] = halves or dict(module.named_parameters())
         self._halves = torch.nn.ParameterList(halves.values())  # no part of the module
         self.shards.train(self._trained)
+        # A step with score norms turns it off: each row must be one whole answer there.
+        self.shares_prompts = self._takes_positions and may_share_prompts(learner, self._num_trained)
         if self.ranks.count > 1:
             self._move(torch.device(home))
         self.optimiser = self._new_optimiser()
@@ -115,17 +115,16 @@ class Policy:
         return cls(module, recipe.learner, version, bases=bases, device=device, home=home, ranks=ranks, packs=packs)
 
     @property
-    def runs_prompts_once(self) -> bool:
-        """Not on several GPUs: each would hold the whole gradient between the answers' backward pass and the prompt's."""
-        return self.shares_prompts and self.ranks.count == 1
-
-    @property
     def device(self) -> torch.device:
         return next(iter(self._trained.values())).device
 
     @property
     def shapes(self) -> dict[str, torch.Size]:
         return {name: value.shape for name, value in self._trained.items()}
+
+    @property
+    def _num_trained(self) -> int:
+        return sum(map(math.prod, self.shapes.values()))
 
     @property
     def trained(self) -> tuple[Tensor, ...]:
@@ -169,8 +168,8 @@ class Policy:
         """
         if self.optimiser.num_steps < MIN_REMEMBERED_STEPS:
             return 0.0
-        norm, num_values = math.sqrt(self.optimiser.usual_square()), sum(map(math.prod, self.shapes.values()))
-        return norm if norm > EPS * math.sqrt(num_values) else 0.0
+        norm = math.sqrt(self.optimiser.usual_square())
+        return norm if norm > EPS * math.sqrt(self._num_trained) else 0.0
 
     @contextlib.contextmanager
     def at_work(self) -> Iterator[None]:
@@ -246,13 +245,14 @@ class Policy:
         with self.head.cut(), torch.autocast(ids.device.type, torch.bfloat16) if low else contextlib.nullcontext():
             if not self._takes_positions:
                 return self.module(input_ids=ids[:, :last], use_cache=False).logits[rows, positions - 1]
-            shared = distinct_prompts(ids[:, :last], first - 1) if self.runs_prompts_once else None
-            if shared is not None:
-                states = continue_prompts(self.module, *shared, ids[:, first - 1 : last])
-            else:
-                wanted = torch.arange(first - 1, last, device=ids.device)
-                states = self.module(input_ids=ids[:, :last], use_cache=False, logits_to_keep=wanted).logits
-        return states[rows, positions - first]
+            shared = distinct_prompts(ids[:, :last], first - 1) if self.shares_prompts else None
+            cache, zero, begin = None, 0, first - 1 if shared else 0
+            if self.shares_prompts and any(self.ranks.tell(bool(shared))):  # all processes run equally many passes
+                cache, zero = run_prompts(self.module, *(shared or (ids[:1, :1], rows[:1] * 0)))
+            past = {"past_key_values": cache, "use_cache": True} if shared else {"use_cache": False}
+            wanted = torch.arange(first - 1, last, device=ids.device) - begin
+            states = self.module(input_ids=ids[:, begin:last], logits_to_keep=wanted, **past).logits
+        return (states + zero if self.ranks.count > 1 else states)[rows, positions - first]
 
     def zero_gradient(self) -> None:
         self.shards.zero_gradient()

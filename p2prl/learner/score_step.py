@@ -1,11 +1,12 @@
 """The gradient of an objective that needs score norms before it can weigh its answers (VCPO's baseline).
 
-In: a batch of whole groups, a function that runs some of its rows. Out: log-probs, loss and metrics; the loss's gradient
-is added to `.grad` of the policy's parameters.
+In: a batch of whole groups, a function that runs some of its rows. Out: log-probs, loss and metrics; the loss's gradient,
+partly in `.grad` of the policy's parameters and partly as passes that are still to run.
 
 The loss is computed on log-probs cut from the model. Where its gradient there is one number for each answer, the weight
 of the answer's score, `ScorePass.gradient` takes that. Otherwise an ordinary pass follows. A group too large for one
-pass gets its norms piece by piece, and then an ordinary pass for each piece but the one that is still there.
+pass gets its norms piece by piece, and then an ordinary pass for each piece but the one that is still there. The caller
+runs the ordinary passes after all batches, so that gradients are added in one order on any number of GPUs.
 
 Invariant: the gradient is that of the objective itself with the exact norms, whatever the pieces.
 """
@@ -22,6 +23,7 @@ from p2prl.objectives.batch import Batch
 from p2prl.objectives.objective import Loss
 
 Run = Callable[[Tensor], TokenLogprobs]  # of rows of the batch (long [N]), with a graph
+Pass = tuple[Tensor, Tensor]  # rows (long [N]), and the loss's gradient at their log-probs [N, A]
 
 
 def scored_step(
@@ -31,7 +33,7 @@ def scored_step(
     sizes: Sequence[int],
     loss_of: Callable[[Batch, Tensor], Loss],
     counts: bool = True,
-) -> tuple[TokenLogprobs, Loss]:
+) -> tuple[TokenLogprobs, Loss, list[Pass]]:
     """`sizes`: how many rows of the batch are run at a time; they add up to all. `counts`: else the gradient is 0."""
     ranks, pieces = norms.shards.ranks, torch.arange(len(batch.reward)).split(list(sizes))
     idle = [pieces[-1][:1]] * (max(ranks.tell(len(pieces))) - len(pieces))  # while other processes have more pieces
@@ -56,10 +58,8 @@ def scored_step(
         (loss * counts).backward()
     assert leaf.grad is not None and done is not None
     weight = leaf.grad.sum(1) / batch.length
-    is_per_answer = all(ranks.tell(torch.allclose(leaf.grad, weight[:, None] * batch.mask, rtol=1e-4, atol=0.0)))
-    if is_per_answer:
-        done.gradient(weight[pieces[0]])
-    done = None
-    for rows, factor in (*((each, 1) for each in pieces[is_per_answer:]), *((each, 0) for each in idle)):
-        (run(rows).logp * leaf.grad[rows] * factor).sum().backward()
-    return TokenLogprobs(logp, entropy), (loss.detach(), metrics)
+    is_per_answer = torch.allclose(leaf.grad, weight[:, None] * batch.mask, rtol=1e-4, atol=0.0)
+    if any(ranks.tell(is_per_answer and counts)):
+        done.gradient(weight[pieces[0]] * is_per_answer)
+    left = [(rows, leaf.grad[rows].cpu()) for rows in pieces[is_per_answer:] if counts]
+    return TokenLogprobs(logp, entropy), (loss.detach(), metrics), left

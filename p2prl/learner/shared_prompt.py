@@ -1,6 +1,6 @@
 """Run a prompt once for all of its answers, and equal answers once.
 
-In: a causal language model of transformers, token ids of prompts with their answers. Out: logits at the answers.
+In: a causal language model of transformers, token ids of prompts with their answers. Out: the prompts' keys and values.
 
 Invariant: values and gradients are those of one plain pass over whole rows, up to rounding: under causal attention a
 prompt's keys and values don't depend on what follows, and the gradients of all its answers add up in them.
@@ -53,12 +53,15 @@ def distinct_prompts(ids: Tensor, num_columns: int) -> tuple[Tensor, Tensor] | N
     return (distinct, number) if saved >= _MIN_SAVING * ids.numel() else None
 
 
-def continue_prompts(module: torch.nn.Module, distinct: Tensor, number: Tensor, rest: Tensor) -> Tensor:
-    """Return logits [B, R, V] of `rest` [B, R], each row after its prompt."""
+def run_prompts(module: torch.nn.Module, distinct: Tensor, number: Tensor) -> tuple[Any, Tensor]:
+    """Return a cache with the keys and values of each row's prompt, and a 0 that depends on the pass's result.
+
+    With the 0 in a loss, the backward pass enters each layer by its output, which is where FSDP gathers its weights.
+    """
     from transformers import DynamicCache  # only a learner process has transformers
 
     model: Any = module
     cache = DynamicCache(config=model.config)
-    model(input_ids=distinct, past_key_values=cache, use_cache=True, logits_to_keep=1)
+    result = model(input_ids=distinct, past_key_values=cache, use_cache=True, logits_to_keep=number[:1] * 0).logits
     cache.batch_select_indices(number)
-    return model(input_ids=rest, past_key_values=cache, use_cache=True).logits
+    return cache, result[:0].sum()

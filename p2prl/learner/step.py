@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -22,7 +23,7 @@ from p2prl.learner.objective_options import recipe_objective
 from p2prl.learner.pass_size import long_enough_for
 from p2prl.learner.policy import Policy
 from p2prl.learner.score_norms import ScoreNorms
-from p2prl.learner.score_step import scored_step
+from p2prl.learner.score_step import Pass, scored_step
 from p2prl.learner.step_metrics import driving_ess, step_metrics, summary, with_sums
 from p2prl.learner.step_size import gradient_factor, remaining_share, thinned_factor, unsolved_share
 from p2prl.objectives.batch import Batch
@@ -74,10 +75,11 @@ def _with_gradient(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_
     if norms:
         batches = rows.group_batches(budget, long_enough_for(policy.module, policy.device.type))
     else:
-        batches = [[picked] for picked in rows.micro_batches(budget, policy.runs_prompts_once)]
+        batches = [[picked] for picked in rows.micro_batches(budget, policy.shares_prompts)]
     shares_prompts = policy.shares_prompts
     policy.shares_prompts = shares_prompts and norms is None
     policy.zero_gradient()
+    left: list[Pass] = []
     try:
         for pieces, counts in policy.ranks.deal(batches):
             picked = torch.cat(pieces)
@@ -92,10 +94,14 @@ def _with_gradient(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_
                 def run(chosen: Tensor, batch: Batch = batch, picked: Tensor = picked) -> TokenLogprobs:
                     return token_logprobs(policy, rows, batch.split(chosen), picked[chosen])
 
-                tokens, loss = scored_step(norms, run, batch, [len(piece) for piece in pieces], loss_of, counts)
+                tokens, loss, own = scored_step(norms, run, batch, [len(piece) for piece in pieces], loss_of, counts)
+                left += chain(*policy.ranks.tell([(picked[chosen], back) for chosen, back in own]))
             with policy.ranks.agreeing():
                 found = with_sums(Part(), batch, tokens, loss, objective)
             part = merge([part, *policy.ranks.tell(found if counts else Part())])
+        for (picked, back), counts in policy.ranks.deal(left):
+            logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp
+            logp.backward(back.to(policy.device) * counts)
         return replace(part, gradient=policy.take_gradient())
     finally:
         policy.shares_prompts = shares_prompts
@@ -131,7 +137,7 @@ def _skips_equal(objective: Objective, recipe: Recipe) -> bool:
 def _measure_equal(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_of: LossOf) -> tuple[Part, Rows]:
     """Measure the groups whose rewards are all equal, and return the rows of the others, which have a gradient."""
     equal, objective = rows.batch.group_spread == 0, recipe_objective(recipe)
-    passes = rows.only(equal).micro_batches(recipe.learner.micro_batch_tokens, policy.runs_prompts_once)
+    passes = rows.only(equal).micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts)
     for picked, counts in policy.ranks.deal(passes):
         batch = rows.batch.split(picked).to(policy.device)
         tokens = token_logprobs(policy, rows, batch, picked)

@@ -10,7 +10,7 @@ two machines do that follow one recipe. Lots are small, the hardest case, and on
 
 "looks old" compares with the version before. The liar's part is in bfloat16 there. The worst case for an honest member is a
 step that moves the log ratios less than rounding does: for "tiny step", the leader's move in float32 is taken out of
-its two results in bfloat16, and the member computes in float32.
+its two results in bfloat16, and the member computes in float32. "sample" compares samples of the weights.
 """
 
 import itertools
@@ -20,10 +20,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 
+import msgspec
 import torch
 
 from p2prl.learner.gradient_parts import Part, by_group
-from p2prl.learner.part_check import difference, looks_old, probe
+from p2prl.learner.part_check import difference, looks_old, probe, weights_sample
 from p2prl.learner.policy import Policy
 from p2prl.learner.sparse_gradient import thin
 from p2prl.learner.step import apply_part
@@ -94,6 +95,9 @@ def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[s
             older = (probe(each, step_of(each, lot), recipe.learner) for each in (old, liar))
             for name, is_old in old_looks(by_group(mine, size), by_group(theirs, size), *older):
                 failed[f"{name} looks old"].append(is_old)
+            step = msgspec.structs.replace(step_of(leader, lot), group_ids=(number.to_bytes(32),))
+            for name, policy in (("honest", member), ("old parent", liar)):
+                failed[f"{name}, sample"].append(weights_sample(policy, step) != weights_sample(leader, step))
             failed["honest, float32"].append(bool(difference(part_of(leader, lot, small), mine, True)))
             if number % LIES_EVERY == 1:
                 for name, lie in lies(mine, part_of(leader, lot[: max(1, size // 2)]), part_of(old, lot), last):

@@ -19,6 +19,7 @@ from p2prl.learner.collate import collate
 from p2prl.learner.committee import lot_of
 from p2prl.learner.gradient_parts import Part
 from p2prl.learner.learner import Learner
+from p2prl.learner.part_check import weights_sample
 from p2prl.learner.policy import Policy
 from p2prl.learner.step import apply_part, compute_part
 from p2prl.learner.version_files import Folders
@@ -95,6 +96,7 @@ def _with_parts(policy: Policy, step: StepInput, recipe: Recipe, folder: Path) -
             gradient(policy, lot, recipe),
             lot,
             recipe.learner,
+            weights_sample(policy, lot),
         )
         files.append(PartFile(str(path), len(lot.groups)))
     return msgspec.structs.replace(step, parts=tuple(files))

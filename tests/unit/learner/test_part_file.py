@@ -20,6 +20,7 @@ from p2prl.learner.collate import collate
 from p2prl.learner.gradient_parts import Part, by_group, merge
 from p2prl.learner.learner import Learner, reply_to
 from p2prl.learner.lot_messages import PartHead
+from p2prl.learner.part_check import weights_sample
 from p2prl.learner.policy import Policy
 from p2prl.learner.step import apply_part, compute_part
 from p2prl.learner.version_files import Folders
@@ -132,7 +133,7 @@ def test_a_thinned_step_of_all_weights_has_a_higher_rate(
     policy = Policy.load(recipe, tmp_path / "models")
     step = tools.make_step(policy, 2, 1)
     alone = compute_part(policy, collate(step, 8), recipe)
-    part_file.write(path := tmp_path / "part", alone, step, recipe.learner)
+    part_file.write(path := tmp_path / "part", alone, step, recipe.learner, weights_sample(policy, step))
     shared = msgspec.structs.replace(step, parts=(PartFile(str(path), 2),))
     merged = part_file.merge_files(policy, shared, recipe.learner)
     one, thinned = (apply_part(policy, part, recipe, 1.0).metrics["lr"] for part in (alone, merged))
@@ -206,7 +207,7 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
     lot, path = tools.make_step(policy, 6, 1), tmp_path / "part"
 
     def passes(part: Part) -> bool:
-        part_file.write(path, part, lot, recipe.learner)
+        part_file.write(path, part, lot, recipe.learner, weights_sample(policy, lot))
         reply = reply_to(learner, messages.Check(5, lot, str(path)))
         assert isinstance(reply, messages.BadParts) or reply == messages.Checked(5, by_group(honest, 6))
         return isinstance(reply, messages.Checked)
@@ -236,10 +237,30 @@ def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(to
     lot, masters = msgspec.structs.replace(lot, parent=policy.version), policy.masters
     before = DeltaBase(first.report.version, first.report.path)
     for part, is_old in ((old, True), (compute_part(policy, collate(lot, 8), recipe), False)):
-        part_file.write(tmp_path / "part", part, lot, recipe.learner)
+        part_file.write(tmp_path / "part", part, lot, recipe.learner, weights_sample(policy, lot))
         reply = reply_to(learner, messages.Check(3, lot, str(tmp_path / "part"), before))
         assert isinstance(reply, messages.Checked) and reply.looks_old == is_old
     assert all(torch.equal(master, masters[key]) for key, master in policy.masters.items())
+
+
+@pytest.mark.parametrize("name", ["addition", "addition-lora"])
+def test_a_member_without_the_version_is_found_by_its_first_part_however_small_the_step(tools, tmp_path, name) -> None:
+    recipe = recipe_with(find(name)[0], learner={"compute": "bfloat16", "learning_rate": 1e-7})
+    policy, old = (Policy.load(recipe, tmp_path / "models") for _ in range(2))
+    leader, member = (Learner(recipe, each, Folders(tmp_path, tmp_path), tmp_path / "kept") for each in (policy, old))
+    first = reply_to(leader, messages.Train(1, tools.make_step(policy, 4, 1)))
+    assert isinstance(first, messages.Trained)
+    lot, path = tools.make_step(policy, 3, 2), str(tmp_path / "part")
+    step = msgspec.structs.replace(lot, parts=(PartFile(path, 3),))
+    before, old.version = old.version, policy.version
+    reply_to(member, messages.Compute(2, lot, path))
+    assert isinstance(reply_to(leader, messages.Check(3, lot, path)), messages.Checked), "within rounding"
+    wrong = {0: "it was computed with other weights than the version's"}
+    assert reply_to(leader, messages.Train(4, step)) == messages.BadParts(4, wrong)
+    old.version = before
+    reply_to(member, messages.Follow(5, first.report.path, policy.version))
+    reply_to(member, messages.Compute(6, lot, path))
+    assert isinstance(reply_to(leader, messages.Train(7, step)), messages.Trained)
 
 
 def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learner, recipe, tools, tmp_path) -> None:

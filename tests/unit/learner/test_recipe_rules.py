@@ -7,6 +7,7 @@ import torch
 from p2prl.learner import part_file
 from p2prl.learner.collate import collate
 from p2prl.learner.logprobs import all_logprobs, with_base
+from p2prl.learner.part_check import weights_sample
 from p2prl.learner.policy import Policy
 from p2prl.learner.step import apply_part, compute_part
 from p2prl.recipe import find
@@ -46,7 +47,13 @@ def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypa
     monkeypatch.setattr("p2prl.objectives.batch.SEGMENT_TOKENS", 2)
     recipe, step = recipe_with(recipe, objective={"step_size": "segments"}), tools.make_step(policy, 8, 1)
     train(policy, recipe, step)
-    part_file.write(tmp_path / "part", compute_part(policy, collate(step, 64), recipe), step, recipe.learner)
+    part_file.write(
+        tmp_path / "part",
+        compute_part(policy, collate(step, 64), recipe),
+        step,
+        recipe.learner,
+        weights_sample(policy, step),
+    )
     shared = msgspec.structs.replace(step, parts=(PartFile(str(tmp_path / "part"), 8),))
     part = part_file.merge_files(policy, shared, recipe.learner)
     assert part.ess_weights.n > part.num_answers

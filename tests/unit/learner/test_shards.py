@@ -1,5 +1,6 @@
 """Three processes, whose parts of each tensor are uneven, answer every kind of request as one process does."""
 
+from itertools import chain
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -8,8 +9,9 @@ import msgspec
 import pytest
 import torch
 
+from p2prl.codec import content_hash
 from p2prl.errors import BatchError
-from p2prl.learner import messages, score_norms, step
+from p2prl.learner import messages, score_norms, shared_prompt, step
 from p2prl.learner.learner import Learner, reply_to
 from p2prl.learner.optimiser import HalfStep
 from p2prl.learner.pass_size import PassSize
@@ -45,10 +47,12 @@ def learner_of(ranks: Ranks, folder: Path, objective: dict, learner: dict) -> tu
     return Learner(recipe, policy, Folders(folder, folder), folder / "checkpoints", pass_tokens=52), policy
 
 
-def step_for(policy: Policy, sizes: tuple[int, ...] = (4,) * 5) -> StepInput:
+def step_for(policy: Policy, sizes: tuple[int, ...] = (4,) * 5, prompt_length: int = 8) -> StepInput:
     """Return groups of random tokens, with log-probs near the policy's."""
     source = torch.Generator().manual_seed(policy.version.step)
-    prompts, answers = (torch.randint(0, 12, size, generator=source) for size in ((5, 8), (5, max(sizes), 5)))
+    prompts, answers = (
+        torch.randint(0, 12, size, generator=source) for size in ((5, prompt_length), (5, max(sizes), 5))
+    )
     made = step_run.step_of(policy, prompts, answers, torch.zeros(answers.shape))
     rows = step_run.collate(made, 64)
     with torch.no_grad():
@@ -88,13 +92,36 @@ def other_requests(ranks: Ranks, folder: Path) -> dict[str, Any]:
     return {"part": path.read_bytes(), "followed": followed, "audited": audited, "last": third.version}
 
 
-def cut_groups(ranks: Ranks, folder: Path) -> list[float]:
-    """Return the norm of a gradient whose groups have 1 to 3 pieces; also with a backward pass for each answer."""
-    learner, policy = learner_of(ranks, folder, NORMS, {})
-    found = [train(learner, step_for(policy, (4, 10, 3, 7, 4))).metrics["grad_norm"]]
-    learner, policy = learner_of(ranks, folder, NORMS, {})
+def bits(ranks: Ranks, folder: Path, objective: dict, changes: dict, *shape: Any) -> bytes:
+    """Return a hash of Adam's mean after a step, which has every bit of the gradient; a version has only 16."""
+    learner, policy = learner_of(ranks, folder, objective, changes)
+    train(learner, step_for(policy, *shape))
+    means = [state["exp_avg"] for state in policy.optimiser.moments.values()]
+    assert ranks.number or any(mean.any() for mean in means)
+    return ranks.of_first(b"" if ranks.number else content_hash(b"".join(mean.numpy().tobytes() for mean in means)))
+
+
+def cut_groups(ranks: Ranks, folder: Path) -> list[bytes]:
+    """Train on groups of 1 to 3 pieces: plainly, with a penalty on some, and with a backward pass for each answer."""
+    sizes = (4, 10, 3, 7, 4)
+    found = [bits(ranks, folder, NORMS | penalty, {}, sizes) for penalty in ({}, {"entropy_floor": 0.5})]
     with patch.object(score_norms, "find_rule", lambda _: None), pytest.warns(score_norms.ScoreNormWarning):
-        return [*found, train(learner, step_for(policy, (4, 10, 3, 7, 4))).metrics["grad_norm"]]
+        return [*found, bits(ranks, folder, NORMS, {}, sizes)]
+
+
+def long_prompts(ranks: Ranks, folder: Path) -> list[bytes]:
+    """Train on prompts of 24 tokens, which some passes of a round run once for several answers, and others don't."""
+    shared: list[bool] = []
+
+    def noted(*given: Any) -> Any:
+        shared.append((found := shared_prompt.distinct_prompts(*given)) is not None)
+        return found
+
+    with patch("p2prl.learner.policy.distinct_prompts", noted):
+        kinds = {}, {"compute": "bfloat16"}, {"training": "lora"}, {"training": "lora", "compute": "bfloat16"}
+        found = [bits(ranks, folder, {}, changes, (4, 2, 5, 3, 4), 24) for changes in kinds]
+    assert {*chain(*ranks.tell(shared))} == {False, True}
+    return found
 
 
 def failures(ranks: Ranks, folder: Path) -> list[Any]:
@@ -115,7 +142,7 @@ def everything(ranks: Ranks, folder: Path) -> dict[str, Any]:
         reports = [train(learner, step_for(policy)) for _ in range(2)]
         assert reports[0].version.hash != reports[1].version.hash and reports[1].metrics["grad_norm"] > 0
         found[name] = [(each.version, each.log_ratios, each.metrics["loss"]) for each in reports]
-    for work in (other_requests, cut_groups, failures):
+    for work in (other_requests, cut_groups, long_prompts, failures):
         found[work.__name__] = work(ranks, folder / work.__name__)
     learner, policy = learner_of(ranks, folder / "memory", {}, {})
     found["held"] = sum(held(value).numel() for value in policy.trained)
@@ -129,10 +156,9 @@ def everything(ranks: Ranks, folder: Path) -> dict[str, Any]:
 def test_three_processes_answer_as_one_does(tmp_path: Path) -> None:
     torch.set_num_threads(1)
     expected = everything(Ranks(), tmp_path / "one")
-    size, norms = expected.pop("held"), expected.pop("cut_groups")
+    size = expected.pop("held")
     assert expected["failures"][0] is messages.Untrainable and "not finite" in expected["failures"][1][1][0]
     for found in run_ranks(everything, 3, tmp_path):
         assert found.pop("held") < 0.35 * size
-        assert found.pop("cut_groups") == pytest.approx(norms, rel=1e-6)  # their pieces are added in another order
         assert [name for name in expected if found[name] != expected[name]] == []
     assert PassSize(tmp_path / "memory" / "checkpoints", "cpu", 256).tokens == 128
