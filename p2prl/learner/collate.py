@@ -116,6 +116,7 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
         behavior_logp=torch.from_numpy(behavior),
         reward=torch.tensor([trajectory.reward for _, _, trajectory in rows], dtype=torch.float32),
         age=torch.from_numpy(age),
+        step=step.parent.step,
     )
     return Rows(
         ids=torch.from_numpy(ids),

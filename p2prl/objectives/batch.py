@@ -45,6 +45,7 @@ class Batch:
     tail_moment: Tensor | None = None  # float [B, T], `tail_moments` of prox_logp; None without it
     base_logp: Tensor | None = None  # float [B, T], under version 0
     entropy: Tensor | None = None  # float [B, T], of the policy at each token, without gradient
+    step: int = 0  # of the version that is trained further
 
     @property
     def live(self) -> Tensor:

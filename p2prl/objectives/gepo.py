@@ -27,14 +27,16 @@ from p2prl.objectives.vcpo import min_variance_advantage
 LOG_WEIGHT_LIMIT = 20.0
 
 
-def log_weight(batch: Batch, logp: Tensor, near: float = 0.0, near_age: int | None = None) -> Tensor:
+def log_weight(
+    batch: Batch, logp: Tensor, near: float = 0.0, near_age: int | None = None, near_from: int = 0
+) -> Tensor:
     """log w_i = clamp(lp_i - logE_g, +-20), [B], of a prepared batch; lp is the mean of the answer's log-probs.
 
     With `near`, an answer whose `drift` is below it has lq_i in place of logE_g: the ratio to its own sampler. With
-    `near_age`, none of its tokens may be older than so many versions either.
+    `near_age`, none of its tokens may be older than so many versions either. Before the version `near_from` no answer is near.
     """
     scale = batch.log_expectation
-    if near:
+    if near and batch.step >= near_from:
         sampled = within_answer(batch, torch.where(batch.mask, batch.behavior_logp, 0.0))
         is_near = drift(batch, logp.detach()) < near
         if near_age is not None:
@@ -72,7 +74,7 @@ def is_clipped(batch: Batch, weight: Tensor, clip: float | None, age_band: bool 
 
 
 def used_log_weights(batch: Batch, logp: Tensor, options: Options) -> Tensor:
-    log_weights = log_weight(batch, logp, options["near"], options["near_age"])
+    log_weights = log_weight(batch, logp, options["near"], options["near_age"], options["near_from"])
     clipped = is_clipped(batch, log_weights.exp(), options["clip"], options["age_band"])
     return torch.where(clipped, -torch.inf, log_weights)[batch.live]
 
@@ -98,6 +100,7 @@ def gepo(
     age_band: bool = False,
     near: float = 0.0,
     near_age: int | None = None,
+    near_from: int = 0,
     kl: float = 0.0,
 ) -> Loss:
     """(1/B) sum_i (kl k_i - min(w_i A_i, clip(w_i, 1 - eps, 1 + eps) A_i)), A = R - group mean, eps = clip.
@@ -107,11 +110,12 @@ def gepo(
     HeteroRL, arXiv 2508.17850, with one expectation a prompt group (its code mixes prompts of a shuffled micro-batch).
 
     `near` is the authors' gepo+: w_i = exp(lp_i - lq_i) where k_i < near, so that a fresh answer weighs 1 and is never
-    clipped. They use 0.002; 0.02 leaves room for an engine in bf16. `near_age` is ours: answers that are older
-    than so many versions keep GEPO's weight. `kl`: their penalty, 0.005; k_i: see `drift`.
+    clipped. They use 0.002; 0.02 leaves room for an engine in bf16. `near_age` and `near_from` are ours: answers that are
+    older than so many versions keep GEPO's weight, as do all in so many first steps, where none can be old yet.
+    `kl`: their penalty, 0.005; k_i: see `drift`.
     """
     require_positive(clip=clip, near=near or None, near_age=near_age or None, kl=kl or None)
-    weight = torch.exp(log_weight(batch, logp, near, near_age))
+    weight = torch.exp(log_weight(batch, logp, near, near_age, near_from))
     low, high = band(batch, clip, age_band)
     bounded = torch.minimum(torch.maximum(weight, low), high)
     loss = -answer_mean(batch, torch.minimum(weight * batch.advantage, bounded * batch.advantage))
@@ -137,13 +141,14 @@ def gepo_vcpo(
     baseline_over: str = "live",
     near: float = 0.0,
     near_age: int | None = None,
+    near_from: int = 0,
     kl: float = 0.0,
 ) -> Loss:
     """(1/B) sum_i (kl k_i - live_i w_i (R_i - b_g)), gradient through w_i and k_i (see `gepo`); the swarm's default.
 
     live_i: not clipped on the side of R_i - mean_g R; b_g by `baseline`: the plain `mean`, or `min_variance` with
     omega_i = live_i w_i (see `vcpo`), which is the plain mean where score norms are not known. logp [B, T]; the
-    rest [B]. `age_band`: A-3PO's band of the answer's age instead of 1 -+ clip. `near`, `near_age`, `kl`: see `gepo`.
+    rest [B]. `age_band`: A-3PO's band of the answer's age instead of 1 -+ clip. `near` and `kl`: see `gepo`.
 
     Of stale data the clip takes mostly the wrong answers; what lives in the group then has one reward, b_g equals it, and
     the gradient is 0. `baseline_over="all"` sets omega_i = w_i: the baseline of the whole group, which keeps it.
@@ -151,7 +156,7 @@ def gepo_vcpo(
     require_positive(clip=clip, near=near or None, near_age=near_age or None, kl=kl or None)
     require_one_of(("mean", "min_variance"), baseline=baseline)
     require_one_of(("live", "all"), baseline_over=baseline_over)
-    weight = torch.exp(log_weight(batch, logp, near, near_age))
+    weight = torch.exp(log_weight(batch, logp, near, near_age, near_from))
     held = weight.detach()
     clipped = is_clipped(batch, held, clip, age_band)
     advantage = batch.advantage
