@@ -33,7 +33,7 @@ def log_weight(
     """log w_i = clamp(lp_i - logE_g, +-20), [B], of a prepared batch; lp is the mean of the answer's log-probs.
 
     With `near`, an answer whose `drift` is below it has lq_i in place of logE_g: the ratio to its own sampler. With
-    `near_age`, none of its tokens may be older than so many versions either. Before the version `near_from` no answer is near.
+    `near_age`, none of its tokens may be older than so many versions either. None is near before version `near_from`.
     """
     scale = batch.log_expectation
     if near and batch.step >= near_from:
