@@ -259,14 +259,14 @@ class Groups:
 
     def _head_moved(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
         """Mark the groups of the head's new versions as trained; groups of an abandoned branch wait again."""
-        if returned:
+        if returned := self._table.whole_ids(returned):
             self._table.unmark_trained(returned)
             self._queue.reopen(returned)
             for row in filter(None, map(self._table.get, returned)):
                 if row.state in ("own", "admitted"):
                     self._queue.own(row.maker, row.header, self._here.now())
             self.announce_at = 0.0
-        self._table.mark_trained(trained, self._here.unix())
+        self._table.mark_trained(trained := self._table.whole_ids(trained), self._here.unix())
         self._queue.forget(trained)
 
     def sample(self, order: str, step: int | None, maker: str, limit: int) -> list[StoredGroup]:

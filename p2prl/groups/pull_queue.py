@@ -25,8 +25,8 @@ import msgspec
 
 from p2prl.groups.tellers import Judge, Owner, Shares, Tellers
 from p2prl.records import Announcement, GroupHeader
+from p2prl.versions.small_manifests import PREFIX_BYTES, short_id
 
-PREFIX_BYTES = 8  # of an id in a digest: two of a million ids collide with a chance of 3e-8
 MAX_SEEN, MAX_EXPIRED = 2048, 512  # groups in one call of `to_pull` and `expire`; the others follow in the next ones
 
 
@@ -197,6 +197,7 @@ class PullQueue:
         """Count these groups as new when they are announced again."""
         for group_id in group_ids:
             self._done.pop(group_id, None)
+            self._done.pop(short_id(group_id), None)
 
     def expire(self, now: float, max_age_s: float, min_step: int = 0) -> tuple[bytes, ...]:
         """Forget groups that were announced over `max_age_s` ago or drawn before version step `min_step`."""
@@ -228,7 +229,7 @@ class PullQueue:
             if entry is not None:
                 self._another_source(entry, header, source, now)
                 continue
-            if header.id in self._done:
+            if header.id in self._done or short_id(header.id) in self._done:
                 continue
             entry = _Entry(header, maker, source, now)
             entry.sources.setdefault(source, 0)

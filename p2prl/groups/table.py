@@ -17,6 +17,7 @@ import msgspec
 
 from p2prl.database import Database
 from p2prl.records import Group, GroupHeader, Version
+from p2prl.versions.small_manifests import is_short, short_id, span_of
 
 RESERVED = 64  # counters reserved by one write to the disk
 SAMPLE = 64
@@ -81,7 +82,7 @@ class GroupTable:
         """Save a group; does nothing when it is here already."""
         version, own = group.versions[0], state == "own"
         with self._db.transaction():
-            trained = len(self._db.run("SELECT 1 FROM trained WHERE id = ?", (header.id,)))
+            trained = len(self._db.run("SELECT 1 FROM trained WHERE id IN (?, ?)", (header.id, short_id(header.id))))
             values = (
                 header.id, group.maker, group.counter, version.term, version.step, version.hash, own, state, "",
                 header.reward_mean, header.num_answers, group.made_at, now, len(sealed), trained, sealed, self._swarm,
@@ -119,16 +120,21 @@ class GroupTable:
         """Return groups to their earlier state, after a rollback."""
         rows = [(group_id,) for group_id in group_ids]
         with self._db.transaction():
-            self._db.run_each("DELETE FROM trained WHERE id = ?", rows)
+            self._db.run_each("DELETE FROM trained WHERE id IN (?, ?)", [(each, short_id(each)) for (each,) in rows])
             self._db.run_each("UPDATE groups SET trained = 0 WHERE id = ?", rows)
         self._look_at([group_id for (group_id,) in rows])
 
     def knows(self, group_id: bytes) -> bool:
-        """Whether the group is here, or was trained on."""
-        sql = (
-            "SELECT 1 WHERE EXISTS (SELECT 1 FROM groups WHERE id = ?1) OR EXISTS (SELECT 1 FROM trained WHERE id = ?1)"
-        )
-        return bool(self._db.run(sql, (group_id,)))
+        """Whether a group with this short id is here, or was trained on."""
+        found = (f"EXISTS (SELECT 1 FROM {table} WHERE id BETWEEN ?1 AND ?2)" for table in ("groups", "trained"))
+        return bool(self._db.run(f"SELECT 1 WHERE {' OR '.join(found)}", span_of(group_id)))
+
+    def whole_ids(self, listed: Iterable[bytes]) -> list[bytes]:
+        """Return the ids that manifests list, with whole ids for the short ones of groups that are here."""
+        sql = "SELECT id FROM groups WHERE id BETWEEN ? AND ?"
+        return [
+            name for each in listed for (name,) in (is_short(each) and self._db.run(sql, span_of(each))) or [(each,)]
+        ]
 
     def at_counter(self, maker: str, counter: int) -> bytes | None:
         """Return the id of the maker's group with this counter. Refused groups don't count."""

@@ -11,6 +11,7 @@ allowance never falls to 0: a swarm in which nobody draws begins again.
 """
 
 import math
+from collections import deque
 from collections.abc import Iterable
 from statistics import fmean
 from typing import NamedTuple, Self
@@ -19,9 +20,10 @@ import msgspec
 
 from p2prl.peers.limits import NEW_PARTS
 from p2prl.recipe_sections import LearnerSection
-from p2prl.records import Lease
+from p2prl.records import Lease, Manifest
 
 THOUSANDTHS = 1000  # in a lease
+METRICS = "allowance", "new_allowance"  # in a manifest
 IN_FLIGHT = 3  # steps' worth of groups at first: in the step, ready for the next one, being drawn
 SPARE = 1 / 30  # of a step for each version of max_age: of the groups that are passed over, few then grow too old
 TREND = 0.5
@@ -41,6 +43,17 @@ class Allowance(NamedTuple):
     def of(cls, lease: Lease) -> Self:
         """Read a lease. One without allowances, as leaders of older releases send, sets no limit."""
         return cls(*(each / THOUSANDTHS or math.inf for each in (lease.allowance, lease.new_allowance)))
+
+    @classmethod
+    def since(cls, lease: Lease | None, head: Manifest | None) -> Self | None:
+        """Read a manifest that the leader made after its lease. Most nodes hear few leases, but get every manifest."""
+        if lease is None or head is None or head.learner != lease.leader or head.version <= lease.head:
+            return None
+        found = [head.metrics.get(name, 0.0) for name in METRICS]
+        return cls(*found) if all(each > 0 for each in found) else None
+
+    def in_metrics(self) -> dict[str, float]:
+        return dict(zip(METRICS, (each / THOUSANDTHS for each in self.in_lease()), strict=True))
 
     def in_lease(self) -> tuple[int, int]:
         proven, new = (max(1, round(each * THOUSANDTHS)) if math.isfinite(each) else 0 for each in self)
@@ -104,6 +117,7 @@ class Demand:
         self._before = Allowance(0.0, 0.0)
         self._expired = set[bytes]()
         self._waits_since: float | None = None
+        self._told = deque[Allowance](maxlen=1 + learner.max_age)  # under the last versions, the newest first
 
     def free(self, num_proven: int, num_new: int) -> None:
         """Take the numbers of groups that a step may use. Only the first call after a step counts, before any waiting."""
@@ -139,7 +153,10 @@ class Demand:
         supply, self._expired = Found(found.proven, last.proven, wanted, age, waited, len(self._expired)), set()
         proven = after_step(before.proven, supply, learner.max_age)
         new = after_step(before.new, Found(found.new, last.new, wanted / NEW_PARTS, age, waited), learner.max_age)
-        least = 1 / THOUSANDTHS
+        # Groups are missing because of the allowance under which they were drawn: a rise since then is still on its way.
+        self._told.appendleft(before)
+        then, least = self._told[min(round(age), len(self._told) - 1)], 1 / THOUSANDTHS
+        proven = min(proven, max(before.proven, (1 + MAX_CHANGE) * then.proven))
         proven = max(least, min(proven, learner.max_in_flight))
         return Allowance(proven, max(least, min(new, proven)))
 

@@ -12,11 +12,12 @@ from p2prl import codec
 from p2prl.errors import BadRecord, PeerError
 from p2prl.here import Here
 from p2prl.peers.transport import TopicHandler
-from p2prl.records import Lease
+from p2prl.records import Lease, Manifest
+from p2prl.versions.head_candidates import REPEAT_S
+from p2prl.versions.small_manifests import is_quick
 
 VOTERS, EVERYBODY = "lease", "news"
-REPEAT_S = 10.0  # between two leases for everybody without news
-PAUSE_S = 4.0  # between two with new versions
+PAUSE_S = 4.0  # between two leases for everybody with new versions, unless these are quick
 
 
 class LeaseTopics:
@@ -24,6 +25,7 @@ class LeaseTopics:
         self._here, self._handler = here, handler
         self._hears_all = False
         self._told: tuple[Lease, float] | None = None  # the last lease for everybody, and when it was sent
+        self._pause_s = PAUSE_S
         if here.rosters.founder:
             here.transport.subscribe(EVERYBODY, lambda peer, data: handler(peer, unpacked(data, here.swarm, peer)))
         self.look()
@@ -35,10 +37,12 @@ class LeaseTopics:
             self._hears_all = True
             self._here.transport.subscribe(VOTERS, self._handler)
 
-    async def publish(self, lease: Lease, sealed: bytes) -> None:
-        """Publish our lease. A failure is logged."""
+    async def publish(self, lease: Lease, sealed: bytes, head: Manifest | None) -> None:
+        """Publish our lease. A failure is logged. After a head that `is_quick`, nodes ask each other for newer ones."""
         topics, now = {VOTERS: sealed}, self._here.now()
-        if self._here.rosters.founder and (self._told is None or is_news(*self._told, lease, now)):
+        if self._here.rosters.founder and (self._told is None or is_news(*self._told, lease, now, self._pause_s)):
+            is_new = self._told is None or self._told[0].manifest_id != lease.manifest_id
+            self._pause_s = REPEAT_S if is_quick(head) and is_new else PAUSE_S
             self._told = lease, now
             topics[EVERYBODY] = packed(sealed, self._here.swarm, self._here.me)
         for topic, data in topics.items():
@@ -61,8 +65,8 @@ def unpacked(data: bytes, swarm: bytes, publisher: str) -> bytes:
         raise BadRecord(f"sent a damaged lease: {error}", peer=publisher) from None
 
 
-def is_news(told: Lease, told_at: float, lease: Lease, now: float) -> bool:
+def is_news(told: Lease, told_at: float, lease: Lease, now: float, pause_s: float = PAUSE_S) -> bool:
     """Whether everybody should hear this lease, after the one that they were told at `told_at`."""
     if lease.resigns or (lease.term, lease.standby) != (told.term, told.standby):
         return True
-    return now - told_at >= (REPEAT_S if lease.manifest_id == told.manifest_id else PAUSE_S)
+    return now - told_at >= (REPEAT_S if lease.manifest_id == told.manifest_id else pause_s)

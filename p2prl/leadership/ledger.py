@@ -37,6 +37,7 @@ class Leadership:
         self._here, self._database, self._peers, self._versions = here, database, peers, versions
         # When the database was lost, the votes of the earlier run are unknown.
         silent_until = here.now() + SILENT_S if database.notice else 0.0
+        self._mark = mark("voted_term", here.swarm)
         voted = database.run("SELECT MAX(value) FROM marks WHERE name IN (?, 'voted_term')", (self._mark,))[0][0]
         self._election = ballot.ElectionState(here.me, here.swarm, voted_term=voted or 0, silent_until=silent_until)
         self._tasks: dict[asyncio.Task, None] = {}
@@ -106,7 +107,8 @@ class Leadership:
 
     def allowance(self) -> Allowance:
         """Return how many groups each maker may have in flight: as the leader says, or until it does by our own estimate."""
-        return self._allowance or first(self._here.recipe.learner, self._peers.num_members())
+        newer = None if self.leads else Allowance.since(self._lease, self._versions.manifest(self._versions.head_id))
+        return newer or self._allowance or first(self._here.recipe.learner, self._peers.num_members())
 
     def allow(self, allowance: Allowance) -> None:
         """Set what our next leases say."""
@@ -209,18 +211,14 @@ class Leadership:
             case ballot.Renew(term, sequence, resigns):
                 versions, peers = self._versions, self._peers
                 peers.num_told = 0  # we lead: we count
-                manifest_bytes = len(versions.sealed(versions.head_id) or b"")
-                head = versions.head, versions.head_id, manifest_bytes, versions.num_groups
+                name = versions.head_id
+                head = versions.head, name, len(versions.sealed(name) or b""), versions.num_groups
                 last = *self.allowance().in_lease(), peers.num_members(), self.members
                 lease = Lease(term, self._here.me, sequence, *head, self._election.standby, resigns, *last)
                 self._sealed_lease = self._here.seal(lease)
-                self._start(self._topics.publish(lease, self._sealed_lease), "renew the lease")
+                self._start(self._topics.publish(lease, self._sealed_lease, versions.manifest(name)), "renew the lease")
             case _:
                 pass
-
-    @property
-    def _mark(self) -> str:
-        return mark("voted_term", self._here.swarm)
 
     def _save_voted_term(self, term: int) -> None:
         """Write the term to the disk, unless a higher one is there."""

@@ -274,9 +274,10 @@ class LearnerLoop:
             here.measures.learned(report.num_tokens, report.wall_s)
         self._weights.register(report)
         difficulty = self._groups.difficulty(step.parent).after(step.groups)
-        self._versions.publish(report, trained, self._leadership.votes, parts, difficulty)
         waited = waited_s / max(report.wall_s, MIN_S)
         self._leadership.allow(self._demand.after_step(self._leadership.allowance(), ages, waited))
+        report.metrics.update(self._leadership.allowance().in_metrics())
+        self._versions.publish(report, trained, self._leadership.votes, parts, difficulty)
         self._holds = self._versions.head_id
         self._leadership.renew()
         self._committee.published(parts, report.wall_s, waited_s)

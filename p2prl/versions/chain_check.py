@@ -24,7 +24,7 @@ from p2prl.versions.ledger import Versions
 from p2prl.versions.manifest_limits import SETTLED, is_milestone
 
 METHOD, SIGNED = "chain", "signed_chain"  # the second is a call and a topic
-SIGN_EVERY = SETTLED // 2  # versions: all nodes have the last SETTLED without a gap
+SIGN_EVERY = 3 * SETTLED // 4  # versions: all nodes have the last SETTLED without a gap
 MAX_SIGNED, MAX_SIGNED_BYTES = 4, 512
 MAX_ASKED = 8
 MAX_MILESTONES, MAX_NEWEST = 1900, 64  # together less than a call may have

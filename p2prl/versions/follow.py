@@ -19,10 +19,11 @@ from p2prl.peers.ledger import Peers
 from p2prl.records import Version
 from p2prl.supervisor import end_tasks
 from p2prl.versions.credit import tag_of
-from p2prl.versions.head_candidates import Candidate
+from p2prl.versions.head_candidates import NEWEST, Candidate
 from p2prl.versions.history import History
 from p2prl.versions.ledger import Versions
 from p2prl.versions.manifest_exchange import ManifestExchange
+from p2prl.versions.small_manifests import is_quick
 from p2prl.versions.weights_fetcher import Holders, WeightsFetcher
 
 GRACE_S = 10.0  # before a new head of the leader interrupts the download of another peer's head
@@ -42,6 +43,7 @@ class Follower:
         self.history = History(here, versions)
         self.committee: Callable[[], Sequence[bytes]] = tuple  # tags of its members, the ablest first
         self._turn_at = -math.inf
+        self._named = b""  # the last head that a peer named, which orders the tree of `upstream`
         self._tidied = b""  # the head at which old files were deleted last; b"" after an attempt to follow another one
         self._pruned_at = self._joined_at = 0  # steps of the head
 
@@ -86,8 +88,15 @@ class Follower:
 
     async def _follow(self, candidate: Candidate) -> None:
         versions, manifest_id, holder = self._versions, candidate.manifest_id, candidate.holder
-        upstream, began = self._upstream(manifest_id, holder), self._here.now()
-        await self.manifests.fetch(manifest_id, self._holders(holder), upstream)
+        self._named = self._named if manifest_id == NEWEST else manifest_id
+        upstream, began = self._upstream(self._named, holder), self._here.now()
+        if manifest_id == NEWEST:
+            manifest_id = await self.manifests.fetch_newest(upstream or holder)
+        else:
+            await self.manifests.fetch(manifest_id, self._holders(holder), upstream)
+            is_ordinary = not self._here.rosters.may_learn(self._here.me)  # learners hear every lease
+            if is_ordinary and holder == versions.leader and is_quick(versions.manifest(manifest_id)):
+                versions.candidates.expect_more(began)
 
         served = self.manifests.reliable({upstream} - {""})
         giver, only_until = await self._wait_for_turn(manifest_id)

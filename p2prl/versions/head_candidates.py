@@ -14,6 +14,9 @@ import msgspec
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 300.0
 MIN_S = 1e-3  # a shorter wait may be below the clock's resolution
 MAX_HOLDERS = 64
+REPEAT_S = 10.0  # at most between two leases for everybody
+NUM_ASKS = 2  # between these
+NEWEST = b"newest"  # in place of a manifest id: whatever the upstream peer has
 
 
 class Candidate(msgspec.Struct, frozen=True):
@@ -34,6 +37,11 @@ class HeadCandidates:
     def __init__(self) -> None:
         self._told: OrderedDict[str, bytes] = OrderedDict()  # the longest waiting first
         self._pauses: OrderedDict[str, _Pause] = OrderedDict()
+        self._asks: list[float] = []  # when to ask for NEWEST
+
+    def expect_more(self, now: float) -> None:
+        """Offer NEWEST a few times until the next lease for everybody. All nodes do so at about the same moments."""
+        self._asks = [now + REPEAT_S * (1 + number) / (1 + NUM_ASKS) for number in range(NUM_ASKS)]
 
     def told(self, manifest_id: bytes, holder: str, leader: str) -> None:
         """Remember the head of `holder`. A full table drops the head that has waited longest, but not the leader's."""
@@ -44,6 +52,9 @@ class HeadCandidates:
     def next(self, leader: str, now: float) -> Candidate | None:
         """Remove and return the head to try now."""
         ready = [holder for holder in self._told if self._ready_at(holder) <= now]
+        if leader not in ready and self._asks and self._asks[0] <= now:
+            self._asks = [at for at in self._asks if at > now and leader]
+            return Candidate(NEWEST, leader) if leader else self.next(leader, now)
         if not ready:
             return None
         holder = leader if leader in ready else ready[0]
@@ -58,10 +69,9 @@ class HeadCandidates:
         return holder in self._told and self._ready_at(holder) <= now
 
     def wait_s(self, now: float) -> float | None:
-        """Seconds until a failed head may be tried again; None when there is none."""
-        if not self._told:
-            return None
-        return max(MIN_S, min(map(self._ready_at, self._told)) - now)
+        """Seconds until a failed head may be tried again, or NEWEST is due; None when there is none."""
+        times = [*map(self._ready_at, self._told), *self._asks]
+        return max(MIN_S, min(times) - now) if times else None
 
     def failed(self, candidate: Candidate, leader: str, now: float) -> None:
         """Schedule another try after a pause, unless the holder names another head before."""

@@ -11,6 +11,7 @@ import msgspec
 from p2prl.peers.trained_keys import tag_of
 from p2prl.records import Hash, Manifest, PartReceipt, Version
 from p2prl.step_records import StepReport
+from p2prl.versions.small_manifests import QUICK_S, short_id
 
 
 class Trained(msgspec.Struct, frozen=True):
@@ -42,13 +43,16 @@ def make_manifest(
     difficulty: bytes = b"",
 ) -> Manifest:
     metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
+    # Releases that know no founder need whole ids, and so does a standby that repeats a step from its parts.
+    took_s = report.wall_s + report.metrics.get("wait_s", math.inf)
+    listed = short_id if roster and not parts and took_s < QUICK_S else bytes
     return Manifest(
         version=report.version,
         parent=parent.version,
         parent_id=parent.id,
         learner=learner,
         contents=report.contents,
-        group_ids=tuple(group.id for group in groups),
+        group_ids=tuple(listed(group.id) for group in groups),
         group_rewards=tuple(group.reward_mean for group in groups),
         group_answers=tuple(group.num_answers for group in groups),
         num_groups=parent.num_groups + len(groups),

@@ -13,7 +13,6 @@ agree with those that this node has verified: only a chain without gaps can disp
 
 import asyncio
 import contextlib
-import zlib
 from collections.abc import AsyncIterator, Callable, Set
 from itertools import islice
 from typing import NamedTuple
@@ -21,19 +20,19 @@ from typing import NamedTuple
 import msgspec
 
 from p2prl import codec
-from p2prl.errors import BadRecord, PeerError, TooLarge, Unreachable
+from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.here import Here
 from p2prl.records import Count, Manifest, Version, Wire
 from p2prl.versions.chain_check import ChainCheck
 from p2prl.versions.ledger import MAX_BRANCH_BYTES, Versions
 from p2prl.versions.manifest_limits import is_milestone, milestone_before
+from p2prl.versions.small_manifests import packed, unpacked
 
 MAX_MANIFESTS = 4096  # in one stream; a longer chain takes several
 MANIFESTS_S = 300.0  # timeout for the manifests of one peer
 YIELD_EVERY = 32
 ITEM_S = 10.0  # timeout for one manifest
 NUM_NEAR, MAX_NEAR = 3, 64  # manifests of ours that the first question names, and those that may answer it
-PACKED = zlib.compress(b"")[:1]  # of each compressed manifest
 FAILED_S = 60.0
 UPSTREAM_S = 2.0  # a peer that is asked for a head before it knows that head waits so long for it
 
@@ -51,6 +50,7 @@ class ManifestsRequest(Wire, frozen=True):
     may_pack: bool = False  # the manifests may come compressed
     within: Count = 0  # 0: any number
     may_refer: bool = False  # each may be compressed against the one sent before it
+    after: Count = 0  # a step: asks for the peer's newest version in place of `head`, and to wait for one after this
 
 
 class Branch(NamedTuple):
@@ -97,6 +97,28 @@ class ManifestExchange:
         if head not in tree:
             raise BadRecord(f"the manifests up to the head have more than {MAX_BRANCH_BYTES} bytes")
 
+    async def fetch_newest(self, peer: str) -> bytes:
+        """Fetch the manifests that a peer has beyond our newest one, if it answers soon; return the newest one then."""
+        tree, newest = self._versions.tree, self._newest()
+        request = ManifestsRequest(codec.ZERO_HASH, (newest,), None, False, True, MAX_NEAR, True, self._step(newest))
+        try:
+            async with asyncio.timeout(2 * UPSTREAM_S):
+                found = await self._take(peer, request, False, True)
+            await self._keep(found, request)
+            await self.fetch(tree.best((newest, *found.ids[:1])), ())
+        except (PeerError, TimeoutError) as error:
+            self._here.log.debug("a peer sends no newer manifests", peer=peer, why=str(error)[:200])
+            self._failed[peer] = self._here.now() + FAILED_S
+            await self.fetch(self._newest(), ())
+        return self._followed
+
+    def _newest(self) -> bytes:
+        tree = self._versions.tree
+        return tree.best(each for each in (self._followed, self._versions.head_id) if each in tree)
+
+    def _step(self, manifest_id: bytes) -> int:
+        return self._versions.tree.link(manifest_id).version.step
+
     async def learn(self, peers: tuple[str, ...], version: Version) -> None:
         """Fetch the manifests up to a version that a group was drawn under. Raises PeerError."""
         tree = self._versions.tree
@@ -117,8 +139,7 @@ class ManifestExchange:
 
     def _stays(self, manifest_id: bytes) -> bool:
         """Whether every node keeps this manifest."""
-        step = self._versions.tree.link(manifest_id).version.step
-        return is_milestone(step) or self._here.rosters.goes_on_from(manifest_id)
+        return is_milestone(self._step(manifest_id)) or self._here.rosters.goes_on_from(manifest_id)
 
     async def _fetch(
         self, request: ManifestsRequest, peers: tuple[str, ...], done: Callable[[], bool], upstream: str = ""
@@ -193,7 +214,7 @@ class ManifestExchange:
             num_before, body = len(found), codec.encode(request)
             stream = self._here.transport.stream(peer, "manifests", body, item_timeout_s=item_s, max_bytes=left)
             async for data in stream:
-                item = unpacked(data, found[-1] if len(found) > num_before else b"")
+                item = unpacked(data, found[-1] if len(found) > num_before else self._common(request))
                 sealed = self._unsealed(item)
                 version, is_past = sealed.record.version, is_past or rosters.goes_on_from(sealed.id)
                 if found and parent_id != sealed.id:
@@ -203,7 +224,7 @@ class ManifestExchange:
                     num_whole = num_whole or len(found)
                 if found and version.step >= step:
                     raise BadRecord("sent a manifest that is not older than the one before", peer=peer)
-                if not found and request.version is None and request.head != sealed.id:
+                if not found and request.version is None and not request.after and request.head != sealed.id:
                     raise BadRecord("sent a manifest that was not requested", peer=peer)
                 self._versions.check(sealed.record)
                 if not is_past:
@@ -223,20 +244,30 @@ class ManifestExchange:
 
     async def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         request, tree = codec.decode(body, ManifestsRequest), self._versions.tree
-        head = request.head if request.version is None else tree.find(request.version)
-        if request.version is None and head not in tree:  # we may be fetching it: see `follow.upstream`
+
+        def is_here() -> bool:
+            return self._step(self._newest()) > request.after if request.after else request.head in tree
+
+        if request.version is None and not is_here():  # we may be fetching it: see `follow.upstream`
             async with self._arrived:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._arrived.wait_for(lambda: request.head in tree), UPSTREAM_S)
+                    await asyncio.wait_for(self._arrived.wait_for(is_here), UPSTREAM_S)
+        if request.after and not is_here():
+            return
+        head = tree.find(request.version) if request.version else self._newest() if request.after else request.head
         if head is None or head not in tree:
             raise Unreachable("this node does not know that head")
-        wanted, before = self._wanted(head, request), b""
+        wanted, before = self._wanted(head, request), self._common(request)
         for manifest_id in wanted if len(wanted) <= (request.within or len(wanted)) else ():
             sealed = self._versions.sealed(manifest_id)
             if sealed is None:
                 raise Unreachable("this node lost a manifest of that chain")
             yield packed(sealed, before) if request.may_pack else sealed
             before = sealed if request.may_refer else b""
+
+    def _common(self, request: ManifestsRequest) -> bytes:
+        """Return a manifest that both sides have, against which the first one is compressed; or b""."""
+        return b"".join(self._versions.sealed(each) or b"" for each in request.known[: bool(request.after)])
 
     def _wanted(self, head: bytes, request: ManifestsRequest) -> list[bytes]:
         """Return the manifests to send: all back to a known one, or the newest and milestones where that is far."""
@@ -262,23 +293,3 @@ class ManifestExchange:
             if manifest_id in known:
                 break
         return found
-
-
-def packed(sealed: bytes, before: bytes) -> bytes:
-    """Return a manifest without what the one `before` it has said already: keys, the names of metrics, most makers."""
-    writer = zlib.compressobj(zdict=before)
-    return writer.compress(sealed) + writer.flush()
-
-
-def unpacked(data: bytes, before: bytes = b"") -> bytes:
-    """Return a manifest as it was sealed. Releases before 0.2 send it like that."""
-    if data[:1] != PACKED:
-        return data
-    reader = zlib.decompressobj(zdict=before)
-    try:
-        sealed = reader.decompress(data, codec.limit_of(Manifest) + 1)
-    except zlib.error as error:
-        raise BadRecord(f"sent a damaged manifest: {error}") from None
-    if len(sealed) > codec.limit_of(Manifest):
-        raise TooLarge("sent a manifest over the limit")
-    return sealed

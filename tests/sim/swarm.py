@@ -24,6 +24,7 @@ from p2prl.recipe_sections import EnvironmentSection, EvalSection, LearnerSectio
 from p2prl.recipe_values import SCHEMA
 from p2prl.records import Manifest
 from p2prl.roster import write_roster
+from p2prl.versions.small_manifests import short_id
 from p2prl.versions.step_row import groups_by_learner
 from tests.sim import scenarios
 from tests.sim.life import Life, Place, World, added, identity_of
@@ -313,7 +314,7 @@ class _Swarm:
             # The best of all heads, as any node that knows them all would choose.
             best = max(living, key=lambda versions: versions.tree.key(versions.head_id))
             behind = {id: index for index, id in enumerate(best.tree.ancestors(best.head_id))}
-        steps = []
+        steps, whole = [], {short_id(bytes.fromhex(group)): group for group in self._makers()}
         for id, manifest in sorted(manifests.items(), key=lambda item: (item[1].version.step, item[0])):
             version, metrics = manifest.version, manifest.metrics
             steps.append(
@@ -322,7 +323,7 @@ class _Swarm:
                     term=version.term,
                     step=version.step,
                     learner=self._number_of[manifest.learner],
-                    groups=tuple(group.hex() for group in manifest.group_ids),
+                    groups=tuple(whole.get(group, group.hex()) for group in manifest.group_ids),
                     at=manifest.published_at - self._world.clock.unix() + self._world.clock.monotonic(),
                     age_mean=metrics["age_mean"],
                     age_max=metrics["age_max"],

@@ -22,7 +22,9 @@ from p2prl.peers.wire import check_size
 
 TIMEOUT_S = 5.0
 RETRY_S = 0.2
-SHORT = frozenset({"news"})  # topics that idle nodes hear: p2pd moves a topic's name 45 times for each message
+SHORT = frozenset(
+    {"news", "signed_chain"}
+)  # topics that all nodes hear: p2pd moves a topic's name 45 times for each message
 _log = logging.getLogger(__name__)
 
 

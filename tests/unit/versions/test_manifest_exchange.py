@@ -17,8 +17,9 @@ from p2prl.records import Manifest, Version, Vote
 from p2prl.versions import ledger, manifest_limits
 from p2prl.versions.child_check import MAX_TERM, MAX_TERM_STEP
 from p2prl.versions.ledger import Known, Versions
-from p2prl.versions.manifest_exchange import PACKED, ManifestExchange, ManifestsRequest, unpacked
+from p2prl.versions.manifest_exchange import ManifestExchange, ManifestsRequest
 from p2prl.versions.manifest_limits import SETTLED
+from p2prl.versions.small_manifests import PACKED, unpacked
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from tests import factories
 from tests.sim.scripted_ports import write_version
