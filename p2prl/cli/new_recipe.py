@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from p2prl.recipe import Recipe
 
-NEAR = "{ near = 0.2, near_age = 4 }"  # measured in docs/learning.md
+NEAR = "{ near = 0.2, near_age = 4, near_from = 5 }"  # measured in docs/learning.md
 
 
 @click.command()

@@ -114,7 +114,9 @@ def gepo(
     older than so many versions keep GEPO's weight, as do all in so many first steps, where none can be old yet.
     `kl`: their penalty, 0.005; k_i: see `drift`.
     """
-    require_positive(clip=clip, near=near or None, near_age=near_age or None, kl=kl or None)
+    require_positive(
+        clip=clip, near=near or None, near_age=near_age or None, near_from=near_from or None, kl=kl or None
+    )
     weight = torch.exp(log_weight(batch, logp, near, near_age, near_from))
     low, high = band(batch, clip, age_band)
     bounded = torch.minimum(torch.maximum(weight, low), high)
@@ -153,7 +155,9 @@ def gepo_vcpo(
     Of stale data the clip takes mostly the wrong answers; what lives in the group then has one reward, b_g equals it, and
     the gradient is 0. `baseline_over="all"` sets omega_i = w_i: the baseline of the whole group, which keeps it.
     """
-    require_positive(clip=clip, near=near or None, near_age=near_age or None, kl=kl or None)
+    require_positive(
+        clip=clip, near=near or None, near_age=near_age or None, near_from=near_from or None, kl=kl or None
+    )
     require_one_of(("mean", "min_variance"), baseline=baseline)
     require_one_of(("live", "all"), baseline_over=baseline_over)
     weight = torch.exp(log_weight(batch, logp, near, near_age, near_from))

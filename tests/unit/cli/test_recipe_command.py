@@ -118,7 +118,7 @@ def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     assert section.version == "math-verify==0.9.0"
     assert section.params["hash"] == recipe.find("school-maths")[0].environment.params["hash"]
     assert (recipe.load(path).objective.step_size, recipe.load(path).objective.solved) == ("segments", "best")
-    assert recipe.load(path).objective.options == {"near": 0.2, "near_age": 4}
+    assert recipe.load(path).objective.options == {"near": 0.2, "near_age": 4, "near_from": 5}
 
 
 def test_new_fills_in_the_hash_of_a_model(tmp_path: Path) -> None:

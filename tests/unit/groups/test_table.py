@@ -16,6 +16,7 @@ from p2prl.database import MEMORY, MIGRATIONS, open_database
 from p2prl.errors import StoreError
 from p2prl.groups.ledger import header_of
 from p2prl.groups.table import RESERVED, SAMPLE, GroupTable
+from p2prl.versions.small_manifests import short_id
 from tests import factories
 
 NOW = factories.NOW
@@ -224,3 +225,18 @@ def test_the_newest_of_the_sample_stay_when_there_is_no_room_for_all(table: Grou
     size = table.sample("newest", None, "", 1)[0].content_bytes
     table.prune(size * 5, NOW + 100)
     assert sorted(row.counter for row in table.sample("newest", None, "", 100)) == [15, 16, 17, 18, 19]
+
+
+def test_a_short_id_stands_for_its_group_whether_that_comes_before_or_after(table: GroupTable) -> None:
+    early, late = keep(table, 0), factories.sealed(factories.group(1, 1), 1)[0]
+    listed = [short_id(early), short_id(late)]
+    table.mark_trained(table.whole_ids(listed), NOW)
+    assert table.knows(late) and keep(table, 1) == late and table.to_train() == []
+    table.unmark_trained(table.whole_ids(listed))
+    assert ids(table.to_train()) == [early, late]
+
+
+def test_a_second_group_with_the_same_short_id_is_a_duplicate(table: GroupTable) -> None:
+    """Otherwise a manifest would list one short id twice, and all nodes would refuse it."""
+    group_id = keep(table, 0)
+    assert table.knows(group_id[:8] + b"x" * 24) and not table.knows(group_id[:7] + bytes([group_id[7] ^ 1]) * 25)

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from p2prl.leadership.allowance import Allowance, Demand, Found, Places, after_step, first
 from p2prl.recipe_sections import LearnerSection
 from p2prl.records import Lease, Version
+from tests import factories
 from tests.bench.scale import LEARNING, NETWORK
 from tests.sim.memory_transport import Conditions
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -66,6 +67,25 @@ def test_it_rises_fast_while_the_learner_waits_unless_groups_grow_too_old() -> N
         after_step(1.0, waits, max_age=64) > 1.4 > after_step(1.0, msgspec.structs.replace(waits, waited=0.0), 64) > 1
     )
     assert after_step(1.0, waits, max_age=4) == 1.0
+
+
+def test_it_does_not_rise_again_for_groups_that_were_drawn_before_its_last_rise() -> None:
+    demand, allowed = Demand(LEARNER), [Allowance(1.0, 1.0)]
+    for _ in range(4):
+        demand.free(0, 0)
+        allowed.append(demand.after_step(allowed[-1], [2] * 32, 5.0))
+    assert [each.proven for each in allowed] == [1.0, 1.5, 1.5, 1.5, 2.25]
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_read"),
+    [({}, True), ({"learner": 1}, False), ({"version": Version(0, 0, bytes(32))}, False), ({"metrics": {}}, False),
+     ({"metrics": {"allowance": math.nan, "new_allowance": 1.0}}, False)],
+)  # fmt: skip
+def test_a_manifest_of_the_leader_carries_it_until_the_next_lease(changes: dict, is_read: bool) -> None:
+    told = msgspec.structs.replace(lease(), leader=factories.identity(0).peer_id)
+    head = factories.manifest(**{"learner": 0, "metrics": Allowance(2.5, 0.125).in_metrics()} | changes)
+    assert Allowance.since(told, head) == ((2.5, 0.125) if is_read else None)
 
 
 def test_it_rises_while_no_group_comes_at_all() -> None:

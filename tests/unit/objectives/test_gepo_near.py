@@ -64,7 +64,7 @@ def test_a_fresh_answer_weighs_1_and_is_never_clipped() -> None:
 
 
 @pytest.mark.parametrize("name", ["gepo", "gepo_vcpo"])
-def test_an_answer_with_a_token_older_than_near_age_keeps_gepos_weight(name: str) -> None:
+def test_an_answer_with_a_token_older_than_near_age_or_before_near_from_keeps_gepos_weight(name: str) -> None:
     batch, logp = draw(3, num_groups=6)
     is_old = torch.arange(len(logp)) % 2 == 1
     age = torch.where(batch.mask, 4, 99)  # padding has no age
@@ -77,3 +77,6 @@ def test_an_answer_with_a_token_older_than_near_age_keeps_gepos_weight(name: str
     wanted = torch.where(is_old[batch.live], weights(), weights(near=9.0))
     assert not torch.allclose(wanted, weights()) and not torch.allclose(wanted, weights(near=9.0))
     torch.testing.assert_close(weights(near=9.0, near_age=4), wanted)
+    torch.testing.assert_close(weights(near=9.0, near_from=5), weights())
+    batch = replace(batch, step=5)
+    torch.testing.assert_close(weights(near=9.0, near_from=5), weights(near=9.0))

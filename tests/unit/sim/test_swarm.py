@@ -164,6 +164,19 @@ def test_the_warm_standby_makes_the_next_version_within_seconds(nodes: int, max_
     assert len({step.term for step in trace.chain}) == 2, "one death, one new leader"
 
 
+@pytest.mark.slow
+def test_nodes_follow_quick_versions_between_leases_and_lose_no_group_with_the_leader() -> None:
+    """Twelve nodes, so that some ask another one than the leader. Their manifests have short ids."""
+    pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=16, longest_wait_s=1.0)
+    scenario = Scenario(12, 55.0, 1, scale.NETWORK, (Kill(38.0, LEADER),), pace, learning, num_learners=2)
+    trace = run(scenario, async_solipsism.EventLoop)
+    assert broken(trace) == () and untrained(trace) == [] and moves_on(trace, 55.0)
+    for node in range(2, 12):
+        moves = [move.at for move in trace.heads if move.node == node and 15.0 < move.at < 38.0]
+        assert len(moves) >= 6 and max(later - at for at, later in itertools.pairwise(moves)) < 5.0
+    assert trace.sent_bytes["news"] < 250 * (55.0 / 10 + 4), "a lease for everybody every 10 s, and with each change"
+
+
 def test_engine_and_learner_take_turns_on_a_gpu() -> None:
     """The scripted learner fails beside an engine that is awake. A new leader must take turns too."""
     trace = few(40.0, Kill(15.0, LEADER), Restart(20.0, LAST), nodes=4, pace=Pace(generate_s=1.0, has_gpu=True))

@@ -355,3 +355,23 @@ def test_a_manifest_trains_on_no_more_groups_than_the_recipe_says(parts: Parts) 
     )
     with pytest.raises(BadRecord, match=f"lists {num} groups, not 1 to {num - 1}"):
         parts.versions.tree.add(b"\x07" * 32, manifest)
+
+
+async def test_a_peer_that_is_asked_for_its_newest_version_can_only_add_true_ones(
+    parts: Parts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exchange, branch = ManifestExchange(parts.here, parts.versions), stranger(parts, 6)
+    giver, ids = Giver(exchange, monkeypatch), [*map(codec.sealed_id, branch)]
+    giver.given = branch[1::-1]
+    await exchange.fetch(ids[1], ("giver",))
+    for given, newest, is_blamed in (
+        (branch[3:1:-1], 3, False),
+        ([], 3, False),
+        (branch[:1], 3, False),  # an old one
+        (branch[5:], 3, True),  # without its parent
+        ([branch[4][:-1] + bytes([branch[4][-1] ^ 1])], 3, True),
+    ):
+        giver.given, peer = given, f"giver {giver.num_given} {len(given)}"
+        assert await exchange.fetch_newest(peer) == ids[newest]
+        assert (not exchange.reliable({peer})) == is_blamed
+    assert len(parts.versions.known) == 4
