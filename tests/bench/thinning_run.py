@@ -37,7 +37,7 @@ KILL_EVERY, COPY_AT = 20, {"thinned-killed": 15, "one-killed": 12}  # versions
 def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int, models: Path, folder: Path) -> dict:
     """Train, and return the rewards with the size of the largest part and the distance that the weights have moved."""
     torch.set_num_threads(1)
-    sampler, policy = Sampler(recipe, models, seed), Policy.load(recipe, models)
+    sampler, policy = Sampler(recipe, models, seed, precision=recipe.learner.compute), Policy.load(recipe, models)
     weights, size = folder / "weights.safetensors", recipe.learner.groups_per_step
     # The same gradient in less time: groups without advantages get no backward pass.
     keys = {"fill_step": True, "part_share": SHARES.get(arm, recipe.learner.part_share)}
