@@ -267,7 +267,7 @@ class Groups:
                     self._queue.own(row.maker, row.header, self._here.now())
             self.announce_at = 0.0
         self._table.mark_trained(trained := self._table.whole_ids(trained), self._here.unix())
-        self._queue.forget(trained)
+        self._queue.trained(trained)
 
     def sample(self, order: str, step: int | None, maker: str, limit: int) -> list[StoredGroup]:
         """Return groups that a version was trained on, for people to read. See `GroupTable.sample`."""

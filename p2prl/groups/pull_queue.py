@@ -18,14 +18,14 @@ Invariants:
 
 import itertools
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 
 import msgspec
 
 from p2prl.groups.tellers import Judge, Owner, Shares, Tellers
 from p2prl.records import Announcement, GroupHeader
-from p2prl.versions.small_manifests import PREFIX_BYTES, short_id
+from p2prl.versions.small_manifests import PREFIX_BYTES, is_short, short_id
 
 MAX_SEEN, MAX_EXPIRED = 2048, 512  # groups in one call of `to_pull` and `expire`; the others follow in the next ones
 
@@ -192,6 +192,13 @@ class PullQueue:
         for group_id in group_ids:
             self._drop(group_id)
             self._mark_done(group_id)
+
+    def trained(self, listed: Sequence[bytes]) -> None:
+        """Forget the groups that manifests list. Short ids stand for groups whose bodies are not here."""
+        if prefixes := {group_id[:PREFIX_BYTES] for group_id in listed if is_short(group_id)}:
+            for group_id in [each for each in self._entries if each[:PREFIX_BYTES] in prefixes]:
+                self._drop(group_id)
+        self.forget(listed)
 
     def reopen(self, group_ids: Iterable[bytes]) -> None:
         """Count these groups as new when they are announced again."""

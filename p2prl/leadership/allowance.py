@@ -29,6 +29,7 @@ SPARE = 1 / 30  # of a step for each version of max_age: of the groups that are 
 TREND = 0.5
 YOUNG = 1.5  # where groups have two thirds of max_age when they are trained on, more of them would only grow too old
 MAX_CHANGE = 0.5
+MAX_AHEAD = 1.75  # times the allowance under which the groups of a step were drawn
 GROWTH = 4
 FIRST_S = 10.0  # a group is taken to be in flight for so long before the first one was
 
@@ -156,7 +157,7 @@ class Demand:
         # Groups are missing because of the allowance under which they were drawn: a rise since then is still on its way.
         self._told.appendleft(before)
         then, least = self._told[min(round(age), len(self._told) - 1)], 1 / THOUSANDTHS
-        proven = min(proven, max(before.proven, (1 + MAX_CHANGE) * then.proven))
+        proven = min(proven, max(before.proven, MAX_AHEAD * then.proven))
         proven = max(least, min(proven, learner.max_in_flight))
         return Allowance(proven, max(least, min(new, proven)))
 

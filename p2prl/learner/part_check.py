@@ -43,6 +43,8 @@ def weights_sample(policy: Policy, lot: StepInput) -> bytes:
 
     Every process of a learner must call it.
     """
+    if policy.adapters and not lot.parent.step:  # no file has these adapters: each machine draws and rounds its own
+        return bytes(32)
     ranks, digest = policy.ranks, blake3(b"p2prl weights sample 1\0" + b"".join(lot.group_ids))
     *begins, length = ranks.begins(policy.trained)
     stride = length // SAMPLED | 1

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Sequence
+from itertools import islice, takewhile
 
 from blake3 import blake3
 
@@ -19,10 +20,10 @@ from p2prl.peers.ledger import Peers
 from p2prl.records import Version
 from p2prl.supervisor import end_tasks
 from p2prl.versions.credit import tag_of
-from p2prl.versions.head_candidates import NEWEST, Candidate
+from p2prl.versions.head_candidates import NEWEST, NUM_ASKS, REPEAT_S, Candidate
 from p2prl.versions.history import History
 from p2prl.versions.ledger import Versions
-from p2prl.versions.manifest_exchange import ManifestExchange
+from p2prl.versions.manifest_exchange import FAILED_S, MAX_NEAR, ManifestExchange
 from p2prl.versions.small_manifests import is_quick
 from p2prl.versions.weights_fetcher import Holders, WeightsFetcher
 
@@ -33,6 +34,7 @@ PRUNE_EVERY = 16  # versions
 TURN, MAX_TURN_S = 1.1, 5.0  # a turn takes so many times as long as the leader needs to send a delta
 FAN_OUT = 8  # nodes that get a new manifest from the same peer
 SPREAD_S = 5.0  # after which nodes below an upstream peer ask learners for weights too
+WITHHELD_S = 2 * REPEAT_S / (1 + NUM_ASKS)  # of versions that a lease brings: twice as many as when all pass them on
 
 
 class Follower:
@@ -43,7 +45,8 @@ class Follower:
         self.history = History(here, versions)
         self.committee: Callable[[], Sequence[bytes]] = tuple  # tags of its members, the ablest first
         self._turn_at = -math.inf
-        self._named = b""  # the last head that a peer named, which orders the tree of `upstream`
+        self._named = b""  # the last head that the leader named, which orders the tree of `upstream`
+        self._asked_up_to, self._shuns_until = b"", -math.inf  # the newest version that asking has brought since
         self._tidied = b""  # the head at which old files were deleted last; b"" after an attempt to follow another one
         self._pruned_at = self._joined_at = 0  # steps of the head
 
@@ -87,17 +90,10 @@ class Follower:
             self._tidied = b""
 
     async def _follow(self, candidate: Candidate) -> None:
-        versions, manifest_id, holder = self._versions, candidate.manifest_id, candidate.holder
-        self._named = self._named if manifest_id == NEWEST else manifest_id
-        upstream, began = self._upstream(self._named, holder), self._here.now()
-        if manifest_id == NEWEST:
-            manifest_id = await self.manifests.fetch_newest(upstream or holder)
-        else:
-            await self.manifests.fetch(manifest_id, self._holders(holder), upstream)
-            is_ordinary = not self._here.rosters.may_learn(self._here.me)  # learners hear every lease
-            if is_ordinary and holder == versions.leader and is_quick(versions.manifest(manifest_id)):
-                versions.candidates.expect_more(began)
-
+        versions, holder, began = self._versions, candidate.holder, self._here.now()
+        manifest_id, upstream = await (self._fetch_newest if candidate.manifest_id == NEWEST else self._fetch)(
+            candidate
+        )
         served = self.manifests.reliable({upstream} - {""})
         giver, only_until = await self._wait_for_turn(manifest_id)
 
@@ -115,6 +111,35 @@ class Follower:
             if not versions.head.step:
                 self._joined_at = versions.tree.link(manifest_id).version.step
             versions.adopt(manifest_id)
+
+    async def _fetch(self, candidate: Candidate) -> tuple[bytes, str]:
+        """Fetch the manifests of a head that a peer named; return the head and the upstream peer."""
+        here, versions, head, holder = self._here, self._versions, candidate.manifest_id, candidate.holder
+        upstream, began = self._upstream(head, holder), here.now()
+        await self.manifests.fetch(head, self._holders(holder), upstream)
+        if holder == versions.leader and not here.rosters.may_learn(here.me):  # learners hear every lease
+            if self._asked_up_to and self._seconds_since(self._asked_up_to, head) > WITHHELD_S:
+                self._shuns_until = here.now() + FAILED_S
+            self._named, self._asked_up_to = head, b""
+            if is_quick(versions.manifest(head)):
+                versions.candidates.expect_more(began)
+        return head, upstream
+
+    async def _fetch_newest(self, candidate: Candidate) -> tuple[bytes, str]:
+        """Do the same for the upstream peer's head. After such peers withheld versions, a learner takes their place."""
+        here, upstream = self._here, self._upstream(self._named, candidate.holder)
+        if here.now() < self._shuns_until:
+            learners = self.manifests.reliable({*here.rosters.learners()})
+            upstream = min(learners, key=lambda peer: blake3((here.me + peer).encode()).digest(), default="")
+        self._asked_up_to = await self.manifests.fetch_newest(upstream or candidate.holder)
+        return self._asked_up_to, upstream
+
+    def _seconds_since(self, older: bytes, head: bytes) -> float:
+        """Return the time from the version after `older` to `head`, by the leader's clock."""
+        since = takewhile(older.__ne__, islice(self._versions.tree.ancestors(head), MAX_NEAR))
+        times = [each.published_at for each in map(self._versions.manifest, since) if each is not None]
+        is_ancestor = older in self._versions.tree and self._versions.tree.common_ancestor(older, head) == older
+        return times[0] - times[-1] if times and is_ancestor else 0.0
 
     async def _wait_for_turn(self, manifest_id: bytes) -> tuple[str, float]:
         """Wait until a member of the committee may ask for a delta of one piece; return the peer to ask, and until when.

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from p2prl.groups.pull_queue import MAX_EXPIRED, MAX_SEEN, PullQueue, PullRules
 from p2prl.groups.tellers import MAX_JUDGED, RENEWED
 from p2prl.records import Announcement, GroupHeader, Version
+from p2prl.versions.small_manifests import short_id
 
 
 def header(i: int, step: int = 0) -> GroupHeader:
@@ -232,3 +233,12 @@ def test_many_old_groups_are_forgotten_in_parts():
         announce(queue, f"k{number}", header(number, step=int(number == 1)))
     assert [len(queue.expire(0.0, 60.0, min_step=1)) for _ in range(3)] == [MAX_EXPIRED, 2, 0]
     assert known(queue) == (("k1", header(1, step=1)),)
+
+
+def test_a_group_with_a_trained_short_id_is_pulled_only_after_its_version_lost():
+    queue, listed = PullQueue(), [short_id(header(1).id)]
+    announce(queue, "a", header(1), header(2))
+    queue.trained(listed)
+    assert announce(queue, "a", header(1)) == () and pulled(queue.to_pull(0.0, 10)) == [("a", [2])]
+    queue.reopen(listed)
+    assert announce(queue, "a", header(1)) == (header(1),)

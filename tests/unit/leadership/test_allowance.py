@@ -74,7 +74,7 @@ def test_it_does_not_rise_again_for_groups_that_were_drawn_before_its_last_rise(
     for _ in range(4):
         demand.free(0, 0)
         allowed.append(demand.after_step(allowed[-1], [2] * 32, 5.0))
-    assert [each.proven for each in allowed] == [1.0, 1.5, 1.5, 1.5, 2.25]
+    assert [each.proven for each in allowed] == [1.0, 1.5, 1.75, 1.75, 2.625]
 
 
 @pytest.mark.parametrize(

@@ -263,6 +263,15 @@ def test_a_member_without_the_version_is_found_by_its_first_part_however_small_t
     assert isinstance(reply_to(leader, messages.Train(7, step)), messages.Trained)
 
 
+def test_adapters_of_version_0_may_be_rounded_differently(tools, tmp_path) -> None:
+    """A CPU without AVX2 draws a few of their values one unit apart."""
+    policy = Policy.load(find("addition-lora")[0], tmp_path / "models")
+    lot = tools.make_step(policy, 2, 1)
+    before = weights_sample(policy, lot)
+    policy.trained[0].detach().mul_(1.01)
+    assert weights_sample(policy, lot) == before
+
+
 def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learner, recipe, tools, tmp_path) -> None:
     leader, other = learner._policy, Policy.load(recipe, tmp_path / "models")
     standby = Learner(recipe, other, Folders(tmp_path, tmp_path), tmp_path / "copied")

@@ -5,11 +5,15 @@ import itertools
 import os
 import subprocess
 import sys
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import async_solipsism
 import pytest
 
+from p2prl import codec
+from p2prl.versions import follow
+from p2prl.versions.manifest_exchange import ManifestExchange, ManifestsRequest
 from tests.bench import scale
 from tests.sim.invariants import broken, disturbed
 from tests.sim.memory_transport import Conditions
@@ -175,6 +179,27 @@ def test_nodes_follow_quick_versions_between_leases_and_lose_no_group_with_the_l
         moves = [move.at for move in trace.heads if move.node == node and 15.0 < move.at < 38.0]
         assert len(moves) >= 6 and max(later - at for at, later in itertools.pairwise(moves)) < 5.0
     assert trace.sent_bytes["news"] < 250 * (55.0 / 10 + 4), "a lease for everybody every 10 s, and with each change"
+
+
+@pytest.mark.slow
+def test_nodes_ask_learners_once_their_peers_withhold_quick_versions(monkeypatch: pytest.MonkeyPatch) -> None:
+    serve = ManifestExchange._serve
+
+    async def withhold(exchange: ManifestExchange, peer: str, body: bytes) -> AsyncIterator[bytes]:
+        if exchange._here.can_learn or not codec.decode(body, ManifestsRequest).after:
+            async for item in serve(exchange, peer, body):
+                yield item
+
+    monkeypatch.setattr(ManifestExchange, "_serve", withhold)
+    monkeypatch.setattr(follow, "FAN_OUT", 1)
+    pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=8, longest_wait_s=1.0)
+    trace = run(Scenario(8, 55.0, 1, scale.NETWORK, (), pace, learning, num_learners=2), async_solipsism.EventLoop)
+    gaps = {
+        (at > 35.0, later - at > 6.0)
+        for node in range(2, 8)
+        for at, later in itertools.pairwise(move.at for move in trace.heads if move.node == node)
+    }
+    assert (False, True) in gaps and (True, False) in gaps and (True, True) not in gaps
 
 
 def test_engine_and_learner_take_turns_on_a_gpu() -> None:
