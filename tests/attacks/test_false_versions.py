@@ -7,6 +7,8 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator
 
+import pytest
+
 from p2prl import codec
 from p2prl.errors import PeerError
 from p2prl.leadership.withheld import STARVED_S
@@ -71,6 +73,7 @@ async def test_15_a_newcomer_that_meets_only_an_old_swarm_says_so(siege: Siege) 
 
 
 @besieged()
+@pytest.mark.slow
 async def test_28_forty_keys_that_flood_all_with_requests_slow_no_step(siege: Siege) -> None:
     async def steps(for_s: float) -> int:
         before = siege.life(0).parts.versions.head.step

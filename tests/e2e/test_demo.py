@@ -66,6 +66,7 @@ def test_three_learners_survive_their_leader_and_a_member(folder: Path, marked) 
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGKILL])
+@pytest.mark.slow
 def test_the_nodes_end_with_the_demo_however_it_ends(folder: Path, marked, number: signal.Signals) -> None:
     process = demo("--nodes", "2", folder=folder)
     deadline = time.monotonic() + 150

@@ -87,6 +87,7 @@ def test_an_invite_that_nobody_answers_says_to_try_again(make_node) -> None:
     assert "Traceback" not in node.log
 
 
+@pytest.mark.slow
 def test_a_clock_that_two_peers_dispute_is_only_told_of(make_node) -> None:
     first = make_node("first").start("--role", "relay")
     early = make_node("early").start("--role", "relay", "--join", address(first), launcher=skewed(10))
@@ -98,6 +99,7 @@ def test_a_clock_that_two_peers_dispute_is_only_told_of(make_node) -> None:
     assert early.end() == 0
 
 
+@pytest.mark.slow
 def test_a_bootstrap_of_another_network_stops_the_start(make_node, tmp_path) -> None:
     other = tmp_path / "other.toml"
     from p2prl import recipe as recipes
@@ -130,6 +132,7 @@ def test_a_port_in_use_stops_the_start(make_node, taken: int, key: str) -> None:
     assert not (node.home / "state" / "node.json").exists()
 
 
+@pytest.mark.slow
 def test_ctrl_c_drains_and_loses_nothing(make_node) -> None:
     """Ctrl-C in a terminal reaches the whole process group."""
     node = make_node("one").start()

@@ -11,6 +11,7 @@ from p2prl import recipe as recipes
 pytestmark = pytest.mark.timeout(300)
 
 
+@pytest.mark.slow
 def test_an_invite_is_enough_to_join(make_node, tmp_path) -> None:
     own = tmp_path / "own.toml"  # only the host has this recipe
     own.write_text(recipes.find("addition")[1].replace("max_age = 16", "max_age = 17"))

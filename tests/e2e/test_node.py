@@ -10,6 +10,7 @@ pytestmark = pytest.mark.timeout(240)
 NOBODY = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
 
 
+@pytest.mark.slow
 def test_a_killed_node_goes_on_from_its_home(make_node, wait_gone) -> None:
     node = make_node("one").start("--set", "learner.keep=all")
     node.wait(lambda: node.step() >= 3, "third version")
@@ -28,6 +29,7 @@ def test_a_killed_node_goes_on_from_its_home(make_node, wait_gone) -> None:
     assert exported["steps"] >= 3 and exported["answers"] >= exported["steps"]
 
 
+@pytest.mark.slow
 def test_a_node_outlives_its_p2pd_dead_bootstraps_and_a_second_daemon(make_node) -> None:
     node = make_node("one").start("--join", NOBODY)
     node.wait(lambda: node.status(), "status")

@@ -52,6 +52,7 @@ async def behave(transport: MeteredTransport, peer: str, up: float | None, corru
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.slow
 async def test_what_seven_holders_do_in_mid_transfer_is_survived(processes: Processes, record_property, capsys):
     root = processes.root
     content = content_in(root)
@@ -144,6 +145,7 @@ async def test_a_fetcher_that_is_killed_goes_on_where_it_was(processes: Processe
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.slow
 async def test_two_that_pull_share_a_cap_that_is_kept_and_changed_live(processes: Processes):
     """One holder and two that fetch from it, over real streams: neither is under 40 %, any 5 s are within 5 % of the cap."""
     root, address = processes.root, start_holders(processes, 1)[0].address

@@ -60,6 +60,7 @@ def test_the_engine_agrees_with_the_learner_and_a_wrong_log_prob_shows(tmp_path)
     assert wrong.ess_ratio == pytest.approx(sum(weights) ** 2 / sum(w * w for w in weights) / 16, abs=1e-3)
 
 
+@pytest.mark.slow
 async def test_what_an_engines_libraries_print_is_no_part_of_the_report(tmp_path, monkeypatch, capfd) -> None:
     (tmp_path / "sitecustomize.py").write_text("print('noise of a library', flush=True)")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))

@@ -33,6 +33,7 @@ def test_contents_are_no_control_traffic() -> None:
     assert found["ordinary node, B/s: all control"] == 15.0
 
 
+@pytest.mark.slow
 def test_five_nodes(tmp_path: Path) -> None:
     states = [f"--state={state}" for state in scale.STATES]
     done = CliRunner().invoke(

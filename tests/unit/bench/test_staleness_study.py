@@ -93,6 +93,7 @@ def test_runs_are_the_same_over_one_worker_or_two_and_are_not_made_again(tmp_pat
     assert said[0] == "3 of 4 runs are finished already" and said[1].startswith("4/4 tis age 1 ") and len(said) == 2
 
 
+@pytest.mark.slow
 def test_an_unknown_objective_is_refused_before_any_run(tmp_path: Path) -> None:
     with pytest.raises(P2prlError, match="did you mean 'gepo_vcpo'"):
         study(plan(("gepo", "gepo_vcop"), (0,), (0,), "fixed", TINY), tmp_path, 1, lambda text: None)

@@ -58,6 +58,7 @@ def weights_hash(folder: Path) -> bytes:
     return state_hash(folder / "model.safetensors")
 
 
+@pytest.mark.slow
 def test_the_newest_version_is_exported_without_a_daemon(home: Home, tmp_path: Path) -> None:
     chain = add_versions(home, 5, (3, 5))
     result = p2prl(home, "export", str(tmp_path / "out"), "--json")

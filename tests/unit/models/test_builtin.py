@@ -1,3 +1,4 @@
+import pytest
 import torch
 
 from p2prl.environments.protocol import HELD_OUT_FROM
@@ -21,6 +22,7 @@ def test_the_architecture_has_the_promised_size() -> None:
     assert module.lm_head.weight is module.model.embed_tokens.weight
 
 
+@pytest.mark.slow
 def test_the_warm_start_has_its_sampled_reward() -> None:
     """2,048 training and 2,048 held-out prompts at temperature 1 give a standard error of .01."""
     task: Task = load_environment("addition", {})  # pyright: ignore[reportAssignmentType]

@@ -86,6 +86,7 @@ async def begin(swarm: Swarm) -> Node:
     return joiner
 
 
+@pytest.mark.slow
 def test_it_arrives_at_the_head_while_anchors_come_three_times_as_fast(memory_path: Path) -> None:
     """The learner has room for three states: the one that is taken stays, and so does the owner's budget."""
 

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 import async_solipsism
+import pytest
 
 from tests.sim.life import Place
 from tests.sim.memory_transport import Conditions
@@ -11,6 +12,7 @@ from tests.sim.scenarios import Join, Learning, Pace, Scenario
 from tests.sim.swarm import run
 
 
+@pytest.mark.slow
 def test_it_refuses_no_group_for_being_ahead_of_its_own_head() -> None:
     refused, behind = Counter[str](), list[int]()
 

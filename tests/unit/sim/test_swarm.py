@@ -141,6 +141,7 @@ def test_a_leader_that_rests_hands_over_at_once(nodes: int) -> None:
     assert trace.ends[fall.node].behind in (0, 1), "the paused node did not come back"  # a version may just have come
 
 
+@pytest.mark.slow
 def test_a_leader_that_came_back_cold_does_not_displace_the_warm_standby() -> None:
     """Learners take 30 s to start: the second death must not cost that time."""
     events = (Kill(70.0, LEADER), Restart(75.0, LAST), Kill(110.0, LEADER))
@@ -228,6 +229,7 @@ def test_a_silent_leader_is_replaced_and_follows_when_it_is_back() -> None:
     assert untrained(trace) == []
 
 
+@pytest.mark.slow
 def test_a_node_that_led_alone_comes_back_and_ruins_nothing() -> None:
     """Cut off, it wins a higher term from nobody but itself; back again, it must take up the better chain first."""
     trace = few(45.0, Silence(9.0, 1, 11.0), nodes=10)
@@ -247,6 +249,7 @@ def test_a_leader_whose_branch_lost_yields_to_the_one_whose_versions_it_follows(
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_a_learner_that_follows_slowly_is_never_asked_for_a_step_on_what_it_does_not_hold(seed: int) -> None:
     events = (Kill(12.0, LEADER), Restart(16.0, LAST), Partition(18.0, (1, 2, 3)), Heal(26.0))
     pace, learning = Pace(generate_s=1.0, follow_s=1.5, step_s=0.5), Learning(groups_per_step=4, longest_wait_s=2.0)
@@ -277,6 +280,7 @@ def test_same_seed_same_trace_other_seed_other_trace() -> None:
     assert one.digest != other.digest
 
 
+@pytest.mark.slow
 def test_the_trace_does_not_depend_on_this_process() -> None:
     script = (
         "import async_solipsism\n"

@@ -227,6 +227,7 @@ async def test_ones_part_and_an_answer_can_be_saved_as_pictures(page: Page, tmp_
         assert complaints == []
 
 
+@pytest.mark.slow
 async def test_a_page_that_is_left_open_does_not_grow(page: Page) -> None:
     """As in a week, in which each kind of event comes again and again and all pages are opened."""
     async with served() as node:
