@@ -122,7 +122,7 @@ SHIPPED = {  # by name, the swarm ids in schema 4 and now
     "addition": ("1ab8b976444dfa4b", "7e9b64552247fc33"),
     "addition-lora": ("9a1a0ac9068b6608", "fb04876cffb351c8"),
     "qwen-five-tasks": ("791215d84e0d7e7e", "db8693dbe1408d49"),
-    "school-maths": ("2c5d75120cfec28c", "09f4a6e8de36beb1"),
+    "school-maths": ("2c5d75120cfec28c", "aa94e0c99628dba8"),
     "smollm2-chain-sum": ("10cb06111e1468c4", "bd6e3ade1d8f4399"),
 }
 
