@@ -19,6 +19,7 @@ from p2prl.peers import ledger
 from p2prl.records import Completion, Group, Hash, Sampling, Segment, Verdict
 from p2prl.rollout import make_groups
 from p2prl.rollout.engine import Between, Drawn, nothing_between
+from p2prl.versions.small_manifests import short_id
 from tests.attacks.siege import Siege, besieged, run, trains_on
 from tests.sim.life import Life, identity_of
 from tests.sim.scripted_engine import ScriptedEngine, addition_answer, quality, stamped
@@ -86,7 +87,8 @@ def trained(siege: Siege, number: int) -> set[Hash]:
     """Return the groups of this node on which a step trained."""
     own = {row[0] for row in siege.places[number].database.run("SELECT id FROM groups WHERE own = 1")}
     versions = siege.life(0).parts.versions
-    return own & versions.tree.trained(versions.head_id)
+    listed = {*map(short_id, versions.tree.trained(versions.head_id))}
+    return {group_id for group_id in own if short_id(group_id) in listed}
 
 
 def shuts_out(siege: Siege, life: Life) -> bool:

@@ -16,6 +16,7 @@ from p2prl.peers import ledger, record_exchange
 from p2prl.peers.trained_keys import MAX_KEYS, TrainedKeys, tag_of
 from p2prl.records import Announcement, GroupHeader, Verdict, Version
 from p2prl.supervisor import end_tasks
+from p2prl.versions.small_manifests import short_id
 from p2prl.versions.transfer.upload_policy import UploadPolicy
 from tests.attacks.siege import GROUPS_PER_STEP, Siege, run, trains_on
 from tests.sim.life import Place, identity_of
@@ -35,9 +36,11 @@ def test_16_all_new_keys_together_have_a_quarter_of_each_batch(
             await siege.until(lambda: siege.life(0).parts.versions.head.step > head + 5, 120)
             learners = {siege.places[0].peer, siege.places[1].peer}
             own = "SELECT id FROM groups WHERE own = 1"
-            trusted = {row[0] for place in siege.places if place.peer in learners for row in place.database.run(own)}
+            trusted = {
+                short_id(row[0]) for place in siege.places if place.peer in learners for row in place.database.run(own)
+            }
             shares = [
-                sum(group not in trusted for group in manifest.group_ids)
+                sum(short_id(group) not in trusted for group in manifest.group_ids)
                 for _, manifest in siege.life(0).parts.versions.history()
             ]
             assert len(shares) > 5 and max(shares) == GROUPS_PER_STEP // 4

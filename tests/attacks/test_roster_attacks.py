@@ -13,6 +13,7 @@ from p2prl import codec
 from p2prl.leadership.lease_topics import packed
 from p2prl.records import Lease, Version
 from p2prl.roster import mark_of
+from p2prl.versions.head_candidates import REPEAT_S
 from tests.attacks.siege import GROUPS_PER_STEP, TIME_S, Siege, besieged, trains_on
 
 
@@ -128,7 +129,9 @@ async def test_7_recorded_leases_of_a_dead_leader_hold_up_nobody(siege: Siege) -
     newcomer = siege.start(4)  # it remembers no lease
     successor = siege.leader()
     assert successor is not None
-    await siege.until(lambda: newcomer.parts.leadership.leader == successor.here.me, 10)
+    await siege.until(
+        lambda: newcomer.parts.leadership.leader == successor.here.me, REPEAT_S + 2
+    )  # the next lease for all
     replaying.cancel()
 
 
