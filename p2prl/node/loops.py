@@ -21,7 +21,7 @@ from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.maker_suspicion import MakerSuspicion
 from p2prl.learner.standby import Standby
 from p2prl.node.parts import Parts
-from p2prl.node.swarm_news import serve_news
+from p2prl.node.swarm_news import ask_for_heads, serve_news
 from p2prl.pause import END_S
 from p2prl.peers.card_exchange import CardExchange
 from p2prl.peers.loop import PeersLoop
@@ -105,6 +105,7 @@ class Loops:
         supervisor.start("reach", partial(watch_reach, here, peers))
         if here.rosters.founder:  # strangers may find this swarm, and others through it
             serve_news(self._parts)
+            supervisor.start("heads", partial(ask_for_heads, self._parts))
             supervisor.start("opinions", self._parts.opinions.run)
             supervisor.start("cards", CardExchange(here, peers).run)
         supervisor.start("lag", self._watch_lag)

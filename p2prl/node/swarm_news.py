@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from p2prl.node.parts import Parts
 
 METHOD = "p2prl/news"
-PATIENCE_S = 1.8
+PATIENCE_S, LOOK_S, AGAIN_S = 1.8, 0.5, 60.0
 NUM_ADDRESSES = 2
 MAX_MANIFEST_BYTES = 48 * 2**10
 
@@ -73,6 +73,27 @@ def serve_news(parts: "Parts") -> None:
         return codec.encode(News(here.rosters.sealed, parts.leadership.lease, manifest, parts.peers.num_members()))
 
     here.transport.serve(METHOD, answer)
+
+
+async def ask_for_heads(parts: "Parts") -> None:
+    """Ask peers for the swarm's head while no leader is known, so that a newcomer need not wait for the next lease."""
+    here, peers = parts.here, parts.peers
+    while True:
+        others = peers.others() if here.rosters.newest else ()
+        if others and not parts.leadership.leader:
+            await _ask_for_head(parts, min(others, key=here.rosters.may_learn))  # learners are few: spare them
+        await asyncio.sleep(AGAIN_S if others else LOOK_S)
+
+
+async def _ask_for_head(parts: "Parts", peer: str) -> None:
+    here = parts.here
+    try:
+        news = codec.decode(await here.transport.call(peer, METHOD, here.swarm, timeout_s=PATIENCE_S), News)
+        if news.lease:  # passed on, it says nothing of who leads now
+            lease = codec.unseal(news.lease, Lease, here.swarm, owner=lambda lease: lease.leader).record
+            parts.versions.heard_of(lease.manifest_id, peer)
+    except PeerError as error:
+        here.log.debug("a peer does not name the swarm's head", peer=peer, why=str(error)[:200])
 
 
 async def ask_swarms(transport: Transport, cards: Sequence[Listed], now: float) -> list[Found]:

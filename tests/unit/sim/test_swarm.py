@@ -5,15 +5,11 @@ import itertools
 import os
 import subprocess
 import sys
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import async_solipsism
 import pytest
 
-from p2prl import codec
-from p2prl.versions import follow
-from p2prl.versions.manifest_exchange import ManifestExchange, ManifestsRequest
 from tests.bench import scale
 from tests.sim.invariants import broken, disturbed
 from tests.sim.memory_transport import Conditions
@@ -167,40 +163,6 @@ def test_the_warm_standby_makes_the_next_version_within_seconds(nodes: int, max_
     print(f"the next version came {trace.takeover_s(fall)} s after the leader's death")
     assert fall.led and trace.chain[0].at < fall.at and (trace.takeover_s(fall) or max_s) < max_s
     assert len({step.term for step in trace.chain}) == 2, "one death, one new leader"
-
-
-@pytest.mark.slow
-def test_nodes_follow_quick_versions_between_leases_and_lose_no_group_with_the_leader() -> None:
-    """Twelve nodes, so that some ask another one than the leader. Their manifests have short ids."""
-    pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=16, longest_wait_s=1.0)
-    scenario = Scenario(12, 55.0, 1, scale.NETWORK, (Kill(38.0, LEADER),), pace, learning, num_learners=2)
-    trace = run(scenario, async_solipsism.EventLoop)
-    assert broken(trace) == () and untrained(trace) == [] and moves_on(trace, 55.0)
-    for node in range(2, 12):
-        moves = [move.at for move in trace.heads if move.node == node and 15.0 < move.at < 38.0]
-        assert len(moves) >= 6 and max(later - at for at, later in itertools.pairwise(moves)) < 5.0
-    assert trace.sent_bytes["news"] < 250 * (55.0 / 10 + 4), "a lease for everybody every 10 s, and with each change"
-
-
-@pytest.mark.slow
-def test_nodes_ask_learners_once_their_peers_withhold_quick_versions(monkeypatch: pytest.MonkeyPatch) -> None:
-    serve = ManifestExchange._serve
-
-    async def withhold(exchange: ManifestExchange, peer: str, body: bytes) -> AsyncIterator[bytes]:
-        if exchange._here.can_learn or not codec.decode(body, ManifestsRequest).after:
-            async for item in serve(exchange, peer, body):
-                yield item
-
-    monkeypatch.setattr(ManifestExchange, "_serve", withhold)
-    monkeypatch.setattr(follow, "FAN_OUT", 1)
-    pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=8, longest_wait_s=1.0)
-    trace = run(Scenario(8, 55.0, 1, scale.NETWORK, (), pace, learning, num_learners=2), async_solipsism.EventLoop)
-    gaps = {
-        (at > 35.0, later - at > 6.0)
-        for node in range(2, 8)
-        for at, later in itertools.pairwise(move.at for move in trace.heads if move.node == node)
-    }
-    assert (False, True) in gaps and (True, False) in gaps and (True, True) not in gaps
 
 
 def test_engine_and_learner_take_turns_on_a_gpu() -> None:

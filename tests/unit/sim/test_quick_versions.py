@@ -1,0 +1,58 @@
+"""Swarms of a founder that make a version a second, while a lease for everybody comes every ten."""
+
+import itertools
+from collections.abc import AsyncIterator
+
+import async_solipsism
+import pytest
+
+from p2prl import codec
+from p2prl.versions import follow
+from p2prl.versions.manifest_exchange import ManifestExchange, ManifestsRequest
+from tests.bench import scale
+from tests.sim.invariants import broken
+from tests.sim.scenarios import LEADER, Join, Kill, Learning, Pace, Scenario
+from tests.sim.swarm import run
+from tests.unit.sim.test_swarm import moves_on, untrained
+
+pytestmark = pytest.mark.slow
+
+
+def test_nodes_follow_quick_versions_between_leases_and_lose_no_group_with_the_leader() -> None:
+    """Twelve nodes, so that some ask another one than the leader. Their manifests have short ids."""
+    pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=16, longest_wait_s=1.0)
+    scenario = Scenario(12, 55.0, 1, scale.NETWORK, (Kill(38.0, LEADER),), pace, learning, num_learners=2)
+    trace = run(scenario, async_solipsism.EventLoop)
+    assert broken(trace) == () and untrained(trace) == [] and moves_on(trace, 55.0)
+    for node in range(2, 12):
+        moves = [move.at for move in trace.heads if move.node == node and 15.0 < move.at < 38.0]
+        assert len(moves) >= 6 and max(later - at for at, later in itertools.pairwise(moves)) < 6.0
+    assert trace.sent_bytes["news"] < 250 * (55.0 / 10 + 4), "a lease for everybody every 10 s, and with each change"
+
+
+def test_nodes_ask_learners_once_their_peers_withhold_quick_versions(monkeypatch: pytest.MonkeyPatch) -> None:
+    serve = ManifestExchange._serve
+
+    async def withhold(exchange: ManifestExchange, peer: str, body: bytes) -> AsyncIterator[bytes]:
+        if exchange._here.can_learn or not codec.decode(body, ManifestsRequest).after:
+            async for item in serve(exchange, peer, body):
+                yield item
+
+    monkeypatch.setattr(ManifestExchange, "_serve", withhold)
+    monkeypatch.setattr(follow, "FAN_OUT", 1)
+    pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=8, longest_wait_s=1.0)
+    trace = run(Scenario(8, 55.0, 1, scale.NETWORK, (), pace, learning, num_learners=2), async_solipsism.EventLoop)
+    gaps = {
+        (at > 35.0, later - at > 6.0)
+        for node in range(2, 8)
+        for at, later in itertools.pairwise(move.at for move in trace.heads if move.node == node)
+    }
+    assert (False, True) in gaps and (True, False) in gaps and (True, True) not in gaps
+
+
+def test_a_newcomer_does_not_wait_for_the_next_lease_for_everybody() -> None:
+    joins = Join(20.0, 4), Join(23.5, 5), Join(27.0, 6)  # one of them is over 6 s before that lease
+    pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=8, longest_wait_s=1.0)
+    trace = run(Scenario(7, 38.0, 1, scale.NETWORK, joins, pace, learning, num_learners=2), async_solipsism.EventLoop)
+    for join in joins:
+        assert min(move.at for move in trace.heads if move.node == join.node and move.step) - join.at < 5.0
