@@ -26,7 +26,7 @@ def test_10_learners_change_with_the_roster_and_the_swarm_goes_on_from_its_versi
     host.start(recipe="sums")
     host.wait(lambda: host.step() >= 1, "first version")
     guest.start(recipe=json.loads(p2prl(host.home, "--json", "invite"))["invite"])
-    guest.wait(lambda: guest.step() >= 4, "versions at the guest")
+    guest.wait(lambda: guest.step() >= 4 and guest.status()["swarm"]["leader"], "versions and a lease at the guest")
     mine, other = (node.status()["node"]["peer_id"] for node in (host, guest))
     assert "only learners that the founder names" in guest.log and guest.status()["swarm"]["leader"] == mine
 

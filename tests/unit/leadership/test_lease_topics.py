@@ -16,3 +16,8 @@ def test_everybody_hears_of_changes_soon_and_of_the_leader_now_and_then(changes:
     lease = msgspec.structs.replace(TOLD, sequence=8, **changes)
     assert is_news(TOLD, 100.0, lease, 100.0 + after_s)
     assert after_s == 0 or not is_news(TOLD, 100.0, lease, 99.9 + after_s)
+
+
+def test_after_a_quick_version_new_ones_wait_for_the_next_repeat() -> None:
+    lease = msgspec.structs.replace(TOLD, sequence=8, **NEW_HEAD)
+    assert not is_news(TOLD, 100.0, lease, 99.9 + REPEAT_S, REPEAT_S) and is_news(TOLD, 100.0, lease, 110.0, REPEAT_S)

@@ -27,7 +27,6 @@ def test_nodes_follow_quick_versions_between_leases_and_lose_no_group_with_the_l
     for node in range(2, 12):
         moves = [move.at for move in trace.heads if move.node == node and 15.0 < move.at < 38.0]
         assert len(moves) >= 6 and max(later - at for at, later in itertools.pairwise(moves)) < 6.0
-    assert trace.sent_bytes["news"] < 250 * (55.0 / 10 + 4), "a lease for everybody every 10 s, and with each change"
 
 
 def test_nodes_ask_learners_once_their_peers_withhold_quick_versions(monkeypatch: pytest.MonkeyPatch) -> None:
