@@ -80,13 +80,13 @@ async def attacked(siege: Siege, lies: bool = False) -> tuple[Life, bytes, bytes
 
 
 async def agreeing(siege: Siege) -> Scores:
-    """Wait until a learner that does not lead has agreed on a version."""
+    """Wait until a learner that does not lead has agreed on a trained version."""
     found: list[Scores] = []
 
     def look() -> list[Scores]:
         others = (life for life in siege.lives if life.here.can_learn and not life.parts.leadership.leads)
         found.extend(life.parts.versions.scores for life in others)
-        found[:] = [scores for scores in found if scores.agreed]
+        found[:] = [scores for scores in found if scores.agreed and scores.agreed.head.version.step]
         return found
 
     await siege.until(look, 60)
