@@ -34,6 +34,7 @@ from tests.bench.staleness import BASE_RECIPE, NO_MAX_AGE, Run, RunSpec, Setting
 
 FULL = {
     "objectives": (
+        "gepo_vcpo:near=0.2:near_age=4:near_from=5",  # the default of new recipes
         "gepo_vcpo", "gepo_vcpo:weights", "gepo_vcpo:min_variance:baseline_over=all",
         "gepo_vcpo:min_variance:baseline_over=all:weights", "gepo", "vcpo", "a3po", "grpo", "tis",
     ),
