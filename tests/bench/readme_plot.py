@@ -12,7 +12,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 AGES = (0, 4, 32, 64, 256)
 LINES = {  # by objective: label, colour, style
     "gepo_vcpo:near=0.2:near_age=4:near_from=5": ("p2prl", "C0", "o-"),
-    "grpo:learning_rate=1e-4": ("GRPO", "C1", "s-"),
+    "grpo:learning_rate=1e-4": ("GRPO, rate 1e-4", "C1", "s-"),
     "trl:linear:0.0003": ("TRL, falling rate", "C2", "D"),
 }
 
