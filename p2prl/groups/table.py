@@ -131,10 +131,11 @@ class GroupTable:
 
     def whole_ids(self, listed: Iterable[bytes]) -> list[bytes]:
         """Return the ids that manifests list, with whole ids for the short ones of groups that are here."""
-        sql = "SELECT id FROM groups WHERE id BETWEEN ? AND ?"
-        return [
-            name for each in listed for (name,) in (is_short(each) and self._db.run(sql, span_of(each))) or [(each,)]
-        ]
+        sql, found = "SELECT id FROM groups WHERE id BETWEEN ? AND ?", list[bytes]()
+        for group_id in listed:
+            rows = self._db.run(sql, span_of(group_id)) if is_short(group_id) else []
+            found += [name for (name,) in rows] or [group_id]
+        return found
 
     def at_counter(self, maker: str, counter: int) -> bytes | None:
         """Return the id of the maker's group with this counter. Refused groups don't count."""

@@ -1,6 +1,6 @@
 """Tells strangers how a swarm with a founder is doing, and asks swarms whether they live.
 
-In: a node's parts; cards of swarms. Out: answers to `p2prl/news`; `Found` swarms.
+In: a node's parts; cards of swarms. Out: answers to `p2prl/news`; `Found` swarms; the head, for a newcomer.
 
 Invariants: what a card claims is not believed. The recipe, whose hash is the swarm's id, names the founder, and that key must
 have signed card and roster. A learner of the roster signed the newest version and its time. Only the number of nodes is what

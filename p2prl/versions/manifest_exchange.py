@@ -267,7 +267,7 @@ class ManifestExchange:
 
     def _common(self, request: ManifestsRequest) -> bytes:
         """Return a manifest that both sides have, against which the first one is compressed; or b""."""
-        return b"".join(self._versions.sealed(each) or b"" for each in request.known[: bool(request.after)])
+        return (self._versions.sealed(request.known[0]) or b"") if request.after and request.known else b""
 
     def _wanted(self, head: bytes, request: ManifestsRequest) -> list[bytes]:
         """Return the manifests to send: all back to a known one, or the newest and milestones where that is far."""

@@ -15,6 +15,6 @@ def test_what_is_missing_fails_where_all_must_run_but_for_what_is_named(monkeypa
     monkeypatch.setenv("BUT_FOR", "vllm")
     with pytest.raises(pytest.fail.Exception, match="apt-get install iproute2"):
         check_needs("ip")
-    monkeypatch.setenv("BUT_FOR", "vllm ip")
+    monkeypatch.setenv("BUT_FOR", "vllm ip")  # an excused need is skipped again; this test is not
     with pytest.raises(pytest.skip.Exception):
         check_needs("ip")
