@@ -33,6 +33,7 @@ LOOK_S = 1.0
 PRUNE_EVERY = 16  # versions
 TURN, MAX_TURN_S = 1.1, 5.0  # a turn takes so many times as long as the leader needs to send a delta
 FAN_OUT = 8  # nodes that get a new manifest from the same peer
+FIRST_FAN_OUT = 4  # the same for the leader of a large swarm, which also serves the learners
 SPREAD_S = 5.0  # after which nodes below an upstream peer ask learners for weights too
 WITHHELD_S = 2 * REPEAT_S / (1 + NUM_ASKS)  # of versions that a lease brings: twice as many as when all pass them on
 
@@ -272,7 +273,7 @@ def upstream(
     below = sorted({me, *peers} - {holder}, key=place)
     index, unknown = below.index(me), max(1.0, (num_members - 1) / len(below))  # members for each one that we know
     rank = index if unknown == 1 else int.from_bytes(place(me)[:8]) * (num_members - 1) >> 64
-    position = rank // FAN_OUT
+    position = (rank + (FAN_OUT - FIRST_FAN_OUT) * (num_members > 2 * FAN_OUT)) // FAN_OUT
     if not position:
         return ""
     if index:

@@ -86,6 +86,7 @@ class Row(msgspec.Struct, frozen=True):
     leader_calls_per_s: float = 0.0  # made and answered
     cpu_ms: float = 0.0  # of one node in a virtual second
     memory_mb: float = 0.0  # of one node
+    learner: float = 0.0  # bytes a second of control traffic on the line, the mean of the learners that don't lead
 
 
 def _sizes(_ctx: click.Context, _parameter: click.Parameter, value: str) -> tuple[int, ...]:
@@ -182,6 +183,7 @@ def measure(nodes: int, seconds: float, state: str, empty_bytes: int) -> Row:
         leader_calls_per_s=sum(last.calls[node] - first.calls[node] for node in leaders) / span_s,
         cpu_ms=1000 * (last.cpu_s - first.cpu_s) / span_s / nodes,
         memory_mb=(last.memory_bytes - empty_bytes) / 1e6 / nodes,
+        learner=rates(first, last, set(range(NUM_LEARNERS)) - leaders)[P2PD],
     )
 
 
@@ -240,6 +242,7 @@ def figures(row: Row) -> Rates:
                 rate for kind, rate in moved.items() if kind not in {*PAYLOADS, P2PD}
             )
             found |= {f"{node}, B/s: {kind}": rate for kind, rate in moved.items()}
+    found[f"another learner, B/s: {P2PD}"] = row.learner
     found["leader: calls a second"] = row.leader_calls_per_s
     found["processor time of a node, ms a second"] = row.cpu_ms
     found["memory of a node, MB"] = row.memory_mb
