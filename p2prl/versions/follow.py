@@ -34,6 +34,7 @@ PRUNE_EVERY = 16  # versions
 TURN, MAX_TURN_S = 1.1, 5.0  # a turn takes so many times as long as the leader needs to send a delta
 FAN_OUT = 8  # nodes that get a new manifest from the same peer
 FIRST_FAN_OUT = 4  # the same for the leader of a large swarm, which also serves the learners
+LARGE = 2 * FAN_OUT  # nodes
 SPREAD_S = 5.0  # after which nodes below an upstream peer ask learners for weights too
 WITHHELD_S = 2 * REPEAT_S / (1 + NUM_ASKS)  # of versions that a lease brings: twice as many as when all pass them on
 
@@ -91,11 +92,10 @@ class Follower:
             self._tidied = b""
 
     async def _follow(self, candidate: Candidate) -> None:
-        versions, holder, began = self._versions, candidate.holder, self._here.now()
-        manifest_id, upstream = await (self._fetch_newest if candidate.manifest_id == NEWEST else self._fetch)(
-            candidate
-        )
-        served = self.manifests.reliable({upstream} - {""})
+        versions, holder = self._versions, candidate.holder
+        fetch = self._fetch_newest if candidate.manifest_id == NEWEST else self._fetch
+        manifest_id, upstream = await fetch(candidate)
+        served, began = self.manifests.reliable({upstream} - {""}), self._here.now()
         giver, only_until = await self._wait_for_turn(manifest_id)
 
         def holders() -> tuple[str, ...]:
@@ -116,19 +116,19 @@ class Follower:
     async def _fetch(self, candidate: Candidate) -> tuple[bytes, str]:
         """Fetch the manifests of a head that a peer named; return the head and the upstream peer."""
         here, versions, head, holder = self._here, self._versions, candidate.manifest_id, candidate.holder
-        upstream, began = self._upstream(head, holder), here.now()
-        await self.manifests.fetch(head, self._holders(holder), upstream)
+        above, began = self._above(head, holder), here.now()
+        await self.manifests.fetch(head, self._holders(holder), above)
         if holder == versions.leader and not here.rosters.may_learn(here.me):  # learners hear every lease
             if self._asked_up_to and self._seconds_since(self._asked_up_to, head) > WITHHELD_S:
                 self._shuns_until = here.now() + FAILED_S
             self._named, self._asked_up_to = head, b""
             if is_quick(versions.manifest(head)):
                 versions.candidates.expect_more(began)
-        return head, upstream
+        return head, next((peer for peer in above if self.manifests.reliable({peer})), "")
 
     async def _fetch_newest(self, candidate: Candidate) -> tuple[bytes, str]:
         """Do the same for the upstream peer's head. After such peers withheld versions, a learner takes their place."""
-        here, upstream = self._here, self._upstream(self._named, candidate.holder)
+        here, upstream = self._here, next(iter(self._above(self._named, candidate.holder)), "")
         if here.now() < self._shuns_until:
             learners = self.manifests.reliable({*here.rosters.learners()})
             upstream = min(learners, key=lambda peer: blake3((here.me + peer).encode()).digest(), default="")
@@ -164,14 +164,20 @@ class Follower:
         await asyncio.sleep(turn * turn_s)
         return giver, here.now() + LOOK_S + min(turn_s, LOOK_S)
 
-    def _upstream(self, manifest_id: bytes, holder: str) -> str:
-        """Return the peer to ask for the manifest before its holder, or ""."""
-        peers, me = self._peers, self._here.me
+    def _above(self, manifest_id: bytes, holder: str) -> tuple[str, ...]:
+        """Return the peers to ask for the manifest before its holder, the upstream peer first.
+
+        Some upstream peers are always late, too many for the holder of a large swarm. There another peer and a learner follow.
+        """
+        peers, me, size = self._peers, self._here.me, self._peers.num_members()
         learners = frozenset(self._here.rosters.learners())
         if me in learners:
-            return ""  # learners are few, and one of them leads next: all must be up to date
+            return ()  # learners are few, and one of them leads next: all must be up to date
         known, others = self.manifests.reliable(peers.probable()), self.manifests.reliable(learners - {holder})
-        return upstream(manifest_id, holder, me, known - learners, peers.num_members(), others)
+        found = [upstream(manifest_id, holder, me, known - learners, size, others)]
+        for rest in (known - learners - {*found}, ()) if size > LARGE else ():
+            found.append(upstream(manifest_id, holder, me, rest, size, others))
+        return tuple(dict.fromkeys(takewhile(bool, found)))
 
     async def _wait_for(self, following: asyncio.Task, candidate: Candidate) -> None:
         """Wait for `following`, or until the node rests. Raises Unreachable when it is slow and there is another head."""
@@ -273,7 +279,7 @@ def upstream(
     below = sorted({me, *peers} - {holder}, key=place)
     index, unknown = below.index(me), max(1.0, (num_members - 1) / len(below))  # members for each one that we know
     rank = index if unknown == 1 else int.from_bytes(place(me)[:8]) * (num_members - 1) >> 64
-    position = (rank + (FAN_OUT - FIRST_FAN_OUT) * (num_members > 2 * FAN_OUT)) // FAN_OUT
+    position = (rank + (FAN_OUT - FIRST_FAN_OUT) * (num_members > LARGE)) // FAN_OUT
     if not position:
         return ""
     if index:

@@ -13,7 +13,7 @@ agree with those that this node has verified: only a chain without gaps can disp
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Set
+from collections.abc import AsyncIterator, Callable, Sequence, Set
 from itertools import islice
 from typing import NamedTuple
 
@@ -76,8 +76,8 @@ class ManifestExchange:
         self._failed = {peer: until for peer, until in self._failed.items() if until > self._here.now()}
         return peers - self._failed.keys()
 
-    async def fetch(self, head: bytes, peers: tuple[str, ...], upstream: str = "") -> None:
-        """Fetch the manifests up to `head`, from `upstream` if it answers soon. Raises PeerError.
+    async def fetch(self, head: bytes, peers: tuple[str, ...], upstream: tuple[str, ...] = ()) -> None:
+        """Fetch the manifests up to `head`, from one of `upstream` if it answers soon. Raises PeerError.
 
         The first of `peers` named the head; if it is a learner, it vouches for the version. The manifests are kept until
         another head is fetched.
@@ -142,16 +142,16 @@ class ManifestExchange:
         return is_milestone(self._step(manifest_id)) or self._here.rosters.goes_on_from(manifest_id)
 
     async def _fetch(
-        self, request: ManifestsRequest, peers: tuple[str, ...], done: Callable[[], bool], upstream: str = ""
+        self, request: ManifestsRequest, peers: tuple[str, ...], done: Callable[[], bool], upstream: Sequence[str] = ()
     ) -> None:
         failure: PeerError = Unreachable("no peer has the manifests of the head")
         is_vouched = bool(peers) and self._here.rosters.may_learn(peers[0])
-        for peer in dict.fromkeys([*filter(None, [upstream]), *peers]):
+        for peer in dict.fromkeys([*upstream, *peers]):
             try:
                 near = msgspec.structs.replace(request, known=request.known[:NUM_NEAR], within=MAX_NEAR)
                 async with asyncio.timeout(MANIFESTS_S):
-                    found = await self._take(peer, near, is_vouched, peer == upstream)
-                    found = found if found.ids else await self._take(peer, request, is_vouched, peer == upstream)
+                    found = await self._take(peer, near, is_vouched, peer in upstream)
+                    found = found if found.ids else await self._take(peer, request, is_vouched, peer in upstream)
                 if found.num_whole < len(found.ids):
                     await self.chain_check.confirm(found.ids, found.steps, found.num_whole, peers)
                     if self._contradicts(found):
@@ -163,7 +163,7 @@ class ManifestExchange:
                 failure = Unreachable(f"did not send its manifests within {MANIFESTS_S:.0f} s", peer=peer)
             except PeerError as error:
                 failure = error
-            if peer == upstream:
+            if peer in upstream:
                 self._failed[peer] = self._here.now() + FAILED_S
         raise failure
 
