@@ -15,7 +15,7 @@ From a prompt to a trained version:
 
     rollout/loop.py           _draw       prompts by lottery, completions by the engine, rewards by the environment
     groups/ledger.py          made        the group is signed and saved
-    groups/exchange.py        announce    the leader and the standby get its header, and pull the body
+    groups/exchange.py        announce    the leader and the standby get its header, and pull the body unless it came along
     groups/admission_loop.py  run         the learner checks signature, versions and rules, and recomputes the rewards
     groups/ledger.py          admit       the group is saved for training
     learner/loop.py           _step       a batch of groups goes to the learner process

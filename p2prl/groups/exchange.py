@@ -3,62 +3,54 @@
 In: announcements, digests, headers of our own groups. Out: bodies to the admission loop.
 
 Invariants: only the leader and the standby hear of groups and pull their bodies, no more at a time than they can judge. A
-maker announces its waiting groups again, at once to a new leader, and digests find the groups that were missed.
+maker announces its waiting groups again, at once to a new leader, and digests find the groups that were missed. Small
+bodies come with their first announcement, which saves a call, and wait for their turn like those that are pulled.
 """
 
 import asyncio
 import contextlib
 import random
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from collections.abc import Set as AbstractSet
-from itertools import islice
+from typing import Annotated
+
+from msgspec import Meta
 
 from p2prl import codec
 from p2prl.errors import BadRecord, PeerError, TooLarge, Unreachable
 from p2prl.groups import pull_queue
 from p2prl.groups.admission_loop import AdmissionLoop
+from p2prl.groups.digests import DIGEST_S, Digests
 from p2prl.groups.ledger import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.here import Here
 from p2prl.leadership.ledger import Leadership
 from p2prl.peers.ledger import Peers
-from p2prl.records import Announcement, Count, GroupHeader, Hash, PeerId, Version, Wire
+from p2prl.records import Announcement, GroupHeader, Hash, Wire
 from p2prl.supervisor import end_tasks
 from p2prl.versions.ledger import Versions
 
 ANNOUNCE = "announce"  # a call; a topic among releases before 0.2
+DELIVER = "announce/group"  # the same with bodies, whose bytes count as those of groups
 HEADERS_PER_ANNOUNCEMENT = 8
+SMALL_BYTES, MAX_DELIVERED = 4096, 512  # of a body that may be delivered; bodies that wait for their turn
 AGAIN_S, MAX_AGAIN_S = 15.0, 120.0  # between two announcements of the same waiting groups, doubled with each
 RETRY_S = 2.0  # after an announcement that did not arrive
 TICK_S = 0.25
-DIGEST_S, DIGEST_BYTES_PER_S = 3.0, 500  # a long digest is sent less often
 PULL_LIMIT = 256
 PULL_S = 60.0  # timeout of one request for bodies
-MAX_ASKED = 64  # peers that a new leader asks for digests at once
-MAX_OFFERS = 256
-MAX_PREFIXES = 4096
+
+
+class Delivery(Wire, frozen=True):
+    """An announcement with the sealed group of each header."""
+
+    announcement: Announcement
+    bodies: tuple[Annotated[bytes, Meta(max_length=SMALL_BYTES)], ...]
 
 
 class GroupsRequest(Wire, frozen=True):
     ids: tuple[Hash, ...]
-
-
-class DigestRequest(Wire, frozen=True):
-    prefixes: tuple[bytes, ...]
-
-
-class Offer(Wire, frozen=True):
-    maker: PeerId
-    header: GroupHeader
-
-
-class DigestReply(Wire, frozen=True):
-    """Groups that the caller lacks, and this node's head, which may be better than that of a leader that was cut off."""
-
-    offers: tuple[Offer, ...]
-    head: Version | None = None
-    manifest_id: Hash = codec.ZERO_HASH
-    num_groups: Count = 0
 
 
 class GroupExchange:
@@ -72,19 +64,20 @@ class GroupExchange:
         admission: AdmissionLoop,
         verdicts: Verdicts,
     ) -> None:
-        self._here, self._peers, self._versions, self._leadership = here, peers, versions, leadership
+        self._here, self._peers, self._leadership = here, peers, leadership
         self._groups, self._admission, self._verdicts = groups, admission, verdicts
         self._wake = asyncio.Event()
         self._tasks: dict[asyncio.Task, None] = {}
         self._random = random.Random(here.me)
-        self._again_s, self._digest_at = AGAIN_S, 0.0
-        self._asked_term = 0  # the last term that we led and in which we asked all peers for digests
+        self._again_s = AGAIN_S
+        self._digests = Digests(here, peers, versions, leadership, groups, self._random)
         self._judges = frozenset[str]()  # peers that know of our groups
+        self._delivered = OrderedDict[tuple[str, Hash], bytes]()  # by maker and id; the oldest give way, and are pulled
         if here.can_learn:
             here.transport.subscribe(ANNOUNCE, self._on_gossip)
         here.transport.serve(ANNOUNCE, self._on_announcement)
+        here.transport.serve(DELIVER, self._on_delivery)
         here.transport.serve_stream("group", self._serve_groups)
-        here.transport.serve("digest", self._on_digest)
 
     async def run(self) -> None:
         """Start pulls, announce waiting groups again, exchange digests, send verdicts."""
@@ -101,10 +94,11 @@ class GroupExchange:
                 self._again_s = min(2 * self._again_s, MAX_AGAIN_S)
                 self._groups.announce_at = now + self._again_s * self._random.uniform(0.75, 1.25)
                 self._announce_again(fresh_s)
-            if now >= next_digest or self._is_new_leader():
+            if now >= next_digest or self._digests.is_new_leader():
                 next_digest = now + DIGEST_S
                 self._groups.expire()
-                self._exchange_digests()
+                for peer, body in self._digests.due():  # in parallel: a silent peer delays no other
+                    self._start(self._ask_digest(peer, body), f"digest of {peer}")
             self._verdicts.send()
 
     async def stop(self) -> None:
@@ -114,31 +108,48 @@ class GroupExchange:
         self._tasks[task := asyncio.create_task(call, name=name)] = None
         task.add_done_callback(lambda done: self._tasks.pop(done, None))
 
+    async def _ask_digest(self, peer: str, body: bytes) -> None:
+        await self._digests.ask(peer, body, self._admission.max_bytes)
+        self._wake.set()
+
     # -- announcements ----------------------------------------------------------------------------------------------
 
     def announce(self, headers: Sequence[GroupHeader], judges: AbstractSet[str] | None = None) -> None:
         """Announce groups of this node to the peers that judge them, the leader and the standby."""
         self._again_s = AGAIN_S
         self._groups.announce_at = min(self._groups.announce_at, self._here.now() + AGAIN_S)
-        self._tell(headers, self._judges if judges is None else judges)
+        self._tell(headers, self._judges if judges is None else judges, are_new=judges is None)
 
-    def _tell(self, headers: Sequence[GroupHeader], judges: AbstractSet[str]) -> None:
+    def _tell(self, headers: Sequence[GroupHeader], judges: AbstractSet[str], are_new: bool = False) -> None:
         for judge in sorted(judges):
-            self._start(self._announce(judge, headers), f"announce groups to {judge}")
+            self._start(self._announce(judge, headers, are_new), f"announce groups to {judge}")
 
-    async def _announce(self, judge: str, headers: Sequence[GroupHeader]) -> None:
+    async def _announce(self, judge: str, headers: Sequence[GroupHeader], are_new: bool) -> None:
         here = self._here
+        is_capped = here.transport.rates[0] is not None  # calls would not wait for the upload cap
+        delivers = are_new and not is_capped and all(header.content_bytes <= SMALL_BYTES for header in headers)
         for start in range(0, len(headers), HEADERS_PER_ANNOUNCEMENT):
             record = Announcement(here.me, tuple(headers[start : start + HEADERS_PER_ANNOUNCEMENT]))
+            bodies = tuple(self._groups.body(header.id) or b"" for header in record.headers) if delivers else ()
             try:
-                await here.transport.call(judge, ANNOUNCE, codec.encode(record))
+                is_told = delivers and await self._call(judge, DELIVER, Delivery(record, bodies))
+                if not is_told and not await self._call(judge, ANNOUNCE, record):
+                    await here.transport.publish(ANNOUNCE, here.seal(record))
             except PeerError as error:
-                if error.code != "unknown_method":
-                    here.log.blame(error, judge)
-                    await asyncio.sleep(RETRY_S)
-                    self._judges -= {judge}  # so that all waiting groups are announced to this peer again
-                    return
-                await here.transport.publish(ANNOUNCE, here.seal(record))
+                here.log.blame(error, judge)
+                await asyncio.sleep(RETRY_S)
+                self._judges -= {judge}  # so that all waiting groups are announced to this peer again
+                return
+
+    async def _call(self, judge: str, method: str, record: Wire) -> bool:
+        """Return False where the judge's release lacks the method. Raises PeerError."""
+        try:
+            await self._here.transport.call(judge, method, codec.encode(record))
+        except PeerError as error:
+            if error.code == "unknown_method":
+                return False
+            raise
+        return True
 
     def _announce_to_new_judges(self) -> None:
         before, self._judges = self._judges, self._leadership.judges() - {self._here.me}
@@ -156,9 +167,20 @@ class GroupExchange:
         self._take(sealed.record)
 
     async def _on_announcement(self, peer: str, body: bytes) -> bytes:
-        record = codec.decode(body, Announcement)
+        return self._on_call(peer, codec.decode(body, Announcement))
+
+    async def _on_delivery(self, peer: str, body: bytes) -> bytes:
+        delivery = codec.decode(body, Delivery)
+        return self._on_call(peer, delivery.announcement, delivery.bodies)
+
+    def _on_call(self, peer: str, record: Announcement, bodies: Sequence[bytes] = ()) -> bytes:
         if record.maker != peer:
             raise BadRecord("announced groups of another peer", peer=peer)
+        for header, data in zip(record.headers, bodies, strict=False):
+            if len(data) == header.content_bytes:
+                self._delivered[peer, header.id] = data
+        while len(self._delivered) > MAX_DELIVERED:
+            self._delivered.popitem(last=False)
         self._take(record)
         return b""
 
@@ -192,8 +214,12 @@ class GroupExchange:
         self._wake.set()
 
     async def _take_bodies(self, peer: str, ids: tuple[Hash, ...]) -> None:
-        async for data in self.bodies(peer, ids):
+        delivered = {group_id: self._delivered.pop((peer, group_id), b"") for group_id in ids}
+        for data in filter(None, delivered.values()):
             await self._admission.take(peer, data)
+        if missing := tuple(group_id for group_id, data in delivered.items() if not data):
+            async for data in self.bodies(peer, missing):
+                await self._admission.take(peer, data)
 
     async def bodies(self, peer: str, ids: tuple[Hash, ...]) -> AsyncIterator[bytes]:
         """Yield those of the sealed groups that `peer` has."""
@@ -215,43 +241,3 @@ class GroupExchange:
                 part = data[start : start + 2**20 - 1]
                 last = start + len(part) >= len(data)
                 yield (b"\x01" if last else b"\x00") + part
-
-    # -- digests ----------------------------------------------------------------------------------------------------
-
-    def _exchange_digests(self) -> None:
-        """Ask two random peers for groups that we missed; a new leader asks all. Other nodes need no groups."""
-        if not self._leadership.stands_by() or (self._here.now() < self._digest_at and not self._is_new_leader()):
-            return
-        others = self._peers.others()
-        chosen = others[:MAX_ASKED] if self._is_new_leader() else self._random.sample(others, min(2, len(others)))
-        if self._leadership.leads:
-            self._asked_term = self._leadership.term
-        body = codec.encode(DigestRequest(self._groups.digest(MAX_PREFIXES)))
-        self._digest_at = self._here.now() + len(body) / DIGEST_BYTES_PER_S
-        for peer in chosen:  # in parallel: a silent peer delays no other
-            self._start(self._ask_digest(peer, body), f"digest of {peer}")
-
-    def _is_new_leader(self) -> bool:
-        return self._leadership.leads and self._leadership.term != self._asked_term
-
-    async def _ask_digest(self, peer: str, body: bytes) -> None:
-        try:
-            reply = codec.decode(await self._here.transport.call(peer, "digest", body, timeout_s=3.0), DigestReply)
-        except PeerError as error:
-            self._here.log.blame(error, peer)
-            return
-        self._peers.heard(peer)
-        for offer in reply.offers:
-            if offer.header.content_bytes <= self._admission.max_bytes:
-                self._groups.told(peer, offer.maker, offer.header)
-        versions = self._versions
-        if reply.head is not None and versions.may_be_better(reply.manifest_id, reply.num_groups, reply.head):
-            versions.heard_of(reply.manifest_id, peer)
-        self._wake.set()
-
-    async def _on_digest(self, peer: str, body: bytes) -> bytes:
-        request = codec.decode(body, DigestRequest)
-        self._peers.heard(peer)
-        versions, missing = self._versions, self._groups.missing(request.prefixes)
-        offers = tuple(Offer(maker, header) for maker, header in islice(missing, MAX_OFFERS))
-        return codec.encode(DigestReply(offers, versions.head, versions.head_id, versions.num_groups))

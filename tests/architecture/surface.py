@@ -14,7 +14,7 @@ import msgspec
 from p2prl import codec, config, errors, metrics, recipe, records, status
 from p2prl.cli.main import COMMANDS, group
 from p2prl.events import TYPES, Ring
-from p2prl.groups import answers, exchange, verdicts
+from p2prl.groups import answers, digests, exchange, verdicts
 from p2prl.groups.admission import REASONS
 from p2prl.leadership import second_opinion
 from p2prl.learner import lent_audits, lot_messages
@@ -54,6 +54,7 @@ def wire_records() -> list[type[msgspec.Struct]]:
         swarm_news,
         answers,
         exchange,
+        digests,
         verdicts,
         manifest_exchange,
         chain_check,

@@ -20,7 +20,7 @@ import msgspec
 
 from p2prl import codec
 from p2prl.groups import admission
-from p2prl.groups.exchange import MAX_OFFERS, MAX_PREFIXES
+from p2prl.groups.digests import MAX_OFFERS, MAX_PREFIXES
 from p2prl.groups.ledger import KNOWN_S
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.control import ROWS_AT_ONCE

@@ -12,7 +12,8 @@ import msgspec
 
 from p2prl import codec
 from p2prl.errors import PeerError
-from p2prl.groups.exchange import DigestReply, DigestRequest, GroupsRequest
+from p2prl.groups.digests import DigestReply, DigestRequest
+from p2prl.groups.exchange import GroupsRequest
 from p2prl.identity import Identity
 from p2prl.peers.libp2p import pubsub
 from p2prl.peers.libp2p.session import peer_bytes

@@ -18,7 +18,8 @@ import pytest
 
 from p2prl import codec
 from p2prl.environments.registry import load_environment
-from p2prl.groups.exchange import DigestReply, GroupsRequest, Offer
+from p2prl.groups.digests import DigestReply, Offer
+from p2prl.groups.exchange import DELIVER, GroupsRequest
 from p2prl.groups.lottery import prompt_index
 from p2prl.groups.verdicts import VerdictBatch
 from p2prl.models.char_tokenizer import END_ID, CharTokenizer
@@ -41,7 +42,7 @@ from p2prl.records import (
 from tests.e2e.attacker import BASE, SWARM, Attacker, variants
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
-CALLS = ("p2prl/hello", "p2prl/recipe", "vote", "announce", "digest", "verdicts", "no such method", "")
+CALLS = ("p2prl/hello", "p2prl/recipe", "vote", "announce", DELIVER, "digest", "verdicts", "no such method", "")
 STREAMS = ("group", "manifests", "weights", "no such method", "")
 GARBAGE = (
     b"",

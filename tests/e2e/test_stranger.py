@@ -14,7 +14,7 @@ import pytest
 from p2prl import codec
 from p2prl.cli.client import Daemon
 from p2prl.errors import PeerError
-from p2prl.groups.exchange import DigestReply
+from p2prl.groups.digests import DigestReply
 from p2prl.paths import Home
 from p2prl.peers import card_exchange
 from p2prl.peers.cards import MAX_CARDS, Cards, read_card

@@ -4,7 +4,11 @@ import asyncio
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from p2prl import codec
+from p2prl.groups import exchange
+from p2prl.groups.exchange import DELIVER
 from p2prl.groups.verdicts import VerdictBatch
 from p2prl.node.parts import Parts
 from p2prl.records import Trajectory, Verdict
@@ -45,6 +49,32 @@ def test_own_groups_that_grow_too_old_are_counted_once(parts: Parts) -> None:
     for _ in range(2):
         groups.drop([first.id, second.id, bytes(32)], "too_old")
     assert (groups.counts.too_old, groups.counts.refused) == (1, {"too_old": 1})
+
+
+@pytest.mark.parametrize("hindrance", ["none", "upload cap", "large groups", "older release", "crowded out"])
+def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
+    memory_path: Path, monkeypatch: pytest.MonkeyPatch, hindrance: str
+) -> None:
+    async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
+        leader = next(life for life in lives if life.parts.leadership.leads)
+        maker = next(life for life in lives if life.here.me not in leader.parts.leadership.judges())
+        match hindrance:
+            case "upload cap":
+                maker.here.transport.set_rates(1e6, None)
+            case "large groups":
+                monkeypatch.setattr(exchange, "SMALL_BYTES", 10)
+            case "older release":
+                monkeypatch.setattr(exchange, "DELIVER", "unknown there")
+            case "crowded out":
+                monkeypatch.setattr(exchange, "MAX_DELIVERED", 0)
+        heard.clear()
+        before = maker.parts.groups.counts.admitted
+        await asyncio.sleep(10)
+        assert maker.parts.groups.counts.admitted >= before + 4
+        assert bool(heard[maker.here.me, DELIVER]) == (hindrance in ("none", "crowded out"))
+        assert bool(heard[leader.here.me, "group"]) == (hindrance != "none")
+
+    three_nodes(memory_path, Pace(), Learning(groups_per_step=2, max_in_flight=2), check)
 
 
 def test_what_waits_is_announced_again(memory_path: Path) -> None:

@@ -1,12 +1,14 @@
 """Swarms of a founder that make a version a second, while a lease for everybody comes every ten."""
 
 import itertools
+from collections import Counter
 from collections.abc import AsyncIterator
 
 import async_solipsism
 import pytest
 
 from p2prl import codec
+from p2prl.errors import Unreachable
 from p2prl.versions import follow
 from p2prl.versions.manifest_exchange import ManifestExchange, ManifestsRequest
 from tests.bench import scale
@@ -47,6 +49,27 @@ def test_nodes_ask_learners_once_their_peers_withhold_quick_versions(monkeypatch
         for at, later in itertools.pairwise(move.at for move in trace.heads if move.node == node)
     }
     assert (False, True) in gaps and (True, False) in gaps and (True, True) not in gaps
+
+
+def test_nodes_of_a_large_swarm_spare_the_leader_when_upstream_peers_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+    serve, asked = ManifestExchange._serve, Counter[bool]()
+
+    async def fail(exchange: ManifestExchange, peer: str, body: bytes) -> AsyncIterator[bytes]:
+        here = exchange._here
+        if not here.can_learn:
+            raise Unreachable("this node does not know that head")
+        if not here.rosters.may_learn(peer):
+            asked[exchange._versions.leader == here.me] += 1
+        async for item in serve(exchange, peer, body):
+            yield item
+
+    monkeypatch.setattr(ManifestExchange, "_serve", fail)
+    monkeypatch.setattr(follow, "FIRST_FAN_OUT", 1)
+    monkeypatch.setattr(follow, "LARGE", 4)
+    pace, learning = Pace(generate_s=2.0, step_s=4.0), Learning(groups_per_step=8, longest_wait_s=1.0)
+    trace = run(Scenario(12, 40.0, 1, scale.NETWORK, (), pace, learning, num_learners=2), async_solipsism.EventLoop)
+    assert broken(trace) == () and moves_on(trace, 40.0)
+    assert asked[False] > asked[True], "most nodes ask the learner that does not lead"
 
 
 def test_a_newcomer_does_not_wait_for_the_next_lease_for_everybody() -> None:
