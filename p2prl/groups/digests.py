@@ -56,7 +56,7 @@ class Digests:
         here.transport.serve("digest", self._on_digest)
 
     def due(self) -> list[tuple[str, bytes]]:
-        """Return the peers to ask now, with our digest: two random ones, or all for a new leader. Other nodes need no groups."""
+        """Return the peers that a judge asks now, with its digest: two random ones, or all for a new leader."""
         if not self._leadership.stands_by() or (self._here.now() < self._digest_at and not self.is_new_leader()):
             return []
         others = self._peers.others()

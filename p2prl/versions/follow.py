@@ -167,7 +167,7 @@ class Follower:
     def _above(self, manifest_id: bytes, holder: str) -> tuple[str, ...]:
         """Return the peers to ask for the manifest before its holder, the upstream peer first.
 
-        Some upstream peers are always late, too many for the holder of a large swarm. There another peer and a learner follow.
+        In a large swarm a second peer and a learner follow: so many upstream peers are late that the holder can't step in.
         """
         peers, me, size = self._peers, self._here.me, self._peers.num_members()
         learners = frozenset(self._here.rosters.learners())
