@@ -167,7 +167,7 @@ class Follower:
     def _above(self, manifest_id: bytes, holder: str) -> tuple[str, ...]:
         """Return the peers to ask for the manifest before its holder, the upstream peer first.
 
-        In a large swarm a second peer and a learner follow: so many upstream peers are late that the holder can't step in.
+        In a large swarm a second peer and a learner follow: so many upstream peers are late that the leader can't step in.
         """
         peers, me, size = self._peers, self._here.me, self._peers.num_members()
         learners = frozenset(self._here.rosters.learners())
@@ -175,7 +175,7 @@ class Follower:
             return ()  # learners are few, and one of them leads next: all must be up to date
         known, others = self.manifests.reliable(peers.probable()), self.manifests.reliable(learners - {holder})
         found = [upstream(manifest_id, holder, me, known - learners, size, others)]
-        for rest in (known - learners - {*found}, ()) if size > LARGE else ():
+        for rest in (known - learners - {*found}, ()) if size > LARGE and holder == self._versions.leader else ():
             found.append(upstream(manifest_id, holder, me, rest, size, others))
         return tuple(dict.fromkeys(takewhile(bool, found)))
 
