@@ -178,7 +178,7 @@ class GroupHeader(Wire, frozen=True):
 
 
 class Announcement(Wire, frozen=True):
-    """Announces one maker's new groups to the leader and the standby. They download them from `maker` or another holder."""
+    """Announces one maker's new groups to the leader and the standby. They pull those that don't come along."""
 
     maker: PeerId
     headers: Annotated[tuple[GroupHeader, ...], Meta(min_length=1, max_length=8)]

@@ -1,6 +1,6 @@
 """Judges the groups that peers send: each is admitted for training or refused.
 
-In: bodies that `exchange` pulled. Out: admitted groups in `Groups`, verdicts to their makers.
+In: bodies from `exchange`. Out: admitted groups in `Groups`, verdicts to their makers.
 
 Invariants: a group is admitted only when it passes the rules of `admission` and the environment gives the same rewards
 here. A bad group costs its maker's reputation and never ends the loop. Each group is judged once.

@@ -33,6 +33,7 @@ from p2prl.versions.ledger import Versions
 
 ANNOUNCE = "announce"  # a call; a topic among releases before 0.2
 DELIVER = "announce/group"  # the same with bodies, whose bytes count as those of groups
+PULLS = b"pulls"  # the reply of a judge with a download cap, for which calls would not wait
 HEADERS_PER_ANNOUNCEMENT = 8
 SMALL_BYTES, MAX_DELIVERED = 4096, 512  # of a body that may be delivered; bodies that wait for their turn
 AGAIN_S, MAX_AGAIN_S = 15.0, 120.0  # between two announcements of the same waiting groups, doubled with each
@@ -72,6 +73,7 @@ class GroupExchange:
         self._again_s = AGAIN_S
         self._digests = Digests(here, peers, versions, leadership, groups, self._random)
         self._judges = frozenset[str]()  # peers that know of our groups
+        self._pulling = set[str]()  # those of them that want no deliveries
         self._delivered = OrderedDict[tuple[str, Hash], bytes]()  # by maker and id; the oldest give way, and are pulled
         if here.can_learn:
             here.transport.subscribe(ANNOUNCE, self._on_gossip)
@@ -130,10 +132,9 @@ class GroupExchange:
         delivers = are_new and not is_capped and all(header.content_bytes <= SMALL_BYTES for header in headers)
         for start in range(0, len(headers), HEADERS_PER_ANNOUNCEMENT):
             record = Announcement(here.me, tuple(headers[start : start + HEADERS_PER_ANNOUNCEMENT]))
-            bodies = tuple(self._groups.body(header.id) or b"" for header in record.headers) if delivers else ()
             try:
-                is_told = delivers and await self._call(judge, DELIVER, Delivery(record, bodies))
-                if not is_told and not await self._call(judge, ANNOUNCE, record):
+                is_told = delivers and judge not in self._pulling and await self._deliver(judge, record)
+                if not is_told and await self._call(judge, ANNOUNCE, record) is None:
                     await here.transport.publish(ANNOUNCE, here.seal(record))
             except PeerError as error:
                 here.log.blame(error, judge)
@@ -141,18 +142,26 @@ class GroupExchange:
                 self._judges -= {judge}  # so that all waiting groups are announced to this peer again
                 return
 
-    async def _call(self, judge: str, method: str, record: Wire) -> bool:
-        """Return False where the judge's release lacks the method. Raises PeerError."""
+    async def _deliver(self, judge: str, record: Announcement) -> bool:
+        """Return whether the judge took the announcement. Raises PeerError."""
+        bodies = tuple(self._groups.body(header.id) or b"" for header in record.headers)
+        reply = await self._call(judge, DELIVER, Delivery(record, bodies))
+        if reply in (None, PULLS):
+            self._pulling.add(judge)
+        return reply is not None
+
+    async def _call(self, judge: str, method: str, record: Wire) -> bytes | None:
+        """Return the reply, or None where the judge's release lacks the method. Raises PeerError."""
         try:
-            await self._here.transport.call(judge, method, codec.encode(record))
+            return await self._here.transport.call(judge, method, codec.encode(record))
         except PeerError as error:
             if error.code == "unknown_method":
-                return False
+                return None
             raise
-        return True
 
     def _announce_to_new_judges(self) -> None:
         before, self._judges = self._judges, self._leadership.judges() - {self._here.me}
+        self._pulling &= self._judges
         if new := self._judges - before:
             self.announce([row.header for row in self._groups.waiting()], new)
 
@@ -167,22 +176,23 @@ class GroupExchange:
         self._take(sealed.record)
 
     async def _on_announcement(self, peer: str, body: bytes) -> bytes:
-        return self._on_call(peer, codec.decode(body, Announcement))
+        self._take_own(peer, codec.decode(body, Announcement))
+        return b""
 
     async def _on_delivery(self, peer: str, body: bytes) -> bytes:
         delivery = codec.decode(body, Delivery)
-        return self._on_call(peer, delivery.announcement, delivery.bodies)
+        self._take_own(peer, delivery.announcement)
+        if self._leadership.stands_by() and not self._peers.is_quarantined(peer):
+            for header, data in zip(delivery.announcement.headers, delivery.bodies, strict=False):
+                self._delivered[peer, header.id] = data if len(data) == header.content_bytes else b""
+            while len(self._delivered) > MAX_DELIVERED:
+                self._delivered.popitem(last=False)
+        return PULLS if self._here.transport.rates[1] else b""
 
-    def _on_call(self, peer: str, record: Announcement, bodies: Sequence[bytes] = ()) -> bytes:
+    def _take_own(self, peer: str, record: Announcement) -> None:
         if record.maker != peer:
             raise BadRecord("announced groups of another peer", peer=peer)
-        for header, data in zip(record.headers, bodies, strict=False):
-            if len(data) == header.content_bytes:
-                self._delivered[peer, header.id] = data
-        while len(self._delivered) > MAX_DELIVERED:
-            self._delivered.popitem(last=False)
         self._take(record)
-        return b""
 
     def _take(self, record: Announcement) -> None:
         self._peers.heard(record.maker)

@@ -197,7 +197,7 @@ class Follower:
 
     def _num_moved(self) -> int:
         received = self._here.transport.traffic().received
-        return received.get("weights", 0) + received.get("manifests", 0)
+        return received.get("weights", 0) + received.get("manifests", 0) + self.manifests.num_passed_over
 
     def _holders(self, first: str) -> tuple[str, ...]:
         """Return all live peers. `first` is "" for the version that the founder's roster goes on from."""

@@ -67,6 +67,7 @@ class ManifestExchange:
         self._here, self._versions = here, versions
         self._followed = codec.ZERO_HASH
         self._failed: dict[str, float] = {}  # upstream peers that failed, and until when they get no questions
+        self.num_passed_over = 0  # upstream peers: going on to the next one is progress
         self._arrived = asyncio.Condition()  # notified when manifests were kept
         self.chain_check = ChainCheck(here, versions)
         here.transport.serve_stream("manifests", self._serve)
@@ -165,6 +166,7 @@ class ManifestExchange:
                 failure = error
             if peer in upstream:
                 self._failed[peer] = self._here.now() + FAILED_S
+                self.num_passed_over += 1
         raise failure
 
     def _contradicts(self, branch: Branch) -> bool:

@@ -37,6 +37,7 @@ AFTER_DEATH_S = 10.0  # watched after the leader's death, beside one step
 NUM_LEARNERS = 4  # whom the founder named
 MIN_NODES = NUM_LEARNERS + 1
 PAYLOADS = frozenset({"group", "weights"})  # everything else is control traffic
+HEADER_SHARE = 0.22  # of the bytes of groups, which come with their announcements here: 144 of 657
 GOSSIPED = frozenset({"lease", "news", "opinion", "signed_chain"})
 GOSSIP_COPIES, GOSSIP_BYTES, CALL_BYTES = 16, 4500, 620  # of a message's bytes; for each message; for each call
 LONG_TOPIC_BYTES = 1300  # more for each message, on a topic that has the whole id of the swarm in its name
@@ -206,6 +207,7 @@ def look(now: float, places: Sequence[Place]) -> Look:
 def p2pd_bytes(moved: Mapping[str, int], num_calls: Mapping[str, int], num_gossiped: Mapping[str, int]) -> float:
     """Return what p2pd exchanges with its peers for control traffic."""
     control = {kind: num_bytes for kind, num_bytes in moved.items() if kind not in PAYLOADS}
+    control["headers"] = round(HEADER_SHARE * moved.get("group", 0))
     messages = sum((GOSSIP_COPIES if kind in GOSSIPED else 1) * num_bytes for kind, num_bytes in control.items())
     from p2prl.peers.libp2p.pubsub import SHORT  # imports hivemind, which the other benchmarks do without
 

@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 
 from p2prl import codec
+from p2prl.errors import PeerError
 from p2prl.groups import exchange
-from p2prl.groups.exchange import DELIVER
+from p2prl.groups.exchange import DELIVER, SMALL_BYTES, Delivery
 from p2prl.groups.verdicts import VerdictBatch
 from p2prl.node.parts import Parts
-from p2prl.records import Trajectory, Verdict
+from p2prl.records import Announcement, GroupHeader, Trajectory, Verdict
 from tests import factories
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace
@@ -51,7 +52,9 @@ def test_own_groups_that_grow_too_old_are_counted_once(parts: Parts) -> None:
     assert (groups.counts.too_old, groups.counts.refused) == (1, {"too_old": 1})
 
 
-@pytest.mark.parametrize("hindrance", ["none", "upload cap", "large groups", "older release", "crowded out"])
+@pytest.mark.parametrize(
+    "hindrance", ["none", "upload cap", "download cap", "large groups", "older release", "crowded out"]
+)
 def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch, hindrance: str
 ) -> None:
@@ -61,20 +64,48 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
         match hindrance:
             case "upload cap":
                 maker.here.transport.set_rates(1e6, None)
+            case "download cap":
+                for life in lives:
+                    life.here.transport.set_rates(None, 1e6)
             case "large groups":
                 monkeypatch.setattr(exchange, "SMALL_BYTES", 10)
             case "older release":
                 monkeypatch.setattr(exchange, "DELIVER", "unknown there")
             case "crowded out":
                 monkeypatch.setattr(exchange, "MAX_DELIVERED", 0)
+        await asyncio.sleep(5)  # a maker finds out once that a judge wants no deliveries
         heard.clear()
         before = maker.parts.groups.counts.admitted
         await asyncio.sleep(10)
         assert maker.parts.groups.counts.admitted >= before + 4
-        assert bool(heard[maker.here.me, DELIVER]) == (hindrance in ("none", "crowded out"))
+        assert bool(heard[maker.here.me, exchange.DELIVER]) == (hindrance in ("none", "crowded out"))
         assert bool(heard[leader.here.me, "group"]) == (hindrance != "none")
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=2, max_in_flight=2), check)
+
+
+def test_a_false_delivery_is_blamed_on_its_sender_and_admits_nothing(memory_path: Path) -> None:
+    async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
+        leader = next(life for life in lives if life.parts.leadership.leads)
+        liar, other = (life for life in lives if life is not leader)
+        waiting = {row.id for row in leader.parts.groups.to_train()}
+
+        async def deliver(maker: Life, data: bytes) -> None:
+            header = GroupHeader(codec.content_hash(data), len(data), leader.parts.versions.head, 2, 0.5)
+            body = codec.encode(Delivery(Announcement(maker.here.me, (header,)), (data,)))
+            await liar.here.transport.call(leader.here.me, DELIVER, body)
+
+        for maker, data in (other, b"in another's name"), (liar, bytes(SMALL_BYTES + 1)):
+            with pytest.raises(PeerError):
+                await deliver(maker, data)
+        blamed: list[str] = []
+        leader.here.log.blame = lambda error, peer="": blamed.append(error.peer or peer)
+        await deliver(liar, b"no group")
+        await asyncio.sleep(5)
+        assert set(blamed) == {liar.here.me}
+        assert {row.id for row in leader.parts.groups.to_train()} == waiting
+
+    three_nodes_that_wait(memory_path, check)
 
 
 def test_what_waits_is_announced_again(memory_path: Path) -> None:

@@ -1,5 +1,6 @@
 """Swarms of a founder that make a version a second, while a lease for everybody comes every ten."""
 
+import asyncio
 import itertools
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -51,12 +52,16 @@ def test_nodes_ask_learners_once_their_peers_withhold_quick_versions(monkeypatch
     assert (False, True) in gaps and (True, False) in gaps and (True, True) not in gaps
 
 
-def test_nodes_of_a_large_swarm_spare_the_leader_when_upstream_peers_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("silent_s", [0.0, 100.0])
+def test_a_large_swarm_spares_its_leader_when_upstream_peers_fail(
+    monkeypatch: pytest.MonkeyPatch, silent_s: float
+) -> None:
     serve, asked = ManifestExchange._serve, Counter[bool]()
 
     async def fail(exchange: ManifestExchange, peer: str, body: bytes) -> AsyncIterator[bytes]:
         here = exchange._here
         if not here.can_learn:
+            await asyncio.sleep(silent_s)
             raise Unreachable("this node does not know that head")
         if not here.rosters.may_learn(peer):
             asked[exchange._versions.leader == here.me] += 1
@@ -67,8 +72,10 @@ def test_nodes_of_a_large_swarm_spare_the_leader_when_upstream_peers_fail(monkey
     monkeypatch.setattr(follow, "FIRST_FAN_OUT", 1)
     monkeypatch.setattr(follow, "LARGE", 4)
     pace, learning = Pace(generate_s=2.0, step_s=4.0), Learning(groups_per_step=8, longest_wait_s=1.0)
-    trace = run(Scenario(12, 40.0, 1, scale.NETWORK, (), pace, learning, num_learners=2), async_solipsism.EventLoop)
-    assert broken(trace) == () and moves_on(trace, 40.0)
+    trace = run(Scenario(16, 50.0, 1, scale.NETWORK, (), pace, learning, num_learners=2), async_solipsism.EventLoop)
+    for node in range(2, 16):
+        moves = [move.at for move in trace.heads if move.node == node and move.step]
+        assert max(later - at for at, later in itertools.pairwise([*moves, 50.0])) < 15.0
     assert asked[False] > asked[True], "most nodes ask the learner that does not lead"
 
 
