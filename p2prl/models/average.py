@@ -45,5 +45,6 @@ def write_average(states: Sequence[Path], target: Path) -> bytes:
 def _mean(contents: Iterable[bytes]) -> numpy.ndarray:
     """Return the bits of the mean of bf16 arrays, rounded to the nearest even."""
     values = [(numpy.frombuffer(each, "<u2").astype("<u4") << 16).view("<f4") for each in contents]
-    bits = numpy.mean(values, 0, dtype=numpy.float64).astype("<f4").view("<u4")
+    with numpy.errstate(invalid="ignore"):  # weights that are no numbers show in the evaluation
+        bits = numpy.mean(values, 0, dtype=numpy.float64).astype("<f4").view("<u4")
     return (bits + 0x7FFF + (bits >> 16 & 1)) >> 16

@@ -45,7 +45,7 @@ def test_five_nodes(tmp_path: Path) -> None:
     assert idle["versions_per_hour"] == 0 and "announce" not in idle["ordinary"]
     assert working["versions_per_hour"] > 100
     assert 0 < working["follow_s"] < 10 and 0 < working["takeover_s"] < 10
-    assert working["ordinary"]["announce"] > 100
+    assert working["ordinary"]["group"] > 100
     assert working["leader"]["group"] > working["ordinary"]["group"]
     assert idle["ordinary"]["ping"] > 0 and 0 < idle["leader_calls_per_s"] < working["leader_calls_per_s"]
     assert idle["drawn_per_s"] == 0 < working["drawn_per_s"]

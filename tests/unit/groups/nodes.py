@@ -47,7 +47,7 @@ def three_nodes(
         lives = [Life(world, place, (places[0].address,)) for place in places]
         try:
             await asyncio.sleep(30)
-            assert world.recorder.faults == []
+            assert world.recorder.faults == [], world.recorder.faults
             await check(places, lives, heard)
         finally:
             for life, place in zip(lives, places, strict=True):
