@@ -130,7 +130,7 @@ class Follower:
         """Do the same for the upstream peer's head. After such peers withheld versions, a learner takes their place."""
         here, upstream = self._here, next(iter(self._above(self._named, candidate.holder)), "")
         if here.now() < self._shuns_until:
-            learners = self.manifests.reliable({*here.rosters.learners()})
+            learners = self.manifests.reliable({*here.rosters.learners()} - {candidate.holder})
             upstream = min(learners, key=lambda peer: blake3((here.me + peer).encode()).digest(), default="")
         self._asked_up_to = await self.manifests.fetch_newest(upstream or candidate.holder)
         return self._asked_up_to, upstream
