@@ -68,7 +68,7 @@ class ManifestExchange:
         self._followed = codec.ZERO_HASH
         self._failed: dict[str, float] = {}  # upstream peers that failed, and until when they get no questions
         self.num_passed_over = 0  # upstream peers: going on to the next one is progress
-        self._arrived = asyncio.Condition()  # notified when manifests were kept
+        self._arrived = asyncio.Event()  # set for an instant when manifests were kept
         self.chain_check = ChainCheck(here, versions)
         here.transport.serve_stream("manifests", self._serve)
 
@@ -90,8 +90,8 @@ class ManifestExchange:
                 await self._fetch(request, peers, lambda: head in tree, upstream)
             self._followed = head
             self._here.log.clear("other_history")
-            async with self._arrived:
-                self._arrived.notify_all()
+            self._arrived.set()
+            self._arrived.clear()
         finally:
             self._versions.following = {self._followed}
             self._versions.limit_branches()
@@ -250,10 +250,10 @@ class ManifestExchange:
         def is_here() -> bool:
             return self._step(self._newest()) > request.after if request.after else request.head in tree
 
-        if request.version is None and not is_here():  # we may be fetching it: see `follow.upstream`
-            async with self._arrived:
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._arrived.wait_for(is_here), UPSTREAM_S)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(UPSTREAM_S):
+                while request.version is None and not is_here():  # we may be fetching it: see `follow.upstream`
+                    await self._arrived.wait()
         if request.after and not is_here():
             return
         head = tree.find(request.version) if request.version else self._newest() if request.after else request.head

@@ -216,6 +216,20 @@ async def test_a_false_manifest_is_refused_before_the_next_one_comes(
     assert (giver.num_given, len(parts.versions.known)) == (3, 0)
 
 
+@pytest.mark.parametrize("num_turns", range(4))
+async def test_a_waiting_request_that_is_cancelled_twice_blocks_no_fetch(parts: Parts, num_turns: int) -> None:
+    exchange = ManifestExchange(parts.here, parts.versions)
+    request = codec.encode(ManifestsRequest(bytes([7]) * 32, ()))
+    serving = asyncio.ensure_future(anext(exchange._serve("peer", request)))
+    for turns in (3, num_turns):
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        serving.cancel()
+    await asyncio.wait([serving])
+    assert serving.cancelled()
+    await exchange.fetch(parts.versions.head_id, ())
+
+
 async def test_what_is_followed_stays_until_another_head_is(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
     """A newcomer's whole chain lies beside its head, and what else comes meanwhile must not cut it."""
     monkeypatch.setattr(manifest_limits, "MAX_BESIDE", 10)
