@@ -217,16 +217,17 @@ async def test_a_false_manifest_is_refused_before_the_next_one_comes(
 
 
 @pytest.mark.parametrize("num_turns", range(4))
-async def test_a_waiting_request_that_is_cancelled_twice_blocks_no_fetch(parts: Parts, num_turns: int) -> None:
+async def test_waiting_requests_that_are_cancelled_twice_block_no_fetch(parts: Parts, num_turns: int) -> None:
     exchange = ManifestExchange(parts.here, parts.versions)
     request = codec.encode(ManifestsRequest(bytes([7]) * 32, ()))
-    serving = asyncio.ensure_future(anext(exchange._serve("peer", request)))
-    for turns in (3, num_turns):
+    serving = [asyncio.ensure_future(anext(exchange._serve("peer", request))) for _ in range(3)]
+    for turns in (5, num_turns):
         for _ in range(turns):
             await asyncio.sleep(0)
-        serving.cancel()
-    await asyncio.wait([serving])
-    assert serving.cancelled()
+        for task in serving:
+            task.cancel()
+    await asyncio.wait(serving)
+    assert all(task.cancelled() for task in serving)
     await exchange.fetch(parts.versions.head_id, ())
 
 
