@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -21,6 +21,7 @@ import pytest
 
 from p2prl.cli.versions import read_versions
 from p2prl.paths import Home
+from p2prl.records import Manifest
 
 SEED = 7
 NUM_NODES = 5
@@ -35,6 +36,7 @@ main()
 EVERY_S = 15.0
 DOWN_S = (3.0, 8.0)
 SETTLE_S = 300.0
+READ_EVERY = 256  # versions: nodes forget old manifests
 FAULTS = ("kill daemon", "kill child", "kill all", "hang", "disk full", "clock moved")
 
 
@@ -107,7 +109,7 @@ def test_one_chain_outlives_every_fault(make_node, small_disk, wait_gone, second
         machine.start("--join", address(nodes[0]))
     for node in nodes:
         node.wait(lambda node=node: node.step() > 0, "first version")
-    left, progress = [], Progress(nodes)
+    left, progress, seen = [], Progress(nodes), {}
     faults = itertools.cycle(draw.sample(FAULTS, len(FAULTS)))
     progress.start()
     next_at = time.monotonic()
@@ -115,6 +117,8 @@ def test_one_chain_outlives_every_fault(make_node, small_disk, wait_gone, second
     while next_at < ends_at:
         time.sleep(max(0.0, next_at - time.monotonic()))
         machine = draw.choice(machines)
+        if machine.node.step() > max((version.step for version in seen), default=0) + READ_EVERY:
+            seen |= {manifest.version: manifest for manifest in chain_of(machine.node)}
         left += suffer(next(faults), machine, [other for other in machines if other is not machine], draw)
         next_at = max(next_at + EVERY_S, time.monotonic())
     newest = progress.stop()
@@ -125,7 +129,7 @@ def test_one_chain_outlives_every_fault(make_node, small_disk, wait_gone, second
         node.process.terminate()
     assert [node.process.wait(90) for node in nodes] == [0] * NUM_NODES
     wait_gone(left)
-    check_chains(nodes, newest)
+    check_chains(nodes, newest, earlier=seen.values())
 
 
 class Progress(threading.Thread):
@@ -152,14 +156,27 @@ class Progress(threading.Thread):
         return self._newest
 
 
-def check_chains(nodes: Sequence[Any], newest: int, dead: Sequence[Any] = ()) -> None:
-    """Check the homes of nodes that have ended. The `dead` ones ended earlier, and keep the groups that they made."""
-    chains = [read_versions(Home.locate(node.home)).chain for node in nodes]
-    trained = {group for chain in chains for manifest in chain for group in manifest.group_ids}
-    for node, chain in zip(nodes, chains, strict=True):
+def chain_of(node: Any) -> Sequence[Manifest]:
+    return read_versions(Home.locate(node.home)).chain
+
+
+def check_chains(nodes: Sequence[Any], newest: int, dead: Sequence[Any] = (), earlier: Iterable[Manifest] = ()) -> None:
+    """Check the homes of nodes that have ended. The `dead` ones ended earlier, and keep the groups that they made.
+
+    `earlier` manifests were read while the nodes ran, and fill the gaps of a long chain.
+    """
+    chains = [chain_of(node) for node in nodes]
+    known = {manifest.version: manifest for manifest in itertools.chain(earlier, *chains)}
+    wholes = [[chain[-1]] for chain in chains]
+    for whole in wholes:
+        while whole[0].parent.step:
+            whole.insert(0, known[whole[0].parent])
+    trained = {group for whole in wholes for manifest in whole for group in manifest.group_ids}
+    for node, chain, whole in zip(nodes, chains, wholes, strict=True):
         # The last versions may differ: the nodes did not end at the same moment.
-        assert chain[: newest + 1] == chains[0][: newest + 1], f"{node.home.name} ended on another chain"
-        times = Counter(group for manifest in chain for group in manifest.group_ids)
+        assert whole[: newest + 1] == wholes[0][: newest + 1], f"{node.home} ended on another chain"
+        assert all(manifest == whole[manifest.version.step - 1] for manifest in chain)
+        times = Counter(group for manifest in whole for group in manifest.group_ids)
         assert set(times.values()) == {1}, "a group was trained on twice"
         assert not list(node.home.glob("state/*corrupt*"))
         assert "Traceback" not in node.log
