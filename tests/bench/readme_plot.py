@@ -10,18 +10,20 @@ from tests.bench.staleness import Run
 
 DOCS = Path(__file__).parents[2] / "docs"
 AGES = (0, 4, 32, 64, 256)
-LINES = {  # by objective: label, colour, style
-    "gepo_vcpo:near=0.2:near_age=4:near_from=5": ("p2prl", "C0", "o-"),
-    "grpo:learning_rate=1e-4": ("GRPO, rate 1e-4", "C1", "s-"),
-    "trl:linear:0.0003": ("TRL, falling rate", "C2", "D"),
+LINES = {  # by objective, with its rates: label, colour, style
+    ("gepo_vcpo:near=0.2:near_age=4:near_from=5",): ("p2prl", "C0", "o-"),
+    ("grpo", "grpo:learning_rate=1e-4", "grpo:learning_rate=3e-5"): ("GRPO at its best rate", "C1", "s-"),
+    ("trl:linear:0.0003",): ("TRL, falling rate", "C2", "D"),
 }
 
 
 def main() -> None:
-    runs, figure = read_lines(DOCS / "staleness-runs.jsonl", Run), Figure(figsize=(9, 3.4), layout="constrained")
-    for axes, task in zip(figure.subplots(1, 2), ("addition", "sort-digits"), strict=True):
-        for objective, (label, color, style) in LINES.items():
-            mine = [run for run in runs if (run.recipe, run.objective) == (task, objective) and run.age in AGES]
+    runs, figure = read_lines(DOCS / "staleness-runs.jsonl", Run), Figure(figsize=(11, 3.4), layout="constrained")
+    for axes, task in zip(figure.subplots(1, 3), ("addition", "sort-digits", "drop-repeats"), strict=True):
+        for rates, (label, color, style) in LINES.items():
+            tried = [run for run in runs if run.recipe == task and run.objective in rates and run.age in AGES]
+            best = {run.age: run.objective for run in sorted(tried, key=lambda run: run.reward_final) if run.seed == 0}
+            mine = [run for run in tried if run.objective == best.get(run.age)]
             ages = sorted({run.age for run in mine})
             means = [fmean(run.reward_final for run in mine if run.age == age) for age in ages]
             axes.plot([*map(AGES.index, ages)], means, style, color=color, label=label)
