@@ -30,6 +30,7 @@ END, ERROR = 0xFFFFFFFF, 0xFFFFFFFE
 REQUEST_TIMEOUT_S = 10.0
 MAKE_ITEM_TIMEOUT_S = 60.0  # a handler may have to read or compute, and waits for the upload cap
 SEND_ITEM_TIMEOUT_S = 30.0
+CLOSE_TIMEOUT_S = 10.0  # for the caller, after the end mark
 _LENGTH = struct.Struct(">I")
 _SUM = struct.Struct(">QQ")
 _log = logging.getLogger(__name__)
@@ -127,10 +128,12 @@ async def _write_items(writer: asyncio.StreamWriter, items: AsyncGenerator[bytes
 
 
 async def _until_gone(reader: asyncio.StreamReader, work: Coroutine[Any, Any, None]) -> None:
-    """Run `work` until it ends or the caller closes the stream."""
+    """Run `work` until the caller closes the stream. If we close first, p2pd may drop what the caller has yet to read."""
     tasks = [asyncio.ensure_future(work), asyncio.ensure_future(reader.read(1))]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if tasks[0].done() and tasks[0].exception() is None:
+            await asyncio.wait(tasks[1:], timeout=CLOSE_TIMEOUT_S)
     finally:
         for task in tasks:
             task.cancel()

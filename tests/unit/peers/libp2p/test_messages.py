@@ -8,6 +8,7 @@ import pytest
 
 from p2prl.errors import BadRecord, PeerError, TooLarge, Unreachable
 from p2prl.identity import Identity
+from p2prl.peers.libp2p import streams
 from p2prl.peers.libp2p.transport import Libp2pTransport
 from p2prl.peers.transport import MAX_CALL_BYTES, MAX_ITEM_BYTES, MAX_TOPIC_BYTES
 from tests.unit.peers.libp2p.conftest import transports
@@ -119,6 +120,25 @@ async def test_a_handler_ends_when_its_caller_leaves(nodes: Nodes) -> None:
     assert await anext(items) == b"item"
     await items.aclose()
     await asyncio.wait_for(closed.wait(), 30)
+
+
+async def test_the_caller_closes_a_stream_first(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise p2pd loses the end of about one long stream in a thousand, on a busy machine."""
+    read_item = streams._read_item
+
+    async def read_slowly(reader: asyncio.StreamReader, *args):
+        if (item := await read_item(reader, *args)) is None:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(reader.read(1), 0.2)
+        return item
+
+    async def one(peer: str, body: bytes) -> AsyncIterator[bytes]:
+        yield b"item"
+
+    server, client, _ = nodes
+    monkeypatch.setattr(streams, "_read_item", read_slowly)
+    server.serve_stream("one", one)
+    assert [item async for item in client.stream(server.peer_id, "one", b"", max_bytes=100)] == [b"item"]
 
 
 async def test_gossip_reaches_all_others_and_not_its_publisher(nodes: Nodes) -> None:
