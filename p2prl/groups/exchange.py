@@ -1,4 +1,4 @@
-"""Exchanges groups with peers: announces them, offers them in digests, pulls and serves their bodies.
+"""Exchanges groups with peers: announces them, delivers small ones, pulls and serves the bodies of the others.
 
 In: announcements, digests, headers of our own groups. Out: bodies to the admission loop.
 
@@ -176,12 +176,12 @@ class GroupExchange:
         self._take(sealed.record)
 
     async def _on_announcement(self, peer: str, body: bytes) -> bytes:
-        self._take_own(peer, codec.decode(body, Announcement))
+        self._take_from(peer, codec.decode(body, Announcement))
         return b""
 
     async def _on_delivery(self, peer: str, body: bytes) -> bytes:
         delivery = codec.decode(body, Delivery)
-        self._take_own(peer, delivery.announcement)
+        self._take_from(peer, delivery.announcement)
         if self._leadership.stands_by() and not self._peers.is_quarantined(peer):
             for header, data in zip(delivery.announcement.headers, delivery.bodies, strict=False):
                 self._delivered[peer, header.id] = data if len(data) == header.content_bytes else b""
@@ -189,7 +189,7 @@ class GroupExchange:
                 self._delivered.popitem(last=False)
         return PULLS if self._here.transport.rates[1] else b""
 
-    def _take_own(self, peer: str, record: Announcement) -> None:
+    def _take_from(self, peer: str, record: Announcement) -> None:
         if record.maker != peer:
             raise BadRecord("announced groups of another peer", peer=peer)
         self._take(record)

@@ -128,7 +128,7 @@ async def _write_items(writer: asyncio.StreamWriter, items: AsyncGenerator[bytes
 
 
 async def _until_gone(reader: asyncio.StreamReader, work: Coroutine[Any, Any, None]) -> None:
-    """Run `work` until the caller closes the stream. If we close first, p2pd may drop what the caller has yet to read."""
+    """Run `work`, then wait until the caller closes the stream: p2pd may drop the end of one that we close first."""
     tasks = [asyncio.ensure_future(work), asyncio.ensure_future(reader.read(1))]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
