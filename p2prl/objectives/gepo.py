@@ -27,22 +27,26 @@ from p2prl.objectives.vcpo import min_variance_advantage
 LOG_WEIGHT_LIMIT = 20.0
 
 
-def log_weight(
-    batch: Batch, logp: Tensor, near: float = 0.0, near_age: int | None = None, near_from: int = 0
-) -> Tensor:
+def log_weight(batch: Batch, logp: Tensor, is_near: Tensor | None = None) -> Tensor:
     """log w_i = clamp(lp_i - logE_g, +-20), [B], of a prepared batch; lp is the mean of the answer's log-probs.
 
-    With `near`, an answer whose `drift` is below it has lq_i in place of logE_g: the ratio to its own sampler. With
-    `near_age`, none of its tokens may be older than so many versions either. None is near before version `near_from`.
+    An answer that `is_near` has lq_i in place of logE_g: the ratio to its own sampler.
     """
     scale = batch.log_expectation
-    if near and batch.step >= near_from:
-        sampled = within_answer(batch, torch.where(batch.mask, batch.behavior_logp, 0.0))
-        is_near = drift(batch, logp.detach()) < near
-        if near_age is not None:
-            is_near &= (torch.where(batch.mask, batch.age, 0) <= near_age).all(1)
-        scale = torch.where(is_near, sampled, scale)
+    if is_near is not None:
+        scale = torch.where(is_near, within_answer(batch, torch.where(batch.mask, batch.behavior_logp, 0.0)), scale)
     return torch.clamp(within_answer(batch, logp) - scale, -LOG_WEIGHT_LIMIT, LOG_WEIGHT_LIMIT)
+
+
+def near_answers(batch: Batch, logp: Tensor, near: float, near_age: int | None, near_from: int) -> Tensor:
+    """bool [B]: the answer's `drift` is below `near`, and none of its tokens is older than `near_age` versions.
+
+    No answer is near before version `near_from`.
+    """
+    if not near or batch.step < near_from:
+        return torch.zeros_like(batch.live)
+    is_near = drift(batch, logp.detach()) < near
+    return is_near if near_age is None else is_near & (torch.where(batch.mask, batch.age, 0) <= near_age).all(1)
 
 
 def drift(batch: Batch, logp: Tensor) -> Tensor:
@@ -67,16 +71,29 @@ def band(batch: Batch, clip: float | None, age_band: bool) -> tuple[Tensor, Tens
     return max(1 - clip, 0.0) ** depth, (1 + clip) ** depth
 
 
-def is_clipped(batch: Batch, weight: Tensor, clip: float | None, age_band: bool = False) -> Tensor:
+def is_clipped(batch: Batch, weight: Tensor, low: Tensor | float, high: Tensor | float) -> Tensor:
     """bool [B]: the weight has left its band on the side of R - group mean, so the answer has no gradient left."""
-    low, high = band(batch, clip, age_band)
     return ((batch.advantage > 0) & (weight > high)) | ((batch.advantage < 0) & (weight < low))
 
 
+def weigh(
+    batch: Batch, logp: Tensor, clip: float | None, clip_high: float | None, age_band: bool, near: float,
+    near_age: int | None, near_from: int, **_: object,
+) -> tuple[Tensor, Tensor, Tensor]:  # fmt: skip
+    """Return each answer's log weight, and the lowest and highest weight that keep its gradient; all [B]."""
+    require_positive(
+        clip=clip, clip_high=clip_high, near=near or None, near_age=near_age or None, near_from=near_from or None
+    )
+    is_near = near_answers(batch, logp, near, near_age, near_from)
+    low, high = band(batch, clip, age_band)
+    if clip_high is not None:
+        high = torch.where(is_near, high, band(batch, clip_high, age_band)[1])
+    return log_weight(batch, logp, is_near), low, high
+
+
 def used_log_weights(batch: Batch, logp: Tensor, options: Options) -> Tensor:
-    log_weights = log_weight(batch, logp, options["near"], options["near_age"], options["near_from"])
-    clipped = is_clipped(batch, log_weights.exp(), options["clip"], options["age_band"])
-    return torch.where(clipped, -torch.inf, log_weights)[batch.live]
+    log_weights, low, high = weigh(batch, logp, **options)
+    return torch.where(is_clipped(batch, log_weights.exp(), low, high), -torch.inf, log_weights)[batch.live]
 
 
 def weight_metrics(batch: Batch, weight: Tensor, clipped: Tensor) -> Metrics:
@@ -97,6 +114,7 @@ def gepo(
     logp: Tensor,
     *,
     clip: float | None = 0.2,
+    clip_high: float | None = None,
     age_band: bool = False,
     near: float = 0.0,
     near_age: int | None = None,
@@ -113,18 +131,19 @@ def gepo(
     clipped. They use 0.002; 0.02 leaves room for an engine in bf16. `near_age` and `near_from` are ours: answers that are
     older than so many versions keep GEPO's weight, as do all in so many first steps, where none can be old yet.
     `kl`: their penalty, 0.005; k_i: see `drift`.
+
+    `clip_high` is ours too: answers that are not near have the upper bound 1 + clip_high. In a group that was mostly
+    wrong, E_g is low, and 1 + clip would end the right answer's gradient long before that answer is likely.
     """
-    require_positive(
-        clip=clip, near=near or None, near_age=near_age or None, near_from=near_from or None, kl=kl or None
-    )
-    weight = torch.exp(log_weight(batch, logp, near, near_age, near_from))
-    low, high = band(batch, clip, age_band)
+    require_positive(kl=kl or None)
+    log_weights, low, high = weigh(batch, logp, clip, clip_high, age_band, near, near_age, near_from)
+    weight = log_weights.exp()
     bounded = torch.minimum(torch.maximum(weight, low), high)
     loss = -answer_mean(batch, torch.minimum(weight * batch.advantage, bounded * batch.advantage))
     if kl:
         loss = loss + kl * answer_mean(batch, drift(batch, logp))
     held = weight.detach()
-    return loss, weight_metrics(batch, held, is_clipped(batch, held, clip, age_band))
+    return loss, weight_metrics(batch, held, is_clipped(batch, held, low, high))
 
 
 @objective(
@@ -137,6 +156,7 @@ def gepo_vcpo(
     logp: Tensor,
     *,
     clip: float | None = 0.2,
+    clip_high: float | None = None,
     baseline: str = "min_variance",
     leave_one_out: bool = False,
     age_band: bool = False,
@@ -150,19 +170,18 @@ def gepo_vcpo(
 
     live_i: not clipped on the side of R_i - mean_g R; b_g by `baseline`: the plain `mean`, or `min_variance` with
     omega_i = live_i w_i (see `vcpo`), which is the plain mean where score norms are not known. logp [B, T]; the
-    rest [B]. `age_band`: A-3PO's band of the answer's age instead of 1 -+ clip. `near` and `kl`: see `gepo`.
+    rest [B]. `age_band`: A-3PO's band of the answer's age instead of 1 -+ clip. `clip_high`, `near` and `kl`: see `gepo`.
 
     Of stale data the clip takes mostly the wrong answers; what lives in the group then has one reward, b_g equals it, and
     the gradient is 0. `baseline_over="all"` sets omega_i = w_i: the baseline of the whole group, which keeps it.
     """
-    require_positive(
-        clip=clip, near=near or None, near_age=near_age or None, near_from=near_from or None, kl=kl or None
-    )
+    require_positive(kl=kl or None)
     require_one_of(("mean", "min_variance"), baseline=baseline)
     require_one_of(("live", "all"), baseline_over=baseline_over)
-    weight = torch.exp(log_weight(batch, logp, near, near_age, near_from))
+    log_weights, low, high = weigh(batch, logp, clip, clip_high, age_band, near, near_age, near_from)
+    weight = log_weights.exp()
     held = weight.detach()
-    clipped = is_clipped(batch, held, clip, age_band)
+    clipped = is_clipped(batch, held, low, high)
     advantage = batch.advantage
     min_variance = baseline == "min_variance" and batch.score_norm is not None
     if min_variance:

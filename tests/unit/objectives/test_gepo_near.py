@@ -1,4 +1,4 @@
-"""GEPO's options `near` and `kl` against a computation in numpy, answer by answer."""
+"""GEPO's options `near`, `clip_high` and `kl` against a computation in numpy, answer by answer."""
 
 import math
 from dataclasses import replace
@@ -9,12 +9,15 @@ import pytest
 import torch
 
 from p2prl.objectives import find_objective
+from p2prl.objectives.batch import Batch
 from tests.batches import draw
 
 NEAR, KL, CLIP = 0.03, 0.5, 0.2
 
 
-def reference(batch: Any, logp: torch.Tensor, near: float, kl: float) -> tuple[float, np.ndarray, int]:
+def reference(
+    batch: Any, logp: torch.Tensor, near: float, kl: float, clip_high: float | None
+) -> tuple[float, np.ndarray, int]:
     """Return the loss, its gradient, and how many answers count as near. Written from the formulas of the docstring."""
     rows = [np.flatnonzero(row) for row in batch.mask.numpy()]
     live = [number for number, tokens in enumerate(rows) if len(tokens)]
@@ -29,28 +32,46 @@ def reference(batch: Any, logp: torch.Tensor, near: float, kl: float) -> tuple[f
         num_near += k < near
         weight = math.exp(np.mean(p[i, tokens])) / (math.exp(mean_q[i]) if k < near else expectation)
         advantage = reward[i] - np.mean([reward[j] for j in own])
-        clipped = min(max(weight, 1 - CLIP), 1 + CLIP)
+        clipped = min(max(weight, 1 - CLIP), 1 + (CLIP if k < near or clip_high is None else clip_high))
         loss += kl * k - min(weight * advantage, clipped * advantage)
         slope = -weight * advantage if weight * advantage <= clipped * advantage else 0.0
         gradient[i, tokens] = (slope + kl * (1 - np.exp(moved))) / len(tokens)
     return loss / len(live), gradient / len(live), num_near
 
 
+@pytest.mark.parametrize("clip_high", [None, 1.0])
 @pytest.mark.parametrize(("near", "kl"), [(NEAR, 0.0), (0.0, KL), (NEAR, KL)])
 @pytest.mark.parametrize("seed", range(5))
-def test_loss_and_gradient_are_the_reference(seed: int, near: float, kl: float) -> None:
+def test_loss_and_gradient_are_the_reference(seed: int, near: float, kl: float, clip_high: float | None) -> None:
     batch, logp = draw(seed, num_groups=6)
-    wanted, gradient, num_near = reference(batch, logp, near, kl)
+    wanted, gradient, num_near = reference(batch, logp, near, kl, clip_high)
     assert not near or 0 < num_near < len(logp)
     leaf = logp.clone().requires_grad_()
-    loss, _ = find_objective("gepo")(batch, leaf, clip=CLIP, near=near, kl=kl)
+    loss, _ = find_objective("gepo")(batch, leaf, clip=CLIP, clip_high=clip_high, near=near, kl=kl)
     loss.backward()
     assert float(loss.detach()) == pytest.approx(wanted, rel=1e-9)
     assert leaf.grad is not None
     np.testing.assert_allclose(leaf.grad.numpy(), gradient, atol=1e-12)
     mine = logp.clone().requires_grad_()
-    find_objective("gepo_vcpo")(batch, mine, clip=CLIP, baseline="mean", near=near, kl=kl)[0].backward()
+    find_objective("gepo_vcpo")(batch, mine, clip=CLIP, clip_high=clip_high, baseline="mean", near=near, kl=kl)[
+        0
+    ].backward()
     torch.testing.assert_close(mine.grad, leaf.grad)
+
+
+@pytest.mark.parametrize(("age", "has_gradient"), [(4, False), (5, True)])
+def test_clip_high_keeps_the_gradient_of_a_right_answer_unless_it_is_near(age: int, has_gradient: bool) -> None:
+    sampled = torch.full((2, 1), math.log(0.3))
+    batch = Batch(
+        torch.zeros(2, dtype=torch.long), torch.ones(2, 1, dtype=torch.bool), sampled, torch.tensor([1.0, 0.0]),
+        torch.full((2, 1), age),
+    )  # fmt: skip
+    logp = torch.tensor([[0.45], [0.15]]).log().requires_grad_()  # weights of 1.5 and 0.5
+    options = {"clip": 0.05, "clip_high": 1.0, "near": 9.0, "near_age": 4}
+    objective = find_objective("gepo_vcpo").with_options(options)
+    (gradient,) = torch.autograd.grad(objective(batch, logp)[0], logp)
+    assert (gradient[:, 0] != 0).tolist() == [has_gradient, False]
+    assert objective.log_weights(batch.prepare(), logp).isfinite().tolist() == [has_gradient, False]
 
 
 def test_a_fresh_answer_weighs_1_and_is_never_clipped() -> None:
