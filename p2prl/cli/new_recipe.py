@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
     from p2prl.recipe import Recipe
 
-NEAR = "{ near = 0.2, near_age = 4, near_from = 5 }"  # measured in docs/learning.md
+# The default that docs/learning.md measures; the rate is that of the built-in model.
+OBJECTIVE = {"clip": "0.05", "step_power": "0.5", "options": "{ clip_high = 1.0, near = 0.2, near_age = 4 }"}
+BUILTIN_RATE = 4e-4
 
 
 @click.command()
@@ -106,9 +108,14 @@ def _write(
     document.update({key: value for key, value in values.items() if value is not None})
     if model is not None:
         check_source(model)
-    _choose_objective(document, before, values["environment"] is not None, model is not None)
+    is_new_task = values["environment"] is not None
+    if is_new_task and before.objective.step_unsolved:  # a task may be long, or never give 1
+        for key, value in (("step_size", "segments"), ("solved", "best")):
+            document.setdefault("objective", {}).setdefault(key, value)
     if parse_params(given).get("objective.name", before.objective.name) != before.objective.name:
         document.get("objective", {}).pop("options", None)  # they belong to the old objective
+    elif is_new_task or model is not None:
+        _write_default(document, before, model or before.model.source)
     _set(document, given)
     if cards is not None:
         model = _fit(ctx, recipes.parse(tomlkit.dumps(document), str(path)), document, model, cards)
@@ -121,7 +128,7 @@ def _write(
         if prepared.files:
             document["model"]["files"] = prepared.files
     text = tomlkit.dumps(document)
-    if model not in (None, before.model.source) or values["environment"] is not None:
+    if model not in (None, before.model.source) or is_new_task:
         text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # a comment at the top is on the old model and task
         text = f"# {_title(recipes.parse(text, str(path)))}\n{text}"
     made = recipes.parse(text, str(path))
@@ -135,17 +142,16 @@ def _write(
     return made
 
 
-def _choose_objective(document: "TOMLDocument", before: "Recipe", is_new_task: bool, is_new_model: bool) -> None:
-    """Write the objective's settings for a new task or model. The shipped recipes lack them, to keep their swarm ids."""
+def _write_default(document: "TOMLDocument", before: "Recipe", source: str) -> None:
+    """Write the default objective into a copy of a starting recipe. The shipped ones lack it, to keep their swarm ids."""
     import tomlkit
 
     from p2prl import recipe as recipes
 
-    if is_new_task and before.objective.step_unsolved:  # a task may be long, or never give 1
-        for key, value in (("step_size", "segments"), ("solved", "best")):
-            document.setdefault("objective", {}).setdefault(key, value)
-    if (is_new_task or is_new_model) and any(before == recipes.find(name)[0] for name in (FOR_BUILTIN, FOR_HUB)):
-        document.setdefault("objective", {})["options"] = tomlkit.value(NEAR)
+    if any(before == recipes.find(name)[0] for name in (FOR_BUILTIN, FOR_HUB)):
+        document.setdefault("objective", {}).update({key: tomlkit.value(value) for key, value in OBJECTIVE.items()})
+        if source.startswith("builtin:"):
+            document.setdefault("learner", {})["learning_rate"] = BUILTIN_RATE
 
 
 def _title(recipe: "Recipe") -> str:

@@ -2,11 +2,12 @@
 
 In: names of objectives, ages, seeds, a delay distribution. Out: `RunSpec`s with a key each; the records of results.
 
-An objective is named as in the registry, with choices of the recipe behind colons: `gepo_vcpo:mean:weights` (the baseline;
-what sizes the step: `ess` of the raw ratios, of the `weights` used, or `none`), `gepo:unclipped`, and any other key of
-the recipe's section or option of the objective with its value: `grpo:clip=0.3`, `tis:cap=4.0`; also a key of the learner's
-section: `grpo:versions=300`. Unless told otherwise, `vcpo` and `gepo_vcpo` size their step by `ess` and the others don't, as
-in their papers; `gepo_vcpo` alone has `step_unsolved` and `relative_grad_norm`.
+The objective `default` is that of new recipes. Others are named as in the registry, with choices of the recipe behind
+colons: `gepo_vcpo:mean:weights` (the baseline; what sizes the step: `ess` of the raw ratios, of the `weights` used, or
+`none`), `gepo:unclipped`, and any other key of the recipe's section or option of the objective with its value:
+`grpo:clip=0.3`, `tis:cap=4.0`; also a key of the learner's section: `grpo:versions=300`. Unless told otherwise, `vcpo` and
+`gepo_vcpo` size their step by `ess` and the others don't, as in their papers; `gepo_vcpo` alone has
+`step_unsolved` and `relative_grad_norm`.
 
 Invariant: a run's key changes with anything that may change its result: settings, seed, model, versions of the software.
 """
@@ -30,6 +31,7 @@ from p2prl.recipe_sections import LearnerSection, ObjectiveSection
 BASE_RECIPE = "addition"
 TASKS = Path(__file__).parent / "tasks"  # recipes of other tasks, and their data
 NO_MAX_AGE = 100_000
+DEFAULT = "gepo_vcpo:clip=0.05:clip_high=1.0:near=0.2:near_age=4:step_power=0.5:learning_rate=4e-4"  # of new recipes
 
 _STEP_SIZES = {"ess": "sequence", "weights": "weights", "none": "none"}
 _BASELINES = ("mean", "min_variance")
@@ -124,11 +126,12 @@ def plan(
         raise ConfigError("a study needs at least one objective, one age and one seed")
     if any(age < 0 for age in ages):
         raise ConfigError(f"ages are numbers of versions from 0 up, not {min(ages)}")
+    names = dict.fromkeys(DEFAULT if name == "default" else name for name in objectives)
     specs = tuple(
         RunSpec(objective, law, age, seed, settings, recipe)
-        for seed, age, objective in itertools.product(seeds, sorted(set(ages)), dict.fromkeys(objectives))
+        for seed, age, objective in itertools.product(seeds, sorted(set(ages)), names)
     )
-    for spec in specs[: len(set(objectives))]:
+    for spec in specs[: len(names)]:
         recipe_of(spec)
     return specs
 
@@ -163,7 +166,7 @@ def sections(text: str) -> tuple[dict[str, Any], dict[str, Any]]:
         "name": name,
         "baseline": "mean",
         "step_size": "sequence" if name in _SIZES_ITS_STEP else "none",
-        "step_power": 0.5 if name == "vcpo" else 1.0,  # its authors' rule, and the default of a recipe
+        "step_power": 0.5 if name == "vcpo" else 1.0,  # its authors' rule, and that of a recipe without the key
         "step_unsolved": name == "gepo_vcpo",
         "prox": "recompute" if name in _NEEDS_PROX else "none",
     }

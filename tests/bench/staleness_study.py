@@ -34,8 +34,7 @@ from tests.bench.staleness import BASE_RECIPE, NO_MAX_AGE, Run, RunSpec, Setting
 
 FULL = {
     "objectives": (
-        "gepo_vcpo:near=0.2:near_age=4:near_from=5",  # the default of new recipes
-        "gepo_vcpo", "gepo_vcpo:weights", "gepo_vcpo:min_variance:baseline_over=all",
+        "default", "gepo_vcpo", "gepo_vcpo:weights", "gepo_vcpo:min_variance:baseline_over=all",
         "gepo_vcpo:min_variance:baseline_over=all:weights", "gepo", "vcpo", "a3po", "grpo", "tis",
     ),
     "ages": (0, 8, 16, 32, 64, 128, 256), "seeds": 5, "steps": 300,
@@ -91,7 +90,7 @@ def staleness(
 ) -> None:
     """Which objective survives samplers that lag: trains the built-in policy.
 
-    An objective is a registry name, with choices behind colons: mean or min_variance (baseline), ess, weights or none
+    An objective is `default`, that of new recipes, or a registry name with choices behind colons: mean or min_variance (baseline), ess, weights or none
     (what sizes the step), unclipped, or a key of the recipe's sections objective and learner: clip=0.3, versions=300.
     """
     folder = out or report.home.cache / "bench" / "staleness"

@@ -13,6 +13,7 @@ from p2prl.cli.main import group
 from p2prl.cli.recipe import _warnings
 from p2prl.environments.rows import data_hash
 from p2prl.paths import Home
+from tests.bench.staleness import DEFAULT, RunSpec, recipe_of
 
 
 def p2prl(home: Path, *args: str) -> Result:
@@ -118,7 +119,24 @@ def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     assert section.version == "math-verify==0.9.0"
     assert section.params["hash"] == recipe.find("school-maths")[0].environment.params["hash"]
     assert (recipe.load(path).objective.step_size, recipe.load(path).objective.solved) == ("segments", "best")
-    assert recipe.load(path).objective.options == {"near": 0.2, "near_age": 4, "near_from": 5}
+
+
+def test_a_new_task_gets_the_default_that_the_staleness_study_measures(tmp_path: Path) -> None:
+    path = tmp_path / "mine.toml"
+    assert p2prl(tmp_path, "new", "mine", "--env", "addition", "--out", str(path)).exit_code == 0
+    made, measured = recipe.load(path), recipe_of(RunSpec(DEFAULT, "fixed", 0, 0))
+    for_long_answers = {
+        "step_size": "segments",
+        "solved": "best",
+    }  # the same steps where answers are short and can earn 1
+    assert made.objective == measured.objective.model_copy(update=for_long_answers)
+    assert made.learner.learning_rate == measured.learner.learning_rate
+
+
+def test_another_objective_gets_nothing_of_the_default(tmp_path: Path) -> None:
+    path, given = tmp_path / "mine.toml", ("--env", "addition", "--set", "objective.name=grpo")
+    assert p2prl(tmp_path, "new", "mine", *given, "--out", str(path)).exit_code == 0
+    assert (recipe.load(path).objective.clip, recipe.load(path).objective.options) == (0.2, {})
 
 
 def test_new_fills_in_the_hash_of_a_model(tmp_path: Path) -> None:
