@@ -8,7 +8,7 @@ computed from the merged part.
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import reduce
 
 import torch
@@ -58,6 +58,13 @@ def merge(parts: Sequence[Part]) -> Part:
         faults=tuple(fault for part in parts for fault in part.faults),
         log_ratios=tuple(pair for part in parts for pair in part.log_ratios),
         lowest=tuple(pair for part in parts for pair in part.lowest),
+    )
+
+
+def with_log_ratios(part: Part, log_ratios: Sequence[Sequence[float]]) -> Part:
+    """Return the part with these log ratios for each group."""
+    return replace(
+        part, log_ratios=tuple((group, value) for group, values in enumerate(log_ratios) for value in values)
     )
 
 

@@ -25,7 +25,7 @@ from p2prl.learner.checkpoint_files import has_after
 from p2prl.learner.collate import BadGroups, Rows, collate
 from p2prl.learner.draw_check import check_draws
 from p2prl.learner.fresh_ess import measure_rho_on
-from p2prl.learner.gradient_parts import Part, by_group
+from p2prl.learner.gradient_parts import Part, by_group, with_log_ratios
 from p2prl.learner.objective_options import recipe_objective
 from p2prl.learner.old_weights import OldWeights
 from p2prl.learner.pass_size import PassSize, long_enough_for
@@ -152,12 +152,19 @@ class Learner:
         """Compare another learner's part of a lot with ours. Raises BadParts."""
         rows, size = self._rows(lot), len(lot.groups)
         with self._policy.at_work():
-            older = self._probe(lot, before) if before and not part_check.is_wide(self._recipe.learner) else ()
-            part = self._whole_gradient(rows)
+            if part_check.is_wide(self._recipe.learner):
+                older, part = (), self._whole_gradient(rows)
+            else:
+                older = self._probe(lot, before) if before else ()
+                part = self._as_rounded(rows, part_file.claimed_ratios(path, lot, rows))
             if self.ranks.number:
                 return messages.Checked(number, ())
             theirs = by_group(part_file.check(self._policy, path, part, lot, self._recipe.learner), size)
         return messages.Checked(number, by_group(part, size), part_check.looks_old(theirs, by_group(part, size), older))
+
+    def _as_rounded(self, rows: Rows, theirs: Ratios) -> Part:
+        moved, mine = self._in_memory(lambda recipe: part_check.as_rounded(self._policy, rows, theirs, recipe.learner))
+        return with_log_ratios(self._whole_gradient(moved), mine)
 
     def _probe(self, lot: StepInput, before: DeltaBase) -> Ratios:
         old = OldWeights(self._policy, [before])

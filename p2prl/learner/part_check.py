@@ -8,12 +8,13 @@ exact. One that has the version and still computes on the one before shows in `l
 """
 
 import math
+from dataclasses import replace
 
 import msgspec
 import torch
 from blake3 import blake3
 
-from p2prl.learner.collate import collate
+from p2prl.learner.collate import Rows, collate
 from p2prl.learner.gradient_parts import Part, by_group
 from p2prl.learner.logprobs import all_logprobs
 from p2prl.learner.policy import Policy
@@ -28,6 +29,7 @@ TOKEN_LOG_RATIO = 0.05  # the same for long answers, times the root of their tok
 WIDE_LOG_RATIO = 0.002  # instead of both, in float32: one step moves the ratios more, so an old parent shows
 WORST = 6  # times the mean, for one answer: a single false ratio can bring down the effective sample size
 MAX_RHO = 0.1
+MAX_ROUNDING = 0.02  # of an answer's mean log-prob: so far a check follows the other learner across a clip
 PROBED = 2  # groups of a lot that are scored under the version before, too
 NEARER = 2.0  # times
 SAMPLED = 2**20  # weights; a step changes thousands of them
@@ -63,6 +65,27 @@ def probe(policy: Policy, lot: StepInput, learner: LearnerSection) -> Ratios:
     batch = rows.batch
     ratios = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens))
     return [ratios[batch.group[batch.live] == group].tolist() for group in range(len(first["groups"]))]
+
+
+def as_rounded(policy: Policy, rows: Rows, theirs: Ratios, learner: LearnerSection) -> tuple[Rows, Ratios]:
+    """Return rows whose weights are rounded as another learner's were, and the true log ratios.
+
+    A clip is a jump: without this, an honest answer just across its edge would change the whole gradient of a small lot.
+    A part names no rows, so the answers of a group are matched by the order of their log ratios.
+    """
+    batch = rows.batch
+    mine, group = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens)), batch.group[batch.live]
+    order = mine.argsort()
+    claimed = torch.empty_like(mine)
+    claimed[order[group[order].argsort(stable=True)]] = mine.new_tensor(
+        [each for one in theirs for each in sorted(one)]
+    )
+    shift = torch.zeros_like(batch.length)
+    shift[batch.live] = ((claimed - mine) / batch.length[batch.live]).clamp(-MAX_ROUNDING, MAX_ROUNDING).to(shift)
+    moved = replace(
+        batch, behavior_logp=batch.behavior_logp - shift[:, None], log_expectation=batch.log_expectation - shift
+    )
+    return replace(rows, batch=moved), [mine[group == number].tolist() for number in range(len(theirs))]
 
 
 def looks_old(theirs: Ratios, mine: Ratios, older: Ratios) -> bool:

@@ -21,7 +21,7 @@ from torch import Tensor
 from p2prl.errors import BadRecord, LearnerError
 from p2prl.learner import sparse_gradient
 from p2prl.learner.collate import Rows, collate
-from p2prl.learner.gradient_parts import Part, by_group, merge
+from p2prl.learner.gradient_parts import Part, by_group, merge, with_log_ratios
 from p2prl.learner.lot_messages import PartHead, head_bytes, split_part
 from p2prl.learner.part_check import difference, is_wide, weights_sample
 from p2prl.learner.policy import Policy
@@ -29,7 +29,7 @@ from p2prl.learner.step_metrics import summary
 from p2prl.objectives.batch import num_segments
 from p2prl.objectives.ess import EssState
 from p2prl.recipe_sections import LearnerSection
-from p2prl.step_records import StepInput
+from p2prl.step_records import Ratios, StepInput
 
 _ROUNDING = 1e-9
 
@@ -84,6 +84,14 @@ def merge_files(policy: Policy, step: StepInput, learner: LearnerSection, *, is_
     return replace(merged, gradient=gradient if merged.num_answers else [], share=learner.part_share)
 
 
+def claimed_ratios(path: Path, lot: StepInput, rows: Rows) -> Ratios:
+    """Return the log ratios in a part's file. Raises BadParts, as number 0."""
+    try:
+        return _open(path, lot, rows)[0].log_ratios
+    except BadRecord as error:
+        raise BadParts({0: str(error)}) from None
+
+
 def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: LearnerSection) -> Part:
     """Return a part without its gradient, if it is like the one that was computed here. Raises BadParts, as number 0."""
     if mine.faults:
@@ -110,6 +118,19 @@ def _read(
     sample: bytes = b"",
 ) -> Part:
     """Return a part without its gradient, which is added to `gradient`."""
+    head, part, data = _open(path, lot, rows, sample)
+    if part.num_answers:
+        sparse_gradient.add(data, gradient, learner.part_share, learner.part_bits, begins)
+    return replace(
+        with_log_ratios(part, head.log_ratios),
+        ess=EssState.of(torch.tensor([value for values in head.log_ratios for value in values], dtype=torch.float64)),
+        ess_weights=EssState(*head.ess_weights),
+        sums=head.sums | part.sums,
+    )
+
+
+def _open(path: Path, lot: StepInput, rows: Rows, sample: bytes = b"") -> tuple[PartHead, Part, memoryview]:
+    """Return a file's checked head, what is known of its part without the file, and the bytes of its gradient."""
     head, data = split_part(memoryview(path.read_bytes()))
     if head.parent != lot.parent or head.group_ids != lot.group_ids:
         raise BadRecord("it is of another version or of other groups")
@@ -117,15 +138,7 @@ def _read(
         raise BadRecord("it was computed with other weights than the version's")
     part = summary(rows)
     _check(head, part, rows)
-    if part.num_answers:
-        sparse_gradient.add(data, gradient, learner.part_share, learner.part_bits, begins)
-    return replace(
-        part,
-        ess=EssState.of(torch.tensor([value for values in head.log_ratios for value in values], dtype=torch.float64)),
-        ess_weights=EssState(*head.ess_weights),
-        sums=head.sums | part.sums,
-        log_ratios=tuple((group, value) for group, values in enumerate(head.log_ratios) for value in values),
-    )
+    return head, part, data
 
 
 def _check(head: PartHead, part: Part, rows: Rows) -> None:

@@ -23,11 +23,12 @@ from dataclasses import replace
 import msgspec
 import torch
 
-from p2prl.learner.gradient_parts import Part, by_group
-from p2prl.learner.part_check import difference, looks_old, probe, weights_sample
+from p2prl.learner.collate import collate
+from p2prl.learner.gradient_parts import Part, by_group, with_log_ratios
+from p2prl.learner.part_check import as_rounded, difference, looks_old, probe, weights_sample
 from p2prl.learner.policy import Policy
 from p2prl.learner.sparse_gradient import thin
-from p2prl.learner.step import apply_part
+from p2prl.learner.step import apply_part, compute_part
 from p2prl.objectives.ess import EssState
 from p2prl.paths import Home
 from p2prl.recipe import Recipe, find
@@ -73,6 +74,15 @@ def old_looks(wide: Ratios, narrow: Ratios, old_wide: Ratios, old_narrow: Ratios
     yield "tiny step", looks_old(wide, narrow, [[one - before + now for one, before, now in each] for each in groups])
 
 
+def fails(leader: Policy, lot: list[Group], recipe: Recipe, theirs: Part) -> bool:
+    """Whether a part fails the check of a recipe in bfloat16."""
+    rows = collate(step_of(leader, lot), recipe.learner.max_age)
+    moved, ratios = as_rounded(leader, rows, by_group(theirs, len(lot)), recipe.learner)
+    mine = with_log_ratios(compute_part(leader, moved, recipe), ratios)
+    thin(mine.gradient, recipe.learner.part_share, recipe.learner.part_bits)
+    return bool(difference(theirs, mine))
+
+
 def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[str, list[bool]]:
     sizes, models = [1 + number % most for number in range(num_lots)], Home.locate().models
     groups = draw(recipe, engine, sum(sizes) + most)
@@ -91,7 +101,8 @@ def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[s
     for number, (size, end) in enumerate(zip(sizes, itertools.accumulate(sizes), strict=True)):
         mine = part_of(leader, lot := groups[end - size : end])
         if any(value.any() for value in mine.gradient):
-            failed["honest"].append(bool(difference(theirs := part_of(member, lot), mine)))
+            failed["honest"].append(fails(leader, lot, recipe, theirs := part_of(member, lot)))
+            failed["honest, without as_rounded"].append(bool(difference(theirs, mine)))
             older = (probe(each, step_of(each, lot), recipe.learner) for each in (old, liar))
             for name, is_old in old_looks(by_group(mine, size), by_group(theirs, size), *older):
                 failed[f"{name} looks old"].append(is_old)
@@ -101,7 +112,7 @@ def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[s
             failed["honest, float32"].append(bool(difference(part_of(leader, lot, small), mine, True)))
             if number % LIES_EVERY == 1:
                 for name, lie in lies(mine, part_of(leader, lot[: max(1, size // 2)]), part_of(old, lot), last):
-                    failed[name].append(bool(difference(lie, mine)))
+                    failed[name].append(fails(leader, lot, recipe, lie))
                     failed[f"{name}, float32"].append(bool(difference(lie, mine, True)))
             last = mine
     return failed
