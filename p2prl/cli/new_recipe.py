@@ -16,7 +16,7 @@ import click
 
 from p2prl.cli.env import checked_params, parse_params
 from p2prl.cli.reading import home_of
-from p2prl.cli.recipe_parts import FOR_BUILTIN, FOR_HUB, check_free, check_source, task_section
+from p2prl.cli.recipe_parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, check_free, check_source, task_section
 from p2prl.cli.render import echo
 from p2prl.cli.trial import NUM_TASKS, Proposal, changes, next_steps, rate_for, trial_text, try_recipe, write_into
 from p2prl.errors import ConfigError, P2prlError
@@ -26,9 +26,18 @@ if TYPE_CHECKING:
 
     from p2prl.recipe import Recipe
 
-# The default that docs/learning.md measures; the rate is that of the built-in model.
-OBJECTIVE = {"clip": "0.05", "step_power": "0.5", "options": "{ clip_high = 1.0, near = 0.2, near_age = 4 }"}
-BUILTIN_RATE = 4e-4
+STARTING = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)  # shipped with older objectives, to keep their swarm ids
+DEFAULT = """\
+# docs/learning.md has the runs that chose these values.
+[objective]
+name = "gepo_vcpo"
+clip = 0.05
+step_size = "segments"
+step_power = 0.5
+solved = "best"
+options = { clip_high = 1.0, near = 0.2, near_age = 4 }
+"""
+BUILTIN_RATE = 4e-4  # measured there, too
 
 
 @click.command()
@@ -104,7 +113,7 @@ def _write(
     from p2prl import recipe as recipes
     from p2prl.node.base_model import prepare_model, try_objective
 
-    before, document = as_new(found)
+    before, document = found[0], _starting_document(found, model, parse_params(given).get("objective.name"))
     document.update({key: value for key, value in values.items() if value is not None})
     if model is not None:
         check_source(model)
@@ -112,10 +121,6 @@ def _write(
     if is_new_task and before.objective.step_unsolved:  # a task may be long, or never give 1
         for key, value in (("step_size", "segments"), ("solved", "best")):
             document.setdefault("objective", {}).setdefault(key, value)
-    if parse_params(given).get("objective.name", before.objective.name) != before.objective.name:
-        document.get("objective", {}).pop("options", None)  # they belong to the old objective
-    elif is_new_task or model is not None:
-        _write_default(document, before, model or before.model.source)
     _set(document, given)
     if cards is not None:
         model = _fit(ctx, recipes.parse(tomlkit.dumps(document), str(path)), document, model, cards)
@@ -142,16 +147,22 @@ def _write(
     return made
 
 
-def _write_default(document: "TOMLDocument", before: "Recipe", source: str) -> None:
-    """Write the default objective into a copy of a starting recipe. The shipped ones lack it, to keep their swarm ids."""
-    import tomlkit
-
+def _starting_document(found: "tuple[Recipe, str]", model: str | None, objective: object) -> "TOMLDocument":
+    """Return the origin's text; that of a starting recipe with the default objective, unless the user names another."""
     from p2prl import recipe as recipes
 
-    if any(before == recipes.find(name)[0] for name in (FOR_BUILTIN, FOR_HUB)):
-        document.setdefault("objective", {}).update({key: tomlkit.value(value) for key, value in OBJECTIVE.items()})
-        if source.startswith("builtin:"):
-            document.setdefault("learner", {})["learning_rate"] = BUILTIN_RATE
+    before, text = found
+    if objective not in (None, before.objective.name):
+        document = as_new(found)[1]
+        for key in ("clip", "options"):  # they belong to the old objective
+            document.get("objective", {}).pop(key, None)
+        return document
+    if all(before != recipes.find(name)[0] for name in STARTING):
+        return as_new(found)[1]
+    document = as_new((before, re.sub(r"(#.*\n)*\[objective]\n(\w.*\n)*", DEFAULT, text)))[1]
+    if (model or before.model.source).startswith("builtin:"):
+        document.setdefault("learner", {})["learning_rate"] = BUILTIN_RATE
+    return document
 
 
 def _title(recipe: "Recipe") -> str:
@@ -231,4 +242,7 @@ def _set(document: "TOMLDocument", given: Sequence[str]) -> None:
         table: Any = document.setdefault(section, {}) if dot else document
         if not isinstance(table, dict):
             raise ConfigError(f"{section} is not a section of a recipe. Write --set {section}=VALUE")
-        table[key if dot else section] = value
+        if item == "objective.options" and isinstance(value, dict):  # the clip suits the options that are there
+            table.setdefault(key, value).update(value)
+        else:
+            table[key if dot else section] = value

@@ -17,6 +17,7 @@ from p2prl.environments.rows import DATA_ENDINGS
 from p2prl.errors import ConfigError
 
 FOR_HUB, FOR_BUILTIN = "smollm2-chain-sum", "addition"  # recipes to start from
+LARGE, SMALL = "qwen-five-tasks", "school-maths"
 
 
 def check_free(path: Path) -> None:
@@ -50,6 +51,8 @@ def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[
     from p2prl.recipe import data_folders
 
     name = _kept(name, home_of(ctx).datasets)
+    if params.get("grader") == "math":  # otherwise a copy of the question can earn 1
+        params = {"same_form": True} | params
     spec = Spec((Member(name, params=params),), folders=tuple(map(str, data_folders((home_of(ctx).datasets,)))))
     shown = ask(ctx, env_tools.ShowQuestion(spec, 1), env_tools.ShowAnswer)
     section: dict[str, Any] = {"name": shown.name}

@@ -13,7 +13,7 @@ import click
 
 from p2prl.cli.env import checked_params, parse_params
 from p2prl.cli.reading import home_of
-from p2prl.cli.recipe_parts import FOR_BUILTIN, FOR_HUB, check_free, check_source, task_section
+from p2prl.cli.recipe_parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, check_free, check_source, task_section
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, P2prlError
 
@@ -23,7 +23,6 @@ MODELS = (
     ("Qwen/Qwen3-1.7B", "wants a GPU with 16 GB"),
     ("builtin:addition", "the tiny model of the demo, which only adds: to try all this in a minute"),
 )
-LARGE, SMALL = "qwen-five-tasks", "school-maths"  # recipes to start from
 FEW = 3e8  # parameters, up to which SMALL suits a model better
 TASKS = (  # what they teach, the recipe that has it, its place there
     ("to add two one-digit numbers: the smallest models can learn this", FOR_HUB, 0),

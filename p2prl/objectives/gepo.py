@@ -86,7 +86,7 @@ def weigh(
     )
     is_near = near_answers(batch, logp, near, near_age, near_from)
     low, high = band(batch, clip, age_band)
-    if clip_high is not None:
+    if clip is not None and clip_high is not None:
         high = torch.where(is_near, high, band(batch, clip_high, age_band)[1])
     return log_weight(batch, logp, is_near), low, high
 
@@ -132,7 +132,7 @@ def gepo(
     older than so many versions keep GEPO's weight, as do all in so many first steps, where none can be old yet.
     `kl`: their penalty, 0.005; k_i: see `drift`.
 
-    `clip_high` is ours too: answers that are not near have the upper bound 1 + clip_high. In a group that was mostly
+    `clip_high` is ours too: with a clip, answers that are not near have the upper bound 1 + clip_high. In a group that was mostly
     wrong, E_g is low, and 1 + clip would end the right answer's gradient long before that answer is likely.
     """
     require_positive(kl=kl or None)

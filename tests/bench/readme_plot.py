@@ -6,20 +6,25 @@ from statistics import fmean
 from matplotlib.figure import Figure
 
 from tests.bench.report import read_lines
-from tests.bench.staleness import Run
+from tests.bench.staleness import DEFAULT, Run
 
 DOCS = Path(__file__).parents[2] / "docs"
+TASKS = ("addition", "sort-digits", "drop-repeats", "running-max")
 AGES = (0, 4, 32, 64, 256)
 LINES = {  # by objective, with its rates: label, colour, style
-    ("gepo_vcpo:near=0.2:near_age=4:near_from=5",): ("p2prl", "C0", "o-"),
-    ("grpo", "grpo:learning_rate=1e-4", "grpo:learning_rate=3e-5"): ("GRPO at its best rate", "C1", "s-"),
+    (DEFAULT,): ("p2prl", "C0", "o-"),
+    ("grpo", *(f"grpo:learning_rate={rate}" for rate in ("3e-5", "1e-4", "6e-4", "1e-3"))): (
+        "GRPO at its best rate",
+        "C1",
+        "s-",
+    ),
     ("trl:linear:0.0003",): ("TRL, falling rate", "C2", "D"),
 }
 
 
 def main() -> None:
-    runs, figure = read_lines(DOCS / "staleness-runs.jsonl", Run), Figure(figsize=(11, 3.4), layout="constrained")
-    for axes, task in zip(figure.subplots(1, 3), ("addition", "sort-digits", "drop-repeats"), strict=True):
+    runs, figure = read_lines(DOCS / "staleness-runs.jsonl", Run), Figure(figsize=(13, 3.4), layout="constrained")
+    for axes, task in zip(figure.subplots(1, len(TASKS)), TASKS, strict=True):
         for rates, (label, color, style) in LINES.items():
             tried = [run for run in runs if run.recipe == task and run.objective in rates and run.age in AGES]
             best = {run.age: run.objective for run in sorted(tried, key=lambda run: run.reward_final) if run.seed == 0}

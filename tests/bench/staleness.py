@@ -126,7 +126,7 @@ def plan(
         raise ConfigError("a study needs at least one objective, one age and one seed")
     if any(age < 0 for age in ages):
         raise ConfigError(f"ages are numbers of versions from 0 up, not {min(ages)}")
-    names = dict.fromkeys(DEFAULT if name == "default" else name for name in objectives)
+    names = dict.fromkeys(map(_spelled_out, objectives))
     specs = tuple(
         RunSpec(objective, law, age, seed, settings, recipe)
         for seed, age, objective in itertools.product(seeds, sorted(set(ages)), names)
@@ -161,7 +161,7 @@ def with_objective(recipe: Recipe, text: str, learner: dict[str, Any]) -> Recipe
 
 def sections(text: str) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the recipe's section [objective] for `name:choice:...`, and keys of [learner]. The name is not checked."""
-    name, *choices = text.split(":")
+    name, *choices = _spelled_out(text).split(":")
     section: dict[str, Any] = {
         "name": name,
         "baseline": "mean",
@@ -190,6 +190,11 @@ def sections(text: str) -> tuple[dict[str, Any], dict[str, Any]]:
             known = (*_STEP_SIZES, *_BASELINES, "unclipped", "KEY=VALUE")
             raise ConfigError(f"{text!r} has the choice {choice!r}; known are: {', '.join(known)}")
     return section, learner
+
+
+def _spelled_out(text: str) -> str:
+    name, colon, choices = text.partition(":")
+    return f"{DEFAULT}{colon}{choices}" if name == "default" else text
 
 
 def _value(text: str) -> Any:

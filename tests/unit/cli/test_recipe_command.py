@@ -13,7 +13,7 @@ from p2prl.cli.main import group
 from p2prl.cli.recipe import _warnings
 from p2prl.environments.rows import data_hash
 from p2prl.paths import Home
-from tests.bench.staleness import DEFAULT, RunSpec, recipe_of
+from tests.bench.staleness import RunSpec, recipe_of
 
 
 def p2prl(home: Path, *args: str) -> Result:
@@ -101,8 +101,8 @@ def test_new_does_not_thin_adapters_unless_asked(tmp_path: Path, given: tuple[st
 
 def test_new_writes_the_newest_schema_and_keeps_what_an_older_recipe_means(tmp_path: Path) -> None:
     older = changed(tmp_path, "schema = 5", "schema = 3")
-    for origin, rules in ((str(older), (0.5, False, 0.0)), ("addition", (1.0, True, 1.0))):
-        path = tmp_path / f"{rules[0]}.toml"
+    for origin, rules in ((str(older), (0.5, False, 0.0)), ("addition", (0.5, True, 1.0))):
+        path = tmp_path / f"{rules[1]}.toml"
         result = p2prl(tmp_path, "new", "mine", "--from", origin, "--out", str(path))
         assert result.exit_code == 0, result.output
         made = recipe.load(path)
@@ -116,27 +116,44 @@ def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     result = p2prl(tmp_path, "new", "maths", "--env", "dataset:school-maths.jsonl", *params, "--out", str(path))
     assert result.exit_code == 0, result.output
     section = recipe.load(path).environment
-    assert section.version == "math-verify==0.9.0"
+    assert section.version == "math-verify==0.9.0" and section.params["same_form"] is True
     assert section.params["hash"] == recipe.find("school-maths")[0].environment.params["hash"]
     assert (recipe.load(path).objective.step_size, recipe.load(path).objective.solved) == ("segments", "best")
 
 
-def test_a_new_task_gets_the_default_that_the_staleness_study_measures(tmp_path: Path) -> None:
-    path = tmp_path / "mine.toml"
-    assert p2prl(tmp_path, "new", "mine", "--env", "addition", "--out", str(path)).exit_code == 0
-    made, measured = recipe.load(path), recipe_of(RunSpec(DEFAULT, "fixed", 0, 0))
+def made_from(folder: Path, origin: str, *given: str) -> Path:
+    path = folder / f"{len(list(folder.glob('*.toml')))}.toml"
+    result = p2prl(folder, "new", "mine", "--from", origin, *(f"--set={each}" for each in given), "--out", str(path))
+    assert result.exit_code == 0, result.output
+    return path
+
+
+@pytest.mark.parametrize("origin", ["addition", "smollm2-chain-sum", "school-maths", "qwen-five-tasks"])
+def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_path: Path, origin: str) -> None:
+    path, measured = made_from(tmp_path, origin), recipe_of(RunSpec("default", "fixed", 0, 0))
     for_long_answers = {
         "step_size": "segments",
         "solved": "best",
     }  # the same steps where answers are short and can earn 1
-    assert made.objective == measured.objective.model_copy(update=for_long_answers)
-    assert made.learner.learning_rate == measured.learner.learning_rate
+    assert recipe.load(path).objective == measured.objective.model_copy(update=for_long_answers)
+    assert recipe.load(path).learner == (
+        recipe.find(origin)[0].learner.model_copy(update={"learning_rate": measured.learner.learning_rate})
+        if origin == "addition"
+        else recipe.find(origin)[0].learner
+    )
+    assert "near = 0.02" not in path.read_text()
 
 
-def test_another_objective_gets_nothing_of_the_default(tmp_path: Path) -> None:
-    path, given = tmp_path / "mine.toml", ("--env", "addition", "--set", "objective.name=grpo")
-    assert p2prl(tmp_path, "new", "mine", *given, "--out", str(path)).exit_code == 0
-    assert (recipe.load(path).objective.clip, recipe.load(path).objective.options) == (0.2, {})
+@pytest.mark.parametrize("origin", ["gepo-as-published", "addition-lora"])
+def test_a_copy_of_another_recipe_keeps_its_objective(tmp_path: Path, origin: str) -> None:
+    assert recipe.load(made_from(tmp_path, origin)).objective == recipe.find(origin)[0].objective
+
+
+def test_an_option_is_added_to_the_default_and_another_objective_loses_its_clip(tmp_path: Path) -> None:
+    path = made_from(tmp_path, "addition", "objective.options={ kl = 0.005 }")
+    assert recipe.load(path).objective.options == {"clip_high": 1.0, "near": 0.2, "near_age": 4, "kl": 0.005}
+    other = recipe.load(made_from(tmp_path, str(path), "objective.name=vcpo", "objective.options={ cap = 4.0 }"))
+    assert (other.objective.clip, other.objective.options) == (0.2, {"cap": 4.0})
 
 
 def test_new_fills_in_the_hash_of_a_model(tmp_path: Path) -> None:
@@ -147,7 +164,7 @@ def test_new_fills_in_the_hash_of_a_model(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     assert recipe.load(path).model == recipe.find("addition")[0].model
     assert len(recipe.load(path).environment.mix) == 5
-    assert recipe.load(path).objective == recipe.find("qwen-five-tasks")[0].objective
+    assert recipe.load(path).learner.learning_rate == 4e-4
 
 
 @pytest.mark.parametrize(

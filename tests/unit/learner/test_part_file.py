@@ -20,7 +20,7 @@ from p2prl.learner.collate import collate
 from p2prl.learner.gradient_parts import Part, by_group, merge
 from p2prl.learner.learner import Learner, reply_to
 from p2prl.learner.lot_messages import PartHead
-from p2prl.learner.part_check import weights_sample
+from p2prl.learner.part_check import MAX_ROUNDING, difference, weights_sample
 from p2prl.learner.policy import Policy
 from p2prl.learner.step import apply_part, compute_part
 from p2prl.learner.version_files import Folders
@@ -209,8 +209,12 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
     def passes(part: Part) -> bool:
         part_file.write(path, part, lot, recipe.learner, weights_sample(policy, lot))
         reply = reply_to(learner, messages.Check(5, lot, str(path)))
-        assert isinstance(reply, messages.BadParts) or reply == messages.Checked(5, by_group(honest, 6))
-        return isinstance(reply, messages.Checked)
+        if isinstance(reply, messages.BadParts):
+            return False
+        assert isinstance(reply, messages.Checked) and not reply.looks_old
+        for found, true in zip(reply.log_ratios, by_group(honest, 6), strict=True):
+            assert sorted(found) == pytest.approx(sorted(true), abs=1e-5)
+        return True
 
     honest, half = (compute_part(policy, collate(each, 8), recipe) for each in (lot, lot_of(lot, [0, 1, 2])))
     assert passes(honest)
@@ -219,6 +223,25 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
     moved = changed(honest, log_ratios=tuple((group, value + 0.02) for group, value in honest.log_ratios))
     assert passes(moved) == (compute == "bfloat16"), "as under the version before"
     assert {name for name, lie in LIES.items() if passes(lie(honest, half))} == set()
+
+
+@pytest.mark.parametrize(("rounding", "passes"), [(0.015, True), (-0.015, True), (0.04, False)])
+def test_a_part_passes_where_rounding_put_its_answers_across_the_clip(
+    policy, recipe, tools, tmp_path, rounding: float, passes: bool
+) -> None:
+    keys = {"clip": 0.03 if rounding > MAX_ROUNDING else 0.01, "options": {"near": 0.2}}
+    recipe = recipe_with(recipe, learner={"compute": "bfloat16"}, objective=keys)
+    learner = Learner(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
+    lot, path = tools.make_step(policy, 6, 1), tmp_path / "part"
+    rows = collate(lot, 8)
+    rounded = dataclasses.replace(rows.batch, behavior_logp=rows.batch.behavior_logp - rounding)
+    mine, theirs = (compute_part(policy, each, recipe) for each in (rows, dataclasses.replace(rows, batch=rounded)))
+    assert difference(theirs, mine)
+    part_file.write(path, theirs, lot, recipe.learner, weights_sample(policy, lot))
+    reply = reply_to(learner, messages.Check(5, lot, str(path)))
+    assert isinstance(reply, messages.Checked if passes else messages.BadParts)
+    for found, true in zip(reply.log_ratios, by_group(mine, 6), strict=True) if passes else ():
+        assert sorted(found) == pytest.approx(sorted(true), abs=1e-4), "the leader's own count against a maker"
 
 
 @pytest.mark.parametrize("name", ["addition", "addition-lora"])

@@ -92,6 +92,18 @@ def other_requests(ranks: Ranks, folder: Path) -> dict[str, Any]:
     return {"part": path.read_bytes(), "followed": followed, "audited": audited, "last": third.version}
 
 
+def checked_part(ranks: Ranks, folder: Path) -> Any:
+    """Check a part in bfloat16, where all processes follow the rounding of its log ratios."""
+    learner, policy = learner_of(ranks, folder, {}, {"compute": "bfloat16"})
+    lot, path = step_for(policy), str(folder / "part")
+    folder.mkdir(parents=True, exist_ok=True)
+    learner.handle(messages.Compute(0, lot, path))
+    ranks.tell(None)
+    reply = learner.handle(messages.Check(0, lot, path))
+    assert isinstance(reply, messages.Checked)
+    return ranks.tell(reply.log_ratios)[0]
+
+
 def bits(ranks: Ranks, folder: Path, objective: dict, changes: dict, *shape: Any) -> bytes:
     """Return a hash of Adam's mean after a step, which has every bit of the gradient; a version has only 16."""
     learner, policy = learner_of(ranks, folder, objective, changes)
@@ -142,7 +154,7 @@ def everything(ranks: Ranks, folder: Path) -> dict[str, Any]:
         reports = [train(learner, step_for(policy)) for _ in range(2)]
         assert reports[0].version.hash != reports[1].version.hash and reports[1].metrics["grad_norm"] > 0
         found[name] = [(each.version, each.log_ratios, each.metrics["loss"]) for each in reports]
-    for work in (other_requests, cut_groups, long_prompts, failures):
+    for work in (other_requests, checked_part, cut_groups, long_prompts, failures):
         found[work.__name__] = work(ranks, folder / work.__name__)
     learner, policy = learner_of(ranks, folder / "memory", {}, {})
     found["held"] = sum(held(value).numel() for value in policy.trained)

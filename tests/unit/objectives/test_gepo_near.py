@@ -72,6 +72,7 @@ def test_clip_high_keeps_the_gradient_of_a_right_answer_unless_it_is_near(age: i
     (gradient,) = torch.autograd.grad(objective(batch, logp)[0], logp)
     assert (gradient[:, 0] != 0).tolist() == [has_gradient, False]
     assert objective.log_weights(batch.prepare(), logp).isfinite().tolist() == [has_gradient, False]
+    assert objective(batch, logp, clip=None, clip_high=0.1)[1]["clip_fraction"] == 0
 
 
 def test_a_fresh_answer_weighs_1_and_is_never_clipped() -> None:
