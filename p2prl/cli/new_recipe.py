@@ -37,7 +37,7 @@ step_power = 0.5
 solved = "best"
 options = { clip_high = 1.0, near = 0.2, near_age = 4 }
 """
-BUILTIN_RATE = 4e-4  # measured there, too
+AGREEMENT_GAIN, BUILTIN_RATE = 0.2, 4e-4  # measured there, too
 
 
 @click.command()
@@ -160,8 +160,10 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, objective
     if all(before != recipes.find(name)[0] for name in STARTING):
         return as_new(found)[1]
     document = as_new((before, re.sub(r"(#.*\n)*\[objective]\n(\w.*\n)*", DEFAULT, text)))[1]
+    learner = document.setdefault("learner", {})
+    learner["agreement_gain"] = AGREEMENT_GAIN
     if (model or before.model.source).startswith("builtin:"):
-        document.setdefault("learner", {})["learning_rate"] = BUILTIN_RATE
+        learner["learning_rate"] = BUILTIN_RATE
     return document
 
 

@@ -28,7 +28,7 @@ from p2prl.records import Version
 MAX_BEHIND = 100
 SLACK = 1.01  # for rounding
 
-Found = tuple[Version, dict[str, Tensor], Moments]
+Found = tuple[Manifest, dict[str, Tensor], Moments]
 
 
 def save(policy: Policy, folder: Path, now: float, keep: int = KEEP) -> Path:
@@ -49,7 +49,9 @@ def save(policy: Policy, folder: Path, now: float, keep: int = KEEP) -> Path:
         digest = hash_of(staged)
         manifest.unlink(missing_ok=True)  # an older one of this very version describes other bytes
         commit(staged, data)
-        staged.write_bytes(msgspec.json.encode(Manifest(RULE, version, data.name, digest, now)))
+        staged.write_bytes(
+            msgspec.json.encode(Manifest(RULE, version, data.name, digest, now, policy.optimiser.agreement))
+        )
         commit(staged, manifest)
     except (OSError, SafetensorError) as error:  # safetensors raises its own when the disk is full
         raise StoreError(f"can't write a checkpoint in {folder}: {error}; free some space") from error
@@ -64,9 +66,10 @@ def restore_newest(policy: Policy, folder: Path, wanted: Version | None = None) 
     found, notes = _newest(policy, folder, lambda version: wanted is None or version == wanted)
     if found is None:
         return None, notes
-    version, masters, moments = found
-    policy.restore(masters, moments, version)
-    return version, notes
+    manifest, masters, moments = found
+    policy.restore(masters, moments, manifest.version)
+    policy.optimiser.agreement = manifest.agreement
+    return manifest.version, notes
 
 
 def restore_moments(policy: Policy, folder: Path) -> tuple[Version | None, list[str]]:
@@ -77,14 +80,17 @@ def restore_moments(policy: Policy, folder: Path) -> tuple[Version | None, list[
     """
     now = policy.version.step
     found, notes = _newest(policy, folder, lambda version: now - MAX_BEHIND <= version.step <= now)
-    if len({*policy.ranks.tell(found and found[0])}) > 1 or found is None:  # all processes take the same, or none
+    if (
+        len({*policy.ranks.tell(found and found[0].version)}) > 1 or found is None
+    ):  # all processes take the same, or none
         return None, notes
-    version, masters, moments = found
+    manifest, masters, moments = found
     for name, old in masters.items():
         held = policy.optimiser.master(name).cpu()
         masters[name] = torch.where(old.bfloat16() == held.bfloat16(), old, held)
     policy.restore(masters, moments, policy.version)
-    return version, notes
+    policy.optimiser.agreement = manifest.agreement
+    return manifest.version, notes
 
 
 def _newest(policy: Policy, folder: Path, wanted: Callable[[Version], bool]) -> tuple[Found | None, list[str]]:
@@ -119,7 +125,7 @@ def _load(policy: Policy, folder: Path, manifest: Manifest) -> Found:
             raise StoreError(f"it is of another model: {name!r} is missing or has another shape")
         if moments:
             _check_moments(moments.get(numbers[name], {}), masters[name], policy.optimiser.settings)
-    return manifest.version, masters, moments
+    return manifest, masters, moments
 
 
 def _set_aside(manifest: Path, why: str) -> str:

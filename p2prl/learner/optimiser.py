@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.optim.adamw import adamw
 
 from p2prl.errors import LearnerError
+from p2prl.learner.step_size import next_agreement
 from p2prl.recipe_sections import LearnerSection
 
 Moments = dict[int, dict[str, Any]]
@@ -36,6 +37,7 @@ class Optimiser:
         self._trained, self._learner, self._device = trained, learner, device
         self._averages: dict[str, tuple[Tensor, Tensor]] = {}  # none before the first step
         self.num_steps = 0
+        self.agreement = 0.0  # of recent gradients with the momentum, from 0 to 1
 
     @property
     def settings(self) -> LearnerSection:
@@ -81,6 +83,19 @@ class Optimiser:
         total = sum(square.sum(dtype=torch.float64).item() for _, square in self._averages.values())
         return total / (1 - self._learner.betas[1] ** self.num_steps) if self.num_steps else 0.0
 
+    def products(self, gradients: Mapping[str, Tensor]) -> list[float]:
+        """Return gradient times momentum, and the square of each, with every value scaled as Adam scales it."""
+        sums = torch.zeros(3, dtype=torch.float64)
+        for name, averages in self._averages.items():
+            for gradient, *own in zip(
+                *(each.flatten().split(_SLICE) for each in (gradients[name], *averages)), strict=True
+            ):
+                mean, square = (each.to(gradient.device) for each in own)
+                scale = square.sqrt().add_(EPS)
+                pairs = (gradient, mean), (gradient, gradient), (mean, mean)
+                sums += torch.stack([(one * other / scale).sum(dtype=torch.float64) for one, other in pairs]).cpu()
+        return sums.tolist()
+
     @torch.no_grad()
     def preview(self, name: str, gradient: Tensor, learning_rate: float) -> Tensor:
         """Return the parameter's bf16 value after a step, which is not made."""
@@ -92,6 +107,8 @@ class Optimiser:
     @torch.no_grad()
     def step(self, gradients: Mapping[str, Tensor], learning_rate: float) -> None:
         """Make a step of all parameters. Where it fails half-way, the state is lost."""
+        if gain := self._learner.agreement_gain:
+            self.agreement = next_agreement(self.agreement, gain, *self.products(gradients))
         for name, gradient in gradients.items():
             value, rest = self._trained[name].view(-1), self._rest[name].view(-1)
             if name not in self._averages:

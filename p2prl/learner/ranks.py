@@ -216,6 +216,9 @@ class SharedOptimiser(Optimiser):
     def usual_square(self) -> float:
         return sum(self._ranks.tell(super().usual_square()))
 
+    def products(self, gradients: Mapping[str, Tensor]) -> list[float]:
+        return [sum(each) for each in zip(*self._ranks.tell(super().products(gradients)), strict=True)]
+
     @torch.no_grad()
     def step(self, gradients: Mapping[str, Tensor], learning_rate: float) -> None:
         super().step(gradients, learning_rate)

@@ -25,7 +25,7 @@ from p2prl.learner.policy import Policy
 from p2prl.learner.score_norms import ScoreNorms
 from p2prl.learner.score_step import Pass, scored_step
 from p2prl.learner.step_metrics import driving_ess, step_metrics, summary, with_sums
-from p2prl.learner.step_size import gradient_factor, remaining_share, thinned_factor, unsolved_share
+from p2prl.learner.step_size import gradient_factor, remaining_share, solved_factor, thinned_factor, unsolved_share
 from p2prl.objectives.batch import Batch
 from p2prl.objectives.ess import lr_multiplier, usable_rho_on
 from p2prl.objectives.objective import Loss, Objective, token_mean, within_answer
@@ -164,6 +164,7 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
     norm = math.hypot(*policy.ranks.tell(math.hypot(*norms))) / divisor
     solved_from = section.solved_from(part.maxima.get("reward_max", 0.0))
     unsolved = unsolved_share(part.lowest, solved_from) if section.step_unsolved else 1.0
+    unsolved = solved_factor(unsolved, policy.optimiser.agreement)
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
     if learner.training == "full":  # thinned adapters learn at the same rate, and lose their reward at a higher one
         rate *= thinned_factor(part.share)

@@ -4,11 +4,14 @@ In: counts and norms of the merged step. Out: factors of the learning rate, and 
 
 Adam divides by its memory of gradients, so steps stay as long as ever when gradients shrink near the goal, and a batch
 with an unusually large gradient makes an unusually long step. `unsolved_share` ends the one, `gradient_factor` the other.
-`objectives.ess.lr_multiplier` has the factor for stale answers.
+Steps that are too long overshoot, so that the next gradient points back against the momentum. While gradients agree with the
+momentum instead, short steps only lose time: `solved_factor`. `objectives.ess.lr_multiplier` has the factor for stale answers.
 """
 
 import math
 from collections.abc import Sequence
+
+MIN_COSINE = 0.04  # gradients of old answers agree about so much even where longer steps do harm
 
 
 def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
@@ -18,6 +21,17 @@ def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) ->
     """
     total = sum(1 / chance for _, chance in lowest)
     return 1.0 - sum(1 / chance for reward, chance in lowest if reward >= solved_from) / total if total else 1.0
+
+
+def next_agreement(agreement: float, gain: float, product: float, one_square: float, other_square: float) -> float:
+    """Return the agreement, from 0 to 1, after a gradient; the three sums are its inner products with the momentum."""
+    cosine = product / math.sqrt(one_square * other_square) if 0 < one_square * other_square < math.inf else 0.0
+    return min(1.0, max(0.0, agreement + gain * (cosine - MIN_COSINE)))
+
+
+def solved_factor(unsolved: float, agreement: float) -> float:
+    """Return the factor on the rate: the share of unsolved groups without agreement, and 1 with full agreement."""
+    return unsolved ** (1 - agreement) if unsolved > 0 else 0.0
 
 
 def remaining_share(step: int, versions: int) -> float:
