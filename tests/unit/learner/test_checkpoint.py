@@ -32,6 +32,19 @@ def test_a_restored_learner_continues_exactly(policy, recipe, tools, tmp_path) -
     assert same(policy, other)
 
 
+@pytest.mark.parametrize("restore", [checkpoint.restore_newest, checkpoint.restore_moments])
+@pytest.mark.parametrize(("saved", "restored"), [(0.5, 0.5), (9.0, 0.0)], ids=["possible", "impossible"])
+def test_a_checkpoint_has_the_agreement(
+    policy, recipe, tools, tmp_path, restore, saved: float, restored: float
+) -> None:
+    advance(policy, recipe, tools, 1)
+    policy.optimiser.agreement = saved
+    checkpoint.save(policy, tmp_path, 1.0)
+    policy.optimiser.agreement = 0.0
+    assert bool(restore(policy, tmp_path)[1]) == (saved != restored)
+    assert policy.optimiser.agreement == restored
+
+
 def test_a_corrupt_checkpoint_is_renamed_and_the_previous_one_restored(policy, recipe, tools, tmp_path) -> None:
     advance(policy, recipe, tools, 1)
     checkpoint.save(policy, tmp_path, 1.0)

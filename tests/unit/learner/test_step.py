@@ -218,6 +218,20 @@ def test_a_batch_with_ten_times_the_usual_gradient_is_held_back(
     assert push(policy, recipe, 0.1)[0]["grad_multiplier"] == 1.0
 
 
+@pytest.mark.parametrize(("gain", "turn", "factor"), [(0.2, 1, 1.0), (0.2, -1, 0.25), (0.0, 1, 0.25)])
+def test_solved_groups_stop_shortening_the_step_while_gradients_agree(
+    recipe, tmp_path, gain: float, turn: int, factor: float
+) -> None:
+    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"agreement_gain": gain})})
+    policy, factors = Policy.load(recipe, tmp_path / "models"), []
+    lowest = ((1.0, 1.0),) * 3 + ((0.0, 1.0),)
+    for number in range(8):
+        gradient = [torch.full(value.shape, 1e-4 * turn**number) for value in policy.trained]
+        part = Part(gradient, EssState.of(torch.zeros(1)), num_answers=1, num_groups=4, lowest=lowest)
+        factors.append(apply_part(policy, part, recipe, 1.0).metrics["unsolved_multiplier"])
+    assert factors == sorted(factors) and (factors[0], factors[-1]) == (0.25, factor)
+
+
 def test_the_first_gradient_after_none_at_all_still_trains(policy, recipe) -> None:
     """On a hard task all answers may be wrong at first; a limit of 0 times the gradient would last for good."""
     assert [push(policy, recipe, 0.0)[1] for _ in range(12)] == [0.0] * 12

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from p2prl.learner.collate import collate
 from p2prl.learner.gradient_parts import merge
 from p2prl.learner.step_metrics import summary
-from p2prl.learner.step_size import gradient_factor, remaining_share, unsolved_share
+from p2prl.learner.step_size import gradient_factor, next_agreement, remaining_share, solved_factor, unsolved_share
 
 norms = st.floats(1e-9, 1e9)
 
@@ -28,6 +28,13 @@ def test_shares_of_a_step_and_of_a_run_are_shares(part: int, more: int) -> None:
     assert unsolved_share([(1.0, 1.0)] * part + [(0.9, 1.0)] * more, 1.0) == pytest.approx(more / whole if whole else 1)
     assert remaining_share(part, whole) == pytest.approx(more / whole if whole else 1)
     assert remaining_share(whole + 1, part) == (0 if part else 1)
+
+
+@given(st.floats(0, 1), st.floats(0, 1), st.floats(-1, 1), st.floats(0), st.floats(0, 1e30))
+def test_agreement_never_takes_the_rate_below_the_unsolved_share_or_above_1(
+    unsolved: float, agreement: float, product: float, one: float, other: float
+) -> None:
+    assert unsolved <= solved_factor(unsolved, next_agreement(agreement, 0.2, product, one, other)) <= 1
 
 
 def test_learners_count_the_same_solved_groups_however_they_share_them(policy, tools) -> None:
