@@ -9,7 +9,7 @@ from tests.bench.report import read_lines
 from tests.bench.staleness import DEFAULT, Run
 
 DOCS = Path(__file__).parents[2] / "docs"
-TASKS = ("addition", "sort-digits", "drop-repeats", "running-max")
+TASKS = ("addition", "sort-digits", "drop-repeats", "neighbour-gaps")
 AGES = (0, 4, 32, 64, 256)
 LINES = {  # by objective, with its rates: label, colour, style
     (DEFAULT,): ("p2prl", "C0", "o-"),
