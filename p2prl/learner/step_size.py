@@ -5,7 +5,8 @@ In: counts and norms of the merged step. Out: factors of the learning rate, and 
 Adam divides by its memory of gradients, so steps stay as long as ever when gradients shrink near the goal, and a batch
 with an unusually large gradient makes an unusually long step. `unsolved_share` ends the one, `gradient_factor` the other.
 Steps that are too long overshoot, so that the next gradient points back against the momentum. While gradients agree with the
-momentum instead, short steps only lose time: `solved_factor`. `objectives.ess.lr_multiplier` has the factor for stale answers.
+momentum instead, short steps only lose time: `solved_factor`.
+`objectives.ess.lr_multiplier` has the factor for stale answers.
 """
 
 import math

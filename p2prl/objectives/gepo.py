@@ -132,8 +132,8 @@ def gepo(
     older than so many versions keep GEPO's weight, as do all in so many first steps, where none can be old yet.
     `kl`: their penalty, 0.005; k_i: see `drift`.
 
-    `clip_high` is ours too: with a clip, answers that are not near have the upper bound 1 + clip_high. In a group that was mostly
-    wrong, E_g is low, and 1 + clip would end the right answer's gradient long before that answer is likely.
+    `clip_high` is ours too: with a clip, answers that are not near have the upper bound 1 + clip_high. In a group that
+    was mostly wrong, E_g is low, and 1 + clip would end the right answer's gradient long before that answer is likely.
     """
     require_positive(kl=kl or None)
     log_weights, low, high = weigh(batch, logp, clip, clip_high, age_band, near, near_age, near_from)

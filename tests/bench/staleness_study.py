@@ -90,8 +90,9 @@ def staleness(
 ) -> None:
     """Which objective survives samplers that lag: trains the built-in policy.
 
-    An objective is `default`, that of new recipes, or a registry name with choices behind colons: mean or min_variance (baseline), ess, weights or none
-    (what sizes the step), unclipped, or a key of the recipe's sections objective and learner: clip=0.3, versions=300.
+    An objective is `default`, that of new recipes, or a registry name with choices behind colons: mean or min_variance
+    (baseline), ess, weights or none (what sizes the step), unclipped, or a key of the recipe's sections objective and
+    learner: clip=0.3, versions=300.
     """
     folder = out or report.home.cache / "bench" / "staleness"
     specs, known = specs_of(options), {run.spec: run for run in (read_lines(raw, Run) if raw else ())}
