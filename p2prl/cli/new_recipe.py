@@ -54,7 +54,13 @@ AGREEMENT_GAIN, BUILTIN_RATE = 0.2, 4e-4  # measured there, too
 @click.option("--env", "environment", metavar="NAME", help="The task, as `p2prl env list` shows it.")
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="Set a parameter of the task.")
 @click.option("--cards", metavar="LIST", help="Fit it to these computers, like 'RTX 3060, 2x 24GB, cpu'.")
-@click.option("--set", "given", multiple=True, metavar="SECTION.KEY=VALUE", help="Set any other value of the recipe.")
+@click.option(
+    "--set",
+    "given",
+    multiple=True,
+    metavar="SECTION.KEY=VALUE",
+    help="Set any other value. objective.options are added; {} removes all.",
+)
 @click.option(
     "--try/--no-try", "tries", default=None, help=f"Let the model answer {NUM_TASKS} tasks, and set what that says."
 )
@@ -244,7 +250,7 @@ def _set(document: "TOMLDocument", given: Sequence[str]) -> None:
         table: Any = document.setdefault(section, {}) if dot else document
         if not isinstance(table, dict):
             raise ConfigError(f"{section} is not a section of a recipe. Write --set {section}=VALUE")
-        if item == "objective.options" and isinstance(value, dict):  # the clip suits the options that are there
+        if item == "objective.options" and isinstance(value, dict) and value:  # the clip suits those that are there
             table.setdefault(key, value).update(value)
         else:
             table[key if dot else section] = value

@@ -107,6 +107,8 @@ def _load(policy: Policy, folder: Path, manifest: Manifest) -> Found:
     path = folder / Path(manifest.data).name
     if manifest.rule != RULE or hash_of(path) != manifest.data_hash:
         raise StoreError("its data is not what its manifest says")
+    if manifest.agreement and not policy.optimiser.settings.agreement_gain:  # no step would ever lower it
+        raise StoreError("its agreement is impossible without learner.agreement_gain")
     masters: dict[str, Tensor] = {}
     moments: Moments = {}
     numbers = {name: number for number, name in enumerate(policy.shapes)}

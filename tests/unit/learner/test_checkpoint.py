@@ -33,10 +33,12 @@ def test_a_restored_learner_continues_exactly(policy, recipe, tools, tmp_path) -
 
 
 @pytest.mark.parametrize("restore", [checkpoint.restore_newest, checkpoint.restore_moments])
-@pytest.mark.parametrize(("saved", "restored"), [(0.5, 0.5), (9.0, 0.0)], ids=["possible", "impossible"])
-def test_a_checkpoint_has_the_agreement(
-    policy, recipe, tools, tmp_path, restore, saved: float, restored: float
+@pytest.mark.parametrize(("gain", "saved", "restored"), [(0.2, 0.5, 0.5), (0.2, 9.0, 0.0), (0.0, 0.5, 0.0)])
+def test_a_checkpoint_has_the_agreement_unless_that_is_impossible(
+    recipe, tools, tmp_path, restore, gain: float, saved: float, restored: float
 ) -> None:
+    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"agreement_gain": gain})})
+    policy = Policy.load(recipe, tmp_path / "models")
     advance(policy, recipe, tools, 1)
     policy.optimiser.agreement = saved
     checkpoint.save(policy, tmp_path, 1.0)
