@@ -200,7 +200,7 @@ class LearnerSection(Section):
     """Clip gradients to this many times their usual norm too, which follows from Adam's second moments; 0: don't."""
     agreement_gain: Annotated[float, Field(ge=0, le=1)] = 0.0
     """While gradients agree with Adam's momentum, solved groups shorten a step less (`objective.step_unsolved`), and at last
-    not at all. Each step moves the agreement, from 0 to 1, by this many times their cosine less 0.04; 0: don't."""
+    the learning rate rises up to threefold. This is how fast that follows their cosine; 0: not at all."""
     compute: Literal["float32", "bfloat16"] = "float32"
     """Arithmetic of the forward pass. Published weights are rounded to bf16 from float32 masters either way."""
     training: Literal["full", "lora"] = "full"

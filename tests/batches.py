@@ -20,6 +20,7 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
     ("gepo_vcpo", {"baseline": "min_variance"}),
     ("gepo_vcpo", {"clip": None, "leave_one_out": True}),
     ("gepo_vcpo", {"baseline": "mean", "near": 0.02, "near_age": 4, "clip_high": 1.0, "kl": 0.005}),
+    ("gepo_vcpo", {"baseline": "mean", "min_spread": 0.25}),
     ("a3po", {}),
     ("a3po", {"cap": 1.2, "cap_mode": "clamp", "dual_clip": 1.5}),
     ("decoupled_ppo", {}),

@@ -6,6 +6,7 @@ from typing import Annotated
 import msgspec
 from blake3 import blake3
 
+from p2prl.learner.step_size import MAX_AGREEMENT
 from p2prl.records import Name, Version
 
 RULE = 1
@@ -18,7 +19,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     data: Name  # of the file
     data_hash: Name
     saved_at: float
-    agreement: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0  # the optimiser's
+    agreement: Annotated[float, msgspec.Meta(ge=0, le=MAX_AGREEMENT)] = 0.0  # the optimiser's
 
 
 def paths_of(folder: Path, version: Version) -> tuple[Path, Path]:

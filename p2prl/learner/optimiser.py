@@ -37,7 +37,7 @@ class Optimiser:
         self._trained, self._learner, self._device = trained, learner, device
         self._averages: dict[str, tuple[Tensor, Tensor]] = {}  # none before the first step
         self.num_steps = 0
-        self.agreement = 0.0  # of recent gradients with the momentum, from 0 to 1
+        self.agreement = 0.0  # of recent gradients with the momentum, from 0 to 2
 
     @property
     def settings(self) -> LearnerSection:
@@ -105,10 +105,10 @@ class Optimiser:
         return result
 
     @torch.no_grad()
-    def step(self, gradients: Mapping[str, Tensor], learning_rate: float) -> None:
-        """Make a step of all parameters. Where it fails half-way, the state is lost."""
+    def step(self, gradients: Mapping[str, Tensor], learning_rate: float, age: float = 0.0) -> None:
+        """Make a step of all parameters, from answers of this mean age. Where it fails half-way, the state is lost."""
         if gain := self._learner.agreement_gain:
-            self.agreement = next_agreement(self.agreement, gain, *self.products(gradients))
+            self.agreement = next_agreement(self.agreement, gain, age, self.products(gradients))
         for name, gradient in gradients.items():
             value, rest = self._trained[name].view(-1), self._rest[name].view(-1)
             if name not in self._averages:

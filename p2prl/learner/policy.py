@@ -94,7 +94,7 @@ class Policy:
         if lora is not None:
             self._reset_adapters()
             self.merge_adapters()
-        self._next: tuple[Gradient, float] | None = None  # a step that waits for the end of `all_or_nothing`
+        self._next: tuple[Gradient, float, float] | None = None  # a step that waits for the end of `all_or_nothing`
         self._waits = False
 
     @classmethod
@@ -208,7 +208,7 @@ class Policy:
 
     def write_weights(self, path: Path, look: Callable[[Tensor, Tensor], None] = lambda before, after: None) -> bytes:
         """Write the version's file, all weights or the adapters; return its state hash. `look` sees each value change."""
-        gradients, rate = self._next or ([], 0.0)
+        gradients, rate, _ = self._next or ([], 0.0, 0.0)
         given = dict(zip(self._trained, gradients, strict=False))
         ranks = self.ranks
 
@@ -261,14 +261,14 @@ class Policy:
         """Return the float32 gradient since `zero_gradient`, or this process's part of it, and keep none."""
         return self.shards.take_gradient()
 
-    def apply(self, gradient: Gradient, learning_rate: float) -> None:
-        """Make one optimiser step of the masters with this learning rate, and round them."""
+    def apply(self, gradient: Gradient, learning_rate: float, age: float = 0.0) -> None:
+        """Make one optimiser step of the masters, and round them. `age` is the mean age of the gradient's answers."""
         if self._waits:
-            self._next = gradient, learning_rate
+            self._next = gradient, learning_rate, age
             return
         gradients = dict(zip(self._trained, gradient, strict=True))
         try:
-            self.optimiser.step(gradients, learning_rate)
+            self.optimiser.step(gradients, learning_rate, age)
             self.merge_adapters()
         except Exception as error:
             raise HalfStep(f"an optimiser step failed half-way: {error}") from error

@@ -220,8 +220,8 @@ class SharedOptimiser(Optimiser):
         return [sum(each) for each in zip(*self._ranks.tell(super().products(gradients)), strict=True)]
 
     @torch.no_grad()
-    def step(self, gradients: Mapping[str, Tensor], learning_rate: float) -> None:
-        super().step(gradients, learning_rate)
+    def step(self, gradients: Mapping[str, Tensor], learning_rate: float, age: float = 0.0) -> None:
+        super().step(gradients, learning_rate, age)
         for name, value in self._parameters.items():
             if not is_sharded(value):
                 value.copy_(self._ranks.whole(self._trained[name], value.shape))

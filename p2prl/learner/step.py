@@ -170,11 +170,11 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
         rate *= thinned_factor(part.share)
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
-    skipped = _reason_to_skip(part, rho, norm)
+    skipped, metrics = _reason_to_skip(part, rho, norm), step_metrics(part, per)
     if skipped:
         rate = 0.0
     else:
-        policy.apply([value.mul_(factor / divisor) for value in part.gradient], rate)
+        policy.apply([value.mul_(factor / divisor) for value in part.gradient], rate, metrics.get("age_mean", 0.0))
     used = {
         "lr": rate,
         "lr_multiplier": multiplier,
@@ -185,7 +185,7 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
         "rho_on": rho_on,
         "skipped": float(bool(skipped)),
     }
-    return Step(step_metrics(part, per) | used, rho_on, skipped)
+    return Step(metrics | used, rho_on, skipped)
 
 
 def _reason_to_skip(part: Part, rho: float, norm: float) -> str:

@@ -12,7 +12,13 @@ momentum instead, short steps only lose time: `solved_factor`.
 import math
 from collections.abc import Sequence
 
-MIN_COSINE = 0.04  # gradients of old answers agree about so much even where longer steps do harm
+MAX_AGREEMENT = 2.0
+MAX_BOOST = 3.0  # the factor on the rate at the highest agreement
+PULL = 0.02  # towards 1: young answers hold an agreement of 0 with a cosine of -0.02, and one of 2 with 0.06
+OLD_COSINE, OLD_AGE = (
+    0.06,
+    32,
+)  # answers this old need so much more: their gradients agree even where long steps do harm
 
 
 def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
@@ -24,15 +30,23 @@ def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) ->
     return 1.0 - sum(1 / chance for reward, chance in lowest if reward >= solved_from) / total if total else 1.0
 
 
-def next_agreement(agreement: float, gain: float, product: float, one_square: float, other_square: float) -> float:
-    """Return the agreement, from 0 to 1, after a gradient; the three sums are its inner products with the momentum."""
-    cosine = product / math.sqrt(one_square * other_square) if 0 < one_square * other_square < math.inf else 0.0
-    return min(1.0, max(0.0, agreement + gain * (cosine - MIN_COSINE)))
+def next_agreement(agreement: float, gain: float, age: float, products: Sequence[float]) -> float:
+    """Return the agreement, from 0 to 2, after a gradient from answers of this mean age.
+
+    `products`: the gradient times the momentum, and the square of each.
+    """
+    product, squares = products[0], products[1] * products[2]
+    if not 0 < squares < math.inf:  # a step without a gradient says nothing about its length
+        return agreement
+    needed = PULL * (agreement**2 - 1) + OLD_COSINE * ((age / OLD_AGE) ** 2 if 0 <= age < OLD_AGE else 1.0)
+    return min(MAX_AGREEMENT, max(0.0, agreement + gain * (product / math.sqrt(squares) - needed)))
 
 
 def solved_factor(unsolved: float, agreement: float) -> float:
-    """Return the factor on the rate: the share of unsolved groups without agreement, and 1 with full agreement."""
-    return unsolved ** (1 - agreement) if unsolved > 0 else 0.0
+    """Return the factor on the rate: the share of unsolved groups at an agreement of 0, 1 at 1, and `MAX_BOOST` at 2."""
+    if unsolved <= 0:
+        return 0.0
+    return unsolved ** (1 - agreement) if agreement < 1 else MAX_BOOST ** (agreement - 1)
 
 
 def remaining_share(step: int, versions: int) -> float:

@@ -165,6 +165,7 @@ def gepo_vcpo(
     near_age: int | None = None,
     near_from: int = 0,
     kl: float = 0.0,
+    min_spread: float | None = None,
 ) -> Loss:
     """(1/B) sum_i (kl k_i - live_i w_i (R_i - b_g)), gradient through w_i and k_i (see `gepo`); the swarm's default.
 
@@ -174,8 +175,11 @@ def gepo_vcpo(
 
     Of stale data the clip takes mostly the wrong answers; what lives in the group then has one reward, b_g equals it, and
     the gradient is 0. `baseline_over="all"` sets omega_i = w_i: the baseline of the whole group, which keeps it.
+
+    With `min_spread`, R_i - b_g is divided by the standard deviation of the group's rewards, as in GRPO, but by no less than
+    `min_spread`: a group with one wrong answer counts more, and a group whose rewards differ only by noise stays small.
     """
-    require_positive(kl=kl or None)
+    require_positive(kl=kl or None, min_spread=min_spread)
     require_one_of(("mean", "min_variance"), baseline=baseline)
     require_one_of(("live", "all"), baseline_over=baseline_over)
     log_weights, low, high = weigh(batch, logp, clip, clip_high, age_band, near, near_age, near_from)
@@ -187,6 +191,8 @@ def gepo_vcpo(
     if min_variance:
         omega = held if baseline_over == "all" else torch.where(clipped, 0.0, held)
         advantage = min_variance_advantage(batch, omega, leave_one_out=leave_one_out)
+    if min_spread is not None:
+        advantage = advantage / batch.group_spread.clamp(min=min_spread)
     loss = -answer_mean(batch, torch.where(clipped, 0.0 * weight, weight * advantage))
     if kl:
         loss = loss + kl * answer_mean(batch, drift(batch, logp))

@@ -33,7 +33,7 @@ def test_a_restored_learner_continues_exactly(policy, recipe, tools, tmp_path) -
 
 
 @pytest.mark.parametrize("restore", [checkpoint.restore_newest, checkpoint.restore_moments])
-@pytest.mark.parametrize(("gain", "saved", "restored"), [(0.2, 0.5, 0.5), (0.2, 9.0, 0.0), (0.0, 0.5, 0.0)])
+@pytest.mark.parametrize(("gain", "saved", "restored"), [(0.2, 2.0, 2.0), (0.2, 2.1, 0.0), (0.0, 0.5, 0.0)])
 def test_a_checkpoint_has_the_agreement_unless_that_is_impossible(
     recipe, tools, tmp_path, restore, gain: float, saved: float, restored: float
 ) -> None:

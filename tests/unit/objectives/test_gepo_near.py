@@ -1,4 +1,4 @@
-"""GEPO's options `near`, `clip_high` and `kl` against a computation in numpy, answer by answer."""
+"""GEPO's options `near`, `clip_high`, `kl` and `min_spread` against a computation in numpy, answer by answer."""
 
 import math
 from dataclasses import replace
@@ -73,6 +73,15 @@ def test_clip_high_keeps_the_gradient_of_a_right_answer_unless_it_is_near(age: i
     assert (gradient[:, 0] != 0).tolist() == [has_gradient, False]
     assert objective.log_weights(batch.prepare(), logp).isfinite().tolist() == [has_gradient, False]
     assert objective(batch, logp, clip=None, clip_high=0.1)[1]["clip_fraction"] == 0
+
+
+@pytest.mark.parametrize(("gap", "divisor"), [(1.0, math.sqrt(0.5)), (0.01, 0.25), (0.0, 0.25)])
+def test_min_spread_divides_by_the_spread_of_the_rewards_but_keeps_noise_small(gap: float, divisor: float) -> None:
+    logp = torch.full((2, 1), math.log(0.3), requires_grad=True)
+    rewards, zeros = torch.tensor([1.0, 1.0 - gap]), torch.zeros(2, 1, dtype=torch.long)
+    batch = Batch(zeros[:, 0], zeros == 0, logp.detach(), rewards, zeros)
+    (gradient,) = torch.autograd.grad(find_objective("gepo_vcpo")(batch, logp, min_spread=0.25)[0], logp)
+    assert gradient[:, 0].tolist() == pytest.approx([-gap / 4 / divisor, gap / 4 / divisor], rel=1e-4)
 
 
 def test_a_fresh_answer_weighs_1_and_is_never_clipped() -> None:
