@@ -199,8 +199,8 @@ class LearnerSection(Section):
     relative_grad_norm: Annotated[float, Field(ge=0)] = 1.0
     """Clip gradients to this many times their usual norm too, which follows from Adam's second moments; 0: don't."""
     agreement_gain: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """While gradients agree with Adam's momentum, solved groups shorten a step less (`objective.step_unsolved`), and at last
-    the learning rate rises up to threefold. This is how fast that follows their cosine; 0: not at all."""
+    """While gradients agree with Adam's momentum, solved groups shorten a step less (`objective.step_unsolved`), and at last a
+    single learner of all weights raises its rate up to threefold. This is how fast that follows their cosine; 0: not at all."""
     compute: Literal["float32", "bfloat16"] = "float32"
     """Arithmetic of the forward pass. Published weights are rounded to bf16 from float32 masters either way."""
     training: Literal["full", "lora"] = "full"

@@ -35,7 +35,7 @@ clip = 0.05
 step_size = "segments"
 step_power = 0.5
 solved = "best"
-options = { clip_high = 1.0, near = 0.2, near_age = 4, min_spread = 0.25 }
+options = { clip_high = 1.0, near = 0.2, near_age = 4, min_spread = 0.35 }
 """
 AGREEMENT_GAIN, BUILTIN_RATE = 0.2, 4e-4  # measured there, too
 

@@ -84,14 +84,17 @@ class Optimiser:
         return total / (1 - self._learner.betas[1] ** self.num_steps) if self.num_steps else 0.0
 
     def products(self, gradients: Mapping[str, Tensor]) -> list[float]:
-        """Return gradient times momentum, and the square of each, with every value scaled as Adam scales it."""
-        sums = torch.zeros(3, dtype=torch.float64)
+        """Return gradient times momentum, and the square of each, with every value scaled as Adam will scale it.
+
+        The scale includes this gradient. Otherwise a value that gets its first gradient would drown all others.
+        """
+        sums, beta = torch.zeros(3, dtype=torch.float64), self._learner.betas[1]
         for name, averages in self._averages.items():
             for gradient, *own in zip(
                 *(each.flatten().split(_SLICE) for each in (gradients[name], *averages)), strict=True
             ):
                 mean, square = (each.to(gradient.device) for each in own)
-                scale = square.sqrt().add_(EPS)
+                scale = torch.lerp(square, gradient.square(), 1 - beta).sqrt_().add_(EPS)
                 pairs = (gradient, mean), (gradient, gradient), (mean, mean)
                 sums += torch.stack([(one * other / scale).sum(dtype=torch.float64) for one, other in pairs]).cpu()
         return sums.tolist()

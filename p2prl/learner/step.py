@@ -163,8 +163,10 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
     norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in part.gradient]
     norm = math.hypot(*policy.ranks.tell(math.hypot(*norms))) / divisor
     solved_from = section.solved_from(part.maxima.get("reward_max", 0.0))
-    unsolved = unsolved_share(part.lowest, solved_from) if section.step_unsolved else 1.0
-    unsolved = solved_factor(unsolved, policy.optimiser.agreement)
+    agreement = policy.optimiser.agreement
+    if learner.committee > 1 or learner.training != "full":  # members could fake it, and adapters stand no higher rate
+        agreement = min(agreement, 1.0)
+    unsolved = solved_factor(unsolved_share(part.lowest, solved_from), agreement) if section.step_unsolved else 1.0
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
     if learner.training == "full":  # thinned adapters learn at the same rate, and lose their reward at a higher one
         rate *= thinned_factor(part.share)

@@ -177,7 +177,7 @@ def gepo_vcpo(
     the gradient is 0. `baseline_over="all"` sets omega_i = w_i: the baseline of the whole group, which keeps it.
 
     With `min_spread`, R_i - b_g is divided by the standard deviation of the group's rewards, as in GRPO, but by no less than
-    `min_spread`: a group with one wrong answer counts more, and a group whose rewards differ only by noise stays small.
+    `min_spread`. At 0.35, the spread of one wrong answer in 8, small differences are not blown up to a whole advantage.
     """
     require_positive(kl=kl or None, min_spread=min_spread)
     require_one_of(("mean", "min_variance"), baseline=baseline)

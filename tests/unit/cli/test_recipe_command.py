@@ -149,7 +149,7 @@ def test_a_copy_of_another_recipe_keeps_its_objective(tmp_path: Path, origin: st
 
 def test_an_option_is_added_to_the_default_and_another_objective_loses_its_clip(tmp_path: Path) -> None:
     path = made_from(tmp_path, "addition", "objective.options={ kl = 0.005 }")
-    default = {"clip_high": 1.0, "near": 0.2, "near_age": 4, "min_spread": 0.25}
+    default = {"clip_high": 1.0, "near": 0.2, "near_age": 4, "min_spread": 0.35}
     assert recipe.load(path).objective.options == default | {"kl": 0.005}
     assert recipe.load(made_from(tmp_path, "addition", "objective.options={}")).objective.options == {}
     other = recipe.load(made_from(tmp_path, str(path), "objective.name=vcpo", "objective.options={ cap = 4.0 }"))

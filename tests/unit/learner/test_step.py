@@ -218,9 +218,18 @@ def test_a_batch_with_ten_times_the_usual_gradient_is_held_back(
     assert push(policy, recipe, 0.1)[0]["grad_multiplier"] == 1.0
 
 
-@pytest.mark.parametrize(("gain", "turn", "factor"), [(0.4, 1, 3.0), (0.4, -1, 0.25), (0.0, 1, 0.25)])
-def test_steps_grow_longer_while_gradients_agree(recipe, tmp_path, gain: float, turn: int, factor: float) -> None:
-    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"agreement_gain": gain})})
+@pytest.mark.parametrize(
+    ("keys", "turn", "factor"),
+    [
+        ({}, 1, 3.0),
+        ({}, -1, 0.25),
+        ({"agreement_gain": 0.0}, 1, 0.25),
+        ({"committee": 2}, 1, 1.0),
+        ({"training": "lora"}, 1, 1.0),
+    ],
+)
+def test_steps_grow_longer_while_gradients_agree(recipe, tmp_path, keys: dict, turn: int, factor: float) -> None:
+    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"agreement_gain": 0.4} | keys)})
     policy, factors = Policy.load(recipe, tmp_path / "models"), []
     lowest = ((1.0, 1.0),) * 3 + ((0.0, 1.0),)
     for number in range(8):
@@ -228,6 +237,16 @@ def test_steps_grow_longer_while_gradients_agree(recipe, tmp_path, gain: float, 
         part = Part(gradient, EssState.of(torch.zeros(1)), num_answers=1, num_groups=4, lowest=lowest)
         factors.append(apply_part(policy, part, recipe, 1.0).metrics["unsolved_multiplier"])
     assert factors == sorted(factors) and (factors[0], factors[-1]) == (0.25, factor)
+
+
+def test_values_that_get_their_first_gradient_do_not_hide_an_overshoot(policy) -> None:
+    """Every thinned part has such values."""
+    first = [torch.full(value.shape, 1e-3 * (number % 2)) for number, value in enumerate(policy.trained)]
+    policy.apply(first, 1e-6)
+    names = [name for name, value in policy.module.named_parameters() if value.requires_grad]
+    back = {name: torch.full(value.shape, -1e-3) for name, value in zip(names, first, strict=True)}
+    product, one, other = policy.optimiser.products(back)
+    assert product / (one * other) ** 0.5 < -0.3
 
 
 @pytest.mark.parametrize(("age", "agreement"), [(0, 1.02), (16, 1.005), (64, 0.96)])
