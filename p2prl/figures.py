@@ -71,7 +71,7 @@ FIGURES: tuple[Figure, ...] = (
            "%", metric="train_clip_fresh_ratio"),
     Figure("lr_multiplier", "Learning rate", "factor", "Factor on the learning rate: lower when less data counts.",
            metric="train_lr_multiplier"),
-    Figure("unsolved_multiplier", "Learning rate", "unsolved tasks", "Falls with solved tasks, rises while steps agree.",
+    Figure("unsolved_multiplier", "Learning rate", "unsolved tasks", "Another one: lower when more tasks are solved.",
            metric="train_unsolved_multiplier"),
     Figure("grad_norm", "Gradient norm", "norm", "How far the last step would have gone without a limit.",
            metric="train_grad_norm"),

@@ -191,6 +191,9 @@ class LearnerSection(Section):
     max_in_flight: Annotated[int, Field(ge=1, le=100000)] = 64
     """A node pauses when this many of its groups wait for the learner."""
     learning_rate: Annotated[float, Field(gt=0, lt=1)] = 1e-6
+    optimiser: Literal["adamw", "schedule_free"] = "adamw"
+    """schedule_free: a version lies near the average of all steps so far, which calms it as a falling rate would, without a
+    known end. It wants two to four times the rate of adamw. The first of `betas` is the average's share in a version."""
     betas: tuple[float, float] = (0.9, 0.99)
     weight_decay: Annotated[float, Field(ge=0, lt=1)] = 0.0
     versions: Annotated[int, Field(ge=0, le=10**9)] = 0
@@ -198,9 +201,6 @@ class LearnerSection(Section):
     max_grad_norm: Annotated[float, Field(gt=0)] = 1.0
     relative_grad_norm: Annotated[float, Field(ge=0)] = 1.0
     """Clip gradients to this many times their usual norm too, which follows from Adam's second moments; 0: don't."""
-    agreement_gain: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """While gradients agree with Adam's momentum, solved groups shorten a step less (`objective.step_unsolved`), and at last a
-    single learner of all weights raises its rate up to threefold. This is how fast that follows their cosine; 0: not at all."""
     compute: Literal["float32", "bfloat16"] = "float32"
     """Arithmetic of the forward pass. Published weights are rounded to bf16 from float32 masters either way."""
     training: Literal["full", "lora"] = "full"

@@ -37,7 +37,7 @@ OLDER_DEFAULTS: dict[int, dict[str, Any]] = {  # by the schema that ended them
         "objective.entropy_floor": 0.0,
         "objective.entropy_weight": 0.05,
         "learner.relative_grad_norm": 0.0,
-        "learner.agreement_gain": 0.0,
+        "learner.optimiser": "adamw",
         "learner.versions": 0,
         "learner.fill_step": False,
         "model.files": "",

@@ -37,7 +37,10 @@ step_power = 0.5
 solved = "best"
 options = { clip_high = 1.0, near = 0.2, near_age = 4, min_spread = 0.35 }
 """
-AGREEMENT_GAIN, BUILTIN_RATE = 0.2, 4e-4  # measured there, too
+BUILTIN_RATE, TIMES_ADAMW = (
+    1.5e-3,
+    2,
+)  # learning rates of the schedule-free optimiser; docs/real-model.md has the second
 
 
 @click.command()
@@ -167,9 +170,9 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, objective
         return as_new(found)[1]
     document = as_new((before, re.sub(r"(#.*\n)*\[objective]\n(\w.*\n)*", DEFAULT, text)))[1]
     learner = document.setdefault("learner", {})
-    learner["agreement_gain"] = AGREEMENT_GAIN
-    if (model or before.model.source).startswith("builtin:"):
-        learner["learning_rate"] = BUILTIN_RATE
+    is_builtin = (model or before.model.source).startswith("builtin:")
+    learner["learning_rate"] = BUILTIN_RATE if is_builtin else TIMES_ADAMW * before.learner.learning_rate
+    learner["optimiser"] = "schedule_free"
     return document
 
 

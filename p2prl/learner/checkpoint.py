@@ -21,6 +21,7 @@ from p2prl.errors import StoreError
 from p2prl.learner.checkpoint_files import KEEP, RULE, Manifest, hash_of, paths_of, prune
 from p2prl.learner.optimiser import EPS, Moments
 from p2prl.learner.policy import Policy
+from p2prl.learner.step_size import thinned_factor
 from p2prl.models.state import commit
 from p2prl.recipe_sections import LearnerSection
 from p2prl.records import Version
@@ -28,7 +29,7 @@ from p2prl.records import Version
 MAX_BEHIND = 100
 SLACK = 1.01  # for rounding
 
-Found = tuple[Manifest, dict[str, Tensor], Moments]
+Found = tuple[Version, dict[str, Tensor], Moments]
 
 
 def save(policy: Policy, folder: Path, now: float, keep: int = KEEP) -> Path:
@@ -49,9 +50,7 @@ def save(policy: Policy, folder: Path, now: float, keep: int = KEEP) -> Path:
         digest = hash_of(staged)
         manifest.unlink(missing_ok=True)  # an older one of this very version describes other bytes
         commit(staged, data)
-        staged.write_bytes(
-            msgspec.json.encode(Manifest(RULE, version, data.name, digest, now, policy.optimiser.agreement))
-        )
+        staged.write_bytes(msgspec.json.encode(Manifest(RULE, version, data.name, digest, now)))
         commit(staged, manifest)
     except (OSError, SafetensorError) as error:  # safetensors raises its own when the disk is full
         raise StoreError(f"can't write a checkpoint in {folder}: {error}; free some space") from error
@@ -66,10 +65,9 @@ def restore_newest(policy: Policy, folder: Path, wanted: Version | None = None) 
     found, notes = _newest(policy, folder, lambda version: wanted is None or version == wanted)
     if found is None:
         return None, notes
-    manifest, masters, moments = found
-    policy.restore(masters, moments, manifest.version)
-    policy.optimiser.agreement = manifest.agreement
-    return manifest.version, notes
+    version, masters, moments = found
+    policy.restore(masters, moments, version)
+    return version, notes
 
 
 def restore_moments(policy: Policy, folder: Path) -> tuple[Version | None, list[str]]:
@@ -80,15 +78,17 @@ def restore_moments(policy: Policy, folder: Path) -> tuple[Version | None, list[
     """
     now = policy.version.step
     found, notes = _newest(policy, folder, lambda version: now - MAX_BEHIND <= version.step <= now)
-    if len({*policy.ranks.tell(found and found[0].version)}) > 1 or found is None:  # all take the same, or none
+    if len({*policy.ranks.tell(found and found[0])}) > 1 or found is None:  # all processes take the same, or none
         return None, notes
-    manifest, masters, moments = found
+    version, masters, moments = found
+    if policy.optimiser.settings.optimiser == "schedule_free":  # the versions since then have used up some of the lead
+        for state in moments.values():
+            state["exp_avg"] *= version.step / max(now, 1)
     for name, old in masters.items():
         held = policy.optimiser.master(name).cpu()
         masters[name] = torch.where(old.bfloat16() == held.bfloat16(), old, held)
     policy.restore(masters, moments, policy.version)
-    policy.optimiser.agreement = manifest.agreement
-    return manifest.version, notes
+    return version, notes
 
 
 def _newest(policy: Policy, folder: Path, wanted: Callable[[Version], bool]) -> tuple[Found | None, list[str]]:
@@ -107,8 +107,6 @@ def _load(policy: Policy, folder: Path, manifest: Manifest) -> Found:
     path = folder / Path(manifest.data).name
     if manifest.rule != RULE or hash_of(path) != manifest.data_hash:
         raise StoreError("its data is not what its manifest says")
-    if manifest.agreement and not policy.optimiser.settings.agreement_gain:  # no step would ever lower it
-        raise StoreError("its agreement is impossible without learner.agreement_gain")
     masters: dict[str, Tensor] = {}
     moments: Moments = {}
     numbers = {name: number for number, name in enumerate(policy.shapes)}
@@ -124,8 +122,10 @@ def _load(policy: Policy, folder: Path, manifest: Manifest) -> Found:
         if name not in masters or masters[name].shape != shape:
             raise StoreError(f"it is of another model: {name!r} is missing or has another shape")
         if moments:
-            _check_moments(moments.get(numbers[name], {}), masters[name], policy.optimiser.settings)
-    return manifest, masters, moments
+            _check_moments(
+                moments.get(numbers[name], {}), masters[name], policy.optimiser.settings, manifest.version.step
+            )
+    return manifest.version, masters, moments
 
 
 def _set_aside(manifest: Path, why: str) -> str:
@@ -142,7 +142,7 @@ def _set_aside(manifest: Path, why: str) -> str:
     return f"checkpoint {manifest.stem} is corrupt ({why}); renamed to {aside.name}"
 
 
-def _check_moments(state: dict[str, Tensor], master: Tensor, learner: LearnerSection) -> None:
+def _check_moments(state: dict[str, Tensor], master: Tensor, learner: LearnerSection, num_versions: int) -> None:
     """Raise StoreError for values that would spoil every step. A checkpoint may come from another peer."""
     wanted = {"step": (), "exp_avg": master.shape, "exp_avg_sq": master.shape}
     if {key: value.shape for key, value in state.items()} != wanted:
@@ -153,7 +153,11 @@ def _check_moments(state: dict[str, Tensor], master: Tensor, learner: LearnerSec
     (first, second), squares = learner.betas, state["exp_avg_sq"]
     if squares.sum() > (SLACK * learner.max_grad_norm) ** 2:  # steps would stand still
         raise StoreError("its moments are impossible with clipped gradients")
-    if first**2 < second:  # then Cauchy-Schwarz bounds the length of a step
+    if learner.optimiser == "schedule_free":  # the lead is less than the sum of all steps, each of which is bounded
+        longest = 1 / math.sqrt(1 - second) + learner.weight_decay * master.abs().max().item()
+        if state["exp_avg"].abs().max() > SLACK * num_versions * learner.learning_rate * thinned_factor(EPS) * longest:
+            raise StoreError("its lead is impossible after so few versions")
+    elif first**2 < second:  # then Cauchy-Schwarz bounds the length of a step
         most = SLACK * (1 - first) / math.sqrt((1 - second) * (1 - first**2 / second))
         if (state["exp_avg"].abs() > most * squares.sqrt() + EPS).any():
             raise StoreError("its momentum is impossible with its second moments")

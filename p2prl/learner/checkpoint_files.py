@@ -1,25 +1,22 @@
 """The files of a checkpoint, for the learner that writes them and the daemon that copies them. No torch."""
 
 from pathlib import Path
-from typing import Annotated
 
 import msgspec
 from blake3 import blake3
 
-from p2prl.learner.step_size import MAX_AGREEMENT
 from p2prl.records import Name, Version
 
 RULE = 1
 KEEP = 2
 
 
-class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
+class Manifest(msgspec.Struct, frozen=True):
     rule: int
     version: Version
     data: Name  # of the file
     data_hash: Name
     saved_at: float
-    agreement: Annotated[float, msgspec.Meta(ge=0, le=MAX_AGREEMENT)] = 0.0  # the optimiser's
 
 
 def paths_of(folder: Path, version: Version) -> tuple[Path, Path]:

@@ -1,4 +1,4 @@
-"""AdamW on float32 masters, each kept as the model's bf16 weight and the rest that its rounding left out.
+"""AdamW, plain or schedule-free, on float32 masters, each kept as the model's bf16 weight and the rest that its rounding left out.
 
 In: the trained parameters, gradients. Out: their next values: first a preview to publish, then the step itself.
 
@@ -11,21 +11,27 @@ lies halfway between two bf16 numbers: there it may be off by one unit in the la
 
 from collections.abc import Iterator, Mapping
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
 
 from p2prl.errors import LearnerError
-from p2prl.learner.step_size import next_agreement
 from p2prl.recipe_sections import LearnerSection
 
 Moments = dict[int, dict[str, Any]]
-"""Adam's state by parameter number: step, exp_avg, exp_avg_sq, as torch names them."""
+"""Adam's state by parameter number: step, exp_avg, exp_avg_sq, as torch names them. Schedule-free, exp_avg is the lead."""
 
 EPS = 1e-8
 _SLICE = 2**22  # values of a parameter that are worked on at once
+
+
+class Rate(NamedTuple):
+    """The learning rate of a step, and the number of versions before that step."""
+
+    learning_rate: float
+    num_versions: int = 0
 
 
 class HalfStep(LearnerError):
@@ -37,7 +43,6 @@ class Optimiser:
         self._trained, self._learner, self._device = trained, learner, device
         self._averages: dict[str, tuple[Tensor, Tensor]] = {}  # none before the first step
         self.num_steps = 0
-        self.agreement = 0.0  # of recent gradients with the momentum, from 0 to 2
 
     @property
     def settings(self) -> LearnerSection:
@@ -83,48 +88,28 @@ class Optimiser:
         total = sum(square.sum(dtype=torch.float64).item() for _, square in self._averages.values())
         return total / (1 - self._learner.betas[1] ** self.num_steps) if self.num_steps else 0.0
 
-    def products(self, gradients: Mapping[str, Tensor]) -> list[float]:
-        """Return gradient times momentum, and the square of each, with every value scaled as Adam will scale it.
-
-        The scale includes this gradient. Otherwise a value that gets its first gradient would drown all others.
-        """
-        sums, beta = torch.zeros(3, dtype=torch.float64), self._learner.betas[1]
-        for name, averages in self._averages.items():
-            for gradient, *own in zip(
-                *(each.flatten().split(_SLICE) for each in (gradients[name], *averages)), strict=True
-            ):
-                mean, square = (each.to(gradient.device) for each in own)
-                scale = torch.lerp(square, gradient.square(), 1 - beta).sqrt_().add_(EPS)
-                pairs = (gradient, mean), (gradient, gradient), (mean, mean)
-                sums += torch.stack([(one * other / scale).sum(dtype=torch.float64) for one, other in pairs]).cpu()
-        return sums.tolist()
-
     @torch.no_grad()
-    def preview(self, name: str, gradient: Tensor, learning_rate: float) -> Tensor:
+    def preview(self, name: str, gradient: Tensor, rate: Rate) -> Tensor:
         """Return the parameter's bf16 value after a step, which is not made."""
         result = torch.empty(gradient.shape, dtype=torch.bfloat16, device=gradient.device)
-        for part, master, _, _ in self._advance(name, gradient, learning_rate):
+        for part, master, _, _ in self._advance(name, gradient, rate):
             result.view(-1)[part] = master.bfloat16()
         return result
 
     @torch.no_grad()
-    def step(self, gradients: Mapping[str, Tensor], learning_rate: float, age: float = 0.0) -> None:
-        """Make a step of all parameters, from answers of this mean age. Where it fails half-way, the state is lost."""
-        if gain := self._learner.agreement_gain:
-            self.agreement = next_agreement(self.agreement, gain, age, self.products(gradients))
+    def step(self, gradients: Mapping[str, Tensor], rate: Rate) -> None:
+        """Make a step of all parameters. Where it fails half-way, the state is lost."""
         for name, gradient in gradients.items():
             value, rest = self._trained[name].view(-1), self._rest[name].view(-1)
             if name not in self._averages:
                 self._averages[name] = (self._zeros(name), self._zeros(name))
-            for part, master, *moved in self._advance(name, gradient, learning_rate):
+            for part, master, *moved in self._advance(name, gradient, rate):
                 value[part], rest[part] = _split(master)
                 for average, new in zip(self._averages[name], moved, strict=True):
                     average.view(-1)[part] = new
         self.num_steps += 1
 
-    def _advance(
-        self, name: str, gradient: Tensor, learning_rate: float
-    ) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
+    def _advance(self, name: str, gradient: Tensor, rate: Rate) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
         """Yield slices with the master and Adam's averages after the step, as copies on the gradient's device."""
         learner, device = self._learner, gradient.device
         value, rest, gradient = self._trained[name].detach().view(-1), self._rest[name].view(-1), gradient.flatten()
@@ -135,12 +120,33 @@ class Optimiser:
                 mean, square = (average.view(-1)[part].to(device, copy=True) for average in self._averages[name])
             else:
                 mean, square = torch.zeros_like(master), torch.zeros_like(master)
-            adamw(
-                [master], [gradient[part]], [mean], [square], [], [torch.tensor(float(self.num_steps))],
-                foreach=False, amsgrad=False, beta1=learner.betas[0], beta2=learner.betas[1], lr=learning_rate,
-                weight_decay=learner.weight_decay, eps=EPS, maximize=False,
-            )  # fmt: skip
+            if learner.optimiser == "schedule_free":
+                self._schedule_free(master, gradient[part], mean, square, rate)
+            else:
+                adamw(
+                    [master], [gradient[part]], [mean], [square], [], [torch.tensor(float(self.num_steps))],
+                    foreach=False, amsgrad=False, beta1=learner.betas[0], beta2=learner.betas[1], lr=rate.learning_rate,
+                    weight_decay=learner.weight_decay, eps=EPS, maximize=False,
+                )  # fmt: skip
             yield part, master, mean, square
+
+    def _schedule_free(self, master: Tensor, gradient: Tensor, lead: Tensor, square: Tensor, rate: Rate) -> None:
+        """Make a step of Schedule-Free AdamW (Defazio et al., arXiv 2405.15682), in place.
+
+        Fast weights z take steps without momentum, x is their mean over all versions, and the master is
+        y = beta x + (1 - beta) z. Only `lead` = z - x is kept, in the place of Adam's momentum. So a learner that has lost its
+        state goes on from y with a lead of 0, and its steps stay as calm as the number of versions says.
+        """
+        beta, second = self._learner.betas
+        square.mul_(second).addcmul_(gradient, gradient, value=1 - second)
+        if not rate.learning_rate:  # the mean would go on following z
+            return
+        move = gradient / (square / (1 - second ** (self.num_steps + 1))).sqrt_().add_(EPS)
+        move.add_(master, alpha=self._learner.weight_decay).mul_(-rate.learning_rate)
+        share = 1 / (rate.num_versions + 1)
+        lead.add_(move)
+        master.add_(move, alpha=1 - beta).add_(lead, alpha=beta * share)
+        lead.mul_(1 - share)
 
     def _own(self, average: Tensor) -> Tensor:
         return average.to(self._device, torch.float32)

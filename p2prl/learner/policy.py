@@ -26,7 +26,7 @@ from torch import Tensor
 from p2prl.learner.adapters import Adapter, adapt, load_adapters, read_adapters
 from p2prl.learner.head import Head
 from p2prl.learner.narrow_layers import checkpoint_layers, load_narrow
-from p2prl.learner.optimiser import EPS, HalfStep, Moments, Optimiser
+from p2prl.learner.optimiser import EPS, HalfStep, Moments, Optimiser, Rate
 from p2prl.learner.ranks import Ranks, SharedOptimiser, put
 from p2prl.learner.shards import Shards
 from p2prl.learner.shared_prompt import distinct_prompts, distinct_rows, run_prompts
@@ -94,7 +94,7 @@ class Policy:
         if lora is not None:
             self._reset_adapters()
             self.merge_adapters()
-        self._next: tuple[Gradient, float, float] | None = None  # a step that waits for the end of `all_or_nothing`
+        self._next: tuple[Gradient, Rate] | None = None  # a step that waits for the end of `all_or_nothing`
         self._waits = False
 
     @classmethod
@@ -204,11 +204,11 @@ class Policy:
         finally:
             self._waits, self._next = False, None
         if step is not None:
-            self.apply(*step)
+            self._step(*step)
 
     def write_weights(self, path: Path, look: Callable[[Tensor, Tensor], None] = lambda before, after: None) -> bytes:
         """Write the version's file, all weights or the adapters; return its state hash. `look` sees each value change."""
-        gradients, rate, _ = self._next or ([], 0.0, 0.0)
+        gradients, rate = self._next or ([], Rate(0.0))
         given = dict(zip(self._trained, gradients, strict=False))
         ranks = self.ranks
 
@@ -261,14 +261,18 @@ class Policy:
         """Return the float32 gradient since `zero_gradient`, or this process's part of it, and keep none."""
         return self.shards.take_gradient()
 
-    def apply(self, gradient: Gradient, learning_rate: float, age: float = 0.0) -> None:
-        """Make one optimiser step of the masters, and round them. `age` is the mean age of the gradient's answers."""
+    def apply(self, gradient: Gradient, learning_rate: float) -> None:
+        """Make one optimiser step of the masters with this learning rate, and round them."""
+        rate = Rate(learning_rate, self.version.step)
         if self._waits:
-            self._next = gradient, learning_rate, age
-            return
+            self._next = gradient, rate
+        else:
+            self._step(gradient, rate)
+
+    def _step(self, gradient: Gradient, rate: Rate) -> None:
         gradients = dict(zip(self._trained, gradient, strict=True))
         try:
-            self.optimiser.step(gradients, learning_rate, age)
+            self.optimiser.step(gradients, rate)
             self.merge_adapters()
         except Exception as error:
             raise HalfStep(f"an optimiser step failed half-way: {error}") from error

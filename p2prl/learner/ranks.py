@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from p2prl.errors import BatchError, LearnerError, P2prlError
-from p2prl.learner.optimiser import HalfStep, Moments, Optimiser
+from p2prl.learner.optimiser import HalfStep, Moments, Optimiser, Rate
 from p2prl.recipe_sections import LearnerSection
 
 TIMEOUT = timedelta(hours=1)  # the daemon gives up a step long before
@@ -216,12 +216,9 @@ class SharedOptimiser(Optimiser):
     def usual_square(self) -> float:
         return sum(self._ranks.tell(super().usual_square()))
 
-    def products(self, gradients: Mapping[str, Tensor]) -> list[float]:
-        return [sum(each) for each in zip(*self._ranks.tell(super().products(gradients)), strict=True)]
-
     @torch.no_grad()
-    def step(self, gradients: Mapping[str, Tensor], learning_rate: float, age: float = 0.0) -> None:
-        super().step(gradients, learning_rate, age)
+    def step(self, gradients: Mapping[str, Tensor], rate: Rate) -> None:
+        super().step(gradients, rate)
         for name, value in self._parameters.items():
             if not is_sharded(value):
                 value.copy_(self._ranks.whole(self._trained[name], value.shape))

@@ -25,7 +25,7 @@ from p2prl.learner.policy import Policy
 from p2prl.learner.score_norms import ScoreNorms
 from p2prl.learner.score_step import Pass, scored_step
 from p2prl.learner.step_metrics import driving_ess, step_metrics, summary, with_sums
-from p2prl.learner.step_size import gradient_factor, remaining_share, solved_factor, thinned_factor, unsolved_share
+from p2prl.learner.step_size import gradient_factor, remaining_share, thinned_factor, unsolved_share, warm_share
 from p2prl.objectives.batch import Batch
 from p2prl.objectives.ess import lr_multiplier, usable_rho_on
 from p2prl.objectives.objective import Loss, Objective, token_mean, within_answer
@@ -163,20 +163,19 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
     norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in part.gradient]
     norm = math.hypot(*policy.ranks.tell(math.hypot(*norms))) / divisor
     solved_from = section.solved_from(part.maxima.get("reward_max", 0.0))
-    agreement = policy.optimiser.agreement
-    if learner.committee > 1 or learner.training != "full":  # members could fake it, and adapters stand no higher rate
-        agreement = min(agreement, 1.0)
-    unsolved = solved_factor(unsolved_share(part.lowest, solved_from), agreement) if section.step_unsolved else 1.0
+    unsolved = unsolved_share(part.lowest, solved_from) if section.step_unsolved else 1.0
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
     if learner.training == "full":  # thinned adapters learn at the same rate, and lose their reward at a higher one
         rate *= thinned_factor(part.share)
+    if learner.optimiser == "schedule_free":
+        rate *= warm_share(policy.optimiser.num_steps)
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
-    skipped, metrics = _reason_to_skip(part, rho, norm), step_metrics(part, per)
+    skipped = _reason_to_skip(part, rho, norm)
     if skipped:
         rate = 0.0
     else:
-        policy.apply([value.mul_(factor / divisor) for value in part.gradient], rate, metrics.get("age_mean", 0.0))
+        policy.apply([value.mul_(factor / divisor) for value in part.gradient], rate)
     used = {
         "lr": rate,
         "lr_multiplier": multiplier,
@@ -187,7 +186,7 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
         "rho_on": rho_on,
         "skipped": float(bool(skipped)),
     }
-    return Step(metrics | used, rho_on, skipped)
+    return Step(step_metrics(part, per) | used, rho_on, skipped)
 
 
 def _reason_to_skip(part: Part, rho: float, norm: float) -> str:

@@ -34,7 +34,7 @@ NO_MAX_AGE = 100_000
 # The objective of new recipes.
 DEFAULT = (
     "gepo_vcpo:clip=0.05:clip_high=1.0:near=0.2:near_age=4:min_spread=0.35:"
-    "step_power=0.5:learning_rate=4e-4:agreement_gain=0.2"
+    "step_power=0.5:learning_rate=1.5e-3:optimiser=schedule_free"
 )
 
 _STEP_SIZES = {"ess": "sequence", "weights": "weights", "none": "none"}

@@ -136,8 +136,8 @@ def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_pat
         "solved": "best",
     }  # the same steps where answers are short and can earn 1
     assert recipe.load(path).objective == measured.objective.model_copy(update=for_long_answers)
-    keys = ("agreement_gain", "learning_rate") if origin == "addition" else ("agreement_gain",)
-    changed = {key: getattr(measured.learner, key) for key in keys}
+    rate = measured.learner.learning_rate if origin == "addition" else 2 * recipe.find(origin)[0].learner.learning_rate
+    changed = {"optimiser": measured.learner.optimiser, "learning_rate": rate}
     assert recipe.load(path).learner == recipe.find(origin)[0].learner.model_copy(update=changed)
     assert "near = 0.02" not in path.read_text()
 

@@ -32,21 +32,6 @@ def test_a_restored_learner_continues_exactly(policy, recipe, tools, tmp_path) -
     assert same(policy, other)
 
 
-@pytest.mark.parametrize("restore", [checkpoint.restore_newest, checkpoint.restore_moments])
-@pytest.mark.parametrize(("gain", "saved", "restored"), [(0.2, 2.0, 2.0), (0.2, 2.1, 0.0), (0.0, 0.5, 0.0)])
-def test_a_checkpoint_has_the_agreement_unless_that_is_impossible(
-    recipe, tools, tmp_path, restore, gain: float, saved: float, restored: float
-) -> None:
-    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"agreement_gain": gain})})
-    policy = Policy.load(recipe, tmp_path / "models")
-    advance(policy, recipe, tools, 1)
-    policy.optimiser.agreement = saved
-    checkpoint.save(policy, tmp_path, 1.0)
-    policy.optimiser.agreement = 0.0
-    assert bool(restore(policy, tmp_path)[1]) == (saved != restored)
-    assert policy.optimiser.agreement == restored
-
-
 def test_a_corrupt_checkpoint_is_renamed_and_the_previous_one_restored(policy, recipe, tools, tmp_path) -> None:
     advance(policy, recipe, tools, 1)
     checkpoint.save(policy, tmp_path, 1.0)

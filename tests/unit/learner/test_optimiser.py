@@ -1,4 +1,4 @@
-"""Masters split in two take the steps of torch's AdamW on whole ones."""
+"""Masters split in two take the steps of torch's AdamW on whole ones, or those of the schedule-free paper."""
 
 import copy
 
@@ -8,10 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.learner import optimiser
-from p2prl.learner.optimiser import Optimiser, _join, _split
+from p2prl.learner.optimiser import Optimiser, Rate, _join, _split
 from p2prl.recipe_sections import LearnerSection
 
 LEARNER = LearnerSection(learning_rate=1e-3, weight_decay=0.1)
+FREE = LEARNER.model_copy(update={"optimiser": "schedule_free"})
 SHAPES = {"matrix": (7, 5), "vector": (9,)}
 
 
@@ -20,9 +21,9 @@ def draw(seed: int) -> dict[str, torch.Tensor]:
     return {name: torch.randn(shape, generator=source) for name, shape in SHAPES.items()}
 
 
-def make(dtype: torch.dtype) -> tuple[dict[str, torch.nn.Parameter], Optimiser]:
+def make(dtype: torch.dtype, learner: LearnerSection = LEARNER) -> tuple[dict[str, torch.nn.Parameter], Optimiser]:
     trained = {name: torch.nn.Parameter(value.bfloat16().to(dtype)) for name, value in draw(0).items()}
-    return trained, Optimiser(trained, LEARNER, torch.device("cpu"))
+    return trained, Optimiser(trained, learner, torch.device("cpu"))
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
@@ -35,8 +36,8 @@ def test_steps_are_those_of_torch(monkeypatch: pytest.MonkeyPatch, dtype: torch.
         gradients = draw(seed)
         for name, master in masters.items():
             master.grad = gradients[name].clone()
-        previews = {name: mine.preview(name, gradient, 1e-3) for name, gradient in gradients.items()}
-        mine.step(gradients, 1e-3)
+        previews = {name: mine.preview(name, gradient, Rate(1e-3)) for name, gradient in gradients.items()}
+        mine.step(gradients, Rate(1e-3))
         theirs.step()
         for name, master in masters.items():
             torch.testing.assert_close(mine.master(name), master.detach(), rtol=1e-6, atol=1e-9)
@@ -44,15 +45,45 @@ def test_steps_are_those_of_torch(monkeypatch: pytest.MonkeyPatch, dtype: torch.
             assert torch.equal(mine.master(name).bfloat16(), previews[name])
 
 
+@pytest.mark.parametrize("first", [0, 200], ids=["from the start", "after a loss of the state"])
+def test_schedule_free_steps_are_those_of_the_papers_three_sequences(
+    monkeypatch: pytest.MonkeyPatch, first: int
+) -> None:
+    monkeypatch.setattr(optimiser, "_SLICE", 8)
+    trained, mine = make(torch.bfloat16, FREE)
+    fast = mean = between = trained["matrix"].detach().double()
+    square = torch.zeros_like(fast)
+    for count in range(1, 20):
+        gradients, rate = draw(count), Rate(1e-2 / count**0.5, first + count - 1)
+        square = 0.99 * square + 0.01 * gradients["matrix"].double() ** 2
+        scaled = gradients["matrix"] / ((square / (1 - 0.99**count)).sqrt() + 1e-8)
+        fast = fast - rate.learning_rate * (scaled + 0.1 * between)
+        mean = mean + (fast - mean) / (first + count)
+        between = 0.9 * mean + 0.1 * fast
+        preview = mine.preview("matrix", gradients["matrix"], rate)
+        mine.step(gradients, rate)
+        torch.testing.assert_close(mine.master("matrix").double(), between, rtol=0, atol=3e-6)
+        assert torch.equal(trained["matrix"].detach(), preview)
+
+
+def test_a_schedule_free_step_at_a_rate_of_0_stands_still() -> None:
+    _, mine = make(torch.bfloat16, FREE)
+    for number in range(3):
+        mine.step(draw(number), Rate(1e-3, number))
+    before = mine.master("matrix")
+    mine.step(draw(3), Rate(0.0, 3))
+    assert torch.equal(mine.master("matrix"), before)
+
+
 def test_moments_move_to_another_optimiser() -> None:
     _, one = make(torch.bfloat16)
-    one.step(draw(1), 1e-3)
+    one.step(draw(1), Rate(1e-3))
     _, other = make(torch.bfloat16)
     for name in SHAPES:
         other.set_master(name, one.master(name))
     other.set_moments(copy.deepcopy(one.moments))  # it takes them over
     for each in (one, other):
-        each.step(draw(2), 1e-3)
+        each.step(draw(2), Rate(1e-3))
     assert all(torch.equal(one.master(name), other.master(name)) for name in SHAPES)
 
 

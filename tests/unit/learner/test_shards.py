@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 NORMS = {"baseline": "min_variance"}
 # Changes of [objective] and [learner]. A step has 5 groups of 52 tokens, so some processes have no pass in the last round.
 EXACT = {
-    "plain": ({}, {"agreement_gain": 0.2}),
+    "plain": ({}, {"optimiser": "schedule_free"}),
     "bfloat16, checkpoints": ({}, {"compute": "bfloat16", "gradient_checkpointing": True}),
     "more passes": ({"name": "decoupled_ppo", "prox": "recompute", "kl_base": 0.1}, {}),
     "norms": (NORMS, {}),

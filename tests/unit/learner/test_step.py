@@ -218,51 +218,6 @@ def test_a_batch_with_ten_times_the_usual_gradient_is_held_back(
     assert push(policy, recipe, 0.1)[0]["grad_multiplier"] == 1.0
 
 
-@pytest.mark.parametrize(
-    ("keys", "turn", "factor"),
-    [
-        ({}, 1, 3.0),
-        ({}, -1, 0.25),
-        ({"agreement_gain": 0.0}, 1, 0.25),
-        ({"committee": 2}, 1, 1.0),
-        ({"training": "lora"}, 1, 1.0),
-    ],
-)
-def test_steps_grow_longer_while_gradients_agree(recipe, tmp_path, keys: dict, turn: int, factor: float) -> None:
-    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"agreement_gain": 0.4} | keys)})
-    policy, factors = Policy.load(recipe, tmp_path / "models"), []
-    lowest = ((1.0, 1.0),) * 3 + ((0.0, 1.0),)
-    for number in range(8):
-        gradient = [torch.full(value.shape, 1e-4 * turn**number) for value in policy.trained]
-        part = Part(gradient, EssState.of(torch.zeros(1)), num_answers=1, num_groups=4, lowest=lowest)
-        factors.append(apply_part(policy, part, recipe, 1.0).metrics["unsolved_multiplier"])
-    assert factors == sorted(factors) and (factors[0], factors[-1]) == (0.25, factor)
-
-
-def test_values_that_get_their_first_gradient_do_not_hide_an_overshoot(policy) -> None:
-    """Every thinned part has such values."""
-    first = [torch.full(value.shape, 1e-3 * (number % 2)) for number, value in enumerate(policy.trained)]
-    policy.apply(first, 1e-6)
-    names = [name for name, value in policy.module.named_parameters() if value.requires_grad]
-    back = {name: torch.full(value.shape, -1e-3) for name, value in zip(names, first, strict=True)}
-    product, one, other = policy.optimiser.products(back)
-    assert product / (one * other) ** 0.5 < -0.3
-
-
-@pytest.mark.parametrize(("age", "agreement"), [(0, 1.02), (16, 1.005), (64, 0.96)])
-def test_the_age_of_the_answers_reaches_the_agreement_of_a_step_that_waits(
-    recipe, tmp_path, age: int, agreement: float
-) -> None:
-    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"agreement_gain": 1.0})})
-    policy = Policy.load(recipe, tmp_path / "models")
-    for _ in range(2):
-        gradient = [torch.full(value.shape, 1e-4) for value in policy.trained]
-        part = Part(gradient, EssState.of(torch.zeros(1)), num_answers=1, num_tokens=3, sums={"age_mean": 3.0 * age})
-        with policy.all_or_nothing():
-            apply_part(policy, part, recipe, 1.0)
-    assert policy.optimiser.agreement == pytest.approx(agreement, abs=1e-4)
-
-
 def test_the_first_gradient_after_none_at_all_still_trains(policy, recipe) -> None:
     """On a hard task all answers may be wrong at first; a limit of 0 times the gradient would last for good."""
     assert [push(policy, recipe, 0.0)[1] for _ in range(12)] == [0.0] * 12

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from p2prl.learner.collate import collate
 from p2prl.learner.gradient_parts import merge
 from p2prl.learner.step_metrics import summary
-from p2prl.learner.step_size import gradient_factor, next_agreement, remaining_share, solved_factor, unsolved_share
+from p2prl.learner.step_size import gradient_factor, remaining_share, unsolved_share
 
 norms = st.floats(1e-9, 1e9)
 
@@ -28,30 +28,6 @@ def test_shares_of_a_step_and_of_a_run_are_shares(part: int, more: int) -> None:
     assert unsolved_share([(1.0, 1.0)] * part + [(0.9, 1.0)] * more, 1.0) == pytest.approx(more / whole if whole else 1)
     assert remaining_share(part, whole) == pytest.approx(more / whole if whole else 1)
     assert remaining_share(whole + 1, part) == (0 if part else 1)
-
-
-@given(st.floats(0, 1), st.floats(0, 2), st.floats(), st.tuples(st.floats(-1, 1), st.floats(0), st.floats(0, 1e30)))
-def test_agreement_never_takes_the_rate_below_the_unsolved_share_or_above_threefold(
-    unsolved: float, agreement: float, age: float, products: tuple[float, ...]
-) -> None:
-    assert unsolved <= solved_factor(unsolved, next_agreement(agreement, 0.2, age, products)) <= 3
-
-
-@pytest.mark.parametrize(
-    ("cosine", "age", "factor"),
-    [(-0.02, 0, 0.25), (-0.015, 0, 0.5), (0, 0, 1), (0.06, 0, 3), (0.015, 16, 1), (0.04, 32, 0.25), (0.06, 256, 1)],
-)
-@pytest.mark.parametrize("agreement", [0.0, 2.0])
-def test_a_steady_cosine_settles_on_one_rate_which_is_lower_for_old_answers(
-    cosine: float, age: int, factor: float, agreement: float
-) -> None:
-    for _ in range(20_000):
-        agreement = next_agreement(agreement, 0.2, age, (cosine, 1.0, 1.0))
-    assert solved_factor(0.25, agreement) == pytest.approx(factor, abs=0.01)
-
-
-def test_a_step_without_a_gradient_leaves_the_agreement() -> None:
-    assert next_agreement(0.5, 0.2, 0, (0.0, 0.0, 1.0)) == 0.5
 
 
 def test_learners_count_the_same_solved_groups_however_they_share_them(policy, tools) -> None:
