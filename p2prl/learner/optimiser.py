@@ -1,4 +1,4 @@
-"""AdamW, plain or schedule-free, on float32 masters, each kept as the model's bf16 weight and the rest that its rounding left out.
+"""AdamW, plain or schedule-free, on float32 masters, each kept as the model's bf16 weight and the rest of its rounding.
 
 In: the trained parameters, gradients. Out: their next values: first a preview to publish, then the step itself.
 
@@ -134,8 +134,8 @@ class Optimiser:
         """Make a step of Schedule-Free AdamW (Defazio et al., arXiv 2405.15682), in place.
 
         Fast weights z take steps without momentum, x is their mean over all versions, and the master is
-        y = beta x + (1 - beta) z. Only `lead` = z - x is kept, in the place of Adam's momentum. So a learner that has lost its
-        state goes on from y with a lead of 0, and its steps stay as calm as the number of versions says.
+        y = beta x + (1 - beta) z. Only `lead` = z - x is kept, in the place of Adam's momentum. So a learner that has lost
+        its state goes on from y with a lead of 0, and its steps stay as calm as the number of versions says.
         """
         beta, second = self._learner.betas
         square.mul_(second).addcmul_(gradient, gradient, value=1 - second)

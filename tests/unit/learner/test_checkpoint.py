@@ -32,6 +32,41 @@ def test_a_restored_learner_continues_exactly(policy, recipe, tools, tmp_path) -
     assert same(policy, other)
 
 
+@pytest.fixture
+def free(recipe):
+    return recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"optimiser": "schedule_free"})})
+
+
+def test_a_schedule_free_learner_warms_up_and_continues_exactly(free, tools, tmp_path) -> None:
+    policy, other = (Policy.load(free, tmp_path / "models") for _ in range(2))
+    start = policy.masters
+    advance(policy, free, tools, 1)
+    longest = max((master - start[name]).abs().max().item() for name, master in policy.masters.items())
+    assert 0 < longest < 1.01 * free.learner.learning_rate / 5
+    for seed in range(2, 8):
+        advance(policy, free, tools, seed)
+    checkpoint.save(policy, tmp_path, 1.0)
+    assert checkpoint.restore_newest(other, tmp_path) == (policy.version, [])
+    for each in (policy, other):
+        advance(each, free, tools, 8)
+    assert same(policy, other)
+
+
+def test_an_older_lead_shrinks_and_an_impossible_lead_is_set_aside(free, tools, tmp_path) -> None:
+    policy = Policy.load(free, tmp_path / "models")
+    for seed in (1, 2):
+        advance(policy, free, tools, seed)
+    checkpoint.save(policy, tmp_path, 1.0)
+    lead = policy.optimiser.moments[0]["exp_avg"].clone()
+    policy.version = Version(2, 8, bytes(32))
+    checkpoint.restore_moments(policy, tmp_path)
+    assert lead.any() and torch.equal(policy.optimiser.moments[0]["exp_avg"], lead / 4)
+    policy.optimiser.moments[0]["exp_avg"].view(-1)[0] = 0.5
+    checkpoint.save(policy, tmp_path / "copied", 2.0)
+    restored, notes = checkpoint.restore_newest(policy, tmp_path / "copied")
+    assert restored is None and "lead is impossible" in notes[0]
+
+
 def test_a_corrupt_checkpoint_is_renamed_and_the_previous_one_restored(policy, recipe, tools, tmp_path) -> None:
     advance(policy, recipe, tools, 1)
     checkpoint.save(policy, tmp_path, 1.0)
