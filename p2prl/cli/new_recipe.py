@@ -18,7 +18,18 @@ from p2prl.cli.env import checked_params, parse_params
 from p2prl.cli.reading import home_of
 from p2prl.cli.recipe_parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, check_free, check_source, task_section
 from p2prl.cli.render import echo
-from p2prl.cli.trial import NUM_TASKS, Proposal, changes, next_steps, rate_for, trial_text, try_recipe, write_into
+from p2prl.cli.trial import (
+    NUM_TASKS,
+    SMALL_RATE,
+    TIMES_ADAMW,
+    Proposal,
+    changes,
+    next_steps,
+    rate_for,
+    trial_text,
+    try_recipe,
+    write_into,
+)
 from p2prl.errors import ConfigError, P2prlError
 
 if TYPE_CHECKING:
@@ -37,10 +48,7 @@ step_power = 0.5
 solved = "best"
 options = { clip_high = 1.0, near = 0.2, near_age = 4, min_spread = 0.35 }
 """
-BUILTIN_RATE, TIMES_ADAMW = (
-    1.5e-3,
-    2,
-)  # learning rates of the schedule-free optimiser; docs/real-model.md has the second
+BUILTIN_RATE = 1.5e-3  # measured there, too
 
 
 @click.command()
@@ -122,7 +130,7 @@ def _write(
     from p2prl import recipe as recipes
     from p2prl.node.base_model import prepare_model, try_objective
 
-    before, document = found[0], _starting_document(found, model, parse_params(given).get("objective.name"))
+    before, document = found[0], _starting_document(found, model, parse_params(given))
     document.update({key: value for key, value in values.items() if value is not None})
     if model is not None:
         check_source(model)
@@ -156,22 +164,29 @@ def _write(
     return made
 
 
-def _starting_document(found: "tuple[Recipe, str]", model: str | None, objective: object) -> "TOMLDocument":
-    """Return the origin's text; that of a starting recipe with the default objective, unless the user names another."""
+def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: dict[str, Any]) -> "TOMLDocument":
+    """Return the origin's text. A starting recipe gets the default objective and optimiser, unless the user names others."""
     from p2prl import recipe as recipes
 
     before, text = found
-    if objective not in (None, before.objective.name):
+    if given.get("objective.name") not in (None, before.objective.name):
         document = as_new(found)[1]
         for key in ("clip", "options"):  # they belong to the old objective
             document.get("objective", {}).pop(key, None)
         return document
-    if all(before != recipes.find(name)[0] for name in STARTING):
-        return as_new(found)[1]
-    document = as_new((before, re.sub(r"(#.*\n)*\[objective]\n(\w.*\n)*", DEFAULT, text)))[1]
+    is_starting = any(before == recipes.find(name)[0] for name in STARTING)
+    document = as_new((before, re.sub(r"(#.*\n)*\[objective]\n(\w.*\n)*", DEFAULT, text) if is_starting else text))[1]
+    is_free = is_starting or before.learner.optimiser == "schedule_free"
+    if not is_free or given.get("learner.optimiser") == "adamw":
+        return document
     learner = document.setdefault("learner", {})
-    is_builtin = (model or before.model.source).startswith("builtin:")
-    learner["learning_rate"] = BUILTIN_RATE if is_builtin else TIMES_ADAMW * before.learner.learning_rate
+    was_builtin, is_builtin = (
+        each.startswith("builtin:") for each in (before.model.source, model or before.model.source)
+    )
+    if was_builtin and not is_builtin:  # the tiny model's rate would ruin a real one
+        learner["learning_rate"] = TIMES_ADAMW * SMALL_RATE
+    elif is_starting:
+        learner["learning_rate"] = BUILTIN_RATE if is_builtin else TIMES_ADAMW * before.learner.learning_rate
     learner["optimiser"] = "schedule_free"
     return document
 

@@ -13,7 +13,7 @@ from p2prl.cli.main import group
 from p2prl.cli.recipe import _warnings
 from p2prl.environments.rows import data_hash
 from p2prl.paths import Home
-from tests.bench.staleness import RunSpec, recipe_of
+from tests.bench.staleness import TASKS, RunSpec, recipe_of
 
 
 def p2prl(home: Path, *args: str) -> Result:
@@ -142,6 +142,19 @@ def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_pat
     assert "near = 0.02" not in path.read_text()
 
 
+def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:
+    path = made_from(tmp_path, "addition", "learner.optimiser=adamw")
+    assert recipe.load(path).learner == recipe.find("addition")[0].learner
+
+
+def test_another_model_does_not_get_the_rate_of_the_tiny_model(tmp_path: Path) -> None:
+    for number, origin in enumerate(("addition", str(made_from(tmp_path, "addition")))):
+        path, model = tmp_path / f"other-{number}.toml", f"folder:{TASKS / 'two-largest'}"
+        result = p2prl(tmp_path, "new", "other", "--from", origin, "--model", model, "--out", str(path))
+        assert result.exit_code == 0, result.output
+        assert recipe.load(path).learner.learning_rate == 6e-5
+
+
 @pytest.mark.parametrize("origin", ["gepo-as-published", "addition-lora"])
 def test_a_copy_of_another_recipe_keeps_its_objective(tmp_path: Path, origin: str) -> None:
     assert recipe.load(made_from(tmp_path, origin)).objective == recipe.find(origin)[0].objective
@@ -164,7 +177,7 @@ def test_new_fills_in_the_hash_of_a_model(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     assert recipe.load(path).model == recipe.find("addition")[0].model
     assert len(recipe.load(path).environment.mix) == 5
-    assert recipe.load(path).learner.learning_rate == 4e-4
+    assert recipe.load(path).learner.learning_rate == 1.5e-3
 
 
 @pytest.mark.parametrize(
