@@ -21,7 +21,6 @@ from p2prl.cli.render import echo
 from p2prl.cli.trial import (
     NUM_TASKS,
     SMALL_RATE,
-    TIMES_ADAMW,
     Proposal,
     changes,
     next_steps,
@@ -165,7 +164,7 @@ def _write(
 
 
 def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: dict[str, Any]) -> "TOMLDocument":
-    """Return the origin's text. A starting recipe gets the default objective and optimiser, unless the user names others."""
+    """Return the origin's text. A starting recipe gets the default objective, unless the user names another."""
     from p2prl import recipe as recipes
 
     before, text = found
@@ -176,18 +175,13 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: di
         return document
     is_starting = any(before == recipes.find(name)[0] for name in STARTING)
     document = as_new((before, re.sub(r"(#.*\n)*\[objective]\n(\w.*\n)*", DEFAULT, text) if is_starting else text))[1]
-    is_free = is_starting or before.learner.optimiser == "schedule_free"
-    if not is_free or given.get("learner.optimiser") == "adamw":
-        return document
-    learner = document.setdefault("learner", {})
-    was_builtin, is_builtin = (
-        each.startswith("builtin:") for each in (before.model.source, model or before.model.source)
-    )
-    if was_builtin and not is_builtin:  # the tiny model's rate would ruin a real one
-        learner["learning_rate"] = TIMES_ADAMW * SMALL_RATE
-    elif is_starting:
-        learner["learning_rate"] = BUILTIN_RATE if is_builtin else TIMES_ADAMW * before.learner.learning_rate
-    learner["optimiser"] = "schedule_free"
+    if not (model or before.model.source).startswith(
+        "builtin:"
+    ):  # schedule-free has not yet beaten AdamW on a real model
+        if before.learner.optimiser == "schedule_free" and before.model.source.startswith("builtin:"):
+            document["learner"].update(optimiser="adamw", learning_rate=SMALL_RATE)
+    elif is_starting and given.get("learner.optimiser") != "adamw":
+        document.setdefault("learner", {}).update(optimiser="schedule_free", learning_rate=BUILTIN_RATE)
     return document
 
 

@@ -9,7 +9,7 @@ from tests.bench.report import read_lines
 from tests.bench.staleness import DEFAULT, Run
 
 DOCS = Path(__file__).parents[2] / "docs"
-TASKS = ("addition", "sort-digits", "drop-repeats", "neighbour-gaps")
+TASKS = ("addition", "two-largest")
 AGES = (0, 4, 32, 64, 256)
 LINES = {  # by objective, with its rates: label, colour, style
     (DEFAULT,): ("p2prl", "C0", "o-"),
@@ -23,7 +23,7 @@ LINES = {  # by objective, with its rates: label, colour, style
 
 
 def main() -> None:
-    runs, figure = read_lines(DOCS / "staleness-runs.jsonl", Run), Figure(figsize=(13, 3.4), layout="constrained")
+    runs, figure = read_lines(DOCS / "staleness-runs.jsonl", Run), Figure(figsize=(9, 3.4), layout="constrained")
     for axes, task in zip(figure.subplots(1, len(TASKS)), TASKS, strict=True):
         for rates, (label, color, style) in LINES.items():
             tried = [run for run in runs if run.recipe == task and run.objective in rates and run.age in AGES]

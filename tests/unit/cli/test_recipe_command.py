@@ -136,8 +136,8 @@ def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_pat
         "solved": "best",
     }  # the same steps where answers are short and can earn 1
     assert recipe.load(path).objective == measured.objective.model_copy(update=for_long_answers)
-    rate = measured.learner.learning_rate if origin == "addition" else 2 * recipe.find(origin)[0].learner.learning_rate
-    changed = {"optimiser": measured.learner.optimiser, "learning_rate": rate}
+    keys = ("optimiser", "learning_rate") if origin == "addition" else ()
+    changed = {key: getattr(measured.learner, key) for key in keys}
     assert recipe.load(path).learner == recipe.find(origin)[0].learner.model_copy(update=changed)
     assert "near = 0.02" not in path.read_text()
 
@@ -147,12 +147,13 @@ def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:
     assert recipe.load(path).learner == recipe.find("addition")[0].learner
 
 
-def test_another_model_does_not_get_the_rate_of_the_tiny_model(tmp_path: Path) -> None:
+def test_another_model_does_not_get_the_schedule_free_rate_of_the_tiny_model(tmp_path: Path) -> None:
     for number, origin in enumerate(("addition", str(made_from(tmp_path, "addition")))):
         path, model = tmp_path / f"other-{number}.toml", f"folder:{TASKS / 'two-largest'}"
         result = p2prl(tmp_path, "new", "other", "--from", origin, "--model", model, "--out", str(path))
         assert result.exit_code == 0, result.output
-        assert recipe.load(path).learner.learning_rate == 6e-5
+        learner = recipe.load(path).learner
+        assert (learner.optimiser, learner.learning_rate) == ("adamw", (2e-4, 3e-5)[number])
 
 
 @pytest.mark.parametrize("origin", ["gepo-as-published", "addition-lora"])
