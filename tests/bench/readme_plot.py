@@ -1,5 +1,6 @@
 """The README's plot, from the raw runs in docs/: `python -m tests.bench.readme_plot`."""
 
+from collections import defaultdict
 from pathlib import Path
 from statistics import fmean
 
@@ -27,7 +28,10 @@ def main() -> None:
     for axes, task in zip(figure.subplots(1, len(TASKS)), TASKS, strict=True):
         for rates, (label, color, style) in LINES.items():
             tried = [run for run in runs if run.recipe == task and run.objective in rates and run.age in AGES]
-            best = {run.age: run.objective for run in sorted(tried, key=lambda run: run.reward_final) if run.seed == 0}
+            rewards = defaultdict(list)
+            for run in tried:
+                rewards[run.age, run.objective].append(run.reward_final)
+            best = dict(sorted(rewards, key=lambda key: fmean(rewards[key])))
             mine = [run for run in tried if run.objective == best.get(run.age)]
             ages = sorted({run.age for run in mine})
             means = [fmean(run.reward_final for run in mine if run.age == age) for age in ages]
