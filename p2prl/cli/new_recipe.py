@@ -175,9 +175,8 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: di
         return document
     is_starting = any(before == recipes.find(name)[0] for name in STARTING)
     document = as_new((before, re.sub(r"(#.*\n)*\[objective]\n(\w.*\n)*", DEFAULT, text) if is_starting else text))[1]
-    if not (model or before.model.source).startswith(
-        "builtin:"
-    ):  # schedule-free has not yet beaten AdamW on a real model
+    # Schedule-free has not yet beaten AdamW on a real model.
+    if not (model or before.model.source).startswith("builtin:"):
         if before.learner.optimiser == "schedule_free" and before.model.source.startswith("builtin:"):
             document["learner"].update(optimiser="adamw", learning_rate=SMALL_RATE)
     elif is_starting and given.get("learner.optimiser") != "adamw":
