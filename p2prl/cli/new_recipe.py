@@ -47,7 +47,8 @@ step_power = 0.5
 solved = "best"
 options = { clip_high = 1.0, near = 0.2, near_age = 4, min_spread = 0.35 }
 """
-BUILTIN_RATE = 1.5e-3  # measured there, too
+TINY_LEARNER = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # measured there, too
+REAL_LEARNER = {"optimiser": "adamw", "learning_rate": SMALL_RATE}  # see docs/real-model.md
 
 
 @click.command()
@@ -175,12 +176,13 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: di
         return document
     is_starting = any(before == recipes.find(name)[0] for name in STARTING)
     document = as_new((before, re.sub(r"(#.*\n)*\[objective]\n(\w.*\n)*", DEFAULT, text) if is_starting else text))[1]
-    # Schedule-free has not yet beaten AdamW on a real model.
-    if not (model or before.model.source).startswith("builtin:"):
-        if before.learner.optimiser == "schedule_free" and before.model.source.startswith("builtin:"):
-            document["learner"].update(optimiser="adamw", learning_rate=SMALL_RATE)
-    elif is_starting and given.get("learner.optimiser") != "adamw":
-        document.setdefault("learner", {}).update(optimiser="schedule_free", learning_rate=BUILTIN_RATE)
+    was_tiny, is_tiny = (
+        source.startswith("builtin:") for source in (before.model.source, model or before.model.source)
+    )
+    if was_tiny and not is_tiny:
+        document.setdefault("learner", {}).update(REAL_LEARNER)
+    elif is_tiny and is_starting and given.get("learner.optimiser") != "adamw":
+        document.setdefault("learner", {}).update(TINY_LEARNER)
     return document
 
 

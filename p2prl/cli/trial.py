@@ -32,7 +32,6 @@ MANY_CUT = 0.05  # of the answers
 NUM_TASKS, MIN_TASKS = 64, 4
 SMALL = 135e6  # parameters of the largest model that shipped recipes train, with this learning rate
 SMALL_RATE, LOWEST_RATE, LORA = 3e-5, 1e-6, 10.0
-TIMES_ADAMW = 2  # a schedule-free step moves a version about half as far, in the end
 
 
 class Proposal(NamedTuple):
@@ -213,7 +212,6 @@ def rate_for(recipe: "Recipe", num_parameters: int) -> Proposal:
         return Proposal(key, rate, "measured with this model")
     is_lora = recipe.learner.training == "lora"
     usual = max(LOWEST_RATE, SMALL_RATE * min(1.0, SMALL / num_parameters)) * (LORA if is_lora else 1.0)
-    usual *= TIMES_ADAMW if recipe.learner.optimiser == "schedule_free" else 1
     why = (
         f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{' with LoRA' * is_lora}; larger models want less"
     )

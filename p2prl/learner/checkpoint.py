@@ -7,7 +7,6 @@ is checked against the manifest's blake3 before it is used; a corrupt checkpoint
 newest is taken.
 """
 
-import math
 from collections.abc import Callable
 from pathlib import Path
 
@@ -19,15 +18,12 @@ from torch import Tensor
 
 from p2prl.errors import StoreError
 from p2prl.learner.checkpoint_files import KEEP, RULE, Manifest, hash_of, paths_of, prune
-from p2prl.learner.optimiser import EPS, Moments
+from p2prl.learner.optimiser import Moments
 from p2prl.learner.policy import Policy
-from p2prl.learner.step_size import thinned_factor
 from p2prl.models.state import commit
-from p2prl.recipe_sections import LearnerSection
 from p2prl.records import Version
 
 MAX_BEHIND = 100
-SLACK = 1.01  # for rounding
 
 Found = tuple[Version, dict[str, Tensor], Moments]
 
@@ -81,13 +77,11 @@ def restore_moments(policy: Policy, folder: Path) -> tuple[Version | None, list[
     if len({*policy.ranks.tell(found and found[0])}) > 1 or found is None:  # all processes take the same, or none
         return None, notes
     version, masters, moments = found
-    if policy.optimiser.settings.optimiser == "schedule_free":  # the versions since then have used up some of the lead
-        for state in moments.values():
-            state["exp_avg"] *= version.step / max(now, 1)
     for name, old in masters.items():
         held = policy.optimiser.master(name).cpu()
         masters[name] = torch.where(old.bfloat16() == held.bfloat16(), old, held)
     policy.restore(masters, moments, policy.version)
+    policy.optimiser.skip_versions(version.step, now)
     return version, notes
 
 
@@ -121,10 +115,9 @@ def _load(policy: Policy, folder: Path, manifest: Manifest) -> Found:
     for name, shape in policy.shapes.items():
         if name not in masters or masters[name].shape != shape:
             raise StoreError(f"it is of another model: {name!r} is missing or has another shape")
-        if moments:
-            _check_moments(
-                moments.get(numbers[name], {}), masters[name], policy.optimiser.settings, manifest.version.step
-            )
+        state = moments.get(numbers[name], {})
+        if moments and (fault := policy.optimiser.fault_of(state, masters[name], manifest.version.step)):
+            raise StoreError(fault)
     return manifest.version, masters, moments
 
 
@@ -140,24 +133,3 @@ def _set_aside(manifest: Path, why: str) -> str:
     except OSError as error:
         return f"checkpoint {manifest.stem} is corrupt ({why}) and can't be renamed: {error}"
     return f"checkpoint {manifest.stem} is corrupt ({why}); renamed to {aside.name}"
-
-
-def _check_moments(state: dict[str, Tensor], master: Tensor, learner: LearnerSection, num_versions: int) -> None:
-    """Raise StoreError for values that would spoil every step. A checkpoint may come from another peer."""
-    wanted = {"step": (), "exp_avg": master.shape, "exp_avg_sq": master.shape}
-    if {key: value.shape for key, value in state.items()} != wanted:
-        raise StoreError("its moments don't fit the model")
-    are_finite = all(value.dtype == torch.float32 and value.isfinite().all() for value in (master, *state.values()))
-    if not are_finite or state["step"] < 1 or (state["exp_avg_sq"] < 0).any():
-        raise StoreError("it has impossible values")
-    (first, second), squares = learner.betas, state["exp_avg_sq"]
-    if squares.sum() > (SLACK * learner.max_grad_norm) ** 2:  # steps would stand still
-        raise StoreError("its moments are impossible with clipped gradients")
-    if learner.optimiser == "schedule_free":  # the lead is less than the sum of all steps, each of which is bounded
-        longest = 1 / math.sqrt(1 - second) + learner.weight_decay * master.abs().max().item()
-        if state["exp_avg"].abs().max() > SLACK * num_versions * learner.learning_rate * thinned_factor(EPS) * longest:
-            raise StoreError("its lead is impossible after so few versions")
-    elif first**2 < second:  # then Cauchy-Schwarz bounds the length of a step
-        most = SLACK * (1 - first) / math.sqrt((1 - second) * (1 - first**2 / second))
-        if (state["exp_avg"].abs() > most * squares.sqrt() + EPS).any():
-            raise StoreError("its momentum is impossible with its second moments")

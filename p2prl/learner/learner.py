@@ -88,7 +88,8 @@ class Learner:
 
     def _follow(self, path: Path, version: Version) -> list[str]:
         """Load a version and return notes for the log."""
-        if self._policy.version == version:
+        held = self._policy.version
+        if held == version:
             return []
         restored, notes = checkpoint.restore_newest(self._policy, self._checkpoints, version)
         if restored is not None:
@@ -96,6 +97,7 @@ class Learner:
         else:
             is_near = 0 <= version.step - self._repeated <= checkpoint.MAX_BEHIND
             self._policy.follow(path, version, keeps_optimiser=is_near)
+            self._policy.optimiser.skip_versions(held.step, version.step)
             if not self._has_followed:  # after a restart an older checkpoint may still have useful moments
                 notes += self._restore_moments()
         # A node that rebuilds its newest weights passes older versions on the way to its checkpoints.
@@ -110,17 +112,20 @@ class Learner:
         """Make the leader's steps, to have its optimiser. Where machines round differently, the published version wins."""
         policy, recipe = self._policy, self._recipe
         notes = checkpoint.restore_newest(policy, self._checkpoints, copied)[1] if copied else []
+        reached = policy.version.step
         try:
             with policy.at_work():
                 for step in steps if steps and steps[0].parent == policy.version else ():
                     policy.version = step.parent
                     part = part_file.merge_files(policy, step, recipe.learner, is_repeated=True)
                     apply_part(policy, part, recipe, step.rho_on)
+                    reached = step.parent.step + 1
                     del part  # its gradient, before the next one is made
         except (part_file.BadParts, BadGroups, OSError) as error:
             notes.append(f"the step from {policy.version} can't be repeated: {error}")
         finally:
             policy.follow(path, version, keeps_optimiser=True)
+            policy.optimiser.skip_versions(reached, version.step)
         self._repeated, self._has_followed = version.step, True
         return notes
 

@@ -9,6 +9,7 @@ Invariants: the parameters have bf16 values; `preview` gives the very bits that 
 lies halfway between two bf16 numbers: there it may be off by one unit in the last place.
 """
 
+import math
 from collections.abc import Iterator, Mapping
 from functools import cached_property, partial
 from typing import Any, NamedTuple
@@ -18,12 +19,15 @@ from torch import Tensor
 from torch.optim.adamw import adamw
 
 from p2prl.errors import LearnerError
+from p2prl.learner.step_size import thinned_factor
 from p2prl.recipe_sections import LearnerSection
 
 Moments = dict[int, dict[str, Any]]
 """Adam's state by parameter number: step, exp_avg, exp_avg_sq, as torch names them. Schedule-free, exp_avg is the lead."""
 
 EPS = 1e-8
+WARM_STEPS = 5
+SLACK = 1.01  # for rounding
 _SLICE = 2**22  # values of a parameter that are worked on at once
 
 
@@ -42,11 +46,13 @@ class Optimiser:
     def __init__(self, trained: Mapping[str, Tensor], learner: LearnerSection, device: torch.device) -> None:
         self._trained, self._learner, self._device = trained, learner, device
         self._averages: dict[str, tuple[Tensor, Tensor]] = {}  # none before the first step
+        self._is_schedule_free = learner.optimiser == "schedule_free"
         self.num_steps = 0
 
     @property
-    def settings(self) -> LearnerSection:
-        return self._learner
+    def warm_share(self) -> float:
+        """Return the factor on the next step's rate: below 1 in the first schedule-free steps, which no average calms yet."""
+        return min(1.0, (self.num_steps + 1) / WARM_STEPS) if self._is_schedule_free else 1.0
 
     @cached_property
     def _rest(self) -> dict[str, Tensor]:
@@ -82,6 +88,34 @@ class Optimiser:
             for number, name in enumerate(self._trained)
             if moments
         }
+
+    def skip_versions(self, before: int, after: int) -> None:
+        """Account for the steps that another learner made between these numbers of versions: they used up some of the lead."""
+        if self._is_schedule_free and before < after:
+            for lead, _ in self._averages.values():
+                lead.mul_(before / after)
+
+    def fault_of(self, state: Mapping[str, Tensor], master: Tensor, num_versions: int) -> str:
+        """Return why no steps can have left a parameter with this state, or "". The state may come from another peer."""
+        learner, wanted = self._learner, {"step": (), "exp_avg": master.shape, "exp_avg_sq": master.shape}
+        if {key: value.shape for key, value in state.items()} != wanted:
+            return "its moments don't fit the model"
+        are_finite = all(value.dtype == torch.float32 and value.isfinite().all() for value in (master, *state.values()))
+        if not are_finite or state["step"] < 1 or (state["exp_avg_sq"] < 0).any():
+            return "it has impossible values"
+        (first, second), squares = learner.betas, state["exp_avg_sq"]
+        if squares.sum() > (SLACK * learner.max_grad_norm) ** 2:  # steps would stand still
+            return "its moments are impossible with clipped gradients"
+        if self._is_schedule_free:  # the lead is less than the sum of all steps, each of which is bounded
+            longest = 1 / math.sqrt(1 - second) + learner.weight_decay * master.abs().max().item()
+            longest *= learner.learning_rate * thinned_factor(EPS)
+            if state["exp_avg"].abs().max() > SLACK * num_versions * longest:
+                return "its lead is impossible after so few versions"
+        elif first**2 < second:  # then Cauchy-Schwarz bounds the length of a step
+            most = SLACK * (1 - first) / math.sqrt((1 - second) * (1 - first**2 / second))
+            if (state["exp_avg"].abs() > most * squares.sqrt() + EPS).any():
+                return "its momentum is impossible with its second moments"
+        return ""
 
     def usual_square(self) -> float:
         """Return the mean square of recent gradients, summed over all values."""
@@ -120,7 +154,7 @@ class Optimiser:
                 mean, square = (average.view(-1)[part].to(device, copy=True) for average in self._averages[name])
             else:
                 mean, square = torch.zeros_like(master), torch.zeros_like(master)
-            if learner.optimiser == "schedule_free":
+            if self._is_schedule_free:
                 self._schedule_free(master, gradient[part], mean, square, rate)
             else:
                 adamw(

@@ -5,8 +5,8 @@ and its learner takes the newest when it has to make a step.
 
 In: manifests with parts; the leader's checkpoint. Out: the steps for the learner to repeat.
 
-Invariants: only the standby gets a checkpoint, and only over a line that carries it in COPY_S. Without one its moments
-approach the leader's with each step. Parts come from the members that computed them, which spares the leader's uplink.
+Invariants: only the standby gets a checkpoint, and only over a line that carries it in COPY_S. Without one its optimiser
+approaches the leader's with each step. Parts come from the members that computed them, which spares the leader's uplink.
 """
 
 import asyncio

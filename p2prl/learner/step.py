@@ -25,7 +25,7 @@ from p2prl.learner.policy import Policy
 from p2prl.learner.score_norms import ScoreNorms
 from p2prl.learner.score_step import Pass, scored_step
 from p2prl.learner.step_metrics import driving_ess, step_metrics, summary, with_sums
-from p2prl.learner.step_size import gradient_factor, remaining_share, thinned_factor, unsolved_share, warm_share
+from p2prl.learner.step_size import gradient_factor, remaining_share, thinned_factor, unsolved_share
 from p2prl.objectives.batch import Batch
 from p2prl.objectives.ess import lr_multiplier, usable_rho_on
 from p2prl.objectives.objective import Loss, Objective, token_mean, within_answer
@@ -167,8 +167,7 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
     if learner.training == "full":  # thinned adapters learn at the same rate, and lose their reward at a higher one
         rate *= thinned_factor(part.share)
-    if learner.optimiser == "schedule_free":
-        rate *= warm_share(policy.optimiser.num_steps)
+    rate *= policy.optimiser.warm_share
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
     skipped = _reason_to_skip(part, rho, norm)

@@ -10,8 +10,6 @@ with an unusually large gradient makes an unusually long step. `unsolved_share` 
 import math
 from collections.abc import Sequence
 
-WARM_STEPS = 5
-
 
 def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
     """Return the share of prompts that are not solved, from each group's lowest reward and its prompt's chance.
@@ -25,11 +23,6 @@ def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) ->
 def remaining_share(step: int, versions: int) -> float:
     """Return how much is left of a recipe's planned versions, never below 0; 1.0 without a plan."""
     return max(0.0, 1.0 - step / versions) if versions else 1.0
-
-
-def warm_share(num_steps: int) -> float:
-    """Return the factor on the rate of a schedule-free optimiser's first steps, which no average calms yet."""
-    return min(1.0, (num_steps + 1) / WARM_STEPS)
 
 
 def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: float) -> float:

@@ -147,13 +147,13 @@ def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:
     assert recipe.load(path).learner == recipe.find("addition")[0].learner
 
 
-def test_another_model_does_not_get_the_schedule_free_rate_of_the_tiny_model(tmp_path: Path) -> None:
+def test_another_model_does_not_get_the_rate_of_the_tiny_model(tmp_path: Path) -> None:
     for number, origin in enumerate(("addition", str(made_from(tmp_path, "addition")))):
         path, model = tmp_path / f"other-{number}.toml", f"folder:{TASKS / 'two-largest'}"
         result = p2prl(tmp_path, "new", "other", "--from", origin, "--model", model, "--out", str(path))
         assert result.exit_code == 0, result.output
         learner = recipe.load(path).learner
-        assert (learner.optimiser, learner.learning_rate) == ("adamw", (2e-4, 3e-5)[number])
+        assert (learner.optimiser, learner.learning_rate) == ("adamw", 3e-5)
 
 
 @pytest.mark.parametrize("origin", ["gepo-as-published", "addition-lora"])

@@ -4,10 +4,12 @@ import pytest
 import torch
 
 from p2prl.errors import StoreError
-from p2prl.learner import checkpoint
+from p2prl.learner import checkpoint, messages
 from p2prl.learner.collate import collate
+from p2prl.learner.learner import Learner
 from p2prl.learner.policy import Policy
 from p2prl.learner.step import apply_part, compute_part
+from p2prl.learner.version_files import Folders
 from p2prl.records import Version
 
 
@@ -65,6 +67,18 @@ def test_an_older_lead_shrinks_and_an_impossible_lead_is_set_aside(free, tools, 
     checkpoint.save(policy, tmp_path / "copied", 2.0)
     restored, notes = checkpoint.restore_newest(policy, tmp_path / "copied")
     assert restored is None and "lead is impossible" in notes[0]
+
+
+def test_the_lead_of_a_standby_shrinks_with_the_steps_that_it_misses(free, tools, tmp_path) -> None:
+    policy, other = (Policy.load(free, tmp_path / "models") for _ in range(2))
+    leader, standby = (Learner(free, each, Folders(tmp_path, tmp_path), tmp_path / "kept") for each in (policy, other))
+    made = [leader.handle(messages.Train(1, tools.make_step(policy, 2, 1))).report]
+    leader.handle(messages.Checkpoint(2))
+    lead = policy.optimiser.moments[0]["exp_avg"].clone()
+    made += [leader.handle(messages.Train(3, tools.make_step(policy, 2, seed))).report for seed in (2, 3, 4)]
+    standby.handle(messages.Follow(4, made[1].path, made[1].version, (), made[0].version))
+    standby.handle(messages.Follow(5, made[3].path, made[3].version))
+    assert torch.equal(other.optimiser.moments[0]["exp_avg"], lead / 4)
 
 
 def test_a_corrupt_checkpoint_is_renamed_and_the_previous_one_restored(policy, recipe, tools, tmp_path) -> None:

@@ -310,13 +310,16 @@ def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learne
     assert other.optimiser.num_steps == 3
 
 
+@pytest.mark.parametrize("optimiser", ["adamw", "schedule_free"])
 @pytest.mark.parametrize("copies", [False, True], ids=["from the start", "from a checkpoint"])
 def test_a_standby_that_repeats_the_steps_has_the_leaders_optimiser(
-    learner, recipe, tools, tmp_path, copies: bool
+    learner, tools, tmp_path, copies: bool, optimiser: str
 ) -> None:
-    leader, folders = learner._policy, Folders(tmp_path / "other" / "states", tmp_path / "other" / "blobs")
-    other = Policy.load(recipe, tmp_path / "models")
-    standby = Learner(learner._recipe, other, folders, tmp_path / "other" / "checkpoints")
+    recipe = recipe_with(learner._recipe, learner={"optimiser": optimiser})
+    leader, other = (Policy.load(recipe, tmp_path / "models") for _ in range(2))
+    learner = Learner(recipe, leader, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
+    folders = Folders(tmp_path / "other" / "states", tmp_path / "other" / "blobs")
+    standby = Learner(recipe, other, folders, tmp_path / "other" / "checkpoints")
     steps, path = [], ""
     for seed in (1, 2, 3):
         (tmp_path / str(seed)).mkdir()
