@@ -60,6 +60,9 @@ MIGRATIONS: tuple[str, ...] = (
     """
     CREATE INDEX groups_read ON groups (trained, step, reward_mean, maker, id); -- has all that `GroupTable.sample` sorts by
     """,
+    """
+    ALTER TABLE groups ADD COLUMN teaches INTEGER NOT NULL DEFAULT 1;
+    """,
 )
 
 

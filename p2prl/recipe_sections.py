@@ -16,6 +16,7 @@ from p2prl.sections import Section
 
 MIXTURE = "mixture"
 MAX_FILLED = 8  # times as many groups as `groups_per_step`
+CONSOLATION = 0.25  # the most that tasks are taken to pay for a wrong answer
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 Name = Annotated[str, Field(max_length=64)]
 
@@ -147,7 +148,8 @@ class ObjectiveSection(Section):
     step_unsolved: bool = True
     """Scale the learning rate by the share of groups not yet solved, too."""
     solved: Literal["one", "best"] = "one"
-    """A group is solved when all its answers have reward 1, or the best reward of their step: for tasks that never give 1."""
+    """A group is solved when all its answers have reward 1, or the best reward of their step: for tasks that never give 1.
+    A best reward of .25 or less counts as a consolation for wrong answers, which solves nothing."""
     reward_noise: Annotated[float, Field(ge=0, le=0.5)] = 0.0
     """A reward that is lower by up to this much counts as solved, too."""
     kl_base: Annotated[float, Field(ge=0, le=100)] = 0.0
@@ -165,8 +167,8 @@ class ObjectiveSection(Section):
 
     def solved_from(self, best_reward: float) -> float:
         """Return the lowest reward of a solved group, in a step with this best reward. Noise around 0 solves nothing."""
-        top = best_reward if self.solved == "best" and best_reward > 2 * self.reward_noise else 1.0
-        return top - self.reward_noise
+        is_top = self.solved == "best" and best_reward > max(CONSOLATION, 2 * self.reward_noise)
+        return (best_reward if is_top else 1.0) - self.reward_noise
 
 
 class LoraSection(Section):
@@ -182,7 +184,7 @@ class LoraSection(Section):
 class LearnerSection(Section):
     groups_per_step: Annotated[int, Field(ge=1, le=1024)] = 32
     fill_step: bool = False
-    """Groups whose answers all have reward 0, or all 1, have no gradient. With true they don't count in `groups_per_step`,
+    """Groups whose answers all have the same reward have no gradient. With true they don't count in `groups_per_step`,
     so that a step waits for others, and only their forward pass is computed."""
     longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
     """After this time a step is made with fewer groups, at least one."""
@@ -193,7 +195,7 @@ class LearnerSection(Section):
     learning_rate: Annotated[float, Field(gt=0, lt=1)] = 1e-6
     optimiser: Literal["adamw", "schedule_free"] = "adamw"
     """schedule_free: a version lies near the average of all steps so far, which calms it as a falling rate would, without a
-    known end. It wants two to four times the rate of adamw. The first of `betas` is the average's share in a version."""
+    known end. The tiny model wants four times the rate of adamw. The first of `betas` is the average's share in a version."""
     betas: tuple[float, float] = (0.9, 0.99)
     weight_decay: Annotated[float, Field(ge=0, lt=1)] = 0.0
     versions: Annotated[int, Field(ge=0, le=10**9)] = 0

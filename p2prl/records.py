@@ -166,6 +166,10 @@ class Group(Wire, frozen=True):
     engine: Name
     made_at: float  # unix seconds, the maker's clock
 
+    @property
+    def teaches(self) -> bool:
+        return len({each.reward for each in self.trajectories}) > 1
+
 
 class GroupHeader(Wire, frozen=True):
     """Announces a group with what a peer needs to decide whether to download it."""

@@ -19,6 +19,7 @@ from p2prl.cli.reading import home_of
 from p2prl.cli.recipe_parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, check_free, check_source, task_section
 from p2prl.cli.render import echo
 from p2prl.cli.trial import (
+    LORA_RATE,
     NUM_TASKS,
     SMALL_RATE,
     Proposal,
@@ -48,7 +49,6 @@ solved = "best"
 options = { clip_high = 1.0, near = 0.2, near_age = 4, min_spread = 0.35 }
 """
 TINY_LEARNER = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # measured there, too
-REAL_LEARNER = {"optimiser": "adamw", "learning_rate": SMALL_RATE}  # see docs/real-model.md
 
 
 @click.command()
@@ -169,18 +169,17 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: di
     from p2prl import recipe as recipes
 
     before, text = found
-    if given.get("objective.name") not in (None, before.objective.name):
-        document = as_new(found)[1]
-        for key in ("clip", "options"):  # they belong to the old objective
-            document.get("objective", {}).pop(key, None)
-        return document
-    is_starting = any(before == recipes.find(name)[0] for name in STARTING)
+    is_other = given.get("objective.name") not in (None, before.objective.name)
+    is_starting = not is_other and any(before == recipes.find(name)[0] for name in STARTING)
     document = as_new((before, re.sub(r"(#.*\n)*\[objective]\n(\w.*\n)*", DEFAULT, text) if is_starting else text))[1]
+    for key in ("clip", "options") if is_other else ():  # they belong to the old objective
+        document.get("objective", {}).pop(key, None)
     was_tiny, is_tiny = (
         source.startswith("builtin:") for source in (before.model.source, model or before.model.source)
     )
     if was_tiny and not is_tiny:
-        document.setdefault("learner", {}).update(REAL_LEARNER)
+        is_lora = given.get("learner.training", before.learner.training) == "lora"
+        document.setdefault("learner", {}).update(optimiser="adamw", learning_rate=LORA_RATE if is_lora else SMALL_RATE)
     elif is_tiny and is_starting and given.get("learner.optimiser") != "adamw":
         document.setdefault("learner", {}).update(TINY_LEARNER)
     return document

@@ -52,7 +52,7 @@ def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[
 
     name = _kept(name, home_of(ctx).datasets)
     if params.get("grader") == "math":  # otherwise a copy of the question can earn 1
-        params = {"same_form": True} | params
+        params = {"same_form": True, "no_copy": True} | params
     spec = Spec((Member(name, params=params),), folders=tuple(map(str, data_folders((home_of(ctx).datasets,)))))
     shown = ask(ctx, env_tools.ShowQuestion(spec, 1), env_tools.ShowAnswer)
     section: dict[str, Any] = {"name": shown.name}

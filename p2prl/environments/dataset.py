@@ -93,7 +93,7 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsE
             raise ConfigError(
                 f"the prompts of {path} have more than {_MAX_CHARACTERS} characters; shorten the template"
             )
-        golds.append(grader.gold(_value(row, own["answer"], where), where))
+        golds.append(grader.for_prompt(grader.gold(_value(row, own["answer"], where), where), prompts[-1]))
     return RowsEnvironment(f"dataset:{name}", prompts, golds, grader, rule, found)
 
 

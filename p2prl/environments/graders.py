@@ -38,6 +38,10 @@ class Grader(ABC):
         """Return a row's right answer as `grade` takes it. Raises ConfigError if nothing can be graded by it."""
         return str(value).strip()
 
+    def for_prompt(self, gold: Any, prompt: str) -> Any:
+        """Return `gold` with what `grade` must know of the row's prompt."""
+        return gold
+
     @abstractmethod
     def grade(self, gold: Any, answer: str) -> tuple[float, str]:
         """Return the reward and its reason."""

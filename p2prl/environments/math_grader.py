@@ -1,9 +1,10 @@
 """Grade mathematics as mathematics, with the package math-verify.
 
 In: a right answer in LaTeX or plain, an answer's text. Out: reward 1 if both are worth the same, and with `same_form` only if
-the answer is also worked out as far as the right one.
+the answer is also worked out as far as the right one. With `no_copy`, sentences of the prompt are not read, and an expression
+that stands in the prompt counts only if it is a whole number, or written as the right answer is.
 
-Without `same_form`, a copy of the question earns 1 in tasks like "simplify", "expand" and "compute". That is the default
+Without these options, a copy of the question earns 1 in tasks like "simplify", "expand" and "compute". That is the default
 because recipes of earlier releases mean it.
 
 math-verify's own time limits are off, because they use the same alarm as `LimitGuard`, which limits this code instead.
@@ -12,7 +13,7 @@ Only the last `_MAX_CHARACTERS` of an answer are read.
 
 import logging
 import re
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2prl.environments.graders import Grader
 from p2prl.environments.math_form import has_form, is_reduced
@@ -26,13 +27,22 @@ _HUGE = (
     re.compile(r"(?:\*\*|\^)[\s{(]*[0-9.a-z]*[\s})]*(?:\*\*|\^)"),  # a power in an exponent
     re.compile(r"[0-9]{4}[\s})]*!|![\s})]*!"),
 )
+_SENTENCE_END = re.compile(r"(?<=[.?!])\s+|\n")
+_MIN_WORDS = 4  # of a sentence that counts as copied: a shorter one may be an option to choose
+_NO_MATHEMATICS = re.compile(r"[\s$]|\\[()[\]]|\\(?:left|right)\b")
+
+
+class Gold(NamedTuple):
+    text: str
+    parsed: Any
+    prompt: str = ""  # only with `no_copy`
 
 
 class MathGrader(Grader):
     package = "math-verify"
 
-    def __init__(self, same_form: bool = False) -> None:
-        self._same_form = same_form
+    def __init__(self, same_form: bool = False, no_copy: bool = False) -> None:
+        self._same_form, self._no_copy = same_form, no_copy
         try:
             import math_verify
         except ImportError as error:
@@ -43,18 +53,24 @@ class MathGrader(Grader):
         # It warns that its time limits are off, and about each answer that it can't read.
         logging.getLogger("math_verify").setLevel(logging.CRITICAL)
 
-    def gold(self, value: object, where: str) -> tuple[str, Any]:
+    def gold(self, value: object, where: str) -> Gold:
         text = str(value).strip()
         if _too_large(text):
             raise ConfigError(f"the answer of {where}, {text[:50]!r}, is too large to work out; correct it")
         parsed = self._parse(_marked(text), parsing_timeout=0)
         if not parsed:
             raise ConfigError(f"the answer of {where}, {text[:50]!r}, is no mathematics; correct it")
-        return text, parsed
+        return Gold(text, parsed)
 
-    def grade(self, gold: tuple[str, Any], answer: str) -> tuple[float, str]:
-        text, parsed = gold
+    def for_prompt(self, gold: Gold, prompt: str) -> Gold:
+        return gold._replace(prompt=prompt) if self._no_copy else gold
+
+    def grade(self, gold: Gold, answer: str) -> tuple[float, str]:
+        text, parsed, prompt = gold
         counts = answer[-_MAX_CHARACTERS:]
+        for sentence in _SENTENCE_END.split(prompt):
+            if len(sentence.split()) >= _MIN_WORDS:
+                counts = counts.replace(sentence, "\n")
         if _too_large(counts):
             return 0.0, "a number, power or factorial too large to work out"
         found = self._parse(counts, parsing_timeout=0)
@@ -64,6 +80,8 @@ class MathGrader(Grader):
             return 0.0, f"expected {text}"[:200]
         if self._same_form and not self._is_worked_out(parsed, found):
             return 0.0, f"worth the same, but not worked out: expected {text}"[:200]
+        if _is_copied(_bare(str(found[-1])), _bare(str(parsed[-1])), _bare(prompt)):
+            return 0.0, f"copied from the prompt: expected {text}"[:200]
         return 1.0, "right"
 
     def _same(self, right: Any, found: Any) -> bool:
@@ -85,12 +103,23 @@ class MathGrader(Grader):
         left, right = expression.args
         return right if left.is_Symbol or self._same(left, right) else expression
 
-    def reference(self, gold: tuple[str, Any]) -> str:
-        return _marked(gold[0])
+    def reference(self, gold: Gold) -> str:
+        return _marked(gold.text)
 
 
 def _marked(text: str) -> str:
     return text if "\\boxed" in text or "$" in text else f"${text}$"
+
+
+def _bare(text: str) -> str:
+    return _NO_MATHEMATICS.sub("", text)
+
+
+def _is_copied(found: str, right: str, prompt: str) -> bool:
+    """Whether the prompt has this expression, and not just as a part of a longer number."""
+    if found == right or found.removeprefix("-").isdigit():
+        return False
+    return bool(re.search(rf"(?<![0-9])(?<![0-9]\.){re.escape(found)}(?!\.?[0-9])", prompt))
 
 
 def _too_large(text: str) -> bool:

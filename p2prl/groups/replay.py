@@ -66,17 +66,12 @@ def rules_of(recipe: Recipe) -> ReplayRules:
     return ReplayRules(learner.groups_per_step, learner.longest_wait_s, learner.max_age, max_beside)
 
 
-def teaches(reward_mean: float) -> bool:
-    """Whether a group with this mean reward can have a gradient. Rewards are from 0 to 1."""
-    return 0.0 < reward_mean < 1.0
-
-
-def num_places(reward_means: Sequence[float], recipe: Recipe) -> int:
-    """Return how many of the places of a step these groups take."""
+def num_places(teaches: Sequence[bool], recipe: Recipe) -> int:
+    """Return how many of the places of a step some groups take, given which of these groups have a gradient."""
     learner = recipe.learner
     if not learner.fill_step:
-        return len(reward_means)
-    return max(sum(map(teaches, reward_means)), len(reward_means) * learner.groups_per_step // learner.max_groups)
+        return len(teaches)
+    return max(sum(teaches), len(teaches) * learner.groups_per_step // learner.max_groups)
 
 
 def num_usable(entries: Iterable[Entry], rules: ReplayRules) -> tuple[int, int]:

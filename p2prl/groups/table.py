@@ -42,7 +42,7 @@ _SAMPLED = f"""
 _STATE = "CASE WHEN trained THEN 'trained' ELSE state END"
 _COLUMNS = (
     f"id, maker, counter, term, step, hash, own, {_STATE}, reason, reward_mean, num_answers, made_at, content_bytes, "
-    "updated_at"
+    "updated_at, teaches"
 )
 
 
@@ -61,6 +61,7 @@ class StoredGroup(msgspec.Struct, frozen=True):
     made_at: float
     content_bytes: int
     updated_at: float  # when the group was saved, judged, dropped or trained on
+    teaches: bool  # its answers have different rewards
 
     @property
     def header(self) -> GroupHeader:
@@ -86,6 +87,7 @@ class GroupTable:
             values = (
                 header.id, group.maker, group.counter, version.term, version.step, version.hash, own, state, "",
                 header.reward_mean, header.num_answers, group.made_at, now, len(sealed), trained, sealed, self._swarm,
+                group.teaches,
             )  # fmt: skip
             places = ", ".join("?" * len(values))
             is_added = self._db.run(f"INSERT OR IGNORE INTO groups VALUES ({places}) RETURNING 1", values)
@@ -177,7 +179,8 @@ class GroupTable:
     def _rows(self, clause: str, values: tuple = ()) -> list[StoredGroup]:
         rows = self._db.run(f"SELECT {_COLUMNS} FROM groups WHERE swarm = ? AND {clause}", (self._swarm, *values))
         return [
-            StoredGroup(row[0], row[1], row[2], Version(row[3], row[4], row[5]), bool(row[6]), *row[7:]) for row in rows
+            StoredGroup(group_id, maker, counter, Version(term, step, hash), bool(own), *rest, teaches=bool(teaches))
+            for group_id, maker, counter, term, step, hash, own, *rest, teaches in rows
         ]
 
     def prune(self, max_bytes: int, older_than: float, num_young: int = 0) -> int:

@@ -152,7 +152,7 @@ class NextBatch:
                 row.maker,
                 waiting.ages[row.version],
                 since[row.id],
-                teaches=replay.teaches(row.reward_mean),
+                teaches=row.teaches,
                 is_new=row.maker in waiting.new,
                 queued=places.get(row.maker, 0),
             )

@@ -90,7 +90,7 @@ class Optimiser:
         }
 
     def skip_versions(self, before: int, after: int) -> None:
-        """Account for the steps that another learner made between these numbers of versions: they used up some of the lead."""
+        """Shrink the lead by the share that another learner's steps used up between these numbers of versions."""
         if self._is_schedule_free and before < after:
             for lead, _ in self._averages.values():
                 lead.mul_(before / after)

@@ -10,6 +10,7 @@ from p2prl.here import Here
 
 STANDSTILL_S = 3600.0  # without any difference in rewards, before the status says so
 START_S = 600.0  # the same at the start
+CLEARLY_SOLVED = 0.9  # below this mean reward, the best that the model finds may not be the best there is
 
 
 class Progress:
@@ -37,4 +38,8 @@ class Progress:
             fix = "take easier tasks, larger groups, or a model that sometimes solves them"
             if metrics.get("solved_groups", 0.0) > num_groups / 2:
                 fix = "the tasks are solved: take harder ones, or stop here"
+                if (reward := metrics["reward_mean"]) < CLEARLY_SOLVED:
+                    fix = (
+                        f"the reward is {reward:.2f}. If no answer can earn more, {fix}; if one can, take easier tasks"
+                    )
             log.notice("standstill", "nothing is learned: all answers to a task get the same reward", fix)

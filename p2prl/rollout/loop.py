@@ -108,7 +108,7 @@ class RolloutLoop:
             await asyncio.sleep(IDLE_S)
             return
         await self._load_head()
-        waiting = [row.reward_mean for row in self._groups.waiting()]
+        waiting = [row.teaches for row in self._groups.waiting()]
         num_waiting = num_places(waiting, recipe) + sum(self._drawing.values())
         num_groups = min(size, self._num_allowed(num_waiting) - num_waiting)
         if num_groups > 0:

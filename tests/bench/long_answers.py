@@ -21,7 +21,7 @@ from tests.bench.staleness import TASKS
 if TYPE_CHECKING:
     from p2prl.learner.collate import Rows
 
-AGES, LENGTHS = (0, 1, 4), (16, 64, 256, 1024)
+AGES, LENGTHS = (0, 4, 16), (16, 64, 256, 1024)
 PROMPT = "Write a long story about a teacher who explains arithmetic to a class, with many worked examples."
 
 

@@ -116,7 +116,7 @@ def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     result = p2prl(tmp_path, "new", "maths", "--env", "dataset:school-maths.jsonl", *params, "--out", str(path))
     assert result.exit_code == 0, result.output
     section = recipe.load(path).environment
-    assert section.version == "math-verify==0.9.0" and section.params["same_form"] is True
+    assert section.version == "math-verify==0.9.0" and section.params["same_form"] is section.params["no_copy"] is True
     assert section.params["hash"] == recipe.find("school-maths")[0].environment.params["hash"]
     assert (recipe.load(path).objective.step_size, recipe.load(path).objective.solved) == ("segments", "best")
 
@@ -147,13 +147,16 @@ def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:
     assert recipe.load(path).learner == recipe.find("addition")[0].learner
 
 
-def test_another_model_does_not_get_the_rate_of_the_tiny_model(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("given", "rate"), [("eval.every=9", 3e-5), ("objective.name=grpo", 3e-5), ("learner.training=lora", 3e-4)]
+)
+def test_another_model_does_not_get_the_rate_of_the_tiny_model(tmp_path: Path, given: str, rate: float) -> None:
     for number, origin in enumerate(("addition", str(made_from(tmp_path, "addition")))):
         path, model = tmp_path / f"other-{number}.toml", f"folder:{TASKS / 'two-largest'}"
-        result = p2prl(tmp_path, "new", "other", "--from", origin, "--model", model, "--out", str(path))
+        result = p2prl(tmp_path, "new", "other", "--from", origin, "--model", model, "--set", given, "--out", str(path))
         assert result.exit_code == 0, result.output
         learner = recipe.load(path).learner
-        assert (learner.optimiser, learner.learning_rate) == ("adamw", 3e-5)
+        assert (learner.optimiser, learner.learning_rate) == ("adamw", rate)
 
 
 @pytest.mark.parametrize("origin", ["gepo-as-published", "addition-lora"])

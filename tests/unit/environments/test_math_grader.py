@@ -70,3 +70,26 @@ def test_with_same_form_an_answer_must_be_worked_out(
     for answer in not_worked_out:
         assert grader.grade(gold, answer)[0] == 1.0, answer  # as in recipes of earlier releases
         assert "not worked out" in strict.grade(gold, answer)[1], answer
+
+
+@pytest.mark.parametrize(
+    ("prompt", "right", "copies", "answers"),
+    [
+        (r"Compute $36 \div 3$.", "12", (r"It is $36\div3$",), (r"$36 \div 3 = 12$", "12.0")),
+        ("Compute 36/3.", "12", ("36/3",), ("Compute 36/3. It is 12.",)),
+        (r"Write $\frac{1}{4}$ as a decimal.", "0.25", (r"\boxed{\frac{1}{4}}", r"$\frac14$"), ("0.25", "$.25$")),
+        ("Write 0.25 as a fraction.", r"\frac{1}{4}", ("0.25",), ("1/4",)),
+        ("What is the greatest common divisor of 12 and 6?", "6", (), ("6", "Of 12 and 6 it is $6$.")),
+        ("What is the greatest common divisor of 12 and 6? Be brief.", "6.0", (), ("6",)),
+    ],
+)
+def test_with_no_copy_an_answer_must_not_stand_in_the_prompt(
+    grader: MathGrader, prompt: str, right: str, copies: tuple[str, ...], answers: tuple[str, ...]
+) -> None:
+    strict = MathGrader(same_form=True, no_copy=True)
+    gold = strict.for_prompt(strict.gold(right, "row 1"), prompt)
+    for answer in (*answers, strict.reference(gold)):
+        assert strict.grade(gold, answer) == (1.0, "right"), answer
+    for answer in (prompt, *copies):
+        assert grader.grade(grader.for_prompt(grader.gold(right, "row 1"), prompt), answer)[0] == 1.0, answer
+        assert strict.grade(gold, answer)[0] == 0.0, answer

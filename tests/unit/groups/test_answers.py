@@ -5,7 +5,6 @@ from collections import Counter
 from pathlib import Path
 
 from p2prl.environments.shown import cut_middle
-from p2prl.groups.replay import teaches
 from p2prl.groups.table import SAMPLE
 from p2prl.pause import Pause
 from tests.sim.life import Life, Place
@@ -79,7 +78,7 @@ def test_filled_steps_make_versions_that_all_nodes_take(memory_path: Path) -> No
             history = [manifest for _, manifest in life.parts.versions.history()]
             assert len(history) > 3
             assert max(len(manifest.group_ids) for manifest in history) > 4  # with groups that have no gradient
-            assert all(sum(map(teaches, manifest.group_rewards)) <= 4 for manifest in history)
+            assert all(sum(0 < mean < 1 for mean in manifest.group_rewards) <= 4 for manifest in history)
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4, max_in_flight=4, fill_step=True), check)
 

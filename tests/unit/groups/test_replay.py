@@ -97,9 +97,9 @@ def test_a_filled_step_has_the_groups_without_a_gradient_on_top() -> None:
 def test_a_maker_goes_on_while_its_waiting_groups_leave_places_free() -> None:
     addition, _ = recipe.find("addition")
     filled = addition.model_copy(update={"learner": addition.learner.model_copy(update={"fill_step": True})})
-    waiting = [0.0, 1.0, 1.0, 0.25, 0.5]
+    waiting = [False, False, False, True, True]
     assert (num_places(waiting, addition), num_places(waiting, filled)) == (5, 2)
-    assert num_places([1.0] * 80, filled) == 10  # it ends even when all answers are right
+    assert num_places([False] * 80, filled) == 10  # it ends even when all answers are right
 
 
 def test_the_order_is_secret() -> None:

@@ -239,12 +239,13 @@ def test_equal_rewards_give_no_gradient(policy, recipe, tools) -> None:
     [
         ({"solved": "best"}, [(0.6, 0.6), (0.6, 0.1), (0.1, 0.1), (0.0, 0.0)], 0.75),
         ({"solved": "best"}, [(0.0, 0.0), (0.0, 0.0)], 1.0),
+        ({"solved": "best"}, [(0.05, 0.05), (0.05, 0.01)], 1.0),
         ({"solved": "best"}, [(0.6, 0.1)], 1.0),
         ({"solved": "best", "reward_noise": 0.1}, [(0.63, 0.57), (0.61, 0.02)], 0.5),
         ({"solved": "best", "reward_noise": 0.1}, [(0.03, 0.07), (0.09, 0.02)], 1.0),
         ({"reward_noise": 0.1}, [(0.93, 0.97), (0.8, 0.8)], 0.5),
     ],
-    ids=["never 1", "all wrong", "one group", "noise", "only noise", "noise below 1"],
+    ids=["never 1", "all wrong", "consolation", "one group", "noise", "only noise", "noise below 1"],
 )
 def test_solved_can_mean_as_good_as_it_gets(policy, recipe, tools, keys: dict, rewards: list, unsolved: float) -> None:
     recipe = recipe.model_copy(update={"objective": recipe.objective.model_copy(update=keys)})
