@@ -1,8 +1,8 @@
 """Grade mathematics as mathematics, with the package math-verify.
 
 In: a right answer in LaTeX or plain, an answer's text. Out: reward 1 if both are worth the same, and with `same_form` only if
-the answer is also worked out as far as the right one. With `no_copy`, sentences of the prompt are not read, and an expression
-that stands in the prompt counts only if it is a whole number, or written as the right answer is.
+the answer is also worked out as far as the right one. With `no_copy`, a copy of most of the prompt earns nothing. And
+where the prompt has an expression that is worth the right answer, notation counts: a fraction is then no decimal.
 
 Without these options, a copy of the question earns 1 in tasks like "simplify", "expand" and "compute". That is the default
 because recipes of earlier releases mean it.
@@ -27,9 +27,8 @@ _HUGE = (
     re.compile(r"(?:\*\*|\^)[\s{(]*[0-9.a-z]*[\s})]*(?:\*\*|\^)"),  # a power in an exponent
     re.compile(r"[0-9]{4}[\s})]*!|![\s})]*!"),
 )
-_SENTENCE_END = re.compile(r"(?<=[.?!])\s+|\n")
-_MIN_WORDS = 4  # of a sentence that counts as copied: a shorter one may be an option to choose
-_NO_MATHEMATICS = re.compile(r"[\s$]|\\[()[\]]|\\(?:left|right)\b")
+_EXPRESSION = re.compile(r"\$+([^$]+)\$+|\\[(\[](.+?)\\[)\]]|(-?[0-9.]*[0-9](?: ?[/:] ?[0-9.]*[0-9]| ?%)?)", re.DOTALL)
+_DIVISION = re.compile(r"frac|\\div|\\over\b|[/:÷]")
 
 
 class Gold(NamedTuple):
@@ -68,9 +67,8 @@ class MathGrader(Grader):
     def grade(self, gold: Gold, answer: str) -> tuple[float, str]:
         text, parsed, prompt = gold
         counts = answer[-_MAX_CHARACTERS:]
-        for sentence in _SENTENCE_END.split(prompt):
-            if len(sentence.split()) >= _MIN_WORDS:
-                counts = counts.replace(sentence, "\n")
+        if 2 * len(answer.strip()) > len(prompt) > 0 and answer.strip() in prompt:
+            return 0.0, "a copy of the prompt"
         if _too_large(counts):
             return 0.0, "a number, power or factorial too large to work out"
         found = self._parse(counts, parsing_timeout=0)
@@ -80,12 +78,18 @@ class MathGrader(Grader):
             return 0.0, f"expected {text}"[:200]
         if self._same_form and not self._is_worked_out(parsed, found):
             return 0.0, f"worth the same, but not worked out: expected {text}"[:200]
-        if _is_copied(_bare(str(found[-1])), _bare(str(parsed[-1])), _bare(prompt)):
-            return 0.0, f"copied from the prompt: expected {text}"[:200]
+        if _notation(str(found[-1])) != _notation(str(parsed[-1])) and self._stands_in(prompt, parsed):
+            return 0.0, f"worth the same, as the prompt is: expected {text}"[:200]
         return 1.0, "right"
 
     def _same(self, right: Any, found: Any) -> bool:
         return self._verify(right, found, timeout_seconds=0)
+
+    def _stands_in(self, prompt: str, right: list[Any]) -> bool:
+        """Whether an expression near the end of the prompt is worth the right answer."""
+        texts = {"".join(groups) for groups in _EXPRESSION.findall(prompt[-_MAX_CHARACTERS:])}
+        parsed = (self._parse(f"${text}$", parsing_timeout=0) for text in sorted(texts) if not _too_large(text))
+        return any(self._same(right, each) for each in parsed)
 
     def _is_worked_out(self, right: list[Any], found: list[Any]) -> bool:
         """`parse` returns expressions, then the text that they were read from."""
@@ -111,15 +115,10 @@ def _marked(text: str) -> str:
     return text if "\\boxed" in text or "$" in text else f"${text}$"
 
 
-def _bare(text: str) -> str:
-    return _NO_MATHEMATICS.sub("", text)
-
-
-def _is_copied(found: str, right: str, prompt: str) -> bool:
-    """Whether the prompt has this expression, and not just as a part of a longer number."""
-    if found == right or found.removeprefix("-").isdigit():
-        return False
-    return bool(re.search(rf"(?<![0-9])(?<![0-9]\.){re.escape(found)}(?!\.?[0-9])", prompt))
+def _notation(text: str) -> tuple[int, bool]:
+    """Return how many divisions a result has, and whether it is a percentage."""
+    result = text.rpartition("=")[2]
+    return len(_DIVISION.findall(result)), "%" in result
 
 
 def _too_large(text: str) -> bool:

@@ -75,12 +75,12 @@ def test_with_same_form_an_answer_must_be_worked_out(
 @pytest.mark.parametrize(
     ("prompt", "right", "copies", "answers"),
     [
-        (r"Compute $36 \div 3$.", "12", (r"It is $36\div3$",), (r"$36 \div 3 = 12$", "12.0")),
+        (r"Compute $36 \div 3$.", "12", (r"It is $36\div3$", r"$(36\,\div 3)$"), (r"$36 \div 3 = 12$", "12.0")),
         ("Compute 36/3.", "12", ("36/3",), ("Compute 36/3. It is 12.",)),
-        (r"Write $\frac{1}{4}$ as a decimal.", "0.25", (r"\boxed{\frac{1}{4}}", r"$\frac14$"), ("0.25", "$.25$")),
+        (r"Write $\dfrac{1}{4}$ as a decimal.", "0.25", (r"\boxed{\frac14}", "$1/4$", r"$25\%$"), ("0.25", "$.25$")),
         ("Write 0.25 as a fraction.", r"\frac{1}{4}", ("0.25",), ("1/4",)),
-        ("What is the greatest common divisor of 12 and 6?", "6", (), ("6", "Of 12 and 6 it is $6$.")),
-        ("What is the greatest common divisor of 12 and 6? Be brief.", "6.0", (), ("6",)),
+        ("What is the greatest common divisor of 12 and 6?", "6.0", (), ("6", "Of 12 and 6 it is $6$.")),
+        ("Find the derivative of $e^x$.", "e^{x}", (), ("$e^x$",)),
     ],
 )
 def test_with_no_copy_an_answer_must_not_stand_in_the_prompt(
@@ -93,3 +93,18 @@ def test_with_no_copy_an_answer_must_not_stand_in_the_prompt(
     for answer in (prompt, *copies):
         assert grader.grade(grader.for_prompt(grader.gold(right, "row 1"), prompt), answer)[0] == 1.0, answer
         assert strict.grade(gold, answer)[0] == 0.0, answer
+
+
+@pytest.mark.parametrize(
+    ("prompt", "right", "answer"),
+    [
+        ("Solve $8 - x = 4$.", "4", r"\boxed{x = 4}"),
+        ("A pen costs $2.50. How much is left of $5?", "2.5", "2.50"),
+        ("Which is larger, 2/3 or 3/4?", r"\frac{3}{4}", "3/4"),
+        ("What is half of 1.5?", "0.75", "3/4"),
+        ("What is 1 + 2? The answer is 3\nWhat is 5 - 2?", "3", "The answer is 3"),
+    ],
+)
+def test_no_copy_takes_honest_answers(prompt: str, right: str, answer: str) -> None:
+    strict = MathGrader(same_form=True, no_copy=True)
+    assert strict.grade(strict.for_prompt(strict.gold(right, "row 1"), prompt), answer) == (1.0, "right")
