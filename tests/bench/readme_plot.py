@@ -19,7 +19,7 @@ LINES = {  # by objective, with its rates: label, colour, style
         "C1",
         "s-",
     ),
-    ("trl:linear:0.0003",): ("TRL, falling rate", "C2", "D"),
+    tuple(f"trl:linear:{rate}" for rate in (1e-4, 3e-4, 6e-4, 1e-3)): ("TRL at its best falling rate", "C2", "D"),
 }
 
 
