@@ -31,7 +31,7 @@ GOOD, WEAK = 0.5, 0.1  # shares of the groups that teach
 MANY_CUT = 0.05  # of the answers
 NUM_TASKS, MIN_TASKS = 64, 4
 SMALL = 135e6  # parameters of the largest model that shipped recipes train, with this learning rate
-SMALL_RATE, LORA_RATE, LOWEST_RATE = 3e-5, 3e-4, 1e-6
+SMALL_RATE, LORA_RATE, LOWEST_SHARE = 3e-5, 3e-4, 1 / 30
 
 
 class Proposal(NamedTuple):
@@ -211,9 +211,7 @@ def rate_for(recipe: "Recipe", num_parameters: int) -> Proposal:
     if recipe.model.source.startswith("builtin:"):
         return Proposal(key, rate, "measured with this model")
     is_lora = recipe.learner.training == "lora"
-    usual = max(LOWEST_RATE, SMALL_RATE * min(1.0, SMALL / num_parameters)) * (
-        LORA_RATE / SMALL_RATE if is_lora else 1.0
-    )
+    usual = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
     why = (
         f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{' with LoRA' * is_lora}; larger models want less"
     )
