@@ -165,7 +165,10 @@ def _write(
 
 
 def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: dict[str, Any]) -> "TOMLDocument":
-    """Return the origin's text. A starting recipe gets the default objective, unless the user names another."""
+    """Return the origin's text, with an optimiser and a rate that suit the model.
+
+    A starting recipe gets the default objective, unless the user names another.
+    """
     from p2prl import recipe as recipes
 
     before, text = found

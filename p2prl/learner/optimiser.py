@@ -1,6 +1,7 @@
 """AdamW, plain or schedule-free, on float32 masters, each kept as the model's bf16 weight and the rest of its rounding.
 
 In: the trained parameters, gradients. Out: their next values: first a preview to publish, then the step itself.
+Its warm-up and the checks of a restored state are here, too.
 
 A parameter costs 2 bytes here for the rest and 8 for Adam's moments. They lie on `device`, which may be the CPU while the
 model is on a GPU; then slices travel there and back in each step.

@@ -1,5 +1,6 @@
 """The README's plot, from the raw runs in docs/: `python -m tests.bench.readme_plot`."""
 
+import re
 from collections import defaultdict
 from pathlib import Path
 from statistics import fmean
@@ -12,22 +13,19 @@ from tests.bench.staleness import DEFAULT, Run
 DOCS = Path(__file__).parents[2] / "docs"
 TASKS = ("addition", "two-largest")
 AGES = (0, 4, 32, 64, 256)
-LINES = {  # by objective, with its rates: label, colour, style
-    (DEFAULT,): ("p2prl", "C0", "o-"),
-    ("grpo", *(f"grpo:learning_rate={rate}" for rate in ("3e-5", "1e-4", "6e-4", "1e-3"))): (
-        "GRPO at its best rate",
-        "C1",
-        "s-",
-    ),
-    tuple(f"trl:linear:{rate}" for rate in (1e-4, 3e-4, 6e-4, 1e-3)): ("TRL at its best falling rate", "C2", "D"),
+LINES = {  # by a pattern for an objective at any of its rates: label, colour, style
+    re.escape(DEFAULT): ("p2prl", "C0", "o-"),
+    r"grpo(:learning_rate=[^:]+)?": ("GRPO at its best rate", "C1", "s-"),
+    r"trl:linear:.+": ("TRL at its best falling rate", "C2", "D"),
 }
 
 
 def main() -> None:
     runs, figure = read_lines(DOCS / "staleness-runs.jsonl", Run), Figure(figsize=(9, 3.4), layout="constrained")
     for axes, task in zip(figure.subplots(1, len(TASKS)), TASKS, strict=True):
-        for rates, (label, color, style) in LINES.items():
-            tried = [run for run in runs if run.recipe == task and run.objective in rates and run.age in AGES]
+        for pattern, (label, color, style) in LINES.items():
+            tried = [run for run in runs if run.recipe == task and run.age in AGES]
+            tried = [run for run in tried if re.fullmatch(pattern, run.objective)]
             rewards = defaultdict(list)
             for run in tried:
                 rewards[run.age, run.objective].append(run.reward_final)
