@@ -63,7 +63,7 @@ TRANSFORMERS = EngineKind(
 )
 VLLM = EngineKind(
     name="vllm",
-    serve="p2prl.rollout.vllm_process:run",
+    serve="p2prl.rollout.vllm.process:run",
     on={"cpu": Needs(2 * GIB, "bfloat16", 128), "cuda": Needs(2 * GIB, "bfloat16", 16)},  # two processes: measured
     preferred_on=("cuda",),
     splits=True,

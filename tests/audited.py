@@ -3,13 +3,13 @@
 from pathlib import Path
 
 from p2prl.groups.audits import Audits
-from p2prl.learner import messages
-from p2prl.learner.learner import Learner, reply_to
-from p2prl.learner.policy import Policy
-from p2prl.learner.version_files import Folders
 from p2prl.recipe import Recipe
 from p2prl.records import Group
 from p2prl.step_records import DeltaBase, StepInput
+from p2prl.trainer import protocol
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.trainer import Learner, reply_to
+from p2prl.trainer.version_files import Folders
 from tests.bench.sampler import Sampler
 
 
@@ -31,8 +31,8 @@ def verdicts(policy: Policy, recipe: Recipe, folder: Path, groups: list[Group], 
     learner = Learner(recipe, policy, Folders(folder / "states", folder / "blobs"), folder)
     ids = tuple(number.to_bytes(32, "little") for number in range(len(groups)))
     ages = tuple((0,) * len(group.versions) for group in groups)
-    reply = reply_to(learner, messages.Audit(1, StepInput(tuple(groups), ids, ages, policy.version, 1, 1.0), states))
-    assert isinstance(reply, messages.Audited), reply
+    reply = reply_to(learner, protocol.Audit(1, StepInput(tuple(groups), ids, ages, policy.version, 1, 1.0), states))
+    assert isinstance(reply, protocol.Audited), reply
     audits = Audits(b"")
     given = zip(groups, ids, reply.evidence, strict=True)
     return [

@@ -17,8 +17,8 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from p2prl import confine
-from p2prl.warm_start import WarmStart
+from p2prl.runtime import confine
+from p2prl.runtime.fork_server import WarmStart
 from tests import pythons
 
 # On a busy machine any example may be slow.

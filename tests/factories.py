@@ -5,14 +5,14 @@ from typing import Any
 
 import msgspec
 
-from p2prl import codec
 from p2prl.groups.admission import AdmissionRules, Knowledge
 from p2prl.groups.lottery import prompt_index
-from p2prl.identity import Identity
 from p2prl.models.char_tokenizer import END_ID, VOCAB_SIZE, CharTokenizer
 from p2prl.peers.cards import Card
 from p2prl.records import Completion, Content, Group, Manifest, Sampling, Segment, Trajectory, Version
-from p2prl.versions.contents import content_name
+from p2prl.runtime import codec
+from p2prl.runtime.identity import Identity
+from p2prl.versions.chain.contents import content_name
 
 SWARM = bytes(range(32))
 SAMPLING = Sampling(1.0, 1.0, 0, 5)

@@ -4,17 +4,17 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from p2prl.clock import Clock, SystemClock
 from p2prl.config import NodeConfig
-from p2prl.database import Database, open_database
-from p2prl.here import make_here
+from p2prl.core.context import make_here
+from p2prl.core.supervisor import Supervisor
 from p2prl.node.parts import Parts, open_parts
-from p2prl.node.snapshot import Rates, make_status
-from p2prl.node_log import Write, write_line
-from p2prl.paths import Home
+from p2prl.node.status import Rates, make_status
 from p2prl.recipe import Recipe, find
-from p2prl.status import Status
-from p2prl.supervisor import Supervisor
+from p2prl.runtime.clock import Clock, SystemClock
+from p2prl.runtime.database import Database, open_database
+from p2prl.runtime.paths import Home
+from p2prl.telemetry.node_log import Write, write_line
+from p2prl.telemetry.status import Status
 from tests import factories
 from tests.sim.memory_transport import MemoryNetwork
 

@@ -16,7 +16,7 @@ from contextlib import redirect_stdout
 from hashlib import blake2b
 
 from p2prl.environments.protocol import HELD_OUT_FROM, package_version
-from p2prl.environments.reasoning_gym import ReasoningGym, load
+from p2prl.environments.sources.reasoning_gym import ReasoningGym, load
 
 INDICES = (0, 1, HELD_OUT_FROM)
 COMPOSITE = {"datasets": [{"name": name, "weight": 1.0, "config": {}} for name in ("chain_sum", "leg_counting")]}

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from p2prl.learner.ranks import Ranks
+from p2prl.trainer.parallel.ranks import Ranks
 
 
 def run_ranks(work: Callable[[Ranks, Path], Any], count: int, folder: Path) -> list[Any]:

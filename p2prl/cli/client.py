@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2prl.errors import ConfigError, NoDaemon, P2prlError, Refused
-from p2prl.paths import Home
+from p2prl.runtime.paths import Home
 
 TIMEOUT_S = 10.0
 STREAM_TIMEOUT_S = 45.0  # three missed pings

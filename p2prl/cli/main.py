@@ -18,8 +18,8 @@ import click
 
 from p2prl import __version__
 from p2prl.errors import P2prlError
-from p2prl.foreign_text import cut
-from p2prl.typed import as_typed, program
+from p2prl.runtime.program import as_typed, program
+from p2prl.runtime.text import cut
 
 SUMMARIES = {
     "Swarm": {
@@ -61,12 +61,37 @@ SUMMARIES = {
         "version": "Show the versions of p2prl and its main packages.",
     },
 }
-COMMANDS = {name: f"p2prl.cli.{name}:{name}" for section in SUMMARIES.values() for name in section} | {
-    "id": "p2prl.cli.about:show_id",
-    "paths": "p2prl.cli.about:paths",
-    "version": "p2prl.cli.about:version",
-    "pause": "p2prl.cli.limits:pause",
-    "resume": "p2prl.cli.limits:resume",
+COMMANDS = {
+    "demo": "p2prl.cli.demo.command:demo",
+    "swarms": "p2prl.cli.swarm.swarms:swarms",
+    "run": "p2prl.cli.node.run:run",
+    "invite": "p2prl.cli.swarm.invite:invite",
+    "swarm": "p2prl.cli.swarm.commands:swarm",
+    "plan": "p2prl.cli.recipe.plan:plan",
+    "status": "p2prl.cli.node.status:status",
+    "web": "p2prl.cli.node.status:web",
+    "peers": "p2prl.cli.node.status:peers",
+    "pause": "p2prl.cli.node.limits:pause",
+    "resume": "p2prl.cli.node.limits:resume",
+    "limits": "p2prl.cli.node.limits:limits",
+    "credit": "p2prl.cli.node.credit:credit",
+    "track": "p2prl.cli.model.track:track",
+    "logs": "p2prl.cli.node.logs:logs",
+    "service": "p2prl.cli.node.service:service",
+    "stop": "p2prl.cli.node.stop:stop",
+    "doctor": "p2prl.cli.node.doctor:doctor",
+    "answers": "p2prl.cli.model.answers:answers",
+    "generate": "p2prl.cli.recipe.generate:generate",
+    "chat": "p2prl.cli.model.chat:chat",
+    "export": "p2prl.cli.model.export:export",
+    "data": "p2prl.cli.model.data:data",
+    "weights": "p2prl.cli.model.weights:weights",
+    "recipe": "p2prl.cli.recipe.commands:recipe",
+    "env": "p2prl.cli.recipe.env:env",
+    "config": "p2prl.cli.node.config:config",
+    "id": "p2prl.cli.node.about:show_id",
+    "paths": "p2prl.cli.node.about:paths",
+    "version": "p2prl.cli.node.about:version",
 }
 MAX_LINE_CHARS = 2000
 REFUSED, PREFLIGHT, INTERRUPTED = 5, 6, 130

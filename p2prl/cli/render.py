@@ -12,9 +12,9 @@ from datetime import datetime
 
 import click
 
-from p2prl.foreign_text import cut, escape
-from p2prl.status import PeerRow, Status
-from p2prl.typed import as_typed
+from p2prl.runtime.program import as_typed
+from p2prl.runtime.text import cut, escape
+from p2prl.telemetry.status import PeerRow, Status
 
 MAX_CELL_CHARS = 64
 REACH = {"yes": "; others can reach it", "no": "; others reach it through relays alone"}

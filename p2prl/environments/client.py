@@ -15,14 +15,14 @@ from typing import IO, Any, TypeVar
 
 import msgspec
 
-from p2prl.children import Child, ChildDied
-from p2prl.environments.confinement import environ
+from p2prl.environments.isolation.confinement import environ
 from p2prl.environments.judge import MAX_SLOW_ANSWERS, group_s, too_slow, worthless
 from p2prl.environments.messages import JudgeItem, Judgement, Ready, Reply, Request, TurnItem, judge_group
 from p2prl.environments.spec import spec_of
-from p2prl.paths import Home
 from p2prl.recipe import Recipe, data_folders
 from p2prl.records import Group, Prompt
+from p2prl.runtime.children import Child, ChildDied
+from p2prl.runtime.paths import Home
 
 TIMEOUT_S = 60.0
 T = TypeVar("T")
@@ -40,7 +40,7 @@ class EnvironmentClient:
         self._patience_s = TIMEOUT_S + group_s(recipe.sampling.max_group_size)
         stop = msgspec.json.encode(recipe.sampling.stop).decode()
         args = (recipe.model.source, str(home.models), msgspec.json.encode(spec).decode(), stop)
-        module = "p2prl.environments.environment_process"
+        module = "p2prl.environments.process"
         self._child = Child(module, args, Reply, environ=environ(home), stderr=stderr)
         self.ready: Ready | None = None
         self._stopped = False

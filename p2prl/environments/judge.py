@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from p2prl.environments.conversation import ONE_TURN, Parts, TurnRules, parts_of
-from p2prl.environments.guarded import Guard, Guarded, RanTooLong, RewardFailed
+from p2prl.environments.isolation.limits import Guard, Guarded, RanTooLong, RewardFailed
 from p2prl.environments.messages import JudgeItem, Judgement, TurnItem
 from p2prl.environments.mixture import Mixture
 from p2prl.environments.protocol import Environment

@@ -16,17 +16,17 @@ from typing import Any
 
 import msgspec
 
-from p2prl.environments import plugins
 from p2prl.environments.protocol import HELD_OUT_FROM as HELD_OUT_FROM  # other rooms import it from here
 from p2prl.environments.protocol import Environment, Source, nearest
+from p2prl.environments.sources import plugins
 from p2prl.errors import ConfigError
-from p2prl.foreign_text import quote
+from p2prl.runtime.text import quote
 
 SOURCES = {
-    "builtin": "p2prl.environments.addition",
-    "reasoning_gym": "p2prl.environments.reasoning_gym",
-    "dataset": "p2prl.environments.dataset",
-    "verifiers": "p2prl.environments.verifiers",
+    "builtin": "p2prl.environments.sources.addition",
+    "reasoning_gym": "p2prl.environments.sources.reasoning_gym",
+    "dataset": "p2prl.environments.sources.dataset",
+    "verifiers": "p2prl.environments.sources.verifiers",
 }
 MAX_VALUE_CHARACTERS = 200
 

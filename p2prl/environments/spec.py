@@ -20,14 +20,14 @@ from p2prl.environments.mixture import Mixture, converses
 from p2prl.environments.protocol import Environment
 from p2prl.environments.registry import full_name, load_environment
 from p2prl.errors import ConfigError
-from p2prl.foreign_text import quote
-from p2prl.releases import UPDATE, too_old_for
+from p2prl.recipe.releases import UPDATE, too_old_for
+from p2prl.runtime.text import quote
 
 if TYPE_CHECKING:
-    from p2prl.recipe_sections import (
+    from p2prl.recipe.sections import (
         EnvironmentSection,
-        MixMember,
-    )  # pydantic would double the time in which a process starts
+        MixMember,  # pydantic would double the time in which a process starts
+    )
 
 # What this release installs itself, by extra. A recipe comes from strangers: it can't make us recommend a package.
 PINNED = {"reasoning-gym==0.1.25": "tasks", "math-verify==0.9.0": "tasks", "verifiers==0.4.0": "verifiers"}

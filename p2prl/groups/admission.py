@@ -15,12 +15,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from p2prl.codec import limit_of
 from p2prl.engines import WIDE, precision_of
 from p2prl.environments.conversation import ONE_TURN, TurnRules, parts_of, runs_of
 from p2prl.environments.messages import Judgement
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Sampling, Verdict, Version
+from p2prl.runtime.codec import limit_of
 
 MAX_LOGPROB = 1e-4  # rounding may lift the log-prob of a certain token a little over 0
 SURE_BYTES = bytes([*range(0x38), *range(0x80, 0xFF)])  # highest bytes of float32s that are finite and below that

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 from blake3 import blake3
 
-from p2prl.peers.limits import NEW_PARTS
+from p2prl.network.limits import NEW_PARTS
 from p2prl.recipe import Recipe
 from p2prl.records import Group
 

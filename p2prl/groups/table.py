@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from p2prl.database import Database
 from p2prl.records import Group, GroupHeader, Version
-from p2prl.versions.small_manifests import is_short, short_id, span_of
+from p2prl.runtime.database import Database
+from p2prl.versions.chain.manifest import is_short, short_id, span_of
 
 RESERVED = 64  # counters reserved by one write to the disk
 SAMPLE = 64

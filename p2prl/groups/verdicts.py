@@ -10,19 +10,19 @@ more than the verdicts in it.
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 
-from p2prl import codec
+from p2prl.core.context import Here
+from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError
 from p2prl.groups.admission import refusal
 from p2prl.groups.audits import Audits
 from p2prl.groups.counter_check import CounterCheck
-from p2prl.groups.ledger import Groups
 from p2prl.groups.logprob_check import LogprobCheck
-from p2prl.here import Here
-from p2prl.leadership.ledger import Leadership
-from p2prl.peers.ledger import Peers
-from p2prl.peers.limits import Bucket
+from p2prl.groups.store import Groups
+from p2prl.leadership.state import Leadership
+from p2prl.network.limits import Bucket
+from p2prl.peers.store import Peers
 from p2prl.records import Group, Hash, Verdict, Version, Wire
-from p2prl.supervisor import end_tasks
+from p2prl.runtime import codec
 
 WARN_EVERY = 50  # groups that could not be audited
 BATCH = 160  # verdicts in one call: they fit, however long their reasons are

@@ -15,8 +15,8 @@ from pathlib import Path
 import msgspec
 import zstandard
 
+from p2prl.core.context import Here
 from p2prl.errors import StoreError
-from p2prl.here import Here
 from p2prl.records import Version
 from p2prl.step_records import StepInput, StepReport
 

@@ -10,34 +10,112 @@ import asyncio
 import contextlib
 import math
 import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
 
-from p2prl.children import ChildDied
+from p2prl.core.context import Here
+from p2prl.core.gpu_lock import Turns
+from p2prl.core.ports import ChildPort
 from p2prl.errors import P2prlError
 from p2prl.groups import replay
-from p2prl.groups.ledger import Groups, reward_mean
+from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
-from p2prl.here import Here
-from p2prl.leadership.allowance import Demand
-from p2prl.leadership.ledger import Leadership
-from p2prl.learner import messages
+from p2prl.leadership.quota import Demand
+from p2prl.leadership.state import Leadership
 from p2prl.learner.archive import Archive
-from p2prl.learner.committee import Committee, with_parts
-from p2prl.learner.helper import Helper
-from p2prl.learner.lent_audits import LentAudits
-from p2prl.learner.next_batch import NextBatch
-from p2prl.learner.progress import Progress
+from p2prl.learner.audits import LentAudits
+from p2prl.learner.batch import NextBatch
+from p2prl.learner.committee.leader import Committee, with_parts
+from p2prl.learner.committee.member import Helper
 from p2prl.learner.standby import Standby
-from p2prl.learner.suspects import Suspects
-from p2prl.ports import ChildPort
 from p2prl.records import Group, Hash, PartReceipt
+from p2prl.runtime.children import ChildDied
 from p2prl.step_records import StepInput, StepReport
-from p2prl.turns import Turns
-from p2prl.versions.ledger import Versions
-from p2prl.versions.make_manifest import Trained
-from p2prl.versions.weights_fetcher import WeightsFetcher
+from p2prl.trainer import protocol
+from p2prl.versions.chain.manifest import Trained
+from p2prl.versions.store import Versions
+from p2prl.versions.sync.weights import WeightsFetcher
+
+# Finds the group that makes steps fail, so that one message never stops a swarm.
+#
+# A batch that fails twice is halved until one group is left. That group is refused only after the next step without it has
+# worked. If that step fails too, the fault is this machine's, and no maker is blamed. Pure.
+
+
+class Suspects:
+    def __init__(self) -> None:
+        self._failed: frozenset[Hash] = frozenset()  # the batch that failed last
+        self._under_test: tuple[Hash, ...] = ()
+        self._accused: Hash | None = None
+
+    def batch(self, chosen: Sequence[Hash]) -> tuple[Hash, ...]:
+        """Return the groups to train on instead of `chosen`, which has all groups that can still be trained on."""
+        tested = tuple(group_id for group_id in self._under_test if group_id in chosen)
+        if tested:
+            return tested[: max(1, len(tested) // 2)]
+        return tuple(group_id for group_id in chosen if group_id != self._accused)
+
+    def failed(self, batch: Sequence[Hash]) -> None:
+        """Note that training on `batch` failed."""
+        if self._accused is not None:
+            self.__init__()  # it fails without the accused group too
+        elif self._under_test and len(batch) == 1:
+            self._accused, self._under_test = batch[0], ()
+        elif self._under_test:
+            self._under_test = tuple(batch)
+        else:
+            again = tuple(group_id for group_id in batch if group_id in self._failed)
+            self._under_test, self._failed = again, frozenset(batch)
+
+    def worked(self, batch: Sequence[Hash]) -> Hash | None:
+        """Note that training on `batch` worked; return the group that is now proven to break steps."""
+        accused, self._accused = self._accused, None
+        self._under_test = tuple(group_id for group_id in self._under_test if group_id not in batch)
+        self._failed = self._failed - frozenset(batch)
+        return accused
+
+
+# Tells people how training goes: since when the next step is computed, and that nothing is learned.
+
+STANDSTILL_S = 3600.0  # without any difference in rewards, before the status says so
+START_S = 600.0  # the same at the start
+CLEARLY_SOLVED = 0.9  # below this mean reward, the best that the model finds may not be the best there is
+
+
+class Progress:
+    def __init__(self, here: Here) -> None:
+        self._here = here
+        self._learned_at = here.now() - STANDSTILL_S + START_S
+
+    @contextmanager
+    def step(self) -> Iterator[None]:
+        """Note that a step is computed during the block."""
+        measures = self._here.measures
+        measures.step_began_at = self._here.now()
+        try:
+            yield
+        finally:
+            measures.step_began_at = None
+
+    def made(self, metrics: Mapping[str, float], num_groups: int) -> None:
+        """Say so when the answers to each task have had the same reward for long."""
+        now, log = self._here.now(), self._here.log
+        if metrics.get("equal_reward_groups", 0.0) < num_groups:
+            self._learned_at = now
+            log.clear("standstill")
+        elif now - self._learned_at >= STANDSTILL_S:
+            fix = "take easier tasks, larger groups, or a model that sometimes solves them"
+            if metrics.get("solved_groups", 0.0) > num_groups / 2:
+                fix = "the tasks are solved: take harder ones, or stop here"
+                if (reward := metrics["reward_mean"]) < CLEARLY_SOLVED:
+                    fix = (
+                        f"the reward is {reward:.2f}. If no answer can earn more, {fix}; if one can, take easier tasks"
+                    )
+            log.notice("standstill", "nothing is learned: all answers to a task get the same reward", fix)
+
 
 STEP_TIMEOUT_S = 900.0
 POLL_S = 0.1
@@ -107,8 +185,8 @@ class LearnerLoop:
         if not self._learner.alive:
             self._holds = None
             await asyncio.to_thread(versions.files.sweep, os.getpid())  # what the last one left half-way
-            ready: messages.Ready = await self._learner.start(
-                messages.Setup(
+            ready: protocol.Ready = await self._learner.start(
+                protocol.Setup(
                     recipe_json=here.recipe.model_dump_json(by_alias=True),
                     models_cache=str(here.home.models),
                     states=str(here.home.states),
@@ -130,7 +208,7 @@ class LearnerLoop:
             with versions.reading(head):
                 steps, copied = await self._standby.steps_since(self._holds)
                 async with self._turns.learn() if steps or copied else contextlib.nullcontext():
-                    followed = await self._request(lambda number: messages.Follow(number, path, head, steps, copied))
+                    followed = await self._request(lambda number: protocol.Follow(number, path, head, steps, copied))
             self._note(followed.notes)
             self._holds = head_id
         self._leadership.stand(True)
@@ -173,7 +251,7 @@ class LearnerLoop:
         except P2prlError:
             self._suspects.failed(audit.group_ids)
             raise
-        if isinstance(reply, messages.Audited):
+        if isinstance(reply, protocol.Audited):
             return await self._drawn(self._next.audited(batch, audit, reply))  # a suspicion makes more groups due
         self._give_up(reply, audit.group_ids)
         return {}
@@ -181,7 +259,7 @@ class LearnerLoop:
     async def _score(self, audit: StepInput):
         states = self._next.states(audit)
         with self._versions.reading(*(state.version for state in states)):
-            return await self._request(lambda number: messages.Audit(number, audit, states))
+            return await self._request(lambda number: protocol.Audit(number, audit, states))
 
     async def _step(self, batch: dict[Hash, Group]) -> bool:
         """Train on a batch; return whether there is a new head."""
@@ -200,7 +278,7 @@ class LearnerLoop:
         except P2prlError:
             self._suspects.failed(ids)
             raise
-        if not isinstance(reply, messages.Trained):
+        if not isinstance(reply, protocol.Trained):
             if reply is not None:
                 self._give_up(reply, step.group_ids)
             return False
@@ -225,29 +303,29 @@ class LearnerLoop:
     async def _train(self, step: StepInput):
         """Return the step as it was made, with receipts for its parts, and the learner's reply: None for a lost round."""
         if self._here.recipe.learner.committee == 1:
-            return step, (), await self._request(lambda number: messages.Train(number, step))
+            return step, (), await self._request(lambda number: protocol.Train(number, step))
         parts = await self._committee.gather(step, self._compute, self._check)
         while parts:
             shared = with_parts(step, parts)
-            reply = await self._request(lambda number, shared=shared: messages.Train(number, shared))
-            if not isinstance(reply, messages.BadParts):
+            reply = await self._request(lambda number, shared=shared: protocol.Train(number, shared))
+            if not isinstance(reply, protocol.BadParts):
                 return shared, tuple(part.receipt for part in parts), reply
             parts = self._committee.refuse(parts, reply.found)
         return step, (), None
 
-    async def _check(self, lot: StepInput) -> messages.Reply:
+    async def _check(self, lot: StepInput) -> protocol.Reply:
         before = self._next.state_before()
         with self._versions.reading(*([before.version] if before else [])):
-            return await self._request(lambda number: messages.Check(number, lot, lot.parts[0].path, before))
+            return await self._request(lambda number: protocol.Check(number, lot, lot.parts[0].path, before))
 
     async def _compute(self, lot: StepInput, path: Path) -> bool:
         """Write the part of a lot; return False when its groups can't be trained on."""
-        reply = await self._request(lambda number: messages.Compute(number, lot, str(path)))
-        if isinstance(reply, messages.Untrainable) and self._leadership.leads:
+        reply = await self._request(lambda number: protocol.Compute(number, lot, str(path)))
+        if isinstance(reply, protocol.Untrainable) and self._leadership.leads:
             self._give_up(reply, lot.group_ids)
-        return isinstance(reply, messages.Computed)
+        return isinstance(reply, protocol.Computed)
 
-    def _give_up(self, reply: messages.Untrainable, ids: tuple[Hash, ...]) -> None:
+    def _give_up(self, reply: protocol.Untrainable, ids: tuple[Hash, ...]) -> None:
         """Refuse the groups that the learner names. If it names none, later steps search for the group at fault."""
         self._here.log.warning("a batch can't be trained on", why=reply.message[:200])
         for group_id in reply.bad_groups:
@@ -289,7 +367,7 @@ class LearnerLoop:
     async def _checkpoint_when_due(self) -> None:
         if self._standby.is_checkpoint_due():
             try:
-                self._standby.saved((await self._request(messages.Checkpoint)).version)
+                self._standby.saved((await self._request(protocol.Checkpoint)).version)
             except P2prlError as error:
                 if not self._learner.alive:
                     raise

@@ -16,19 +16,19 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from p2prl import codec
+from p2prl.core.context import Here
+from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError, Unreachable
-from p2prl.groups.ledger import Groups
-from p2prl.here import Here
-from p2prl.leadership.ledger import Leadership
-from p2prl.learner import checkpoint_files
-from p2prl.learner.helper import Helper
-from p2prl.learner.lot_messages import CHECKPOINT, GRADIENT, OPTIMISER
-from p2prl.learner.part_exchange import KEPT_STEPS, download, receive, send, serve_part
+from p2prl.groups.store import Groups
+from p2prl.leadership.state import Leadership
+from p2prl.learner.committee.exchange import KEPT_STEPS, download, receive, send, serve_part
+from p2prl.learner.committee.member import Helper
 from p2prl.records import Hash, Manifest, Version
+from p2prl.runtime import codec
 from p2prl.step_records import PartFile, StepInput
-from p2prl.supervisor import end_tasks
-from p2prl.versions.ledger import Versions
+from p2prl.trainer import protocol
+from p2prl.trainer.parallel.messages import CHECKPOINT, GRADIENT, OPTIMISER
+from p2prl.versions.store import Versions
 
 COPY_S = 600.0
 ASK_S = 1.0
@@ -142,17 +142,17 @@ class Standby:
         here, max_bytes = self._here, SIZE * self._versions.max_bytes
         if here.pause.disk_full or not (reply := await here.transport.call(leader, CHECKPOINT, b"")):
             return False
-        told = codec.decode(reply, checkpoint_files.Manifest)
+        told = codec.decode(reply, protocol.Manifest)
         if self._versions.age_of(told.version) is None or told.version.step > self._versions.head.step:
             return False  # the learner would make the steps up to a later checkpoint twice
-        data, manifest = checkpoint_files.paths_of(here.home.checkpoints, told.version)
+        data, manifest = protocol.paths_of(here.home.checkpoints, told.version)
         items = here.transport.stream(leader, OPTIMISER, codec.encode(told.version), max_bytes=max_bytes)
         data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         await receive(items, leader, told.data_hash, data)
         await asyncio.to_thread(
             manifest.write_bytes, msgspec.json.encode(msgspec.structs.replace(told, data=data.name))
         )
-        await asyncio.to_thread(checkpoint_files.prune, data.parent)
+        await asyncio.to_thread(protocol.prune, data.parent)
         self._newest, self.copied = told.version, None if self._is_alone else told.version
         here.log.info("copied the leader's optimiser", version=str(told.version))
         return True
@@ -178,10 +178,8 @@ class Standby:
             self._is_asked = True
             return b""
         try:
-            data = await asyncio.to_thread(
-                checkpoint_files.paths_of(self._here.home.checkpoints, self._saved)[1].read_bytes
-            )
-            return codec.encode(msgspec.json.decode(data, type=checkpoint_files.Manifest))
+            data = await asyncio.to_thread(protocol.paths_of(self._here.home.checkpoints, self._saved)[1].read_bytes)
+            return codec.encode(msgspec.json.decode(data, type=protocol.Manifest))
         except (OSError, msgspec.MsgspecError):
             raise Unreachable("the checkpoint can't be read") from None
 
@@ -190,4 +188,4 @@ class Standby:
             raise Unreachable("only the standby gets the optimiser")
         if self._is_alone:
             self._saved = None  # the next copy is of a new one
-        return send(self._here, checkpoint_files.paths_of(self._here.home.checkpoints, codec.decode(body, Version))[0])
+        return send(self._here, protocol.paths_of(self._here.home.checkpoints, codec.decode(body, Version))[0])

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl.foreign_text import escape
-from p2prl.identity import name_of_digest
 from p2prl.models.char_tokenizer import ALPHABET
 from p2prl.records import Manifest, Version
+from p2prl.runtime.identity import name_of_digest
+from p2prl.runtime.text import escape
 
 NUM_SPANS = 20
 MAX_MAKERS = 200

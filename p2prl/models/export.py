@@ -21,7 +21,6 @@ import msgspec
 
 from p2prl import __version__
 from p2prl.errors import ConfigError, P2prlError, StoreError
-from p2prl.foreign_text import escape_output
 from p2prl.models import builtin
 from p2prl.models.card import Facts, Training, card
 from p2prl.models.char_tokenizer import write_char_tokenizer
@@ -36,6 +35,7 @@ from p2prl.models.load import (
 )
 from p2prl.models.lora_rule import Lora
 from p2prl.models.state import Payload, TensorPlace, open_state, require_tensors, state_hash, sync, write_payloads
+from p2prl.runtime.text import escape_output
 
 FACTS_NAME = "p2prl.json"
 _FORMAT = {"format": "pt"}  # other software looks for it

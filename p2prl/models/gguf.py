@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from p2prl.errors import ConfigError
-from p2prl.foreign_text import quote
+from p2prl.runtime.text import quote
 
 _PACKAGE = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,98}[A-Za-z0-9])?==[0-9][A-Za-z0-9.+!]{0,60}")
 _FETCH_S = 1800.0

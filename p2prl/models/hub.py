@@ -18,7 +18,7 @@ import msgspec
 from filelock import FileLock
 
 from p2prl.errors import ConfigError, HubUnreachable
-from p2prl.foreign_text import quote
+from p2prl.runtime.text import quote
 
 Need = tuple[Path, int]  # a folder, and bytes that will be written to its disk
 CheckRoom = Callable[[Sequence[Need]], None]

@@ -21,11 +21,11 @@ from blake3 import blake3
 from filelock import FileLock
 
 from p2prl.errors import BadRecord, ConfigError, StoreError
-from p2prl.foreign_text import quote
 from p2prl.models import builtin, gguf, hub
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
 from p2prl.models.state import state_hash
 from p2prl.models.tokenizer import FolderTokenizer, Tokenizer
+from p2prl.runtime.text import quote
 
 if TYPE_CHECKING:
     import torch

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 if TYPE_CHECKING:
-    from p2prl.recipe_sections import LearnerSection
+    from p2prl.recipe.sections import LearnerSection
 
 
 class Lora(msgspec.Struct, frozen=True):

@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 
 from p2prl.errors import BadRecord, ConfigError, StoreError
-from p2prl.foreign_text import quote
 from p2prl.models import builtin, hub
 from p2prl.models.char_tokenizer import VOCAB_SIZE
 from p2prl.models.load import ROUNDED, WEIGHTS_NAME, model_folder, parse_source
 from p2prl.models.state import open_state
+from p2prl.runtime.text import quote
 
 HEAD_NORMS = ("qwen3", "gemma3_text", "olmo2", "olmo3")
 

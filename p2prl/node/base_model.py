@@ -12,8 +12,8 @@ from pathlib import Path
 import msgspec
 
 from p2prl.errors import ConfigError, HubUnreachable, P2prlError, PreflightFailed
-from p2prl.paths import Home
 from p2prl.recipe import Recipe
+from p2prl.runtime.paths import Home
 
 _KNOWN = ("gepo_vcpo", "gepo")  # these work with default options, so that torch is not needed to try them
 _FAILURES: dict[int, type[P2prlError]] = {kind.exit_code: kind for kind in (PreflightFailed, HubUnreachable)}

@@ -8,17 +8,16 @@ from collections.abc import Callable
 
 import msgspec
 
-from p2prl import figures, status
-from p2prl.environments.shown import Reading
-from p2prl.groups.answers import Answers
-from p2prl.logs import LogLine, Logs
-from p2prl.node import snapshot
-from p2prl.node.credits import Credits
-from p2prl.node.curve import Curve
+from p2prl.core.supervisor import Supervisor
+from p2prl.environments.display import Reading
+from p2prl.evaluation.best import find_best
+from p2prl.groups.samples import Answers
+from p2prl.node import status as snapshot
+from p2prl.node.credit import Credits, Curve
 from p2prl.node.parts import Parts
-from p2prl.supervisor import Supervisor
-from p2prl.versions.best import find_best
-from p2prl.versions.credit import Credit
+from p2prl.telemetry import figures, status
+from p2prl.telemetry.logs import LogLine, Logs
+from p2prl.versions.chain.credit import Credit
 
 LEAVE_S = 10.0  # to finish running work
 ROWS_AT_ONCE = 128  # of the table of peers; other tasks run in between

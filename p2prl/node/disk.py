@@ -13,10 +13,9 @@ from pathlib import Path
 import msgspec
 
 from p2prl.errors import PreflightFailed
-from p2prl.paths import Home
+from p2prl.planning.resources import floor_bytes
+from p2prl.runtime.paths import Home
 
-MARGIN_BYTES = 16 * 2**20  # database, logs
-VERSIONS = 3  # space for a new state, a delta and a cumulative delta, which may be as large as a state
 SLACK = 1.25
 
 
@@ -30,10 +29,6 @@ class Room(msgspec.Struct, frozen=True):
     @property
     def message(self) -> str:
         return f"the disk is full: {_mb(self.free_bytes)} are free, this node needs {_mb(self.floor_bytes)}"
-
-
-def floor_bytes(version_bytes: int) -> int:
-    return MARGIN_BYTES + VERSIONS * version_bytes
 
 
 def judge(free_bytes: int, version_bytes: int, was_full: bool = False) -> Room:

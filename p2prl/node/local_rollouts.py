@@ -13,19 +13,19 @@ from pathlib import Path
 from typing import IO
 
 from p2prl.config import NodeConfig
+from p2prl.core.ports import ChildPort, EnvironmentPort
+from p2prl.core.supervisor import end_tasks
 from p2prl.environments.client import EnvironmentClient
+from p2prl.environments.display import Shown, shown_answers
 from p2prl.environments.messages import Judgement
-from p2prl.environments.shown import Shown, shown_answers
 from p2prl.errors import P2prlError
 from p2prl.node.base_model import prepare_base, prepare_model
-from p2prl.paths import Home
-from p2prl.ports import ChildPort, EnvironmentPort
+from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Trajectory, Version
-from p2prl.rollout.draw import Answered, Drawer
-from p2prl.rollout.engine_client import EngineClient, child_threads, engine_child, was_killed
-from p2prl.rollout.make_groups import Draw, call_seed, in_work, next_batch
-from p2prl.supervisor import end_tasks
+from p2prl.rollout.engine_client import EngineClient, engine_child, was_killed
+from p2prl.rollout.sampler import Answered, Draw, Drawer, call_seed, in_work, next_batch
+from p2prl.runtime.paths import Home
 
 MAX_STARTS = 3  # of an engine that was killed for using too much memory; each time it plans for less
 

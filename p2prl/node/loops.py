@@ -9,31 +9,31 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from p2prl.core.gpu_lock import Turns
+from p2prl.core.pause import END_S
+from p2prl.core.ports import ChildPort, Ports
+from p2prl.core.supervisor import Supervisor, end_tasks
 from p2prl.errors import P2prlError
+from p2prl.evaluation.evaluator import Evaluator
 from p2prl.groups import admission
 from p2prl.groups.admission_loop import AdmissionLoop
-from p2prl.groups.answers import Answers
 from p2prl.groups.exchange import GroupExchange
+from p2prl.groups.samples import Answers
 from p2prl.groups.verdicts import Verdicts
-from p2prl.learner.committee import Committee
-from p2prl.learner.helper import Helper
+from p2prl.learner.audits import MakerSuspicion
+from p2prl.learner.committee.leader import Committee
+from p2prl.learner.committee.member import Helper
 from p2prl.learner.loop import LearnerLoop
-from p2prl.learner.maker_suspicion import MakerSuspicion
 from p2prl.learner.standby import Standby
 from p2prl.node.parts import Parts
 from p2prl.node.swarm_news import ask_for_heads, serve_news
-from p2prl.pause import END_S
 from p2prl.peers.card_exchange import CardExchange
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.reach import serve_reach, watch_reach
 from p2prl.peers.record_exchange import RecordExchange
-from p2prl.ports import ChildPort, Ports
 from p2prl.records import Hello
-from p2prl.rollout.evaluator import Evaluator
 from p2prl.rollout.loop import RolloutLoop
-from p2prl.supervisor import Supervisor, end_tasks
-from p2prl.turns import Turns
-from p2prl.versions.follow import Follower
+from p2prl.versions.sync.follower import Follower
 
 PRUNE_S = 60.0
 GRACE_S = 1.0  # for work to end by itself when the node comes to rest

@@ -7,14 +7,14 @@ import secrets
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2prl.database import Database
-from p2prl.groups.ledger import Groups
-from p2prl.here import Here
-from p2prl.leadership.ledger import Leadership
-from p2prl.leadership.second_opinion import SecondOpinion
-from p2prl.peers.ledger import Peers
-from p2prl.versions.ledger import Versions
+from p2prl.core.context import Here
+from p2prl.evaluation.cross_check import SecondOpinion
+from p2prl.groups.store import Groups
+from p2prl.leadership.state import Leadership
+from p2prl.peers.store import Peers
+from p2prl.runtime.database import Database
 from p2prl.versions.restore import restore
+from p2prl.versions.store import Versions
 
 
 @dataclass(frozen=True)

@@ -13,18 +13,18 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from p2prl.errors import P2prlError
-from p2prl.foreign_text import escape_output
 from p2prl.models import hub
 from p2prl.models.load import prepare, vocab_size
 from p2prl.node.disk import check_needs, versions_need
 from p2prl.recipe import Recipe
+from p2prl.runtime.text import escape_output
 
 
 def main(source: str, cache: str, recipe: str = "", runs: str = "") -> int:
     answer = {}
     try:
         if recipe:
-            from p2prl.learner.objective_options import check_objective
+            from p2prl.trainer.objective_options import check_objective
 
             check_objective(Recipe.model_validate_json(recipe))
         if cache:
@@ -45,7 +45,7 @@ def _prepare(source: str, cache: Path, runs: bool) -> dict[str, object]:
     files = prepare(source, cache, lambda text: print(text, file=sys.stderr, flush=True), check_room)
     listed = ""
     if kind == "hf" and files.folder is not None:
-        from p2prl.versions.model_files import list_files
+        from p2prl.versions.sync.model_files import list_files
 
         listed = list_files(files.folder).hash.hex()
     return {

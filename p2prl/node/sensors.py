@@ -20,8 +20,8 @@ from typing import NamedTuple
 import msgspec
 import psutil
 
-from p2prl.here import Here
-from p2prl.limits import Facts, Limits
+from p2prl.config.limits import Facts, Limits
+from p2prl.core.context import Here
 from p2prl.node import disk
 
 LOOK_S = 1.0

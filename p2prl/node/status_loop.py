@@ -6,15 +6,15 @@ In: `Parts` and `Loops`. Out: events for the page, gauges; a pause while the dis
 import asyncio
 import math
 
-from p2prl.leadership.ledger import NONE_IS_ABLE
-from p2prl.measures import sizes_on_disk
+from p2prl.leadership.state import NONE_IS_ABLE
 from p2prl.node import disk
 from p2prl.node.control import Control
 from p2prl.node.loops import Loops
-from p2prl.node.machine_plan import MachinePlan
 from p2prl.node.parts import Parts
-from p2prl.node.snapshot import Rates, make_status
-from p2prl.status import Status, encode
+from p2prl.node.status import Rates, make_status
+from p2prl.planning.machine import MachinePlan
+from p2prl.telemetry.metrics import sizes_on_disk
+from p2prl.telemetry.status import Status, encode
 
 STATUS_S = 1.0
 RATE_S = 60  # rounds over which tokens a second are counted

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 from msgspec import Meta
 
-from p2prl import codec
 from p2prl import recipe as recipes
 from p2prl.errors import BadSignature, ConfigError, PeerError, Unreachable
+from p2prl.network.transport import Transport
 from p2prl.peers.cards import Listed
 from p2prl.peers.recipe_exchange import METHOD as RECIPE
-from p2prl.peers.transport import Transport
 from p2prl.records import Count, Lease, Manifest, Roster, Wire
+from p2prl.runtime import codec
 
 if TYPE_CHECKING:
     from p2prl.node.parts import Parts

@@ -12,9 +12,9 @@ import signal
 import sys
 from collections.abc import Sequence
 
-from p2prl.children import Child
-from p2prl.limits import parse_share
-from p2prl.pause import Pause
+from p2prl.config.limits import parse_share
+from p2prl.core.pause import Pause
+from p2prl.runtime.children import Child
 
 CYCLE_S = 0.5
 

@@ -11,14 +11,7 @@ import torch
 from torch import Tensor
 
 from p2prl.errors import BatchError
-from p2prl.objectives.batch import (
-    RATIO_LIMIT,
-    Batch,
-    normalised_advantage,
-    tail_moments,
-    token_log_ratio,
-    token_ratio,
-)
+from p2prl.objectives.batch import RATIO_LIMIT, Batch, normalised_advantage, tail_moments, token_log_ratio, token_ratio
 from p2prl.objectives.objective import Loss, objective, require_one_of, require_positive, token_mean, token_share
 from p2prl.objectives.ppo import clip_metrics, clipped, surrogate
 

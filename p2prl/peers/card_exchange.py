@@ -14,11 +14,11 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from p2prl import codec
+from p2prl.core.context import Here
 from p2prl.errors import PeerError, Stale
-from p2prl.here import Here
 from p2prl.peers.cards import Cards, is_for_strangers, read_card
-from p2prl.peers.ledger import Peers
+from p2prl.peers.store import Peers
+from p2prl.runtime import codec
 
 METHOD = "p2prl/cards"
 KEY = "cards"  # in the DHT, where each learner keeps the card of its swarm: a renewed one reaches all members

@@ -17,12 +17,12 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from p2prl import codec
-from p2prl.clock import day
 from p2prl.errors import BadRecord, ConfigError, PeerError, Stale
-from p2prl.identity import unique_name
-from p2prl.peers.addresses import check, is_public
+from p2prl.network.addresses import check, is_public
 from p2prl.records import Address, Count, Name, Wire
+from p2prl.runtime import codec
+from p2prl.runtime.clock import day
+from p2prl.runtime.identity import unique_name
 
 HEAD = "p2prl-card:"
 MAX_CARD_BYTES = 2048

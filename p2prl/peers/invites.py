@@ -9,7 +9,7 @@ from urllib.parse import parse_qs, quote, urlsplit
 import msgspec
 
 from p2prl.errors import ConfigError
-from p2prl.peers.addresses import check
+from p2prl.network.addresses import check
 
 SCHEME = "p2prl://"
 MAX_PEERS = 16

@@ -17,8 +17,8 @@ from enum import StrEnum
 
 import msgspec
 
-from p2prl import releases
-from p2prl.peers.addresses import LAN
+from p2prl.network.addresses import LAN
+from p2prl.recipe import releases
 from p2prl.records import PeerInfo, Version
 
 COUNT_S = 1.0  # between two counts of the new peers

@@ -11,12 +11,12 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from p2prl import codec
+from p2prl.core.context import Here
 from p2prl.errors import PeerError
-from p2prl.here import Here
-from p2prl.peers.addresses import LAN, is_public, tcp_endpoint
-from p2prl.peers.ledger import Peers
-from p2prl.peers.transport import Transport
+from p2prl.network.addresses import LAN, is_public, tcp_endpoint
+from p2prl.network.transport import Transport
+from p2prl.peers.store import Peers
+from p2prl.runtime import codec
 
 METHOD = "p2prl/reach"
 DIAL_S = 2.0

@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from p2prl import recipe as recipes
+from p2prl.core.context import Here
 from p2prl.errors import ConfigError, PeerError, SwarmUnreachable, Unreachable, WrongSwarm
-from p2prl.here import Here
-from p2prl.paths import Home
+from p2prl.network.transport import Transport
 from p2prl.peers.invites import Invite
 from p2prl.peers.loop import CHECK
-from p2prl.peers.transport import Transport
+from p2prl.runtime.paths import Home
 
 METHOD = "p2prl/recipe"
 PATIENCE_S = 60.0

@@ -13,13 +13,13 @@ from collections.abc import Awaitable, Callable, Collection
 
 from blake3 import blake3
 
-from p2prl import codec
+from p2prl.core.context import Here
 from p2prl.errors import BadRecord, P2prlError, PeerError, PreflightFailed
-from p2prl.here import Here
-from p2prl.peers import neighbours
-from p2prl.peers.ledger import Peers
+from p2prl.peers import loop
 from p2prl.peers.membership import Recorded
+from p2prl.peers.store import Peers
 from p2prl.records import Hello, PeerInfo, Version
+from p2prl.runtime import codec
 
 DIRECTORY = "members"
 RECORD = "record"
@@ -74,7 +74,7 @@ class RecordExchange:
             return min(self._read_pause_s, READ_S)
         if here.rosters.may_learn(here.me):
             return self._read_pause_s
-        least = RARELY if len(self._peers.live()) >= neighbours.NUM else 1.0
+        least = RARELY if len(self._peers.live()) >= loop.NUM else 1.0
         return self._read_pause_s * max(least, _place(here.me) * self._peers.num_members() / MAX_LISTED)
 
     def _is_listed(self) -> bool:

@@ -6,10 +6,10 @@ Invariant: every node says in each hello which roster it has, and fetches a newe
 roster reaches a thousand nodes within seconds and needs no message of its own.
 """
 
-from p2prl.clock import day
+from p2prl.core.context import Here
+from p2prl.core.roster import Taken
 from p2prl.errors import BadRecord
-from p2prl.here import Here
-from p2prl.roster import Taken
+from p2prl.runtime.clock import day
 
 METHOD = "p2prl/roster"
 WARN_S = 21 * 86400.0

@@ -9,26 +9,26 @@ never raised. An engine that ran on a GPU is not restarted on the CPU: the node 
 """
 
 import asyncio
-import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Any, Protocol
 
 import msgspec
 
-from p2prl.accelerator import VISIBLE, gpus
-from p2prl.children import Child, ChildDied
 from p2prl.config import NodeConfig
+from p2prl.core.ports import ChildPort
 from p2prl.engines import AUTO, TRANSFORMERS
 from p2prl.errors import P2prlError
 from p2prl.groups.lottery import Numbers
 from p2prl.models.lora_rule import lora_of
-from p2prl.paths import Home
-from p2prl.ports import ChildPort
+from p2prl.planning.engine import Plan, Wish, after_kill
+from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Tokens, Version
 from p2prl.rollout import messages
-from p2prl.rollout.plan import Plan, Wish, after_kill
+from p2prl.runtime.accelerator import VISIBLE, gpus
+from p2prl.runtime.children import Child, ChildDied
+from p2prl.runtime.paths import Home
 
 MODULE = "p2prl.rollout.engine_process"
 START_TIMEOUT_S = 600.0  # a large model from a slow disk, GPU kernels that are compiled
@@ -39,11 +39,6 @@ SILENCE_TIMEOUT_S = 45.0  # an engine at work gives a sign of life every few sec
 class Log(Protocol):
     def info(self, event: str, **values: object) -> None: ...
     def warning(self, event: str, **values: object) -> None: ...
-
-
-def child_threads(config: NodeConfig) -> int:
-    """Return the number of threads for each child that computes."""
-    return config.limits.threads or max(1, (os.cpu_count() or 1) // 2)
 
 
 def child_environ(threads: int) -> dict[str, str]:
@@ -193,3 +188,51 @@ class EngineClient:
         except OSError as error:
             self._log.warning("the engine's memory bound was not saved", why=str(error)[:200])
         self._log.warning("the engine works on less at once from now on", plan=str(plan))
+
+
+# The engines of several GPUs, which the rollout loop uses as one.
+#
+# Invariant: where one engine ends, the next start begins all of them anew.
+
+
+class GpuEngines:
+    """A `ports.ChildPort` of several children."""
+
+    def __init__(self, children: Sequence[Child]) -> None:
+        self._children, self._in_work = children, [0] * len(children)
+        self._planned: set[int] = set()  # engines whose first plan came: all are alike, so one is passed on
+        self.on_notice: Callable[[Any], None] = lambda notice: None
+        for number, child in enumerate(children):
+            child.on_notice = lambda notice, number=number: self._hear(number, notice)
+
+    @property
+    def alive(self) -> bool:
+        return all(child.alive for child in self._children)
+
+    async def start(self, setup: object | None, *, timeout_s: float = 120.0) -> messages.Ready:
+        self._planned = set()
+        try:
+            found = await asyncio.gather(*(child.start(setup, timeout_s=timeout_s) for child in self._children))
+        except BaseException:  # a cancellation too: no engine may stay when another did not start
+            await self.stop()
+            raise
+        return msgspec.structs.replace(found[0], num_engines=len(found), context=min(each.context for each in found))
+
+    async def request(self, make: Callable[[int], object], *, timeout_s: float) -> Any:
+        if not isinstance(make(0), messages.Generate):
+            replies = await asyncio.gather(*(child.request(make, timeout_s=timeout_s) for child in self._children))
+            return replies[0]
+        number = self._in_work.index(min(self._in_work))
+        self._in_work[number] += 1
+        try:
+            return await self._children[number].request(make, timeout_s=timeout_s)
+        finally:
+            self._in_work[number] -= 1
+
+    async def stop(self, patience_s: float | None = None) -> None:
+        await asyncio.gather(*(child.stop(patience_s) for child in self._children))
+
+    def _hear(self, number: int, notice: Any) -> None:
+        if number == 0 or number in self._planned:
+            self.on_notice(notice)
+        self._planned.add(number)

@@ -20,14 +20,14 @@ from pathlib import Path
 import msgspec
 
 from p2prl import engines
-from p2prl.children import NO_MEMORY, run_child
 from p2prl.errors import EngineError
 from p2prl.models.load import ModelFiles
 from p2prl.pipes import BlockingPipe
+from p2prl.planning.engine import Plan, decide
 from p2prl.rollout import messages
 from p2prl.rollout.engine import Engine
 from p2prl.rollout.messages import Generate, Load, Reply, Request, Setup, Sleep
-from p2prl.rollout.plan import Plan, decide
+from p2prl.runtime.children import NO_MEMORY, run_child
 
 NICENESS = 5
 BEAT_S = 5.0  # the daemon takes an engine for hung after some of these without a beat
@@ -53,7 +53,7 @@ def prepare_plan(setup: Setup) -> tuple[Plan, ModelFiles] | None:
     if setup.engine != engines.AUTO and not engines.find(setup.engine).on:
         return None
     from p2prl.models.load import prepare
-    from p2prl.rollout.machine import describe, measure
+    from p2prl.planning.hardware import describe, measure
 
     files = prepare(setup.source, Path(setup.models_cache), lambda _: None)
     return decide(setup, measure(setup.device, setup.splits), describe(files)), files

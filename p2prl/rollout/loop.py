@@ -13,29 +13,27 @@ from collections.abc import Sequence
 
 from blake3 import blake3
 
+from p2prl.core.context import Here
+from p2prl.core.gpu_lock import Turns
+from p2prl.core.pause import END_S
+from p2prl.core.ports import ChildPort, EnvironmentPort
+from p2prl.core.supervisor import end_tasks
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.errors import P2prlError
-from p2prl.foreign_text import quote
-from p2prl.groups.evaluated import keep_evaluated
+from p2prl.evaluation.evaluator import Evaluator, Trial
+from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
-from p2prl.groups.ledger import Groups
 from p2prl.groups.replay import num_places
-from p2prl.here import Here
-from p2prl.leadership.allowance import Places
-from p2prl.leadership.lease_topics import REPEAT_S
-from p2prl.leadership.ledger import Leadership
-from p2prl.pause import END_S
-from p2prl.ports import ChildPort, EnvironmentPort
+from p2prl.groups.store import Groups
+from p2prl.leadership.quota import Places
+from p2prl.leadership.state import REPEAT_S, Leadership
 from p2prl.records import Group, Version
-from p2prl.rollout import make_groups
-from p2prl.rollout.draw import Batch, Drawer
+from p2prl.rollout import sampler
 from p2prl.rollout.engine_client import EngineClient
-from p2prl.rollout.evaluator import Evaluator, Trial
-from p2prl.rollout.make_groups import Draw
-from p2prl.supervisor import end_tasks
-from p2prl.turns import Turns
+from p2prl.rollout.sampler import Batch, Draw, Drawer
+from p2prl.runtime.text import quote
 from p2prl.versions.evaluation import Score
-from p2prl.versions.ledger import Versions
+from p2prl.versions.store import Versions
 
 EVAL_ANSWERS = 4  # to each held-out prompt: their mean has half the sampling noise of one answer
 OPINION_ANSWERS = 1  # of a learner that does not lead: enough to see a lie
@@ -100,7 +98,7 @@ class RolloutLoop:
         """Start a batch, or wait a moment when none may start."""
         pause, recipe = self._here.pause, self._here.recipe
         group_size = recipe.sampling.group_size
-        size, at_once = make_groups.in_work(self._engine.ready, group_size, self._batch_s)
+        size, at_once = sampler.in_work(self._engine.ready, group_size, self._batch_s)
         await self._fewer_than(at_once)
         if pause.reason:
             await self._fewer_than(1)
@@ -182,12 +180,12 @@ class RolloutLoop:
         here, ready = self._here, self._environment.ready
         assert ready is not None
         counters = self._groups.next_counters(num_groups)
-        group_size, seed = here.recipe.sampling.group_size, make_groups.call_seed(here.me, counters[0])
+        group_size, seed = here.recipe.sampling.group_size, sampler.call_seed(here.me, counters[0])
         swarm = here.swarm if here.recipe.sampling.is_dictated else b""
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
             difficulty = self._groups.difficulty(version)
-            return make_groups.next_batch(here.me, version, counters, ready.num_prompts, swarm, difficulty)
+            return sampler.next_batch(here.me, version, counters, ready.num_prompts, swarm, difficulty)
 
         async for batch in self._drawer.draw(counters, choose, group_size, seed):
             self._batch_s = batch.wall_s
@@ -200,7 +198,7 @@ class RolloutLoop:
         """Return the records; a group that receivers would refuse is left out."""
         here, ready = self._here, self._environment.ready
         assert ready is not None
-        origin = make_groups.Origin(
+        origin = sampler.Origin(
             maker=here.me,
             environment=here.recipe.environment.name,
             environment_version=ready.environment_version,
@@ -214,7 +212,7 @@ class RolloutLoop:
                 here.log.warning("a group was left out", why=judgement.details[0])
                 continue
             parts = (answered.draw, answered.prompt, answered.completions, answered.versions)
-            groups.append(make_groups.make_group(origin, *parts, judgement, made_at))
+            groups.append(sampler.make_group(origin, *parts, judgement, made_at))
         return groups
 
     async def _publish(self, groups: Sequence[Group]) -> None:
@@ -287,11 +285,11 @@ class RolloutLoop:
         def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
             return [Draw(counter, first + counter) for counter in counters]
 
-        seed = make_groups.call_seed(self._here.me, 0)  # the same for each version, another on each node
+        seed = sampler.call_seed(self._here.me, 0)  # the same for each version, another on each node
         drawn = self._drawer.draw(range(self._here.recipe.eval.prompts), choose, num_answers, seed)
         return [batch async for batch in drawn]
 
 
 def _score(batches: Sequence[Batch]) -> tuple[float, float]:
     """Return the mean reward and its standard error."""
-    return make_groups.mean_and_error([judged.rewards for batch in batches for _, judged in batch.groups])
+    return sampler.mean_and_error([judged.rewards for batch in batches for _, judged in batch.groups])

@@ -8,9 +8,9 @@ import msgspec
 
 from p2prl.groups.lottery import Numbers
 from p2prl.models.lora_rule import Lora
+from p2prl.planning.engine import Plan, Wish
 from p2prl.records import Completion, Sampling, Tokens, Version
 from p2prl.rollout.engine import ANY_LENGTH, Drawn
-from p2prl.rollout.plan import Plan, Wish
 
 
 class Setup(Wish, frozen=True, tag=True):

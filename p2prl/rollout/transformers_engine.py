@@ -23,12 +23,12 @@ import transformers
 from torch import Tensor
 from transformers import DynamicCache
 
-from p2prl.accelerator import is_out_of_memory
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.groups.lottery import Numbers
 from p2prl.models import inverse_draw
 from p2prl.models.load import load_module, prepare
 from p2prl.models.stop_strings import StopStrings, load_stop_strings
+from p2prl.planning.engine import Plan
 from p2prl.records import Completion, Sampling, Version
 from p2prl.rollout.engine import (
     MAX_VERSIONS,
@@ -43,7 +43,7 @@ from p2prl.rollout.engine import (
 )
 from p2prl.rollout.messages import Setup
 from p2prl.rollout.module_weights import ModuleWeights
-from p2prl.rollout.plan import Plan
+from p2prl.runtime.accelerator import is_out_of_memory
 
 BATCH_TOKENS = 2**16  # cache positions of one batch: rows x (longest prompt + longest answer)
 FILL_FLOPS = {"cpu": 2**40, "cuda": 2**46}  # of one forward over prompts: some seconds, then a sign of life

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from p2prl.records import Hash, Manifest, Version
-from p2prl.versions.chain import ANCHOR, Garbage, Held, Needs, cheapest, has_anchor, sources_of, to_collect
+from p2prl.versions.chain.routes import ANCHOR, Garbage, Held, Needs, cheapest, has_anchor, sources_of, to_collect
 
 NEWEST, OLDER, CHAIN, GARBAGE = "newest", "within max age", "leads to the newest", "not needed"
 PULLED = "a peer takes it"  # these, and ANCHOR, are why a version is kept

@@ -10,13 +10,13 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from p2prl import codec
+from p2prl.core.context import Here
 from p2prl.errors import PeerError, StoreError, WrongSwarm
-from p2prl.here import Here
 from p2prl.records import Hash, Manifest
-from p2prl.versions.ledger import Known, Versions
+from p2prl.runtime import codec
+from p2prl.versions.chain.tree import MissingParent
+from p2prl.versions.store import Known, Versions
 from p2prl.versions.transfer.partial import part_paths
-from p2prl.versions.version_tree import MissingParent
 from p2prl.versions.weight_files import WeightStore, wrong_state
 
 

@@ -19,8 +19,8 @@ from blake3 import blake3
 from p2prl.errors import PeerError, StoreError
 from p2prl.models.state import state_hash
 from p2prl.records import Hash
-from p2prl.versions.chain import Garbage, Held
-from p2prl.versions.contents import name_of_file
+from p2prl.versions.chain.contents import name_of_file
+from p2prl.versions.chain.routes import Garbage, Held
 from p2prl.versions.transfer.partial import commit, left_over, part_bytes, part_paths
 from p2prl.versions.transfer.partial import content_path as path_of
 

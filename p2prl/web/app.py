@@ -10,9 +10,10 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Annotated, Literal, Protocol, TypeVar
 
 import msgspec
+from msgspec import Meta
 from sse_starlette.event import ServerSentEvent
 from sse_starlette.sse import EventSourceResponse
 from starlette.applications import Starlette
@@ -23,27 +24,76 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from p2prl import figures
-from p2prl.environments.shown import Reading
+from p2prl.environments.display import Reading
 from p2prl.errors import P2prlError
-from p2prl.events import TYPES, Ring
-from p2prl.logs import LogLine
-from p2prl.metrics import Metrics
-from p2prl.status import ConfigValue, DoctorReport, LimitsReport, PeerRow, Status, SwarmRow, WeightsReport, encode
-from p2prl.versions.credit import Credit
-from p2prl.web.guard import ApiError, Guard, Rules, allowed_hosts, error_response
-from p2prl.web.login import CODE_S, SESSION_S, Logins
-from p2prl.web.requests import (
-    AnswersQuery,
-    EventsQuery,
-    JoinBody,
-    LoginBody,
-    LogsQuery,
-    PauseBody,
-    SeriesQuery,
-    StepsQuery,
-    StopBody,
+from p2prl.telemetry import figures
+from p2prl.telemetry.events import TYPES, Ring
+from p2prl.telemetry.logs import LEVELS, LogLine
+from p2prl.telemetry.metrics import Metrics
+from p2prl.telemetry.status import (
+    ConfigValue,
+    DoctorReport,
+    LimitsReport,
+    PeerRow,
+    Status,
+    SwarmRow,
+    WeightsReport,
+    encode,
 )
+from p2prl.versions.chain.credit import Credit
+from p2prl.web.auth import CODE_S, SESSION_S, ApiError, Guard, Logins, Rules, allowed_hosts, error_response
+
+# Queries and bodies of requests to the control API, with their bounds.
+
+Seconds = Annotated[float, Meta(ge=0, le=366 * 86400)]
+
+
+class LoginBody(msgspec.Struct, forbid_unknown_fields=True):
+    code: str
+
+
+class StopBody(msgspec.Struct, forbid_unknown_fields=True):
+    timeout_s: Annotated[float, Meta(ge=0, le=3600)] = 60.0
+
+
+class JoinBody(msgspec.Struct, forbid_unknown_fields=True):
+    swarm: Annotated[str, Meta(min_length=1, max_length=4000)]  # an invite, or a name that `p2prl run` takes
+
+
+class PauseBody(msgspec.Struct, forbid_unknown_fields=True):
+    time: Annotated[str, Meta(max_length=64)] = ""  # "2h" or "until 22:00"; "": until it is resumed
+
+
+class SeriesQuery(msgspec.Struct):
+    name: Annotated[str, Meta(min_length=1, max_length=1000)]  # several with commas between them
+    since_s: Seconds = 21600.0
+    points: Annotated[int, Meta(ge=1, le=600)] = 600
+
+
+class StepsQuery(msgspec.Struct):
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 50
+
+
+class AnswersQuery(msgspec.Struct):
+    order: Literal["newest", "best", "worst"] = "newest"
+    step: Annotated[int, Meta(ge=0, le=2**53)] | None = None
+    peer: Annotated[str, Meta(max_length=128)] = ""
+    task: Annotated[str, Meta(max_length=1000)] = ""
+    limit: Annotated[int, Meta(ge=1, le=64)] = 8
+    beside: Annotated[int, Meta(ge=0, le=2**53)] | None = None  # a version to compare that of `step` with
+
+
+class LogsQuery(msgspec.Struct):
+    level: Annotated[str, Meta(pattern=rf"^({'|'.join(LEVELS)})\Z")] = "debug"
+    component: str = ""
+    since_s: Seconds = 0.0
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 200
+
+
+class EventsQuery(msgspec.Struct):
+    since: Annotated[int, Meta(ge=0)] | None = None  # id of the last event seen; a browser's Last-Event-ID comes first
+    types: str = ",".join(TYPES)
+
 
 STATIC = Path(__file__).parent / "static"
 MAX_BODY_BYTES = 16 * 2**10

@@ -11,7 +11,7 @@ from string import Template
 
 import msgspec
 
-from p2prl.foreign_text import escape
+from p2prl.runtime.text import escape
 
 WIDTH, HEIGHT = 600, 200
 MAX_POINTS = 150

@@ -11,18 +11,22 @@ from typing import Any
 import click
 import msgspec
 
-from p2prl import codec, config, errors, metrics, recipe, records, status
+from p2prl import config, errors, recipe, records
 from p2prl.cli.main import COMMANDS, group
-from p2prl.events import TYPES, Ring
-from p2prl.groups import answers, digests, exchange, verdicts
+from p2prl.evaluation import cross_check, evaluator
+from p2prl.groups import exchange, samples, verdicts
+from p2prl.groups import exchange as digests
 from p2prl.groups.admission import REASONS
-from p2prl.leadership import second_opinion
-from p2prl.learner import lent_audits, lot_messages
+from p2prl.learner import audits
 from p2prl.node import swarm_news
 from p2prl.peers import cards
 from p2prl.peers import loop as peers_loop
-from p2prl.rollout import evaluator
-from p2prl.versions import chain_check, credit, manifest_exchange, model_files
+from p2prl.runtime import codec
+from p2prl.telemetry import metrics, status
+from p2prl.telemetry.events import TYPES, Ring
+from p2prl.trainer.parallel import messages as lot_messages
+from p2prl.versions.chain import credit
+from p2prl.versions.sync import attestation, manifests, model_files
 from p2prl.versions.transfer import messages
 from p2prl.web.app import Counted, Door, make_app
 
@@ -52,18 +56,18 @@ def wire_records() -> list[type[msgspec.Struct]]:
         cards,
         peers_loop,
         swarm_news,
-        answers,
+        samples,
         exchange,
         digests,
         verdicts,
-        manifest_exchange,
-        chain_check,
+        manifests,
+        attestation,
         model_files,
         messages,
         credit,
         lot_messages,
-        lent_audits,
-        second_opinion,
+        audits,
+        cross_check,
         evaluator,
     )
     return list(dict.fromkeys([codec.Envelope, *(kind for module in modules for kind in _wire_of(module))]))

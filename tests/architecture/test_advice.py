@@ -7,7 +7,7 @@ ROOT = Path(__file__).parents[2]
 FOLDERS = ("p2prl", "bin", "configs", "docs", "tests", ".ci", ".github")
 TEXTS = {".py", ".md", ".toml", ".txt", ".js", ".html", ".yml", ".json", ""}
 FROM_PYPI = re.compile(r"pip3? +(?:install|download)[^\n]*?[ '\"]p2prl\b(?![/.-])|\bp2prl\[[a-z]")
-PRINTERS = {"render.py", "reading.py", "logs.py", "main.py"}
+PRINTERS = {"render.py", "options.py", "logs.py", "main.py"}
 
 
 def test_nothing_says_to_install_p2prl_from_pypi() -> None:
@@ -27,5 +27,5 @@ def test_the_search_finds_what_it_should() -> None:
 
 def test_commands_print_through_render_echo() -> None:
     """`echo` escapes control characters, which a peer or a recipe may have sent."""
-    found = {path.name for path in (ROOT / "p2prl" / "cli").glob("*.py") if "click.echo(" in path.read_text()}
+    found = {path.name for path in (ROOT / "p2prl" / "cli").rglob("*.py") if "click.echo(" in path.read_text()}
     assert found <= PRINTERS, "use p2prl.cli.render.echo"

@@ -37,7 +37,7 @@ def imports(tree: ast.AST, modules: Container[str]) -> set[str]:
 def test_no_module_imports_itself_through_others() -> None:
     graph = import_graph(PACKAGE)
     graph["p2prl.environments.registry"] |= set(SOURCES.values())  # imported by name
-    assert graph["p2prl.environments.env_tools"] and len(graph) > 100
+    assert graph["p2prl.environments.inspection"] and len(graph) > 100
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:

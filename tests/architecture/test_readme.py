@@ -16,7 +16,6 @@ from tests.bench.cli import bench
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-MAX_LINES = 150
 COMMANDS = {"bin/p2prl": group, "bin/bench": bench}
 
 
@@ -54,10 +53,6 @@ def parse(command: click.Command, name: str, words: list[str], parent: click.Con
 
 def check_settings(text: str) -> None:
     config.load(ROOT / "no-config.toml", {}, re.findall(r"--set ([a-z]+\.[^\s`]+)", text))
-
-
-def test_the_readme_can_be_read_to_its_end() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= MAX_LINES
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

@@ -10,18 +10,18 @@ from pathlib import Path
 
 import async_solipsism
 
-from p2prl import codec
-from p2prl.clock import LoopClock
-from p2prl.identity import Identity
-from p2prl.leadership.lease_topics import EVERYBODY, VOTERS, packed
+from p2prl.core.roster import write_roster
 from p2prl.leadership.make_roster import make_roster
-from p2prl.learner.version_files import Folders, store_version
+from p2prl.leadership.state import EVERYBODY, VOTERS, packed
 from p2prl.peers.loop import HELLO
-from p2prl.recipe_sections import EvalSection
+from p2prl.recipe.sections import EvalSection
 from p2prl.records import WIRE_SCHEMAS, Hash, Hello, Lease, Roster, Version, Vote, VoteReply
-from p2prl.roster import write_roster
+from p2prl.runtime import codec
+from p2prl.runtime.clock import LoopClock
+from p2prl.runtime.identity import Identity
 from p2prl.step_records import StepReport
-from p2prl.versions.make_manifest import Trained
+from p2prl.trainer.version_files import Folders, store_version
+from p2prl.versions.chain.manifest import Trained
 from tests.sim.life import Life, Place, World, identity_of
 from tests.sim.memory_transport import Conditions, MemoryNetwork, MemoryTransport
 from tests.sim.scenarios import Learning, Pace, Scenario

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from p2prl import codec
+from p2prl.evaluation.cross_check import DOUBTFUL
+from p2prl.evaluation.evaluator import ScoreReport
 from p2prl.groups.lottery import Numbers
-from p2prl.leadership.second_opinion import DOUBTFUL
-from p2prl.peers import ledger
-from p2prl.recipe_sections import EvalSection
+from p2prl.peers import store
+from p2prl.recipe.sections import EvalSection
 from p2prl.records import Completion, Sampling, Segment, Version
 from p2prl.rollout.engine import Between, Drawn, nothing_between
-from p2prl.rollout.evaluator import ScoreReport
+from p2prl.runtime import codec
 from p2prl.versions.scores import Evaluation, Head, Scores
 from tests.attacks.siege import TIME_S, Siege, besieged, trains_on
 from tests.sim.life import Life, Place
@@ -140,7 +140,7 @@ async def test_one_other_learner_stops_nobody_but_warns_all(siege: Siege) -> Non
 def test_31_false_scores_of_members_make_no_learner_doubtful(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ledger, "NEW_GROUPS", 0)  # these members have earned their standing
+    monkeypatch.setattr(store, "NEW_GROUPS", 0)  # these members have earned their standing
 
     @besieged(learners=(0, 1, 2), scored=SCORED, engines=tasting())
     async def attack(siege: Siege) -> None:

@@ -14,12 +14,12 @@ import msgspec
 import pytest
 
 from p2prl.groups.lottery import Numbers
-from p2prl.learner import lent_audits
-from p2prl.peers import ledger
+from p2prl.learner import audits
+from p2prl.peers import store
 from p2prl.records import Completion, Group, Hash, Sampling, Segment, Verdict
-from p2prl.rollout import make_groups
+from p2prl.rollout import sampler
 from p2prl.rollout.engine import Between, Drawn, nothing_between
-from p2prl.versions.small_manifests import short_id
+from p2prl.versions.chain.manifest import short_id
 from tests.attacks.siege import Siege, besieged, run, trains_on
 from tests.sim.life import Life, identity_of
 from tests.sim.scripted_engine import ScriptedEngine, addition_answer, quality, stamped
@@ -114,11 +114,11 @@ async def test_20_to_22_and_26_who_types_picks_or_copies_answers_is_out_within_a
 async def test_35_only_ten_audited_groups_earn_a_standing_at_all_nodes_and_for_good(siege: Siege) -> None:
     """Typed answers are admitted, as their rewards are right."""
     peers, honest, cheat = siege.life(0).parts.peers, siege.places[HONEST].peer, identity_of(77, 0).peer_id
-    for number in range(2 * ledger.NEW_GROUPS):
+    for number in range(2 * store.NEW_GROUPS):
         peers.judged(cheat, Verdict(bytes([number]) * 32, True, ""))
     assert peers.is_new(cheat)
     await siege.until(lambda: not peers.is_new(honest), 120)
-    assert len(trained(siege, HONEST)) >= ledger.NEW_GROUPS
+    assert len(trained(siege, HONEST)) >= store.NEW_GROUPS
     await siege.until(lambda: not siege.life(3).parts.peers.is_new(honest), 30)
     await siege.kill(siege.life(3))
     assert not siege.start(3).parts.peers.is_new(honest)
@@ -162,14 +162,14 @@ def change_place(group: Group) -> Group:
 def test_27_who_forges_rewards_or_prompts_is_out_within_a_few_groups(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    honest = make_groups.make_group
+    honest = sampler.make_group
     forgers: dict[str, Callable[[Group], Group]] = {}
 
     def make_group(*given) -> Group:
         group = honest(*given)
         return forgers.get(group.maker, lambda same: same)(group)
 
-    monkeypatch.setattr(make_groups, "make_group", make_group)
+    monkeypatch.setattr(sampler, "make_group", make_group)
 
     async def attack() -> None:
         siege = Siege(memory_path, num_nodes=6)
@@ -188,7 +188,7 @@ async def test_19_who_chooses_its_prompts_shares_the_corner_of_new_keys(siege: S
     leader, (honest, cheat) = siege.leader(), (siege.life(2), siege.life(3))
     assert leader is not None
     peers, verdicts = leader.parts.peers, leader.loops.verdicts
-    for number in range(ledger.NEW_GROUPS):
+    for number in range(store.NEW_GROUPS):
         for life in (honest, cheat):
             peers.judged(life.here.me, Verdict(bytes([number]) * 32, True, ""))
     assert not verdicts.is_new(cheat.here.me)
@@ -210,7 +210,7 @@ def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
 
     monkeypatch.setattr(LearnerScript, "_evidence", evidence)
     if lie is not None:
-        monkeypatch.setattr(lent_audits, "log_bet", lambda evidence: lie)
+        monkeypatch.setattr(audits, "log_bet", lambda evidence: lie)
 
     @besieged(num_nodes=6, is_dictated=True)
     async def attack(siege: Siege) -> None:

@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from p2prl import codec
+from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError
-from p2prl.leadership.withheld import STARVED_S
-from p2prl.supervisor import end_tasks
+from p2prl.leadership.state import STARVED_S
+from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import PIECES, PieceHead, PieceRequest
 from tests.attacks.siege import Siege, besieged, trains_on
 from tests.sim.life import Life

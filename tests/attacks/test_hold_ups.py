@@ -13,21 +13,21 @@ import msgspec
 import pytest
 from blake3 import blake3
 
-from p2prl import codec
-from p2prl.clock import LoopClock
+from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, OverQuota, PeerError
-from p2prl.learner.lent_audits import LentAudits
-from p2prl.learner.lot_messages import Lot
-from p2prl.node import data_from_peers
-from p2prl.peers.limits import LOOP_BURST_S, LOOP_SHARE
+from p2prl.learner.audits import LentAudits
+from p2prl.network.limits import LOOP_BURST_S, LOOP_SHARE
+from p2prl.node import peer_files
 from p2prl.records import Group, Manifest
-from p2prl.supervisor import end_tasks
-from p2prl.versions import chain_check, model_files
+from p2prl.runtime import codec
+from p2prl.runtime.clock import LoopClock
+from p2prl.trainer.parallel.messages import Lot
+from p2prl.versions.sync import attestation, model_files
 from tests import factories
 from tests.attacks.siege import Siege, besieged, run
 from tests.sim.scripted_ports import LearnerScript
+from tests.unit.network.test_metered_transport import drain, now, swarm
 from tests.unit.node.test_data_from_peers import home_with, recipe_for
-from tests.unit.peers.test_metered_transport import drain, now, swarm
 from tests.unit.version_nodes import Swarm
 from tests.unit.versions.long_chain import lengthen
 
@@ -88,11 +88,11 @@ def test_47_a_peer_that_sends_a_data_file_drop_by_drop_keeps_no_newcomer_out(mem
         place.close()
         guest, cheat, honest = await swarm("guest", "cheat", "honest")
         guest.set_rates(None, rate)
-        cheat.serve_stream(data_from_peers.METHOD, drip)
-        data_from_peers.serve_data(honest, recipe, founder)
-        taking = data_from_peers.take_data(recipe, home, guest, ["cheat", "honest"], lambda error: None, print)
+        cheat.serve_stream(peer_files.METHOD, drip)
+        peer_files.serve_data(honest, recipe, founder)
+        taking = peer_files.take_data(recipe, home, guest, ["cheat", "honest"], lambda error: None, print)
         await asyncio.wait_for(taking, 120)
-        assert not data_from_peers.missing(recipe, home)
+        assert not peer_files.missing(recipe, home)
 
     run(attack)
 
@@ -113,7 +113,7 @@ def test_48_no_false_version_hides_among_many_true_old_ones(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch, steps: tuple[int, ...]
 ) -> None:
     """No signer is checked before the roster's version, and the makers that such a manifest names would count as proven."""
-    monkeypatch.setattr(chain_check, "MAX_MILESTONES", 4)
+    monkeypatch.setattr(attestation, "MAX_MILESTONES", 4)
 
     async def attack() -> None:
         place = Swarm(memory_path / "swarm", LoopClock(), max_age=16)

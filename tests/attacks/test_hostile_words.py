@@ -6,16 +6,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl import codec, recipe
-from p2prl.cli.swarms import swarms_text
-from p2prl.environments import rows
+from p2prl import recipe
+from p2prl.cli.swarm.swarms import swarms_text
+from p2prl.environments.data import rows
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.errors import ConfigError, PeerError
-from p2prl.identity import unique_name
 from p2prl.models.load import prepare
 from p2prl.node.swarm_news import Found
 from p2prl.peers import card_exchange
 from p2prl.peers.cards import Cards, Listed, read_card
+from p2prl.runtime import codec
+from p2prl.runtime.identity import unique_name
 from tests import factories
 from tests.attacks.siege import TIME_S, Siege, besieged
 from tests.factories import NOW

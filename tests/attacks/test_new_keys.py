@@ -9,26 +9,26 @@ from pathlib import Path
 
 import pytest
 
-from p2prl import codec
+from p2prl.core.supervisor import end_tasks
 from p2prl.groups.admission import refusal
-from p2prl.leadership.allowance import Allowance
-from p2prl.peers import ledger, record_exchange
-from p2prl.peers.trained_keys import MAX_KEYS, TrainedKeys, tag_of
+from p2prl.leadership.quota import Allowance
+from p2prl.peers import record_exchange, store
+from p2prl.peers.reputation import MAX_KEYS, TrainedKeys, tag_of
 from p2prl.records import Announcement, GroupHeader, Verdict, Version
-from p2prl.supervisor import end_tasks
-from p2prl.versions.small_manifests import short_id
+from p2prl.runtime import codec
+from p2prl.versions.chain.manifest import short_id
 from p2prl.versions.transfer.upload_policy import UploadPolicy
 from tests.attacks.siege import GROUPS_PER_STEP, Siege, run, trains_on
 from tests.sim.life import Place, identity_of
 from tests.sim.scenarios import Learning
-from tests.unit.peers.test_metered_transport import drain, swarm
+from tests.unit.network.test_metered_transport import drain, swarm
 from tests.unit.versions.transfer.test_upload_policy import give
 
 
 def test_16_all_new_keys_together_have_a_quarter_of_each_batch(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ledger, "NEW_GROUPS", 10**6)  # as if each group came from another key
+    monkeypatch.setattr(store, "NEW_GROUPS", 10**6)  # as if each group came from another key
 
     async def attack() -> None:
         async with Siege(memory_path, num_nodes=6) as siege:
@@ -53,7 +53,7 @@ def test_17_a_quarantined_peer_that_returns_with_a_new_key_is_new(memory_path: P
         async with Siege(memory_path, num_nodes=3) as siege:
             peers = siege.life(0).parts.peers
             liar = siege.places[2].peer
-            for number in range(ledger.NEW_GROUPS):
+            for number in range(store.NEW_GROUPS):
                 peers.judged(liar, Verdict(bytes([number]) * 32, True, ""))
             assert not peers.is_new(liar)
             peers.judged(liar, refusal(bytes(32), "unlikely_draws"))

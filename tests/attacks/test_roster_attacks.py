@@ -9,11 +9,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl import codec
-from p2prl.leadership.lease_topics import packed
+from p2prl.core.roster import mark_of
+from p2prl.leadership.state import packed
 from p2prl.records import Lease, Version
-from p2prl.roster import mark_of
-from p2prl.versions.head_candidates import REPEAT_S
+from p2prl.runtime import codec
+from p2prl.versions.sync.candidates import REPEAT_S
 from tests.attacks.siege import GROUPS_PER_STEP, TIME_S, Siege, besieged, trains_on
 
 

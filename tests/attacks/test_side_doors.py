@@ -8,14 +8,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl import codec
 from p2prl.errors import PeerError
-from p2prl.learner.lot_messages import GRADIENT, OPTIMISER, PartRequest
-from p2prl.learner.part_exchange import folder_for
-from p2prl.peers import card_exchange, ledger
+from p2prl.learner.committee.exchange import folder_for
+from p2prl.peers import card_exchange, store
 from p2prl.peers.cards import MAX_CARDS, Cards, read_card
 from p2prl.records import Group, Segment, Version
-from p2prl.versions import make_manifest
+from p2prl.runtime import codec
+from p2prl.trainer.parallel.messages import GRADIENT, OPTIMISER, PartRequest
+from p2prl.versions.chain import manifest
 from tests import factories
 from tests.attacks.siege import GROUPS_PER_STEP, TIME_S, Siege, besieged
 from tests.sim.life import identity_of
@@ -62,12 +62,12 @@ async def test_42_keys_that_a_thief_named_as_makers_are_new_again_after_one_rost
     leader, member, friend = siege.leader(), siege.life(2), identity_of(77, 0).peer_id
     assert leader is not None
     await siege.until(lambda: not leader.parts.peers.is_new(member.here.me), 120)
-    number, good, tag = siege.lives.index(leader), leader.parts.versions.head_id, make_manifest.tag_of(friend)
+    number, good, tag = siege.lives.index(leader), leader.parts.versions.head_id, manifest.tag_of(friend)
     thief = siege.life(1 - number)
     await siege.until(lambda: siege.are_on(good) == 3, 30)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(make_manifest, "tag_of", lambda maker: tag)
-        evil = [siege.publish_alone(thief) for _ in range(3 * ledger.NEW_GROUPS // GROUPS_PER_STEP)]
+        patch.setattr(manifest, "tag_of", lambda maker: tag)
+        evil = [siege.publish_alone(thief) for _ in range(3 * store.NEW_GROUPS // GROUPS_PER_STEP)]
     await siege.claim(thief, 2)
     await siege.until(lambda: not leader.parts.peers.is_new(friend), 30)
     siege.sign(number, revoke=[thief.here.me], go_on_from=good)

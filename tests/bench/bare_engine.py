@@ -19,9 +19,10 @@ import msgspec
 
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.records import Sampling, Tokens
-from p2prl.rollout import messages, vllm_process
+from p2prl.rollout import messages
 from p2prl.rollout.engine_process import NICENESS, Server, make_engine, prepare_plan
-from p2prl.rollout.vllm_engine import answer_seed
+from p2prl.rollout.vllm import process
+from p2prl.rollout.vllm.engine import answer_seed
 
 
 class Round(msgspec.Struct, frozen=True, tag=True):
@@ -55,7 +56,7 @@ class BareServer(Server):
         return RoundDone(request.id, num_tokens, time.monotonic() - started)
 
 
-class BareVllmServer(vllm_process.Server):
+class BareVllmServer(process.Server):
     async def reply(self, request: Any) -> Any:
         if not isinstance(request, Round):
             return await super().reply(request)
@@ -90,7 +91,7 @@ def main(fd: int) -> int:
         plan, files = found
         pipe.send(messages.Planned(plan))
         if plan.engine == "vllm":
-            return vllm_process.run(pipe.detach(), setup, plan, files, BareVllmServer, Request)
+            return process.run(pipe.detach(), setup, plan, files, BareVllmServer, Request)
         engine = make_engine(setup, plan)
         pipe.send(messages.Ready(engine.name))
         BareServer(engine, pipe, plan).serve()

@@ -18,7 +18,6 @@ from typing import TypeVar
 
 import torch
 
-from p2prl import codec
 from p2prl.environments.judge import Judge
 from p2prl.environments.messages import judge_group
 from p2prl.environments.protocol import HELD_OUT_FROM
@@ -26,10 +25,11 @@ from p2prl.environments.spec import open_environment, spec_of
 from p2prl.groups import admission
 from p2prl.groups.audits import BATCHES, ONE_IN
 from p2prl.groups.lottery import prompt_index
-from p2prl.learner.draw_check import check_draws
-from p2prl.learner.policy import Policy
 from p2prl.recipe import Recipe, data_folders, find
 from p2prl.records import Group, Version
+from p2prl.runtime import codec
+from p2prl.trainer.audits import check_draws
+from p2prl.trainer.model.policy import Policy
 from p2prl.versions.scores import OPINION_EVERY
 from tests import factories
 from tests.bench.draw_rates import step_of

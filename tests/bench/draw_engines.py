@@ -30,15 +30,15 @@ from p2prl.config import NodeConfig, RolloutSection
 from p2prl.groups.audits import LOG_LIMIT, log_bet
 from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.groups.lottery import Numbers
-from p2prl.learner import draw_check
-from p2prl.learner.policy import Policy
 from p2prl.models.load import prepare
-from p2prl.paths import Home
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group, Sampling, Version
 from p2prl.rollout import engine_client
 from p2prl.rollout.engine_client import EngineClient, engine_child
 from p2prl.rollout.messages import Generated
+from p2prl.runtime.paths import Home
+from p2prl.trainer import audits
+from p2prl.trainer.model.policy import Policy
 from tests.bench.draw_rates import OTHER, phrase, step_of, typed
 from tests.bench.sampler import Sampler
 
@@ -102,7 +102,7 @@ class Scorer:
 
     def __init__(self, recipe: Recipe) -> None:
         self.recipe, self.policy = recipe, Policy.load(recipe, Home.locate().models)
-        self._score, self._known = draw_check._score, dict[bytes, torch.Tensor]()
+        self._score, self._known = audits._score, dict[bytes, torch.Tensor]()
 
     def _remembered(
         self, policy: Policy, rows: Any, picked: torch.Tensor, row: torch.Tensor, offset: torch.Tensor
@@ -115,8 +115,8 @@ class Scorer:
         return torch.cat([self._known[key] for key in keys], 1)
 
     def _bets(self, groups: Sequence[Group], swarm: bytes) -> list[float]:
-        with mock.patch.object(draw_check, "_score", self._remembered):
-            found = draw_check.check_draws(self.policy, step_of(groups, self.policy.version), self.recipe, swarm)
+        with mock.patch.object(audits, "_score", self._remembered):
+            found = audits.check_draws(self.policy, step_of(groups, self.policy.version), self.recipe, swarm)
         return [round(log_bet(evidence), 2) for evidence in found]
 
     def score(self, groups: Sequence[Group], compute: str) -> dict[str, list[float]]:

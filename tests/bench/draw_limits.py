@@ -10,12 +10,12 @@ import sys
 
 import torch
 
-from p2prl.learner.draw_check import EPS, LIMITS, RARE
 from p2prl.models.load import load_module, prepare
-from p2prl.paths import Home
 from p2prl.recipe import find
 from p2prl.records import Version
 from p2prl.rollout.module_weights import ModuleWeights
+from p2prl.runtime.paths import Home
+from p2prl.trainer.audits import EPS, LIMITS, RARE
 from tests.bench.sampler import Sampler
 
 SEED = 5  # of the maker: the error rates are measured with others

@@ -23,12 +23,12 @@ import msgspec
 from p2prl.groups.audits import LOG_LIMIT, log_bet
 from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.groups.lottery import NUMBER_BYTES, Numbers
-from p2prl.learner.draw_check import check_draws
-from p2prl.learner.old_weights import OldWeights
-from p2prl.learner.policy import Policy
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group, Version
 from p2prl.step_records import DeltaBase, StepInput
+from p2prl.trainer.audits import check_draws
+from p2prl.trainer.logprobs import OldWeights
+from p2prl.trainer.model.policy import Policy
 from tests.bench.sampler import Sampler
 from tests.bench.staleness_run import TERM, Learner
 

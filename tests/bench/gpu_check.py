@@ -23,9 +23,9 @@ from typing import IO, Any, NamedTuple
 import torch
 import transformers
 
-from p2prl.accelerator import gpus
-from p2prl.cli.doctor_gpu import check_gpu
+from p2prl.cli.node.doctor import check_gpu
 from p2prl.engines import GIB, TRANSFORMERS, VLLM, installed
+from p2prl.runtime.accelerator import gpus
 from tests.bench.gpu_turn import CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, Case, Turn
 
 BREAK_GPU = """

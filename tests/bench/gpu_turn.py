@@ -17,25 +17,23 @@ from typing import IO, Any, NamedTuple
 import torch
 
 from p2prl import engines
-from p2prl.accelerator import gpus
-from p2prl.children import Child
 from p2prl.config import NodeConfig
-from p2prl.learner import messages as learning
-from p2prl.learner.pass_size import PassSize
-from p2prl.memory_plan import learner_parts
 from p2prl.models.load import ROUNDED, ModelFiles, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.shape import find_shape
-from p2prl.node.machine_plan import GPU_OVERHEAD, plan_node
+from p2prl.planning.engine import SHARE, Plan
+from p2prl.planning.machine import GPU_OVERHEAD, plan_node
+from p2prl.planning.trainer import PassSize, learner_parts
 from p2prl.recipe import Recipe, find
-from p2prl.recipe_sections import ModelSection, SamplingSection
+from p2prl.recipe.sections import ModelSection, SamplingSection
 from p2prl.records import Group, Trajectory, Version
 from p2prl.rollout import messages
-from p2prl.rollout.engine_client import child_environ, engine_child
-from p2prl.rollout.gpu_engines import GpuEngines
-from p2prl.rollout.plan import SHARE, Plan
+from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_child
+from p2prl.runtime.accelerator import gpus
+from p2prl.runtime.children import Child
 from p2prl.step_records import DeltaBase, StepInput, StepReport
-from p2prl.versions.chain import DELTA
+from p2prl.trainer import protocol as learning
+from p2prl.versions.chain.routes import DELTA
 from p2prl.versions.deltas import delta
 from p2prl.versions.transfer.partial import content_path
 
@@ -76,7 +74,7 @@ class Turn:
         self._engine = GpuEngines(children) if children else engine_child(self._threads, log)
         self._engine.on_notice, self._engine_plan = self._hear, Plan()
         environ = child_environ(self._threads) | learning.ENVIRON
-        self._learner = Child("p2prl.learner.learner_process", (), learning.Reply, environ=environ, stderr=log)
+        self._learner = Child("p2prl.trainer.process", (), learning.Reply, environ=environ, stderr=log)
         self._found: dict[str, Any] = {}
 
     async def run(self) -> dict[str, Any]:

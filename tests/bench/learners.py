@@ -17,10 +17,9 @@ import async_solipsism
 import click
 import msgspec
 
-from p2prl.learner.committee import SILENT_S
-from p2prl.learner.lots import Lots
-from p2prl.learner.seats import CHECKED_SHARE
-from p2prl.versions.bounds import DELTA_SHARE
+from p2prl.learner.committee.leader import CHECKED_SHARE, SILENT_S
+from p2prl.learner.committee.scheduler import Lots
+from p2prl.planning.resources import DELTA_SHARE
 from tests.sim import swarm
 from tests.sim.scenarios import Learning, Pace, Scenario
 

@@ -19,7 +19,7 @@ from tests.bench.report import Report, add_line, benchmark, read_lines
 from tests.bench.staleness import TASKS
 
 if TYPE_CHECKING:
-    from p2prl.learner.collate import Rows
+    from p2prl.trainer.collate import Rows
 
 AGES, LENGTHS = (0, 4, 16), (16, 64, 256, 1024)
 PROMPT = "Write a long story about a teacher who explains arithmetic to a class, with many worked examples."
@@ -71,9 +71,9 @@ def measures(log_ratios: list[list[float]], length: int) -> dict[str, float]:
 
 
 def _measure(recipe: Recipe, cache: Path, num_answers: int, weights: Path) -> Iterator[Scored]:
-    from p2prl.learner.logprobs import all_logprobs
-    from p2prl.learner.policy import Policy
     from p2prl.step_records import StepInput
+    from p2prl.trainer.logprobs import all_logprobs
+    from p2prl.trainer.model.policy import Policy
     from tests.bench.sampler import Sampler
     from tests.bench.staleness_run import Learner
 
@@ -93,12 +93,12 @@ def _measure(recipe: Recipe, cache: Path, num_answers: int, weights: Path) -> It
 def _write(recipe: Recipe, cache: Path, num_answers: int) -> "Rows":
     import torch
 
-    from p2prl.learner.collate import collate
     from p2prl.models.load import load_module, load_tokenizer
     from p2prl.records import Sampling, Trajectory
     from p2prl.rollout.module_weights import ModuleWeights
     from p2prl.rollout.transformers_engine import TransformersEngine
     from p2prl.step_records import StepInput
+    from p2prl.trainer.collate import collate
     from tests import factories
 
     source, sampling = recipe.model.source, Sampling(1.0, 1.0, 0, LENGTHS[-1])

@@ -18,21 +18,21 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl import codec
+from p2prl.core.roster import write_roster
 from p2prl.groups import admission
-from p2prl.groups.digests import MAX_OFFERS, MAX_PREFIXES
-from p2prl.groups.ledger import KNOWN_S
+from p2prl.groups.exchange import MAX_OFFERS, MAX_PREFIXES
+from p2prl.groups.store import KNOWN_S
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.control import ROWS_AT_ONCE
 from p2prl.node.parts import Parts
-from p2prl.node.snapshot import peer_rows
-from p2prl.peers.ledger import NEW_GROUPS
+from p2prl.node.status import peer_rows
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.record_exchange import RecordExchange
+from p2prl.peers.store import NEW_GROUPS
 from p2prl.recipe import Recipe, find
 from p2prl.records import Announcement, Group, GroupHeader, Trajectory, Verdict
-from p2prl.roster import write_roster
-from p2prl.versions.follow import upstream
+from p2prl.runtime import codec
+from p2prl.versions.sync.follower import upstream
 from tests import factories
 from tests.bench.report import median
 from tests.parts import database_of, make_parts, status_of

@@ -15,10 +15,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from p2prl import codec
-from p2prl.identity import Identity
-from p2prl.peers.libp2p.transport import Libp2pTransport
+from p2prl.network.libp2p.transport import Libp2pTransport
 from p2prl.records import Announcement, GroupHeader, Version
+from p2prl.runtime import codec
+from p2prl.runtime.identity import Identity
 from tests.bench import bare_hivemind
 from tests.bench.measuring import run, say
 

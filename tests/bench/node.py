@@ -11,8 +11,8 @@ from typing import Any
 
 from p2prl.cli.client import Daemon
 from p2prl.errors import P2prlError
-from p2prl.paths import Home
-from p2prl.status import LagStatus, Status
+from p2prl.runtime.paths import Home
+from p2prl.telemetry.status import LagStatus, Status
 from tests.bench import commands, rollout
 from tests.bench.processes import Cost, Processes, cost
 from tests.bench.report import Figure, Report, Say, benchmark, median, quantile

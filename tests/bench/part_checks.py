@@ -23,17 +23,17 @@ from dataclasses import replace
 import msgspec
 import torch
 
-from p2prl.learner.collate import collate
-from p2prl.learner.gradient_parts import Part, by_group, with_log_ratios
-from p2prl.learner.part_check import as_rounded, difference, looks_old, probe, weights_sample
-from p2prl.learner.policy import Policy
-from p2prl.learner.sparse_gradient import thin
-from p2prl.learner.step import apply_part, compute_part
 from p2prl.objectives.ess import EssState
-from p2prl.paths import Home
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group
+from p2prl.runtime.paths import Home
 from p2prl.step_records import Ratios, StepInput
+from p2prl.trainer.collate import collate
+from p2prl.trainer.metrics import Part, by_group, with_log_ratios
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.parallel.compression import thin
+from p2prl.trainer.parallel.partials import as_rounded, difference, looks_old, probe, weights_sample
+from p2prl.trainer.step import apply_part, compute_part
 from tests.bench.draw_engines import engine_of
 from tests.bench.thinning_run import gradient
 

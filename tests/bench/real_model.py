@@ -19,11 +19,11 @@ import psutil
 import tomlkit
 
 from p2prl.cli.client import Daemon
-from p2prl.cli.demo_nodes import DemoNodes
+from p2prl.cli.demo.nodes import DemoNodes
 from p2prl.errors import P2prlError
 from p2prl.recipe import Recipe, find
 from p2prl.records import Version
-from p2prl.status import StepRow
+from p2prl.telemetry.status import StepRow
 from tests.bench.report import Report, add_line, benchmark, read_lines
 from tests.bench.staleness import TASKS
 

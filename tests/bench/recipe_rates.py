@@ -11,8 +11,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from p2prl.paths import Home
 from p2prl.recipe import find
+from p2prl.runtime.paths import Home
 from tests.bench import thinning_run
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
-from p2prl.paths import Home
+from p2prl.runtime.paths import Home
 
 SCHEMA = 1
 T = TypeVar("T")

@@ -9,11 +9,11 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from p2prl.learner.head import Tokens
-from p2prl.learner.policy import Policy
 from p2prl.objectives.ess import EssState
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Sampling
+from p2prl.trainer.model.lm_head import Tokens
+from p2prl.trainer.model.policy import Policy
 from tests.bench.rollout import Agreement
 
 COMPUTES = ("float32", "bfloat16")

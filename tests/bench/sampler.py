@@ -18,15 +18,15 @@ from p2prl.environments.messages import Judgement, judge_item
 from p2prl.environments.protocol import HELD_OUT_FROM, Environment
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.groups.lottery import Numbers
-from p2prl.identity import Identity
 from p2prl.models.load import load_module, load_tokenizer, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.stop_strings import StopStrings
 from p2prl.recipe import Recipe, data_folders
 from p2prl.records import Group, Version
-from p2prl.rollout.make_groups import Origin, make_group, next_batch
 from p2prl.rollout.module_weights import ModuleWeights
+from p2prl.rollout.sampler import Origin, make_group, next_batch
 from p2prl.rollout.transformers_engine import TransformersEngine
+from p2prl.runtime.identity import Identity
 from tests.bench.staleness import TASKS
 
 ANSWERS_PER_PROMPT = 4  # in an evaluation: many prompts tell more than many answers

@@ -209,7 +209,7 @@ def p2pd_bytes(moved: Mapping[str, int], num_calls: Mapping[str, int], num_gossi
     control = {kind: num_bytes for kind, num_bytes in moved.items() if kind not in PAYLOADS}
     control["headers"] = round(HEADER_SHARE * moved.get("group", 0))
     messages = sum((GOSSIP_COPIES if kind in GOSSIPED else 1) * num_bytes for kind, num_bytes in control.items())
-    from p2prl.peers.libp2p.pubsub import SHORT  # imports hivemind, which the other benchmarks do without
+    from p2prl.network.libp2p.pubsub import SHORT  # imports hivemind, which the other benchmarks do without
 
     gossip = sum((GOSSIP_BYTES + LONG_TOPIC_BYTES * (kind not in SHORT)) * n for kind, n in num_gossiped.items())
     return messages + gossip + CALL_BYTES * sum(count for kind, count in num_calls.items() if kind not in PAYLOADS)

@@ -26,7 +26,7 @@ from pydantic import ValidationError
 from p2prl import __version__
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe, explain, find
-from p2prl.recipe_sections import LearnerSection, ObjectiveSection
+from p2prl.recipe.sections import LearnerSection, ObjectiveSection
 
 BASE_RECIPE = "addition"
 TASKS = Path(__file__).parent / "tasks"  # recipes of other tasks, and their data

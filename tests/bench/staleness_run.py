@@ -23,21 +23,20 @@ from pathlib import Path
 import torch
 from blake3 import blake3
 
-from p2prl import codec
 from p2prl.environments.messages import Judgement
 from p2prl.groups import admission, replay
-from p2prl.groups.ledger import reward_mean
 from p2prl.groups.lottery import prompt_index
-from p2prl.learner.collate import collate
-from p2prl.learner.gradient_parts import Part, merge
-from p2prl.learner.head import Tokens
-from p2prl.learner.policy import Policy
-from p2prl.learner.step import Step, apply_part, compute_part
+from p2prl.groups.store import reward_mean
 from p2prl.recipe import Recipe
 from p2prl.records import Group, Version
+from p2prl.runtime import codec
 from p2prl.step_records import StepInput
-from p2prl.versions.order import BASE_ID
-from p2prl.versions.version_tree import VersionTree
+from p2prl.trainer.collate import collate
+from p2prl.trainer.metrics import Part, merge
+from p2prl.trainer.model.lm_head import Tokens
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.step import Step, apply_part, compute_part
+from p2prl.versions.chain.tree import BASE_ID, VersionTree
 from tests import factories
 from tests.bench import delay_distributions
 from tests.bench.sampler import Sampler

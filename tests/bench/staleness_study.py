@@ -206,7 +206,7 @@ def _start_worker() -> None:
 
 
 def _check_objectives(specs: Sequence[RunSpec]) -> None:
-    from p2prl.learner.objective_options import check_objective
+    from p2prl.trainer.objective_options import check_objective
 
     for spec in {spec.objective: spec for spec in specs}.values():
         check_objective(recipe_of(spec))

@@ -3,7 +3,7 @@
 A step is collate, gradient and optimiser of one batch, without writing the version. Its variants:
 
     plain         a policy-gradient step (`reinforce`) that runs each answer with its prompt, as trainers do: the reference
-    plain_shared  the same with one pass over each distinct prompt (`learner/shared_prompt.py`)
+    plain_shared  the same with one pass over each distinct prompt (`trainer/collate.py`)
     vcpo          a full VCPO step with exact score norms
     naive         VCPO as its authors compute it: one forward and one backward pass an answer
     a3po          A-3PO, sharing prompts as a node does

@@ -21,17 +21,16 @@ from typing import Any
 import torch
 from torch.nn.utils import get_total_norm
 
-from p2prl.learner.collate import Rows, collate
-from p2prl.learner.gradient_parts import Part, merge
-from p2prl.learner.logprobs import token_logprobs
-from p2prl.learner.policy import Policy
-from p2prl.learner.step import apply_part, compute_part
-from p2prl.learner.step_metrics import summary, with_ess
 from p2prl.objectives.registry import find_objective
 from p2prl.recipe import Recipe, find
-from p2prl.recipe_sections import ObjectiveSection
+from p2prl.recipe.sections import ObjectiveSection
 from p2prl.records import Completion, Segment, Trajectory
 from p2prl.step_records import StepInput
+from p2prl.trainer.collate import Rows, collate
+from p2prl.trainer.logprobs import token_logprobs
+from p2prl.trainer.metrics import Part, merge, summary, with_ess
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.step import apply_part, compute_part
 from tests import factories
 from tests.bench.measuring import read_plan, run, say
 from tests.bench.step import VARIANTS, Measured, Plan

@@ -13,20 +13,21 @@ from pathlib import Path
 import msgspec
 import torch
 
-from p2prl import codec
-from p2prl.learner import checkpoint, messages, part_file
-from p2prl.learner.collate import collate
-from p2prl.learner.committee import lot_of
-from p2prl.learner.gradient_parts import Part
-from p2prl.learner.learner import Learner
-from p2prl.learner.part_check import weights_sample
-from p2prl.learner.policy import Policy
-from p2prl.learner.step import apply_part, compute_part
-from p2prl.learner.version_files import Folders
+from p2prl.learner.committee.leader import lot_of
 from p2prl.models.load import prepare
 from p2prl.recipe import Recipe
 from p2prl.records import Version
+from p2prl.runtime import codec
 from p2prl.step_records import PartFile, StepInput
+from p2prl.trainer import checkpoint, protocol
+from p2prl.trainer.collate import collate
+from p2prl.trainer.metrics import Part
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.parallel import partials
+from p2prl.trainer.parallel.partials import weights_sample
+from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.trainer import Learner
+from p2prl.trainer.version_files import Folders
 from tests.bench.sampler import Sampler
 
 NUM_LOTS = 4
@@ -55,7 +56,7 @@ def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int
         else:
             step = _with_parts(policy, step, recipe, folder)
             steps.append(step)
-            part = part_file.merge_files(policy, step, recipe.learner)
+            part = partials.merge_files(policy, step, recipe.learner)
             part_bytes = max(part_bytes, *(Path(each.path).stat().st_size for each in step.parts))
         if arm.endswith("same rate"):
             part = replace(part, share=1.0)
@@ -78,7 +79,7 @@ def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int
 def _next_leader(dead: Policy, steps: list[StepInput], recipe: Recipe, models: Path, weights: Path) -> Policy:
     """Return the standby's policy. It has the published version, a checkpoint, and in a committee the steps since."""
     policy, folder = Policy.load(recipe, models), weights.parent
-    follow = messages.Follow(0, str(weights), dead.version, tuple(steps), steps[0].parent if steps else None)
+    follow = protocol.Follow(0, str(weights), dead.version, tuple(steps), steps[0].parent if steps else None)
     Learner(recipe, policy, Folders(folder, folder), folder / "checkpoints").handle(follow)
     return policy
 
@@ -91,7 +92,7 @@ def _with_parts(policy: Policy, step: StepInput, recipe: Recipe, folder: Path) -
     size, files = len(step.groups) // NUM_LOTS, []
     for first in range(0, len(step.groups), size):
         lot = lot_of(step, step.group_ids[first : first + size])
-        part_file.write(
+        partials.write(
             path := folder / f"{step.parent.step % KILL_EVERY}-{first}",
             gradient(policy, lot, recipe),
             lot,

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl import codec
 from p2prl.errors import PeerError
-from p2prl.peers.addresses import peer_of
+from p2prl.network.addresses import peer_of
 from p2prl.records import PIECE_BYTES, Content
+from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import HAVE, HaveRequest
 from p2prl.versions.transfer.transfer import Surroundings, fetch
 from tests.bench import bare_hivemind

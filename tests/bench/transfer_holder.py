@@ -15,13 +15,13 @@ from typing import Any
 
 import msgspec
 
-from p2prl.clock import SystemClock
-from p2prl.identity import Identity
-from p2prl.peers.libp2p.transport import Libp2pTransport
-from p2prl.peers.metered_transport import MeteredTransport
+from p2prl.network.libp2p.transport import Libp2pTransport
+from p2prl.network.metered_transport import MeteredTransport
 from p2prl.records import Content
-from p2prl.versions.chain import ANCHOR
-from p2prl.versions.contents import content_of
+from p2prl.runtime.clock import SystemClock
+from p2prl.runtime.identity import Identity
+from p2prl.versions.chain.contents import content_of
+from p2prl.versions.chain.routes import ANCHOR
 from p2prl.versions.transfer.serve import PieceServer
 from tests.bench import bare_hivemind
 from tests.bench.measuring import read_plan, run, serve_until_end

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from p2prl.peers.addresses import tcp_endpoint
+from p2prl.network.addresses import tcp_endpoint
 from tests.bench.processes import Processes
 from tests.bench.report import Figure, Say, median, quantile
 

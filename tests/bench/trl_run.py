@@ -20,11 +20,11 @@ import torch
 from transformers import AutoTokenizer, PrinterCallback, TrainerCallback
 
 from p2prl.environments.spec import open_environment, spec_of
-from p2prl.learner.policy import Policy
 from p2prl.models.char_tokenizer import write_char_tokenizer
 from p2prl.models.load import load_module, prepare
 from p2prl.models.tensors import write_state
 from p2prl.recipe import Recipe, data_folders, find
+from p2prl.trainer.model.policy import Policy
 from tests.bench import real_model
 from tests.bench.report import Report, benchmark
 from tests.bench.sampler import Sampler

@@ -2,13 +2,13 @@
 
 from collections.abc import Sequence
 
-from p2prl import codec
 from p2prl.cli.main import main
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.messages import Judgement
 from p2prl.groups import admission
-from p2prl.recipe_sections import SamplingSection
+from p2prl.recipe.sections import SamplingSection
 from p2prl.records import Group
+from p2prl.runtime import codec
 
 
 async def believe(client: EnvironmentClient, groups: Sequence[Group]) -> tuple[Judgement, ...]:

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import torch
 
-from p2prl.learner.collate import collate
-from p2prl.learner.gradient_parts import merge
-from p2prl.learner.policy import Policy
-from p2prl.learner.step import apply_part, compute_part
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group, Version
 from p2prl.step_records import StepInput
+from p2prl.trainer.collate import collate
+from p2prl.trainer.metrics import merge
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.step import apply_part, compute_part
 from tests.bench import deltas
 from tests.bench.measuring import read_plan, run, say
 from tests.bench.sampler import Sampler

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import numpy as np
 
-from p2prl.identity import Identity
-from p2prl.peers.libp2p.transport import Libp2pTransport
+from p2prl.network.libp2p.transport import Libp2pTransport
+from p2prl.runtime.identity import Identity
 from tests.bench.idle_nodes import moved_by
 
 NUM_NODES, NUM_CALLS, NUM_MESSAGES = 16, 200, 20

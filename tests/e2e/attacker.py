@@ -10,16 +10,15 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl import codec
 from p2prl.errors import PeerError
-from p2prl.groups.digests import DigestReply, DigestRequest
-from p2prl.groups.exchange import GroupsRequest
-from p2prl.identity import Identity
-from p2prl.peers.libp2p import pubsub
-from p2prl.peers.libp2p.session import peer_bytes
-from p2prl.peers.libp2p.transport import Libp2pTransport
+from p2prl.groups.exchange import DigestReply, DigestRequest, GroupsRequest
+from p2prl.network.libp2p import pubsub
+from p2prl.network.libp2p.session import peer_bytes
+from p2prl.network.libp2p.transport import Libp2pTransport
 from p2prl.recipe import find
 from p2prl.records import Version
+from p2prl.runtime import codec
+from p2prl.runtime.identity import Identity
 
 SWARM = find("addition")[0].swarm_id
 OTHER_SWARM = bytes(32)

@@ -17,8 +17,8 @@ import pytest
 
 from p2prl.cli.client import Daemon
 from p2prl.errors import P2prlError
-from p2prl.paths import Home
-from p2prl.warm_start import WarmStart
+from p2prl.runtime.fork_server import WarmStart
+from p2prl.runtime.paths import Home
 from tests.bench.processes import is_gone
 
 DEADLINE_S = 150.0  # a busy machine needs a minute for the first version

@@ -9,9 +9,9 @@ import asyncio
 import sys
 from pathlib import Path
 
-from p2prl.identity import Identity
-from p2prl.peers.libp2p.transport import Libp2pTransport
+from p2prl.network.libp2p.transport import Libp2pTransport
 from p2prl.peers.reach import describe_reach, serve_reach
+from p2prl.runtime.identity import Identity
 
 
 async def main(file: Path, *addresses: str) -> None:

@@ -19,9 +19,9 @@ from typing import Any
 import psutil
 import pytest
 
-from p2prl.cli.versions import read_versions
-from p2prl.paths import Home
+from p2prl.cli.model.versions import read_versions
 from p2prl.records import Manifest
+from p2prl.runtime.paths import Home
 
 SEED = 7
 NUM_NODES = 5

@@ -6,7 +6,7 @@ import psutil
 import pytest
 
 from p2prl import recipe
-from p2prl.cli.demo import with_committee
+from p2prl.cli.demo.command import with_committee
 from tests.e2e.test_chaos import address, agree, check_chains
 
 

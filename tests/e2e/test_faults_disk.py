@@ -6,8 +6,8 @@ import sys
 import psutil
 import pytest
 
-from p2prl.identity import Identity
-from p2prl.paths import Home
+from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import Home
 
 pytestmark = pytest.mark.timeout(600)  # ten waits, on two cores that have other work too
 MIB = 2**20

@@ -16,10 +16,8 @@ import msgspec
 import psutil
 import pytest
 
-from p2prl import codec
 from p2prl.environments.registry import load_environment
-from p2prl.groups.digests import DigestReply, Offer
-from p2prl.groups.exchange import DELIVER, GroupsRequest
+from p2prl.groups.exchange import DELIVER, DigestReply, GroupsRequest, Offer
 from p2prl.groups.lottery import prompt_index
 from p2prl.groups.verdicts import VerdictBatch
 from p2prl.models.char_tokenizer import END_ID, CharTokenizer
@@ -39,6 +37,7 @@ from p2prl.records import (
     Vote,
     VoteRequest,
 )
+from p2prl.runtime import codec
 from tests.e2e.attacker import BASE, SWARM, Attacker, variants
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from p2prl.cli.client import Daemon
-from p2prl.paths import Home
+from p2prl.runtime.paths import Home
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 # The whole daemon, but each log-prob that it claims is 4 below what it drew by.

@@ -13,7 +13,7 @@ import pytest
 
 from p2prl import __version__
 from p2prl.cli.client import Daemon
-from p2prl.paths import Home
+from p2prl.runtime.paths import Home
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
 WHEELS = {wheel.name.split("-")[1]: wheel for wheel in (Path(__file__).parents[1] / "releases").glob("*.whl")}

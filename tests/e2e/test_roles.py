@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2prl.cli.client import Daemon
-from p2prl.paths import Home
+from p2prl.runtime.paths import Home
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.slow]
 SMALL = (

@@ -11,17 +11,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl import codec
 from p2prl.cli.client import Daemon
+from p2prl.core.roster import mark_of
 from p2prl.errors import PeerError
-from p2prl.groups.digests import DigestReply
-from p2prl.paths import Home
+from p2prl.groups.exchange import DigestReply
 from p2prl.peers import card_exchange
 from p2prl.peers.cards import MAX_CARDS, Cards, read_card
 from p2prl.peers.invites import Invite, parse_invite
 from p2prl.recipe import find
 from p2prl.records import WIRE_SCHEMAS, Hello, Lease, Roster, RosterLearner, Version, Vote, VoteReply
-from p2prl.roster import mark_of
+from p2prl.runtime import codec
+from p2prl.runtime.paths import Home
 from tests import factories
 from tests.e2e.attacker import Attacker
 from tests.e2e.conftest import Running

@@ -17,7 +17,7 @@ def test_a_node_of_two_ranks_publishes_and_outlives_one(make_node) -> None:
 
     def second_rank() -> psutil.Process:
         """The first one is forked from the warm start, and has another command line."""
-        found = (each for each in node.descendants() if "p2prl.learner.learner_process" in each.cmdline())
+        found = (each for each in node.descendants() if "p2prl.trainer.process" in each.cmdline())
         return next(each for each in found if each.environ()["RANK"] == "1")
 
     try:

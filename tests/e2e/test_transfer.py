@@ -12,11 +12,11 @@ import msgspec
 import psutil
 import pytest
 
-from p2prl import codec
 from p2prl.errors import PeerError
-from p2prl.peers.addresses import peer_of
-from p2prl.peers.metered_transport import MeteredTransport
+from p2prl.network.addresses import peer_of
+from p2prl.network.metered_transport import MeteredTransport
 from p2prl.records import PIECE_BYTES
+from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import HAVE, HaveRequest
 from p2prl.versions.transfer.transfer import Options, Surroundings, fetch
 from tests.bench.processes import Processes

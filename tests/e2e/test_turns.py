@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from p2prl import codec, recipe
+from p2prl import recipe
 from p2prl.records import Group
+from p2prl.runtime import codec
 from tests.plugins import install
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]

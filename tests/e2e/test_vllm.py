@@ -9,7 +9,6 @@ import psutil
 import pytest
 import torch
 
-from p2prl.children import Child
 from p2prl.errors import P2prlError
 from p2prl.groups.lottery import Numbers
 from p2prl.models.inverse_draw import interval, uniform
@@ -22,6 +21,7 @@ from p2prl.records import Completion, Sampling, Tokens, Version
 from p2prl.rollout import messages
 from p2prl.rollout.engine import numbers_of_row
 from p2prl.rollout.transformers_engine import filtered_logprobs
+from p2prl.runtime.children import Child
 from tests import tiny_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("vllm"), pytest.mark.timeout(900)]

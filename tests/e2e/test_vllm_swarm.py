@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 import torch
 
-from p2prl import codec
 from p2prl.models.load import load_module, prepare
-from p2prl.paths import Home
 from p2prl.recipe import find, parse
 from p2prl.records import Group
+from p2prl.runtime import codec
+from p2prl.runtime.paths import Home
 from tests import tiny_model
 from tests.plugins import install
 

@@ -6,9 +6,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from p2prl import codec, records
+from p2prl import records
 from p2prl.errors import BadRecord, BadSignature, PeerError, UnknownKind, WrongSwarm
-from p2prl.peers.faults import ORDINARY
+from p2prl.network.faults import ORDINARY
+from p2prl.runtime import codec
 from tests import factories
 from tests.strategies import WIRE_RECORDS, wire
 
@@ -19,7 +20,7 @@ ANY_KIND = pytest.mark.parametrize("kind", WIRE_RECORDS, ids=lambda kind: kind._
 
 def test_every_wire_record_has_a_strategy() -> None:
     """Including records that a single room defines for itself."""
-    import p2prl.node.build  # noqa: F401  imports every room that defines records
+    import p2prl.node.node  # noqa: F401  imports every room that defines records
 
     def below(kind: type) -> set[type]:
         return {one for child in kind.__subclasses__() for one in (child, *below(child))}

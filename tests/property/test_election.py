@@ -10,9 +10,8 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2prl.leadership import ballot
-from p2prl.leadership.ballot import ElectionState, Facts, Role
-from p2prl.leadership.election import decide
+from p2prl.leadership import election
+from p2prl.leadership.election import ElectionState, Facts, Role, decide
 from p2prl.leadership.rank import electorate, rank
 from p2prl.records import Lease, Version
 
@@ -74,7 +73,7 @@ class Swarm:
                 for other in self.peers:
                     if other != p:
                         self.send(p, other, "alive")
-                self.step(p, ballot.Tick(self.facts(p)))
+                self.step(p, election.Tick(self.facts(p)))
                 continue
             source, message = event
             if (source in self.wall) == (p in self.wall):
@@ -94,30 +93,30 @@ class Swarm:
         for action in actions:
             self.trace.append((round(self.now, 6), p, type(action).__name__))
             match action:
-                case ballot.PersistVote(term):
+                case election.PersistVote(term):
                     assert term > persisted, "a term is voted in once"
                     self.disk[p] = persisted = term
-                case ballot.Grant(request):
+                case election.Grant(request):
                     assert persisted == request.term, "a vote was granted before it was on disk"
-                    answer = ballot.VoteGiven(request.term, p, p.encode())
+                    answer = election.VoteGiven(request.term, p, p.encode())
                     if request.candidate == p:
                         self.step(p, answer)
                     else:
                         self.send(p, source, answer)
-                case ballot.Refuse(request, reason):
-                    self.send(p, source, ballot.VoteGiven(request.term, p, None, reason))
-                case ballot.AskVotes(request, voters):
+                case election.Refuse(request, reason):
+                    self.send(p, source, election.VoteGiven(request.term, p, None, reason))
+                case election.AskVotes(request, voters):
                     for voter in voters:
-                        self.send(p, voter, ballot.VoteAsked(request))
-                case ballot.BecomeLeader(term, votes):
+                        self.send(p, voter, election.VoteAsked(request))
+                case election.BecomeLeader(term, votes):
                     assert race is not None or len(votes) == 1
                     named = race.request.electorate if race is not None else (p,)
                     self.winners.append((self.now, term, p, named, votes))
-                case ballot.Renew(term, sequence):
+                case election.Renew(term, sequence):
                     lease = Lease(term, p, sequence, BASE, bytes(32), 0, 0)
                     for other in self.peers:
                         if other != p:
-                            self.send(p, other, ballot.LeaseHeard(lease))
+                            self.send(p, other, election.LeaseHeard(lease))
 
     def leaders(self) -> list[str]:
         return [p for p in self.peers if p in self.states and self.states[p].role is Role.LEADER]

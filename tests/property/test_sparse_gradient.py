@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from p2prl.errors import BadRecord, LearnerError
-from p2prl.learner import sparse_gradient
-from p2prl.learner.part_size import HEADER_BYTES, max_part_bytes, num_sent
+from p2prl.trainer.parallel import compression
+from p2prl.trainer.protocol import HEADER_BYTES, max_part_bytes, num_sent
 
 shares, widths = st.sampled_from([0.001, 0.01, 0.3, 1.0]), st.integers(3, 8)
 
@@ -25,9 +25,9 @@ def gradients(draw: st.DrawFn) -> list[Tensor]:
 
 
 def sent(gradient: list[Tensor], share: float, bits: int) -> tuple[Tensor, bytes]:
-    data = sparse_gradient.encode(gradient, share, bits)
+    data = compression.encode(gradient, share, bits)
     found = [torch.zeros_like(value) for value in gradient]
-    sparse_gradient.add(memoryview(data), found, share, bits)
+    compression.add(memoryview(data), found, share, bits)
     return torch.cat(found), data
 
 
@@ -36,7 +36,7 @@ def sent(gradient: list[Tensor], share: float, bits: int) -> tuple[Tensor, bytes
 def test_the_largest_entries_arrive(gradient: list[Tensor], share: float, bits: int) -> None:
     found, data = sent(gradient, share, bits)
     whole = torch.cat(gradient)
-    sparse_gradient.thin(gradient, share, bits)
+    compression.thin(gradient, share, bits)
     assert torch.equal(torch.cat(gradient), found)
     num = num_sent(len(whole), share)
     largest, places = whole.abs().sort(descending=True, stable=True)
@@ -60,19 +60,19 @@ def test_a_part_is_small_beside_its_model() -> None:
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 def test_a_gradient_that_is_not_finite_is_not_sent(value: float) -> None:
     with pytest.raises(LearnerError):
-        sparse_gradient.encode([torch.tensor([1.0, value])], 1.0, 4)
+        compression.encode([torch.tensor([1.0, value])], 1.0, 4)
 
 
 @settings(deadline=None, max_examples=60)
 @given(gradients(), shares, widths, st.randoms(), st.binary(max_size=40))
 def test_no_bytes_do_harm(gradient: list[Tensor], share: float, bits: int, random, extra: bytes) -> None:
-    data = bytearray(sparse_gradient.encode(gradient, share, bits))
+    data = bytearray(compression.encode(gradient, share, bits))
     for _ in range(random.randint(0, 3)):
         if data:
             data[random.randrange(len(data))] = random.randrange(256)
     found = [torch.zeros_like(value) for value in gradient]
     try:
-        sparse_gradient.add(memoryview(bytes(data) + extra), found, share, bits)
+        compression.add(memoryview(bytes(data) + extra), found, share, bits)
     except BadRecord:
         pass
     assert bool(torch.cat(found).isfinite().all())

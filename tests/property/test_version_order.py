@@ -8,8 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2prl.records import Manifest, Roster, RosterLearner, Version
-from p2prl.versions.order import BASE_ID
-from p2prl.versions.version_tree import VersionTree
+from p2prl.versions.chain.tree import BASE_ID, VersionTree
 
 BASE = Version(0, 0, bytes(32))
 LEARNERS = [f"12D3KooW{letter * 44}" for letter in "abc"]

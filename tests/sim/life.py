@@ -12,19 +12,19 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from p2prl.clock import Clock
 from p2prl.config import NodeConfig, NodeSection, SwarmSection
-from p2prl.database import MEMORY, Database
+from p2prl.core.context import make_here
+from p2prl.core.ports import Ports
 from p2prl.errors import P2prlError
-from p2prl.events import Ring
-from p2prl.here import make_here
-from p2prl.identity import Identity
 from p2prl.node.loops import Loops
 from p2prl.node.parts import Parts, open_parts
-from p2prl.paths import Home
-from p2prl.ports import Ports
 from p2prl.recipe import Recipe
 from p2prl.records import Hello
+from p2prl.runtime.clock import Clock
+from p2prl.runtime.database import MEMORY, Database
+from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import Home
+from p2prl.telemetry.events import Ring
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_ports import EngineScript, Gpu, LearnerScript, ScriptedChild, ScriptedEnvironment

@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2prl.errors import PeerError, Truncated, Unreachable
-from p2prl.peers import wire
-from p2prl.peers.addresses import LAN
-from p2prl.peers.transport import (
+from p2prl.network import wire
+from p2prl.network.addresses import LAN
+from p2prl.network.transport import (
     MAX_TOPIC_BYTES,
     CallHandler,
     JoinReport,

@@ -18,25 +18,25 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 from blake3 import blake3
 
-from p2prl.children import ChildDied
-from p2prl.environments.addition import Addition
 from p2prl.environments.judge import Judge
 from p2prl.environments.messages import JudgeItem, Judgement, Ready, TurnItem, judge_group
 from p2prl.environments.protocol import Environment
+from p2prl.environments.sources.addition import Addition
 from p2prl.errors import P2prlError
 from p2prl.groups.lottery import numbers_of
-from p2prl.learner import checkpoint_files
-from p2prl.learner import messages as learning
-from p2prl.learner.lot_messages import PartHead, head_bytes, split_part
-from p2prl.learner.part_exchange import told_ratios
-from p2prl.learner.version_files import Folders, store_version
+from p2prl.learner.committee.exchange import told_ratios
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
 from p2prl.models.state import Payload, open_state, write_payloads
+from p2prl.planning.engine import Plan
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Hash, Prompt, Version
 from p2prl.rollout import messages as drawing
-from p2prl.rollout.plan import Plan
+from p2prl.runtime.children import ChildDied
 from p2prl.step_records import StepInput, StepReport
+from p2prl.trainer import protocol
+from p2prl.trainer import protocol as learning
+from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_part
+from p2prl.trainer.version_files import Folders, store_version
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stamped
 
@@ -224,7 +224,7 @@ class LearnerScript:
         if copied:
             self._held, self._num_steps = (
                 copied,
-                int(checkpoint_files.paths_of(self._checkpoints, copied)[0].read_text()),
+                int(protocol.paths_of(self._checkpoints, copied)[0].read_text()),
             )
         for step in steps if steps and steps[0].parent == self._held else ():
             _check_parts(step)
@@ -235,10 +235,10 @@ class LearnerScript:
         return int(newest.with_suffix(".safetensors").read_text()) if newest else 0
 
     def _save(self) -> None:
-        data, path = checkpoint_files.paths_of(self._checkpoints, self._held)
+        data, path = protocol.paths_of(self._checkpoints, self._held)
         data.parent.mkdir(parents=True, exist_ok=True)
         data.write_text(str(self._num_steps))
-        manifest = checkpoint_files.Manifest(1, self._held, data.name, checkpoint_files.hash_of(data), 0.0)
+        manifest = protocol.Manifest(1, self._held, data.name, protocol.hash_of(data), 0.0)
         path.write_bytes(msgspec.json.encode(manifest))
 
     def _evidence(self, group: Group) -> tuple[float, ...]:

@@ -14,18 +14,18 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from p2prl import codec
-from p2prl.clock import LoopClock
-from p2prl.identity import Identity
+from p2prl.core.roster import write_roster
 from p2prl.leadership.make_roster import make_roster
-from p2prl.peers.ledger import NEW_GROUPS
+from p2prl.peers.store import NEW_GROUPS
 from p2prl.recipe import UNSAID, Recipe
-from p2prl.recipe_sections import EnvironmentSection, EvalSection, LearnerSection, ModelSection, SamplingSection
-from p2prl.recipe_values import SCHEMA
+from p2prl.recipe.sections import EnvironmentSection, EvalSection, LearnerSection, ModelSection, SamplingSection
+from p2prl.recipe.values import SCHEMA
 from p2prl.records import Manifest
-from p2prl.roster import write_roster
-from p2prl.versions.small_manifests import short_id
-from p2prl.versions.step_row import groups_by_learner
+from p2prl.runtime import codec
+from p2prl.runtime.clock import LoopClock
+from p2prl.runtime.identity import Identity
+from p2prl.versions.chain.credit import groups_by_learner
+from p2prl.versions.chain.manifest import short_id
 from tests.sim import scenarios
 from tests.sim.life import Life, Place, World, added, identity_of
 from tests.sim.memory_transport import MemoryNetwork

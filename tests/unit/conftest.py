@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.database import Database
 from p2prl.node.parts import Parts
+from p2prl.runtime.database import Database
 from tests.parts import database_of, make_parts
 from tests.unit.version_nodes import Swarm
 

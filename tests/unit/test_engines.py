@@ -8,16 +8,15 @@ from pathlib import Path
 import pytest
 
 from p2prl import config, engines
-from p2prl.children import Child, ChildDied
 from p2prl.errors import ConfigError
 from p2prl.models.char_tokenizer import END_ID, PAD_ID, CharTokenizer
 from p2prl.models.shape import BUILTIN
-from p2prl.node.machine_plan import Hardware, make_plan
+from p2prl.planning.engine import Machine, Wish
+from p2prl.planning.machine import Hardware, make_plan
 from p2prl.recipe import find
 from p2prl.rollout import messages
-from p2prl.rollout.engine_client import MODULE
-from p2prl.rollout.gpu_engines import GpuEngines
-from p2prl.rollout.plan import Machine, Wish
+from p2prl.rollout.engine_client import MODULE, GpuEngines
+from p2prl.runtime.children import Child, ChildDied
 from tests import factories
 
 PROMPT = tuple(CharTokenizer().encode_prompt("12+34="))

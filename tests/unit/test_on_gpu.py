@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 import torch
 
-from p2prl.learner import messages
-from p2prl.learner.learner import Learner
-from p2prl.learner.policy import Policy
-from p2prl.learner.version_files import Folders
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.char_tokenizer import PAD_ID, CharTokenizer
 from p2prl.models.load import load_module
 from p2prl.recipe import find
-from p2prl.recipe_sections import LoraSection
+from p2prl.recipe.sections import LoraSection
 from p2prl.records import Trajectory, Version
 from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.rollout.transformers_engine import TransformersEngine
 from p2prl.step_records import DeltaBase, StepInput
+from p2prl.trainer import protocol
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.trainer import Learner
+from p2prl.trainer.version_files import Folders
 from p2prl.versions.deltas import delta
 from p2prl.versions.transfer.partial import content_path
 from tests import factories, pretended_gpu
@@ -95,8 +95,8 @@ def cycle(
         learner = Learner(recipe, policy, folders, folder / "checkpoints")
         bases = () if policy.adapters else (DeltaBase(policy.version, str(WEIGHTS)),)
         step = StepInput(groups, ids, ((0,),) * len(groups), policy.version, 1, 0.0, bases=bases)
-        reply = learner.handle(messages.Train(0, step))
-        assert isinstance(reply, messages.Trained)
+        reply = learner.handle(protocol.Train(0, step))
+        assert isinstance(reply, protocol.Trained)
         for content in reply.report.contents[: len(bases)]:  # made of changes that were found on the device
             delta.apply(
                 WEIGHTS,
@@ -117,7 +117,7 @@ def test_a_gpu_gives_what_the_cpu_gives(gpu: ProcessPoolExecutor, changes: dict[
     for name in ("loss", "grad_norm", "ess_ratio"):
         assert metrics[name] == pytest.approx(expected[name], rel=1e-3, abs=1e-6)
     large = {place.partition(":")[0] for place, num_bytes in copies.items() if num_bytes > SMALL_BYTES}
-    wanted = {"p2prl.models.tensors", *(["p2prl.learner.changes"] if "learner" not in changes else [])}
+    wanted = {"p2prl.models.tensors", *(["p2prl.trainer.version_files"] if "learner" not in changes else [])}
     assert large == wanted, f"more than the new version and its changes was copied: {copies}"
 
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl import codec
-from p2prl.leadership.second_opinion import Opinion
+from p2prl.evaluation.cross_check import Opinion
 from p2prl.records import Announcement, GroupHeader, Lease, PeerInfo, Roster, RosterLearner, Vote, VoteRequest
-from p2prl.versions.chain_check import ChainCheckpoint
-from p2prl.versions.credit import Receipt
+from p2prl.runtime import codec
+from p2prl.versions.chain.credit import Receipt
+from p2prl.versions.sync.attestation import ChainCheckpoint
 from tests import factories
 from tests.architecture.surface import wire_records
 from tests.factories import SWARM, identity, version

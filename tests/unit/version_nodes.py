@@ -8,21 +8,21 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from p2prl import codec
-from p2prl.clock import Clock, SystemClock
 from p2prl.config import NodeConfig
-from p2prl.database import Database
-from p2prl.here import Here
-from p2prl.learner.version_files import Folders, store_version
+from p2prl.core.context import Here
 from p2prl.models.state import state_hash
 from p2prl.node.parts import Parts
 from p2prl.recipe import find
 from p2prl.records import Content, Manifest, Version
+from p2prl.runtime import codec
+from p2prl.runtime.clock import Clock, SystemClock
+from p2prl.runtime.database import Database
 from p2prl.step_records import DeltaBase
-from p2prl.versions.follow import Follower
-from p2prl.versions.ledger import Known, Versions
+from p2prl.trainer.version_files import Folders, store_version
+from p2prl.versions.store import Known, Versions
+from p2prl.versions.sync.follower import Follower
+from p2prl.versions.sync.weights import WeightsFetcher
 from p2prl.versions.weight_files import path_of
-from p2prl.versions.weights_fetcher import WeightsFetcher
 from tests import factories
 from tests.parts import database_of, make_parts
 from tests.sim.memory_transport import Conditions, MemoryNetwork

@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from p2prl import codec
-from p2prl.clock import Clock
 from p2prl.errors import BadRecord, Unreachable
-from p2prl.peers.metered_transport import MeteredTransport
-from p2prl.peers.transport import MAX_ITEM_BYTES
+from p2prl.network.metered_transport import MeteredTransport
+from p2prl.network.transport import MAX_ITEM_BYTES
 from p2prl.records import PIECE_BYTES, Hash
+from p2prl.runtime import codec
+from p2prl.runtime.clock import Clock
 from p2prl.versions.transfer.messages import (
     HAVE,
     MAX_NAMED,

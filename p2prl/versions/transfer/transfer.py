@@ -17,13 +17,13 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl import codec
-from p2prl.clock import Clock, SystemClock
+from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, P2prlError, PeerError, Truncated, Unreachable
-from p2prl.peers.metered_transport import MeteredTransport, closing
+from p2prl.network.metered_transport import MeteredTransport, closing
 from p2prl.records import PIECE_BYTES, Content
-from p2prl.supervisor import end_tasks
-from p2prl.versions.contents import check_content
+from p2prl.runtime import codec
+from p2prl.runtime.clock import Clock, SystemClock
+from p2prl.versions.chain.contents import check_content
 from p2prl.versions.transfer.messages import (
     HAVE,
     PIECES,

@@ -13,7 +13,7 @@ export const bytes = (value) => {
   while (value >= 1000 && unit < units.length - 1) { value /= 1000; unit += 1; }
   return `${unit ? value.toFixed(1) : Math.round(value)} ${units[unit]}`;
 };
-/** A figure's value; `unit` is that of p2prl/figures.py. */
+/** A figure's value; `unit` is that of p2prl/telemetry/figures.py. */
 export const amount = (value, unit) => {
   if (value === null || value === undefined) return '-';
   if (unit === 'bytes/s') return `${bytes(value)}/s`;

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 import torch
 
-from p2prl import warm_start
-from p2prl.learner import learner_process
-from p2prl.learner import messages as learning
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.rollout import engine_process, messages
 from p2prl.rollout.module_weights import ModuleWeights
+from p2prl.runtime import fork_server
+from p2prl.trainer import process
+from p2prl.trainer import protocol as learning
 from tests.bench import gpu_check, gpu_turn
 from tests.bench.gpu_turn import CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, Case
 
@@ -48,7 +48,7 @@ class Thread:
         try:
             setup = pipe.receive()
             assert isinstance(setup, learning.Setup)
-            learner_process.serve(pipe, setup, None)
+            process.serve(pipe, setup, None)
         except PipeClosed:
             pipe.detach().close()
 
@@ -63,7 +63,7 @@ def in_threads(monkeypatch: pytest.MonkeyPatch) -> None:
         return Thread(command[3], os.dup(pass_fds[0]))
 
     monkeypatch.setattr(asyncio, "create_subprocess_exec", spawn)
-    monkeypatch.delenv(warm_start.SOCKET, raising=False)
+    monkeypatch.delenv(fork_server.SOCKET, raising=False)
     monkeypatch.setattr(os, "cpu_count", lambda: 1)
     monkeypatch.setattr(gpu_check, "installed", lambda: {"transformers"})
     monkeypatch.setattr(gpu_check, "gpus", dict)

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from click.testing import CliRunner, Result
 
-from p2prl import codec
 from p2prl.models.builtin import WEIGHTS
 from p2prl.records import Version
+from p2prl.runtime import codec
 from p2prl.step_records import StepInput, StepReport
 from tests.bench.cli import bench
 from tests.bench.sampler import Sampler

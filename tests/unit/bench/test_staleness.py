@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from p2prl.errors import ConfigError
-from p2prl.learner.objective_options import check_objective
 from p2prl.objectives.registry import BUILT_IN
 from p2prl.recipe import find
+from p2prl.trainer.objective_options import check_objective
 from tests.bench.staleness import RunSpec, Settings, plan, recipe_of
 from tests.bench.staleness_study import FULL
 

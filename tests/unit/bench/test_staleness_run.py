@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl.learner.policy import Policy
+from p2prl.trainer.model.policy import Policy
 from tests.bench import staleness_run
 from tests.bench.sampler import Sampler
 from tests.bench.staleness import TASKS, RunSpec, Settings, recipe_of

@@ -4,10 +4,10 @@ import msgspec
 import pytest
 import torch
 
-from p2prl.learner.collate import collate
-from p2prl.learner.policy import Policy
-from p2prl.learner.step import compute_part
 from p2prl.recipe import find
+from p2prl.trainer.collate import collate
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.step import compute_part
 from tests.bench import step_run
 from tests.bench.processes import PLAN
 from tests.bench.step import VARIANTS, Plan

@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from p2prl.environments.addition import Addition
+from p2prl.environments.sources.addition import Addition
 from p2prl.errors import LearnerError
 from p2prl.models.builtin import make_builtin
 from tests.bench.warm_start_steps import WarmStart, make_warm_start, sampled_reward

@@ -3,16 +3,16 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from p2prl import codec
-from p2prl.database import open_database
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.state import Payload, open_state, state_hash, write_payloads
-from p2prl.paths import Home
 from p2prl.recipe import find
 from p2prl.records import Manifest, Version
-from p2prl.versions.contents import content_of, name_of_file
+from p2prl.runtime import codec
+from p2prl.runtime.database import open_database
+from p2prl.runtime.paths import Home
+from p2prl.versions.chain.contents import content_of, name_of_file
+from p2prl.versions.chain.table import ManifestTable
 from p2prl.versions.deltas import delta
-from p2prl.versions.table import ManifestTable
 from p2prl.versions.transfer.partial import content_path
 from tests import factories
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from p2prl.cli.chat import _talk
+from p2prl.cli.model.chat import _talk
 from p2prl.models.char_tokenizer import CharTokenizer
 from p2prl.records import Completion, Segment, Tokens, Version
 from p2prl.rollout.messages import Generated

@@ -12,12 +12,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from p2prl.cli.main import COMMANDS, group
-from p2prl.cli.reading import print_json
+from p2prl.cli.options import print_json
 from p2prl.errors import SwarmUnreachable
-from p2prl.identity import Identity
-from p2prl.node import build
+from p2prl.node import node as build
 from p2prl.peers import recipe_exchange
-from p2prl.status import HealthItem, PeerRow
+from p2prl.runtime.identity import Identity
+from p2prl.telemetry.status import HealthItem, PeerRow
 from tests.unit.web.nodes import HOSTILE, PEER, Served, served_in_thread, status
 
 HEAVY = ("torch", "hivemind", "transformers", "pydantic", "numpy", "starlette", "uvicorn")
@@ -253,7 +253,7 @@ def test_usage_errors_and_interrupts_have_their_codes(home: Path, monkeypatch: p
     def interrupted(*args: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("p2prl.cli.status.daemon_of", interrupted)
+    monkeypatch.setattr("p2prl.cli.node.status.daemon_of", interrupted)
     assert p2prl(home, "status").exit_code == 130
 
 

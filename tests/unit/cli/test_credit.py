@@ -9,13 +9,13 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
-from p2prl import codec
 from p2prl.cli.main import group
-from p2prl.cli.versions import read_versions
-from p2prl.identity import Identity
-from p2prl.paths import Home
-from p2prl.versions.credit import Credit, credit_in, tag_of, write_receipt
-from p2prl.versions.journal import Journal, Row
+from p2prl.cli.model.versions import read_versions
+from p2prl.runtime import codec
+from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import Home
+from p2prl.versions.chain.credit import Credit, credit_in, tag_of, write_receipt
+from p2prl.versions.chain.table import Journal, Row
 from tests import factories
 from tests.unit.cli.homes import RECIPE, add_versions, make_home
 

@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from p2prl.cli.main import group
-from p2prl.paths import Home
 from p2prl.records import Segment, Trajectory
+from p2prl.runtime.paths import Home
 from p2prl.step_records import StepInput
 from tests import factories
 from tests.unit.cli.homes import add_versions, make_home

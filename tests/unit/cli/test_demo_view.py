@@ -4,9 +4,9 @@ import io
 
 from rich.console import Console
 
-from p2prl.cli.demo_nodes import SILENT
-from p2prl.cli.demo_view import Lines, Seen, table_of
-from p2prl.status import GivenStatus, NodeStatus, Status, SwarmStatus, TrainingStatus
+from p2prl.cli.demo.nodes import SILENT
+from p2prl.cli.demo.view import Lines, Seen, table_of
+from p2prl.telemetry.status import GivenStatus, NodeStatus, Status, SwarmStatus, TrainingStatus
 
 LEADER = Status(
     node=NodeStatus(name="quiet\x1b[31m [/bold] otter"),

@@ -1,7 +1,7 @@
 import pytest
 
-from p2prl.accelerator import GpuMemory
-from p2prl.cli.doctor_gpu import Torch, judge
+from p2prl.cli.node.doctor import Torch, judge
+from p2prl.runtime.accelerator import GpuMemory
 
 GOOD = Torch("2.13.0", "13.0", "RTX 4090", 89, 75)
 FREE, BUSY = GpuMemory(24 * 10**9, 23 * 10**9), GpuMemory(24 * 10**9, 5 * 10**9)

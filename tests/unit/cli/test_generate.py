@@ -5,8 +5,8 @@ from typing import Any, cast
 
 import pytest
 
-from p2prl.cli.generate import WIDTH, shower, summary, summary_text
-from p2prl.environments.shown import Answer, Shown, Turn
+from p2prl.cli.recipe.generate import WIDTH, shower, summary, summary_text
+from p2prl.environments.display import Answer, Shown, Turn
 from p2prl.node.local_rollouts import LocalRollouts
 from p2prl.recipe import find
 

@@ -5,15 +5,16 @@ from pathlib import Path
 
 import pytest
 
-from p2prl import codec, recipe
-from p2prl.cli.join import Way, check_learners, introduce
+from p2prl import recipe
+from p2prl.cli.swarm.join import Way, check_learners, introduce
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
-from p2prl.identity import unique_name
 from p2prl.node.swarm_news import METHOD, News
-from p2prl.paths import Home
 from p2prl.peers.invites import Invite
 from p2prl.records import Roster, RosterLearner
+from p2prl.runtime import codec
+from p2prl.runtime.identity import unique_name
+from p2prl.runtime.paths import Home
 from tests.factories import SWARM, identity
 from tests.sim.memory_transport import MemoryNetwork
 

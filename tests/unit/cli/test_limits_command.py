@@ -6,8 +6,8 @@ from pathlib import Path
 from click.testing import CliRunner, Result
 
 from p2prl.cli.main import group
-from p2prl.paths import Home
-from p2prl.pause import read_limits
+from p2prl.core.pause import read_limits
+from p2prl.runtime.paths import Home
 from tests.unit.web.nodes import Served
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2prl import recipe
-from p2prl.cli.cards import fit, fit_text, parse_cards
+from p2prl.cli.recipe.gpus import fit, fit_text, parse_cards
 from p2prl.errors import ConfigError
 from p2prl.models.shape import MODELS
 

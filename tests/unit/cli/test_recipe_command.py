@@ -8,11 +8,11 @@ import pytest
 from click.testing import CliRunner, Result
 
 from p2prl import recipe
-from p2prl.cli.demo import with_committee
+from p2prl.cli.demo.command import with_committee
 from p2prl.cli.main import group
-from p2prl.cli.recipe import _warnings
-from p2prl.environments.rows import data_hash
-from p2prl.paths import Home
+from p2prl.cli.recipe.commands import _warnings
+from p2prl.environments.data.rows import data_hash
+from p2prl.runtime.paths import Home
 from tests.bench.staleness import TASKS, RunSpec, recipe_of
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from p2prl.cli import service
 from p2prl.cli.main import group
-from p2prl.paths import Home
+from p2prl.cli.node import service
+from p2prl.runtime.paths import Home
 
 SYSTEMCTL = '#!/bin/sh\necho "systemctl $*" >> "$CALLS"\n'
 LOGINCTL = """#!/bin/sh

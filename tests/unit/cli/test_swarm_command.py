@@ -9,10 +9,10 @@ from click.testing import CliRunner, Result
 
 from p2prl import recipe
 from p2prl.cli.main import group
-from p2prl.clock import SystemClock
-from p2prl.identity import Identity
-from p2prl.paths import Home
-from p2prl.roster import Rosters
+from p2prl.core.roster import Rosters
+from p2prl.runtime.clock import SystemClock
+from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import Home
 from tests import factories
 
 ANN = factories.identity(1).peer_id

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.cli.trial import SIZES, changes, propose, teaching, verdict_on, write_into
-from p2prl.environments.shown import Answer
+from p2prl.cli.recipe.trial import SIZES, changes, propose, teaching, verdict_on, write_into
+from p2prl.environments.display import Answer
 from p2prl.recipe import Recipe, find, load
 
 

@@ -10,11 +10,11 @@ import pytest
 from click.testing import CliRunner, Result
 from filelock import FileLock
 
-from p2prl import codec
 from p2prl.cli.main import group
 from p2prl.cli.render import size
-from p2prl.paths import Home
 from p2prl.records import Manifest
+from p2prl.runtime import codec
+from p2prl.runtime.paths import Home
 from p2prl.versions.transfer.partial import content_path, part_paths
 from tests.unit.cli.homes import add_versions, forget_head, make_home, other_swarm
 

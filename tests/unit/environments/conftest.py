@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.environments.sandbox import Sandbox, SandboxLimits
+from p2prl.environments.isolation.sandbox import Sandbox, SandboxLimits
 from tests import plugins
 
 

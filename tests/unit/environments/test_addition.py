@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.environments.addition import Addition
 from p2prl.environments.protocol import HELD_OUT_FROM
+from p2prl.environments.sources.addition import Addition
 from p2prl.errors import ConfigError
 
 INDICES = st.integers(0, 2**53)

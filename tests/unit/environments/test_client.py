@@ -11,11 +11,11 @@ import pytest
 import pytest_asyncio
 
 from p2prl import recipe
-from p2prl.children import ChildDied
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.messages import JudgeItem, Judgement
 from p2prl.models.char_tokenizer import CharTokenizer
-from p2prl.paths import Home
+from p2prl.runtime.children import ChildDied
+from p2prl.runtime.paths import Home
 from tests.plugins import install
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

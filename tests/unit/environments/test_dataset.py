@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.environments import dataset
+from p2prl.environments.data.rows import data_hash
 from p2prl.environments.protocol import HELD_OUT_FROM, Environment
 from p2prl.environments.registry import load_environment
-from p2prl.environments.rows import data_hash
+from p2prl.environments.sources import dataset
 from p2prl.errors import ConfigError
 
 Load = Callable[..., Environment]

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.environments.guarded import RanTooLong, RewardFailed
+from p2prl.environments.isolation.limits import RanTooLong, RewardFailed
 from p2prl.environments.judge import MAX_DETAIL_CHARACTERS, MAX_SLOW_ANSWERS, Judge
 from p2prl.environments.messages import Failed, JudgeItem, Judgement, Ready, Reply, Request, Result, TurnItem
 from p2prl.environments.protocol import HELD_OUT_FROM

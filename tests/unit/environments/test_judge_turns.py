@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.environments.conversation import TurnRules
-from p2prl.environments.environment_process import answer
-from p2prl.environments.guarded import RanTooLong, RewardFailed
+from p2prl.environments.isolation.limits import RanTooLong, RewardFailed
 from p2prl.environments.judge import ANSWER_S, CHARACTERS_A_TOKEN, MAX_SLOW_ANSWERS, Judge, group_s
 from p2prl.environments.messages import JudgeItem, Request, Result, TurnItem
 from p2prl.environments.mixture import Mixture, converses
+from p2prl.environments.process import answer
 from p2prl.errors import ConfigError
 
 T = TypeVar("T")

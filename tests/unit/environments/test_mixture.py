@@ -5,12 +5,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl import recipe_sections
-from p2prl.environments.guarded import RewardFailed
+from p2prl.environments.isolation.limits import RewardFailed
 from p2prl.environments.judge import Judge
 from p2prl.environments.messages import JudgeItem
 from p2prl.environments.mixture import Mixture, own_index
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
+from p2prl.recipe import sections
 
 
 class Named:
@@ -44,7 +44,7 @@ def mixture(*weights: float) -> Mixture:
 
 
 def test_a_mixture_has_the_name_that_recipes_give_it() -> None:
-    assert Mixture.name == recipe_sections.MIXTURE
+    assert Mixture.name == sections.MIXTURE
 
 
 def test_members_come_by_weight() -> None:

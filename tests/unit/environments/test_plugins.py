@@ -1,8 +1,8 @@
 import pytest
 
-from p2prl.environments.plugins import source_name
 from p2prl.environments.protocol import HELD_OUT_FROM, Answered, Conversing
 from p2prl.environments.registry import entries, load_environment
+from p2prl.environments.sources.plugins import source_name
 from p2prl.errors import ConfigError
 
 DOUBLES = """

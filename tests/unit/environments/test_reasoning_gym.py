@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.environments.protocol import HELD_OUT_FROM, Answered, Environment
-from p2prl.environments.reasoning_gym import last_integer
 from p2prl.environments.registry import load_environment
+from p2prl.environments.sources.reasoning_gym import last_integer
 from p2prl.errors import ConfigError
 from tests import pythons
 

@@ -43,7 +43,7 @@ def test_every_data_set_of_reasoning_gym_is_listed() -> None:
 
 def test_a_new_source_is_a_module_and_a_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "p2prl_new_source.py").write_text(
-        "from p2prl.environments.addition import Addition\n"
+        "from p2prl.environments.sources.addition import Addition\n"
         "def entries(folders): return [('sums', 'new==1', 'about')]\n"
         "def parameters(name, params): return {'size': 2}\n"
         "def load(name, params, folders): return Addition(f'new=={name}', digits=params['size'])\n"

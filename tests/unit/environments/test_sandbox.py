@@ -8,9 +8,9 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from p2prl.environments import sandbox as sandbox_module
-from p2prl.environments import sandbox_runner
-from p2prl.environments.sandbox import MAX_OUTPUT_BYTES, Outcome, Sandbox, SandboxLimits
+from p2prl.environments.isolation import sandbox as sandbox_module
+from p2prl.environments.isolation import sandbox_runner
+from p2prl.environments.isolation.sandbox import MAX_OUTPUT_BYTES, Outcome, Sandbox, SandboxLimits
 from p2prl.errors import ConfigError
 
 pytestmark = pytest.mark.needs("bwrap")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2prl.environments.sandbox import Sandbox
+from p2prl.environments.isolation.sandbox import Sandbox
 
 pytestmark = pytest.mark.needs("bwrap")
 

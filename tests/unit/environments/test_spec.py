@@ -9,10 +9,10 @@ from p2prl import recipe
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.mixture import Mixture
 from p2prl.environments.protocol import SETS_FROM
-from p2prl.environments.reasoning_gym import UNSAFE
+from p2prl.environments.sources.reasoning_gym import UNSAFE
 from p2prl.environments.spec import PINNED, Member, Spec, decode, open_environment, spec_of
 from p2prl.errors import ConfigError
-from p2prl.foreign_text import quote
+from p2prl.runtime.text import quote
 
 GYM = "reasoning-gym==0.1.25"
 HEAD = f'name = "x"\n[model]\nsource = "builtin:addition"\nhash = "{"0" * 64}"\n'

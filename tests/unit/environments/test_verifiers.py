@@ -5,10 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.environments.child_limits import LimitGuard, Limits
-from p2prl.environments.guarded import RanTooLong
+from p2prl.environments.isolation.limits import LimitGuard, Limits, RanTooLong
 from p2prl.environments.protocol import HELD_OUT_FROM, Conversing, Replaying
-from p2prl.environments.verifiers import TasksetEnvironment, load
+from p2prl.environments.sources.verifiers import TasksetEnvironment, load
 from p2prl.errors import ConfigError
 from tests.conftest import check_needs
 from tests.plugins import install

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import async_solipsism
 
-from p2prl.clock import LoopClock
-from p2prl.recipe_sections import EvalSection
+from p2prl.recipe.sections import EvalSection
+from p2prl.runtime.clock import LoopClock
 from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Learning, Pace, Scenario

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from p2prl import codec, recipe
+from p2prl import recipe
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.messages import Judgement
 from p2prl.groups.admission import (
@@ -21,6 +21,7 @@ from p2prl.groups.admission import (
     rules_of,
 )
 from p2prl.records import Completion, Group, Sampling, Segment, Trajectory
+from p2prl.runtime import codec
 from tests import factories
 from tests.factories import RULES, completion, group, knowledge, logprobs, version
 from tests.strategies import wire

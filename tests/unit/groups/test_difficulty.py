@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.environments.addition import Addition
 from p2prl.environments.mixture import Mixture, period_of
+from p2prl.environments.sources.addition import Addition
 from p2prl.groups import admission
 from p2prl.groups.difficulty import HARD, SOLVED, USUAL, Difficulty
-from p2prl.learner.step_size import unsolved_share
 from p2prl.recipe import find
-from p2prl.recipe_sections import EnvironmentSection, MixMember, SamplingSection
+from p2prl.recipe.sections import EnvironmentSection, MixMember, SamplingSection
 from p2prl.records import MAX_DIFFICULTY_BYTES
-from p2prl.rollout.make_groups import Draw, next_batch
+from p2prl.rollout.sampler import Draw, next_batch
+from p2prl.trainer.optimiser import unsolved_share
 from tests import factories
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from p2prl import codec
 from p2prl.errors import PeerError
 from p2prl.groups import exchange
 from p2prl.groups.exchange import DELIVER, SMALL_BYTES, Delivery
 from p2prl.groups.verdicts import VerdictBatch
 from p2prl.node.parts import Parts
 from p2prl.records import Announcement, GroupHeader, Trajectory, Verdict
+from p2prl.runtime import codec
 from tests import factories
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace

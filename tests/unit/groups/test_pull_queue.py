@@ -5,10 +5,9 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.groups.pull_queue import MAX_EXPIRED, MAX_SEEN, PullQueue, PullRules
-from p2prl.groups.tellers import MAX_JUDGED, RENEWED
+from p2prl.groups.pull_queue import MAX_EXPIRED, MAX_JUDGED, MAX_SEEN, RENEWED, PullQueue, PullRules
 from p2prl.records import Announcement, GroupHeader, Version
-from p2prl.versions.small_manifests import short_id
+from p2prl.versions.chain.manifest import short_id
 
 
 def header(i: int, step: int = 0) -> GroupHeader:

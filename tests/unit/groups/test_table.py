@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2prl.database import MEMORY, MIGRATIONS, open_database
 from p2prl.errors import StoreError
-from p2prl.groups.ledger import header_of
+from p2prl.groups.store import header_of
 from p2prl.groups.table import RESERVED, SAMPLE, GroupTable
-from p2prl.versions.small_manifests import short_id
+from p2prl.runtime.database import MEMORY, MIGRATIONS, open_database
+from p2prl.versions.chain.manifest import short_id
 from tests import factories
 
 NOW = factories.NOW
@@ -154,7 +154,7 @@ def test_counters_rise_by_one_and_are_never_given_twice(tmp_path: Path) -> None:
 KILLED = """
 import sys, os, signal
 from pathlib import Path
-from p2prl.database import open_database
+from p2prl.runtime.database import open_database
 from p2prl.groups.table import GroupTable
 print(*GroupTable(open_database(Path(sys.argv[1]), 1000.0), bytes(32)).next_counters(3), flush=True)
 os.kill(os.getpid(), signal.SIGKILL)

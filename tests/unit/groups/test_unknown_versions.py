@@ -6,7 +6,7 @@ import async_solipsism
 import pytest
 
 from p2prl.errors import StoreError, Unreachable
-from p2prl.groups.unknown_versions import ATTEMPTS, MAX_VERSIONS, UnknownVersions
+from p2prl.groups.admission_loop import ATTEMPTS, MAX_VERSIONS, UnknownVersions
 from p2prl.node.parts import Parts
 from p2prl.records import Version
 

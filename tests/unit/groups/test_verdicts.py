@@ -6,11 +6,11 @@ from pathlib import Path
 import async_solipsism
 import pytest
 
-from p2prl import codec
-from p2prl.clock import LoopClock
 from p2prl.groups.verdicts import BURST_S, CALLS_PER_S, VerdictBatch, Verdicts
-from p2prl.leadership.ledger import Leadership
+from p2prl.leadership.state import Leadership
 from p2prl.records import Verdict
+from p2prl.runtime import codec
+from p2prl.runtime.clock import LoopClock
 from tests.parts import database_of, make_parts
 
 NUM_MAKERS = 100

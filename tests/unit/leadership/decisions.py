@@ -1,8 +1,7 @@
 """States of an election, and what they decide, for tests of single decisions."""
 
-from p2prl.leadership import ballot
-from p2prl.leadership.ballot import ElectionState, Facts
-from p2prl.leadership.election import decide
+from p2prl.leadership import election
+from p2prl.leadership.election import ElectionState, Facts, decide
 from p2prl.records import Lease, Version, VoteRequest
 
 SWARM = bytes(32)
@@ -16,7 +15,7 @@ def facts(*live: str, eligible: tuple[str, ...] = (A, B, C), **over) -> Facts:
 
 
 def node(me: str = A, at: float = 0.0, **over) -> ElectionState:
-    state, actions = decide(ElectionState(me=me, swarm=SWARM, **over), ballot.Tick(facts()), at)
+    state, actions = decide(ElectionState(me=me, swarm=SWARM, **over), election.Tick(facts()), at)
     assert actions == ()
     return state
 
@@ -26,7 +25,7 @@ def lease(leader: str = B, term: int = 1, sequence: int = 0) -> Lease:
 
 
 def hear(state: ElectionState, record: Lease, at: float):
-    return decide(state, ballot.LeaseHeard(record), at)
+    return decide(state, election.LeaseHeard(record), at)
 
 
 def request(candidate: str = B, term: int = 1, **over) -> VoteRequest:
@@ -39,14 +38,14 @@ def kinds(actions) -> list[str]:
 
 
 def ask_of(state: ElectionState, at: float, given: Facts | None = None):
-    state, actions = decide(state, ballot.Tick(given or facts()), at)
-    asks = [action for action in actions if isinstance(action, ballot.AskVotes)]
+    state, actions = decide(state, election.Tick(given or facts()), at)
+    asks = [action for action in actions if isinstance(action, election.AskVotes)]
     return state, asks[0] if asks else None, actions
 
 
 def lead(me: str = A, at: float = 4.0) -> ElectionState:
     alone = facts(me, eligible=(me,))
     state, _, _ = ask_of(node(me), at, alone)
-    state, actions = decide(state, ballot.VoteGiven(state.round.request.term, me, b"own"), at)
+    state, actions = decide(state, election.VoteGiven(state.round.request.term, me, b"own"), at)
     assert kinds(actions) == ["BecomeLeader", "Renew"]
     return state

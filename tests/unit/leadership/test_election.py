@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from p2prl.leadership import ballot, election
-from p2prl.leadership.ballot import ElectionState, Refusal, Role
-from p2prl.leadership.election import decide
+from p2prl.leadership import election
+from p2prl.leadership import election as ballot
+from p2prl.leadership.election import ElectionState, Refusal, Role, decide
 from p2prl.records import Version
 from tests.unit.leadership.decisions import SWARM, A, B, C, ask_of, facts, hear, kinds, lead, lease, node, request
 

@@ -1,6 +1,6 @@
 """A leader is barred only while nothing of its versions arrives, here or elsewhere."""
 
-from p2prl.leadership.withheld import BARRED_S, STARVED_S, Seen, Withheld
+from p2prl.leadership.state import BARRED_S, STARVED_S, Seen, Withheld
 
 
 def test_a_leader_is_barred_for_a_while_when_nothing_arrives() -> None:

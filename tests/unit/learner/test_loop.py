@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
+from p2prl.core.gpu_lock import Turns
 from p2prl.errors import P2prlError
-from p2prl.leadership.allowance import Demand
+from p2prl.leadership.quota import Demand
+from p2prl.learner.batch import RHO_ON_GROUPS, NextBatch
 from p2prl.learner.loop import LearnerLoop
-from p2prl.learner.next_batch import RHO_ON_GROUPS, NextBatch
 from p2prl.node.parts import Parts
 from p2prl.records import Version
-from p2prl.turns import Turns
 from tests import factories
 from tests.unit.conftest import MakeParts
 from tests.unit.version_nodes import Swarm

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2prl.groups.logprob_check import LogprobCheck
-from p2prl.learner.maker_suspicion import WATCHED, MakerSuspicion
+from p2prl.learner.audits import WATCHED, MakerSuspicion
 from p2prl.records import PartReceipt
 
 Ratios = Sequence[float]

@@ -1,6 +1,6 @@
 """A node tells that a step is computed, and that nothing is learned."""
 
-from p2prl.learner.progress import STANDSTILL_S, Progress
+from p2prl.learner.loop import STANDSTILL_S, Progress
 from p2prl.node.parts import Parts
 from tests.unit.conftest import MakeParts
 from tests.unit.learner.test_loop import TwoClocks

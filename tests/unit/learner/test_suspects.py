@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.learner.suspects import Suspects
+from p2prl.learner.loop import Suspects
 
 NAMES = [bytes([number]) * 32 for number in range(32)]
 

@@ -6,14 +6,14 @@ import msgspec
 import pytest
 import torch
 
-from p2prl.learner.collate import collate
-from p2prl.learner.logprobs import token_logprobs
-from p2prl.learner.step import compute_part
 from p2prl.models.char_tokenizer import END_ID
 from p2prl.objectives.registry import BUILT_IN
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Segment, Trajectory
 from p2prl.step_records import StepInput
+from p2prl.trainer.collate import collate
+from p2prl.trainer.logprobs import token_logprobs
+from p2prl.trainer.step import compute_part
 
 GIVEN = (4, 9, 3)
 

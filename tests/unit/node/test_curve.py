@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.node import curve, snapshot
-from p2prl.node.curve import Curve
-from p2prl.recipe_sections import EvalSection
-from p2prl.versions.step_row import step_row
+from p2prl.node import credit, status
+from p2prl.node.credit import Curve
+from p2prl.recipe.sections import EvalSection
+from p2prl.versions.chain.credit import step_row
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace
 from tests.unit.groups.nodes import three_nodes
@@ -22,10 +22,10 @@ def test_a_node_shows_the_run_from_its_first_step_in_few_points(
         versions, newest = parts.versions, parts.versions.evaluations.newest
         rewards = {row.step: row.reward_mean for row in (step_row(each) for _, each in versions.history())}
         assert newest is not None and versions.evaluations.base is not None and len(rewards) > 8
-        scores = {row.step: row.reward for row in snapshot.weights_report(parts).versions}
+        scores = {row.step: row.reward for row in status.weights_report(parts).versions}
         assert scores[newest.step] == newest.score.reward
         for most in (256, 4):
-            monkeypatch.setattr(curve, "MAX_POINTS", most)
+            monkeypatch.setattr(credit, "MAX_POINTS", most)
             found = await Curve(versions).columns()  # as after a restart: it has seen nothing
             points = {step: value for step, value in zip(found["t"], found["reward"], strict=True) if value is not None}
             assert points.items() <= rewards.items() and {1, max(rewards)} <= points.keys()

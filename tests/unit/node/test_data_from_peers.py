@@ -4,14 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.clock import SystemClock
-from p2prl.environments.rows import data_hash
-from p2prl.node import data_from_peers
-from p2prl.node.data_from_peers import missing, serve_data
-from p2prl.node.model_from_peers import take_from_peers
-from p2prl.paths import Home
-from p2prl.peers.metered_transport import MeteredTransport
+from p2prl.environments.data.rows import data_hash
+from p2prl.network.metered_transport import MeteredTransport
+from p2prl.node import peer_files
+from p2prl.node.peer_files import missing, serve_data, take_from_peers
 from p2prl.recipe import Recipe, data_folders
+from p2prl.runtime.clock import SystemClock
+from p2prl.runtime.paths import Home
 from tests.unit.version_nodes import Swarm
 
 TEXT = '{"question": "capital of France?", "answer": "Paris"}\n'
@@ -82,7 +81,7 @@ def test_a_hash_that_is_none_is_not_asked_for(swarm: Swarm, tmp_path: Path) -> N
 
 
 async def test_a_recipe_cannot_fill_the_disk(swarm: Swarm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(data_from_peers, "MAX_TOTAL_BYTES", len(TEXT) + 1)
+    monkeypatch.setattr(peer_files, "MAX_TOTAL_BYTES", len(TEXT) + 1)
     founder, guest = home_with(tmp_path / "founder", TEXT), home_with(tmp_path / "guest")
     (founder.datasets / "more.jsonl").write_text(TEXT)
     recipe = recipe_for(swarm, data_hash(founder.datasets / "capitals.jsonl"))

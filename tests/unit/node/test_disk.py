@@ -9,8 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import PreflightFailed
-from p2prl.node.disk import SLACK, check_needs, check_room, floor_bytes, free_bytes, judge, versions_need
-from p2prl.paths import Home
+from p2prl.node.disk import SLACK, check_needs, check_room, free_bytes, judge, versions_need
+from p2prl.planning.resources import floor_bytes
+from p2prl.runtime.paths import Home
 
 sizes = st.integers(0, 2**44)
 

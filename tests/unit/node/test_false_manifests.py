@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2prl import codec
 from p2prl.errors import BadRecord
 from p2prl.records import Content, Vote
-from p2prl.versions.contents import content_of
-from p2prl.versions.ledger import Known
+from p2prl.runtime import codec
+from p2prl.versions.chain.contents import content_of
+from p2prl.versions.store import Known
 from p2prl.versions.transfer.partial import Partial, part_bytes
 from p2prl.versions.weight_files import path_of
 from tests.unit.version_nodes import Node, Swarm, holds, obtain

@@ -8,13 +8,14 @@ from pathlib import Path
 import async_solipsism
 import pytest
 
-from p2prl import codec
-from p2prl.clock import LoopClock
 from p2prl.groups.exchange import PULL_S
 from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.peers.reputation import quarantined
 from p2prl.records import Announcement, GroupHeader, Lease, Verdict, Version
-from p2prl.versions import chain, manifest_exchange
+from p2prl.runtime import codec
+from p2prl.runtime.clock import LoopClock
+from p2prl.versions.chain import routes
+from p2prl.versions.sync import manifests
 from tests.sim.life import Life, Place, World, identity_of
 from tests.sim.memory_transport import MemoryNetwork, MemoryTransport
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -174,7 +175,7 @@ def test_makers_that_answer_nothing_do_not_hold_up_the_receive_loop(memory_path:
 def test_a_chain_longer_than_one_stream_is_joined_by_its_milestones(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(manifest_exchange, "MAX_MANIFESTS", 12)
+    monkeypatch.setattr(manifests, "MAX_MANIFESTS", 12)
 
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         leader = lives[0].parts.versions
@@ -205,7 +206,7 @@ def test_files_of_old_versions_go_also_where_versions_were_skipped(memory_path: 
             versions, home = life.parts.versions, life.here.home
             assert versions.head.step > 60
             states = [path for path in home.states.rglob("*") if path.is_file()]
-            assert len(states) <= chain.KEEP_ANCHORS + 2  # the head, and one that was read or made just now
+            assert len(states) <= routes.KEEP_ANCHORS + 2  # the head, and one that was read or made just now
             named = {c.content_hash.hex() for manifest in versions.manifests() for c in manifest.contents}
             contents = {path.name: path.stat().st_size for path in home.blobs.rglob("*/[!.]*") if path.is_file()}
             assert contents.keys() <= named

@@ -6,18 +6,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl.children import ChildDied
 from p2prl.config import NodeConfig
 from p2prl.errors import P2prlError
-from p2prl.exits import KILLED
 from p2prl.models.builtin import WEIGHTS
 from p2prl.node.base_model import PreparedModel
 from p2prl.node.local_rollouts import LocalRollouts
-from p2prl.paths import Home
 from p2prl.recipe import Recipe, find
 from p2prl.records import Prompt, Tokens
 from p2prl.rollout import messages
 from p2prl.rollout.engine_client import MODULE
+from p2prl.runtime.children import KILLED, ChildDied
+from p2prl.runtime.paths import Home
 from tests.sim.scripted_engine import ScriptedEngine
 from tests.sim.scripted_ports import Pace, ScriptedEnvironment
 

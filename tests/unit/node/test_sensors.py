@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.limits import Limits
+from p2prl.config.limits import Limits
 from p2prl.node.parts import Parts
 from p2prl.node.sensors import CpuTimes, Sensors, busy_on_gpu, input_ended_at, measure_cpu, others_share
 

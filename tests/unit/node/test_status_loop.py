@@ -6,13 +6,13 @@ from typing import Any
 import msgspec
 
 from p2prl.config import NodeConfig
-from p2prl.leadership.ledger import NONE_IS_ABLE
+from p2prl.leadership.state import NONE_IS_ABLE
 from p2prl.models.shape import BUILTIN
-from p2prl.node.machine_plan import Hardware, make_plan
 from p2prl.node.status_loop import MEETING_S, StatusLoop
+from p2prl.planning.engine import Machine
+from p2prl.planning.machine import Hardware, make_plan
 from p2prl.recipe import find
 from p2prl.records import Version
-from p2prl.rollout.plan import Machine
 from tests import factories
 from tests.unit.conftest import MakeParts
 

@@ -2,12 +2,13 @@
 
 from pathlib import Path
 
-from p2prl import codec, recipe
-from p2prl.identity import Identity
-from p2prl.node.swarm_key import open_identity
-from p2prl.paths import Home
+from p2prl import recipe
+from p2prl.core.roster import write_roster
+from p2prl.node.node import open_identity
 from p2prl.records import Roster, RosterLearner
-from p2prl.roster import write_roster
+from p2prl.runtime import codec
+from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import Home
 from tests.factories import identity
 
 FOUNDER = identity(0)

@@ -6,12 +6,13 @@ from typing import Any
 import async_solipsism
 import pytest
 
-from p2prl import codec, recipe
+from p2prl import recipe
 from p2prl.errors import PeerError
 from p2prl.node import swarm_news
 from p2prl.node.swarm_news import Found, News, ask_swarms, judge
 from p2prl.peers.cards import Listed, read_card
 from p2prl.records import Lease, Roster, RosterLearner
+from p2prl.runtime import codec
 from tests import factories
 from tests.factories import NOW, identity, version
 from tests.sim.memory_transport import MemoryNetwork

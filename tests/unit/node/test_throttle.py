@@ -7,21 +7,21 @@ from pathlib import Path
 
 import psutil
 
-from p2prl.children import Child
+from p2prl.config.limits import changed
 from p2prl.environments.messages import Reply
-from p2prl.limits import changed
 from p2prl.node.throttle import Throttle
+from p2prl.runtime.children import Child
 from tests.unit.conftest import MakeParts
 
 BUSY = "while True: pass"
 DAEMON = """
 import asyncio, os, signal, sys
-from p2prl.children import Child
+from p2prl.runtime.children import Child
 from p2prl.environments.messages import Reply
 
 async def main():
     args = ("builtin:addition", sys.argv[1], '{"members": [{"name": "addition"}]}')
-    child = Child("p2prl.environments.environment_process", args, Reply, environ={"PYTHONHASHSEED": "0"})
+    child = Child("p2prl.environments.process", args, Reply, environ={"PYTHONHASHSEED": "0"})
     await child.start(None)
     os.killpg(child.pid, signal.SIGSTOP)
     print(child.pid, flush=True)

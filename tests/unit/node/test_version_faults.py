@@ -10,9 +10,9 @@ from blake3 import blake3
 from p2prl.config import NodeConfig
 from p2prl.errors import BadRecord, StoreError
 from p2prl.records import Content, Version
-from p2prl.versions import apply
-from p2prl.versions.contents import content_of
+from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
+from p2prl.versions.sync import weights
 from p2prl.versions.transfer.partial import Partial, left_over
 from p2prl.versions.weight_files import path_of
 from tests.sim.scripted_ports import write_version
@@ -75,7 +75,7 @@ async def test_a_delta_bomb_is_a_pass_of_its_own(swarm: Swarm, passes: Passes, m
     assert all(swarm.content(step).content_bytes < 0.02 * 2 * NUM_WORDS for step in range(2, 11))
     node = await newcomer(swarm)
     await obtain(swarm, node, 10)
-    assert max(passes) <= apply.MAX_REWRITES and holds(swarm, node, 10)
+    assert max(passes) <= weights.MAX_REWRITES and holds(swarm, node, 10)
     assert node.steps() == [1, 10], "the anchor, and the version"
 
 

@@ -1,8 +1,8 @@
 """A node whose answers are not needed says what it does instead."""
 
 from p2prl.config import NodeConfig, NodeSection
-from p2prl.node.waiting import why_waiting
-from p2prl.versions.credit import tag_of
+from p2prl.node.status import why_waiting
+from p2prl.versions.chain.credit import tag_of
 from tests.unit.conftest import MakeParts
 
 ENOUGH = "waiting_for_learner"

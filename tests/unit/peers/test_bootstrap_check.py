@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.peers.bootstrap_check import Answer, wrong_network
+from p2prl.peers.loop import Answer, wrong_network
 
 OWN, OTHER, THIRD = (bytes([number]) * 32 for number in range(3))
 

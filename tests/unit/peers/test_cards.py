@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl import codec
 from p2prl.errors import ConfigError, PeerError
-from p2prl.identity import unique_name
 from p2prl.peers import cards
 from p2prl.peers.cards import Cards, Listed, cards_in, choose, is_for_strangers, read_card
+from p2prl.runtime import codec
+from p2prl.runtime.identity import unique_name
 from tests import factories
 from tests.factories import NOW, SWARM
 

@@ -10,16 +10,16 @@ import async_solipsism
 import msgspec
 import pytest
 
-from p2prl.clock import LoopClock
 from p2prl.config import NodeConfig, SwarmSection
+from p2prl.core.supervisor import end_tasks
 from p2prl.errors import P2prlError
 from p2prl.node.parts import Parts
 from p2prl.peers.loop import WELL_KNOWN, PeersLoop
 from p2prl.peers.record_exchange import READ_S, RecordExchange
 from p2prl.recipe import find
+from p2prl.recipe.releases import Outdated
 from p2prl.records import Hello, PeerInfo
-from p2prl.releases import Outdated
-from p2prl.supervisor import end_tasks
+from p2prl.runtime.clock import LoopClock
 from tests import factories
 from tests.bench.loop_calls import Still, founded, name_as_learner, peer
 from tests.parts import database_of, make_parts

@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 
-from p2prl import codec
 from p2prl.errors import P2prlError
 from p2prl.node.parts import Parts
 from p2prl.peers.record_exchange import (
@@ -17,6 +16,7 @@ from p2prl.peers.record_exchange import (
     pause_s,
 )
 from p2prl.records import Hello, PeerInfo
+from p2prl.runtime import codec
 from tests import factories
 
 

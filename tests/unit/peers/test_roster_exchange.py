@@ -4,15 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from p2prl import codec
 from p2prl.errors import BadRecord
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.parts import Parts
 from p2prl.peers.roster_exchange import RosterExchange
 from p2prl.records import Roster, RosterLearner
+from p2prl.runtime import codec
 from tests import factories
 from tests.parts import database_of, make_parts
-from tests.unit.test_roster import FOUNDER, RECIPE, HandClock
+from tests.unit.core.test_roster import FOUNDER, RECIPE, HandClock
 
 DAY_S = 86400.0
 ME, OTHER = (factories.identity(number).peer_id for number in (0, 1))

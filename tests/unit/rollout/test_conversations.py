@@ -18,14 +18,13 @@ from p2prl.groups import admission
 from p2prl.groups.lottery import prompt_index
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.char_tokenizer import END_ID, CharTokenizer
-from p2prl.paths import Home
 from p2prl.pipes import BlockingPipe
 from p2prl.records import Completion, Group, Trajectory, Version
 from p2prl.rollout import messages
-from p2prl.rollout.draw import Batch, Drawer
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.engine_process import Server, make_engine, prepare_plan
-from p2prl.rollout.make_groups import Draw, Origin, make_group, next_batch
+from p2prl.rollout.sampler import Batch, Draw, Drawer, Origin, make_group, next_batch
+from p2prl.runtime.paths import Home
 from tests import factories
 from tests.plugins import install
 

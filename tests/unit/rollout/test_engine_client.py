@@ -6,15 +6,14 @@ import msgspec
 import pytest
 import structlog
 
-from p2prl.children import ChildDied
 from p2prl.config import NodeConfig
 from p2prl.errors import P2prlError
-from p2prl.exits import KILLED
-from p2prl.paths import Home
+from p2prl.planning.engine import GIB, Plan
 from p2prl.recipe import find
 from p2prl.rollout import messages
 from p2prl.rollout.engine_client import MODULE, EngineClient
-from p2prl.rollout.plan import GIB, Plan
+from p2prl.runtime.children import KILLED, ChildDied
+from p2prl.runtime.paths import Home
 
 PLAN = Plan("transformers", "cpu", "float32", GIB, 2 * GIB, 65536, 4096, 8 * GIB)
 
@@ -79,7 +78,7 @@ async def test_a_kill_by_the_system_asks_for_less_and_another_death_does_not(cli
 async def test_a_kill_of_another_child_says_nothing_of_the_engine(client_of, tmp_path) -> None:
     client = client_of(Starting(PLAN))
     await client.start((1,), 0)
-    client.failed(ChildDied(KILLED, "p2prl.environments.environment_process", killed=True))
+    client.failed(ChildDied(KILLED, "p2prl.environments.process", killed=True))
     client.failed(P2prlError(f"a grader's process was {KILLED}"))
     assert bounds(tmp_path) == {}
     client.failed(ChildDied(KILLED, MODULE, killed=True))

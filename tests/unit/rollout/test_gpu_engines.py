@@ -2,11 +2,10 @@
 
 from pathlib import Path
 
-from p2prl.accelerator import VISIBLE
-from p2prl.children import Child
 from p2prl.config import NodeConfig, RolloutSection
-from p2prl.rollout.engine_client import engine_child, engine_children
-from p2prl.rollout.gpu_engines import GpuEngines
+from p2prl.rollout.engine_client import GpuEngines, engine_child, engine_children
+from p2prl.runtime.accelerator import VISIBLE
+from p2prl.runtime.children import Child
 
 
 def test_their_plans_are_told_once_and_what_memory_ran_out_always() -> None:

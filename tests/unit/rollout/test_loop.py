@@ -8,25 +8,25 @@ from typing import cast
 import msgspec
 import pytest
 
-from p2prl import codec
-from p2prl.children import ChildDied
-from p2prl.clock import LoopClock
+from p2prl.core.gpu_lock import Turns
+from p2prl.core.ports import ChildPort
 from p2prl.environments.spec import open_environment, spec_of
+from p2prl.evaluation.evaluator import Evaluator
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.lottery import numbers_of, prompt_index
-from p2prl.leadership import ballot
-from p2prl.leadership.allowance import Allowance
+from p2prl.leadership import election
+from p2prl.leadership.quota import Allowance
 from p2prl.node.parts import Parts
-from p2prl.node_log import Write, write_line
-from p2prl.ports import ChildPort
 from p2prl.recipe import find
-from p2prl.recipe_sections import MixMember
+from p2prl.recipe.sections import MixMember
 from p2prl.records import Group, GroupHeader, Version
 from p2prl.rollout import messages
-from p2prl.rollout.evaluator import Evaluator
 from p2prl.rollout.loop import EVAL_ANSWERS, RolloutLoop
-from p2prl.rollout.make_groups import GROUPS_PER_BATCH
-from p2prl.turns import Turns
+from p2prl.rollout.sampler import GROUPS_PER_BATCH
+from p2prl.runtime import codec
+from p2prl.runtime.children import ChildDied
+from p2prl.runtime.clock import LoopClock
+from p2prl.telemetry.node_log import Write, write_line
 from tests.parts import database_of, make_parts
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_engine import ScriptedEngine, stamped
@@ -259,7 +259,7 @@ async def test_a_leader_evaluates_on_held_out_prompts_after_its_first_groups(tmp
     engine = HeldEngine(batch_s=0.005)
     loop, parts = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH, sets=("gone", "addition"))
     leadership = parts.leadership
-    leadership._election = msgspec.structs.replace(leadership._election, role=ballot.Role.LEADER)
+    leadership._election = msgspec.structs.replace(leadership._election, role=election.Role.LEADER)
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 1)

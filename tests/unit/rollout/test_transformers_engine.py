@@ -10,8 +10,8 @@ from p2prl.models.builtin import WEIGHTS
 from p2prl.models.char_tokenizer import END_ID, PAD_ID
 from p2prl.models.load import load_module, prepare
 from p2prl.models.tensors import write_state, write_tensors
+from p2prl.planning.hardware import describe
 from p2prl.records import Sampling
-from p2prl.rollout.machine import describe
 from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.rollout.transformers_engine import TransformersEngine, filtered_logprobs
 from tests import factories

@@ -14,8 +14,8 @@ from p2prl.models.load import ModelFiles
 from p2prl.models.lora_rule import Lora
 from p2prl.models.tensors import write_state, write_tensors
 from p2prl.rollout.messages import Setup
-from p2prl.rollout.vllm_process import weights_of
-from p2prl.rollout.vllm_weights import Adapters, Folders
+from p2prl.rollout.vllm.process import weights_of
+from p2prl.rollout.vllm.weights import Adapters, Folders
 from tests import factories
 
 LORA = Lora(2, 4.0, ("q_proj", "down_proj"))

@@ -24,7 +24,7 @@ def test_each_row_has_the_token_of_its_answers_next_number_and_its_logprob() -> 
     )
 
     from p2prl.rollout.transformers_engine import filtered_logprobs
-    from p2prl.rollout.vllm_draws import Draws, Order
+    from p2prl.rollout.vllm.sampling import Draws, Order
 
     draws = Draws(None, None)
     assert isinstance(draws, LogitsProcessor)

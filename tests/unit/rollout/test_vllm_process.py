@@ -12,10 +12,10 @@ import pytest
 from p2prl.errors import EngineError
 from p2prl.pipes import AsyncPipe
 from p2prl.records import Version
-from p2prl.rollout import vllm_process
 from p2prl.rollout.messages import Beat, Failed, Load, Loaded, Ready, Reply, Request
-from p2prl.rollout.vllm_engine import EngineDead
-from p2prl.rollout.vllm_process import Server
+from p2prl.rollout.vllm import process
+from p2prl.rollout.vllm.engine import EngineDead
+from p2prl.rollout.vllm.process import Server
 from tests import factories
 
 
@@ -61,8 +61,8 @@ LOAD = Load(7, "weights", factories.version(1))
 async def test_while_weights_are_read_it_gives_signs_of_life_for_as_long_as_that_may_take(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(vllm_process, "BEAT_S", 0.01)
-    monkeypatch.setattr(vllm_process, "RELOAD_S", 0.2)
+    monkeypatch.setattr(process, "BEAT_S", 0.01)
+    monkeypatch.setattr(process, "RELOAD_S", 0.2)
     ours, theirs = socket.socketpair()
     pipe: AsyncPipe[Any] = await AsyncPipe.open(ours, Reply)
     engine, read = Engine(), asyncio.Event()

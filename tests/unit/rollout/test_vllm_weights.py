@@ -12,7 +12,7 @@ from p2prl.models.load import ModelFiles
 from p2prl.models.lora import find_targets, merge
 from p2prl.models.lora_rule import Lora
 from p2prl.models.tensors import write_state, write_tensors
-from p2prl.rollout.vllm_weights import LOCK, Folders, scratch_folder
+from p2prl.rollout.vllm.weights import LOCK, Folders, scratch_folder
 from tests import factories
 
 LORA = Lora(2, 4.0, ("q_proj",))

@@ -6,11 +6,11 @@ from typing import Any
 import async_solipsism
 import pytest
 
-from p2prl.learner import seats
-from p2prl.learner.helper import Helper
-from p2prl.learner.lot_messages import Lot
-from p2prl.learner.seats import PROBATION
+from p2prl.learner.committee import leader
+from p2prl.learner.committee.leader import PROBATION
+from p2prl.learner.committee.member import Helper
 from p2prl.step_records import StepInput
+from p2prl.trainer.parallel.messages import Lot
 from tests.sim import scripted_ports
 from tests.sim.invariants import broken
 from tests.sim.memory_transport import Conditions
@@ -98,8 +98,8 @@ def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytes
     delivers = Helper._deliver
     monkeypatch.setattr(Helper, "_deliver", deliver)
     monkeypatch.setattr(scripted_ports, "log_ratios", log_ratios)
-    monkeypatch.setattr(seats, "FIRST_PARTS", 0)
-    monkeypatch.setattr(seats, "CHECKED_SHARE", 1e-9)
+    monkeypatch.setattr(leader, "FIRST_PARTS", 0)
+    monkeypatch.setattr(leader, "CHECKED_SHARE", 1e-9)
     trace = four(30.0, num_versions=4)
     (found,) = (step for step in trace.chain if false[0].hex() in step.groups)
     assert any(checked for _, checked in found.parts)

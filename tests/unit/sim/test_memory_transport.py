@@ -12,7 +12,7 @@ import async_solipsism
 import pytest
 
 from p2prl.errors import BadRecord, PeerError, TooLarge, Truncated, Unreachable
-from p2prl.peers.transport import MAX_CALL_BYTES, MAX_TOPIC_BYTES
+from p2prl.network.transport import MAX_CALL_BYTES, MAX_TOPIC_BYTES
 from tests.sim.memory_transport import Conditions, MemoryNetwork, MemoryTransport
 
 

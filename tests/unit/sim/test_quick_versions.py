@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator
 import async_solipsism
 import pytest
 
-from p2prl import codec
 from p2prl.errors import Unreachable
-from p2prl.versions import follow
-from p2prl.versions.manifest_exchange import ManifestExchange, ManifestsRequest
+from p2prl.runtime import codec
+from p2prl.versions.sync import follower
+from p2prl.versions.sync.manifests import ManifestExchange, ManifestsRequest
 from tests.bench import scale
 from tests.sim.invariants import broken
 from tests.sim.scenarios import LEADER, Join, Kill, Learning, Pace, Scenario
@@ -41,7 +41,7 @@ def test_nodes_ask_learners_once_their_peers_withhold_quick_versions(monkeypatch
                 yield item
 
     monkeypatch.setattr(ManifestExchange, "_serve", withhold)
-    monkeypatch.setattr(follow, "FAN_OUT", 1)
+    monkeypatch.setattr(follower, "FAN_OUT", 1)
     pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=8, longest_wait_s=1.0)
     trace = run(Scenario(8, 55.0, 1, scale.NETWORK, (), pace, learning, num_learners=2), async_solipsism.EventLoop)
     gaps = {
@@ -69,8 +69,8 @@ def test_a_large_swarm_spares_its_leader_when_upstream_peers_fail(
             yield item
 
     monkeypatch.setattr(ManifestExchange, "_serve", fail)
-    monkeypatch.setattr(follow, "FIRST_FAN_OUT", 1)
-    monkeypatch.setattr(follow, "LARGE", 4)
+    monkeypatch.setattr(follower, "FIRST_FAN_OUT", 1)
+    monkeypatch.setattr(follower, "LARGE", 4)
     pace, learning = Pace(generate_s=2.0, step_s=4.0), Learning(groups_per_step=8, longest_wait_s=1.0)
     trace = run(Scenario(16, 50.0, 1, scale.NETWORK, (), pace, learning, num_learners=2), async_solipsism.EventLoop)
     for node in range(2, 16):

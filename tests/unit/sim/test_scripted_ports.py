@@ -7,14 +7,14 @@ import async_solipsism
 import msgspec
 import pytest
 
-from p2prl.children import ChildDied
 from p2prl.errors import P2prlError
-from p2prl.learner import messages as learning
 from p2prl.models.state import state_hash
 from p2prl.records import Version
 from p2prl.rollout import messages as drawing
+from p2prl.runtime.children import ChildDied
 from p2prl.step_records import DeltaBase, StepInput, StepReport
-from p2prl.versions.contents import content_of
+from p2prl.trainer import protocol as learning
+from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
 from p2prl.versions.weight_files import path_of
 from tests.factories import group, sealed

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.lora_rule import Lora
 from p2prl.models.state import Payload, open_state, write_payloads
-from p2prl.versions.bounds import SLACK_BYTES, max_content_bytes
+from p2prl.versions.chain.contents import SLACK_BYTES, max_content_bytes
 
 
 def write(path: Path, shapes: Iterable[tuple[str, tuple[int, ...]]]) -> int:

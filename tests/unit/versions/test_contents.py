@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2prl.records import PIECE_BYTES
-from p2prl.versions.contents import check_content, content_name, content_of, name_of_file
+from p2prl.versions.chain.contents import check_content, content_name, content_of, name_of_file
 from tests.unit.versions.transfer.transfers import data_of
 
 hashes = st.binary(min_size=32, max_size=32)

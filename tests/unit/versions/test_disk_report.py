@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.records import Content, Manifest
-from p2prl.versions.chain import ANCHOR, Held, Needs
+from p2prl.versions.chain.routes import ANCHOR, Held, Needs
 from p2prl.versions.disk_report import CHAIN, GARBAGE, NEWEST, OLDER, PULLED, Files, holdings
 from tests import factories
 

@@ -5,17 +5,18 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.clock import LoopClock
 from p2prl.errors import BadRecord, Unreachable
-from p2prl.node.credits import Credits
-from p2prl.versions import history, table
-from p2prl.versions.credit import Credit
-from p2prl.versions.journal import Journal, Row
+from p2prl.node.credit import Credits
+from p2prl.runtime.clock import LoopClock
+from p2prl.versions.chain import table
+from p2prl.versions.chain.credit import Credit
+from p2prl.versions.chain.table import Journal, Row
 from p2prl.versions.restore import restore
+from p2prl.versions.sync import follower
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from tests.unit.version_nodes import Node, Swarm
 from tests.unit.versions.long_chain import lengthen
-from tests.unit.versions.test_chain_check import LENGTH, old_steps
+from tests.unit.versions.test_attestation import LENGTH, old_steps
 from tests.unit.versions.test_newcomer import until_it_follows
 from tests.unit.versions.transfer.transfers import virtual
 
@@ -24,7 +25,7 @@ MILESTONES = [1, 2, 4, 8, 16, 32, 64, 128]
 
 @pytest.fixture
 def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "MAX_WHOLE", 100)
+    monkeypatch.setattr(follower, "MAX_WHOLE", 100)
     monkeypatch.setattr(table, "SLACK_BYTES", 20_000)
 
 

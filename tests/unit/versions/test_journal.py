@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import StoreError
-from p2prl.versions.journal import Journal, Row
+from p2prl.versions.chain.table import Journal, Row
 
 rows = st.builds(
     Row,

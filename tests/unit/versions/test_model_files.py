@@ -6,13 +6,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl import codec
 from p2prl.errors import PeerError, Unreachable
 from p2prl.models.hub import SMALL_FILES
 from p2prl.models.state import Payload, write_payloads
 from p2prl.records import PIECE_BYTES
-from p2prl.versions.contents import content_of
-from p2prl.versions.model_files import (
+from p2prl.runtime import codec
+from p2prl.versions.chain.contents import content_of
+from p2prl.versions.sync.model_files import (
     METHOD,
     ModelFile,
     ModelList,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.clock import LoopClock
+from p2prl.runtime.clock import LoopClock
 from tests import factories
 from tests.unit.version_nodes import Node, Swarm, holds
 from tests.unit.versions.long_chain import lengthen

@@ -4,10 +4,10 @@ import shutil
 
 import pytest
 
-from p2prl import codec
-from p2prl.leadership.ledger import SILENT_S
-from p2prl.paths import Home
+from p2prl.leadership.state import SILENT_S
 from p2prl.recipe import Recipe
+from p2prl.runtime import codec
+from p2prl.runtime.paths import Home
 from tests import factories
 from tests.unit.version_nodes import Node, Swarm, holds
 

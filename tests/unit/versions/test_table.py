@@ -5,15 +5,15 @@ import subprocess
 import sys
 from pathlib import Path
 
-from p2prl.database import mark, open_database
-from p2prl.versions.table import HEAD, ManifestTable
+from p2prl.runtime.database import mark, open_database
+from p2prl.versions.chain.table import HEAD, ManifestTable
 
 FILLED = """
 import resource, signal, sys
 from pathlib import Path
-from p2prl.database import open_database
+from p2prl.runtime.database import open_database
 from p2prl.errors import StoreError
-from p2prl.versions.table import ManifestTable
+from p2prl.versions.chain.table import ManifestTable
 table = ManifestTable(open_database(Path(sys.argv[1]), 1000.0), bytes(32))
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (400_000, resource.RLIM_INFINITY))

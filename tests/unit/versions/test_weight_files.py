@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 
 from p2prl.errors import StoreError
-from p2prl.learner.version_files import Folders, store_version
 from p2prl.models.state import state_hash
 from p2prl.records import Version
 from p2prl.step_records import DeltaBase
-from p2prl.versions.chain import Garbage
-from p2prl.versions.contents import content_of
+from p2prl.trainer.version_files import Folders, store_version
+from p2prl.versions.chain.contents import content_of
+from p2prl.versions.chain.routes import Garbage
 from p2prl.versions.deltas import delta
 from p2prl.versions.weight_files import WeightStore, path_of, staged_path, wrong_content, wrong_state
 from tests.unit.versions.states import stepped, weights, write_words

@@ -9,16 +9,16 @@ from collections.abc import AsyncIterator, Iterator
 from datetime import UTC
 from pathlib import Path
 
-from p2prl import figures
-from p2prl import status as s
-from p2prl.environments.shown import Answer, Piece, Reading, Shown, Turn, Written
+from p2prl.config.limits import Facts, Limits, changed, decide, paused, resumed
+from p2prl.core.pause import report
+from p2prl.environments.display import Answer, Piece, Reading, Shown, Turn, Written
 from p2prl.errors import ConfigError
-from p2prl.events import Ring
-from p2prl.limits import Facts, Limits, changed, decide, paused, resumed
-from p2prl.logs import LogLine
-from p2prl.metrics import Metrics
-from p2prl.pause import report
-from p2prl.versions.credit import Credit
+from p2prl.telemetry import figures
+from p2prl.telemetry import status as s
+from p2prl.telemetry.events import Ring
+from p2prl.telemetry.logs import LogLine
+from p2prl.telemetry.metrics import Metrics
+from p2prl.versions.chain.credit import Credit
 from p2prl.web.app import Door, make_app
 from p2prl.web.server import Server, listen, port_of, url_of
 

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from playwright.async_api import Page, async_playwright, expect
 
-from p2prl import figures
-from p2prl.events import Ring
-from p2prl.status import RateStatus, StepRow, encode
+from p2prl.telemetry import figures
+from p2prl.telemetry.events import Ring
+from p2prl.telemetry.status import RateStatus, StepRow, encode
 from tests.unit.web.nodes import HOSTILE, STARTED_AT, TOKEN, Served, served
 
 pytestmark = pytest.mark.needs("chromium")

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from p2prl import codec
 from p2prl.errors import PeerError, Unreachable
 from p2prl.records import PIECE_BYTES
+from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import HAVE, PIECES, HaveReply, HaveRequest, PieceRequest
 from p2prl.versions.transfer.partial import content_path
 from tests.unit.versions.transfer.transfers import MIB, Node, Swarm, content_of, data_of, virtual

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from p2prl import codec
 from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
 from p2prl.records import PIECE_BYTES
+from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import HAVE, PIECES, HaveReply, HaveRequest, PieceRequest, from_bits, to_bits
 from p2prl.versions.transfer.partial import content_path, left_over, part_bytes
 from tests.unit.versions.transfer.transfers import MIB, Swarm, content_of, data_of, now, virtual

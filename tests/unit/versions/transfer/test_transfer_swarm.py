@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from p2prl import codec
 from p2prl.errors import PeerError, Unreachable
-from p2prl.peers.metered_transport import closing
+from p2prl.network.metered_transport import closing
 from p2prl.records import PIECE_BYTES, Content
+from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import HAVE, PIECES, SMALL_BYTES, HaveReply, PieceHead, PieceRequest
 from p2prl.versions.transfer.piece_scheduler import STALLED_S, STARVING_S
 from p2prl.versions.transfer.upload_policy import LEARNER

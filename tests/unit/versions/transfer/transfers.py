@@ -8,12 +8,12 @@ from typing import Any
 
 import async_solipsism
 
-from p2prl import codec
-from p2prl.clock import LoopClock
 from p2prl.errors import PeerError
-from p2prl.peers.metered_transport import MeteredTransport
+from p2prl.network.metered_transport import MeteredTransport
 from p2prl.records import PIECE_BYTES, Content
-from p2prl.versions.contents import content_name
+from p2prl.runtime import codec
+from p2prl.runtime.clock import LoopClock
+from p2prl.versions.chain.contents import content_name
 from p2prl.versions.transfer.partial import Partial, content_path
 from p2prl.versions.transfer.serve import PieceServer
 from p2prl.versions.transfer.transfer import Options, Surroundings, fetch

@@ -1,0 +1,1 @@
+"""`p2prl demo`: a real swarm on this machine."""

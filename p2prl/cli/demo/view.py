@@ -1,0 +1,128 @@
+"""Show the demo's progress: a live table on a terminal, else a line every few seconds.
+
+In: the newest status of each node. Out: text on stderr, so that stdout holds the summary alone.
+"""
+
+import sys
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from p2prl.cli.demo.nodes import SILENT
+from p2prl.cli.render import echo, learner_lines, plain, reward, size, span
+from p2prl.telemetry.status import Status
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+LINES_EVERY_S = 5.0
+BAR_CHARS = 16
+LEFT, RIGHT = ("  node", "state", "version"), ("groups", "tok/s", "peers", "out", "in")
+
+
+class Seen(msgspec.Struct, frozen=True):
+    """The swarm at one moment. `notes` says what has happened so far."""
+
+    elapsed_s: float
+    target: float
+    page: str
+    statuses: tuple[Status, ...]
+    notes: tuple[str, ...] = ()
+
+    @property
+    def furthest(self) -> Status:
+        return max(self.statuses, key=lambda status: status.training.step)
+
+    @property
+    def learners(self) -> list[str]:
+        return learner_lines(self.furthest, {status.node.peer_id: status.node.name for status in self.statuses})
+
+    @property
+    def reward(self) -> float:
+        return self.furthest.training.reward_last or 0.0
+
+
+class Lines:
+    def __init__(self) -> None:
+        self._next_s, self._num_notes, self._page = 0.0, 0, ""
+
+    def say(self, text: str) -> None:
+        echo(text, err=True)
+
+    def show(self, seen: Seen) -> None:
+        for note in seen.notes[self._num_notes :]:
+            self.say(note)
+        self._num_notes = len(seen.notes)
+        if seen.elapsed_s < self._next_s:
+            return
+        if self._next_s == 0.0:
+            self.say("For each node: its version of the model and the groups of answers it made; * leads.")
+        self._next_s = seen.elapsed_s + LINES_EVERY_S
+        if seen.page != self._page:  # a login code works once, for a minute
+            self._page = seen.page
+            self.say(f"The swarm's page: {seen.page}")
+        parts = [
+            "no answer yet"
+            if status == SILENT
+            else f"{'*' if status.swarm.role == 'leader' else ' '}v{status.training.step:<4}{status.given.groups:>5}g"
+            for status in seen.statuses
+        ]
+        self.say(f"{seen.elapsed_s:5.0f} s  reward {reward(seen.furthest.training.reward_last):>5}  {'  '.join(parts)}")
+
+    def close(self) -> None: ...
+
+
+class LiveTable:
+    def __init__(self) -> None:
+        from rich.console import Console  # some 50 ms
+        from rich.live import Live
+
+        self._live = Live(console=Console(stderr=True), auto_refresh=False)
+        self._live.start()
+
+    def say(self, text: str) -> None:
+        self._live.console.print(text, markup=False, highlight=False)
+
+    def show(self, seen: Seen) -> None:
+        self._live.update(table_of(seen), refresh=True)
+
+    def close(self) -> None:
+        self._live.stop()
+
+
+View = Lines | LiveTable
+
+
+def open_view() -> View:
+    return LiveTable() if sys.stderr.isatty() else Lines()
+
+
+def table_of(seen: Seen) -> "Table":
+    """Return the reward on its way to the target, then a row for each node."""
+    from rich.markup import escape
+    from rich.table import Table
+
+    training = seen.furthest.training
+    done = round(BAR_CHARS * min(1.0, seen.reward / seen.target)) if seen.target else BAR_CHARS
+    title = (
+        f"reward {reward(training.reward_first)} -> {reward(training.reward_last)} of {seen.target:g}  "
+        f"{'#' * done}{'.' * (BAR_CHARS - done)}  {training.step} versions in {span(seen.elapsed_s)}"
+    )
+    caption = "\n".join((*map(escape, seen.learners), f"page: {seen.page}", *seen.notes[-4:]))
+    table = Table(
+        title=title, caption=caption, title_justify="left", caption_justify="left", title_style="bold", box=None
+    )
+    for name in (*LEFT, *RIGHT):
+        table.add_column(name, justify="left" if name in LEFT else "right", no_wrap=True)
+    for index, status in enumerate(seen.statuses):
+        if status == SILENT:
+            table.add_row(f"  node{index}", "no answer yet", style="dim")
+            continue
+        leads = status.swarm.role == "leader"
+        table.add_row(
+            f"{'*' if leads else ' '} {escape(plain(status.node.name))}", status.state.now, status.swarm.policy_version,
+            str(status.given.groups), f"{status.rates.rollout_tokens_per_s:.0f}", str(status.swarm.peers_alive),
+            size(sum(status.traffic.sent.values())), size(sum(status.traffic.received.values())),
+            style="bold" if leads else "",
+        )  # fmt: skip
+    return table

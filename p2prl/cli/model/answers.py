@@ -1,0 +1,64 @@
+"""`p2prl answers`: read what the model learned from.
+
+In: GET /api/v1/answers. Out: prompts, answers, rewards with their reasons, as text or one JSON line.
+"""
+
+from datetime import datetime
+
+import click
+import msgspec
+
+from p2prl.cli.options import daemon_of, print_json, reading, wants_json
+from p2prl.cli.render import echo
+from p2prl.environments.display import Reading, Written
+
+
+class Titled(msgspec.Struct, frozen=True):
+    title: str = ""  # of the recipe
+
+
+@click.command()
+@click.option("--best", "order", flag_value="best", help="Show the groups with the highest mean reward first.")
+@click.option("--worst", "order", flag_value="worst", help="Show those with the lowest first.")
+@click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="Only answers of version N.")
+@click.option("--beside", type=click.IntRange(min=0), metavar="N", help="Compare with version N on held-out prompts.")
+@click.option("--peer", default="", metavar="PEER", help="Only those of the peer whose id or name begins so.")
+@click.option("--task", default="", metavar="TEXT", help="Only groups with this in the task or an answer.")
+@click.option("--count", default=4, show_default=True, type=click.IntRange(1, 64), help="How many prompts.")
+@reading
+def answers(
+    ctx: click.Context, order: str | None, step: int | None, beside: int | None, peer: str, task: str, count: int,
+    as_json: bool,
+) -> None:  # fmt: skip
+    """Read answers that the model was trained on, the newest first, and what each one was worth.
+
+    Learners keep up to 64 groups of each version, for as long as there is room. Your node shows its own and the leader's.
+
+    --beside 0 shows what the model answered before the training, and what it answers now, prompt by prompt.
+    """
+    if beside is not None and (order or peer):
+        raise click.UsageError("--beside shows fixed prompts: leave out --best, --worst and --peer", ctx)
+    query = {"order": order or "newest", "peer": peer, "task": task, "limit": count}
+    query |= {name: value for name, value in (("step", step), ("beside", beside)) if value is not None}
+    found = daemon_of(ctx).read("/api/v1/answers", Reading, **query)
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1} | msgspec.to_builtins(found))
+        return
+    if title := daemon_of(ctx).read("/api/v1/recipe", Titled).title:
+        echo(f"This swarm learns: {title}", err=True)
+    if found.groups:
+        from p2prl.cli.recipe.generate import printer
+
+        show = printer(ctx.color)
+        for group in found.groups:
+            show(group.shown, title_of(group))
+    if found.note or not found.groups:
+        echo(found.note or "no such answers yet")
+
+
+def title_of(group: Written) -> str:
+    try:
+        at = datetime.fromtimestamp(group.at).strftime("%Y-%m-%d %H:%M")
+    except (ValueError, OverflowError, OSError):  # a maker's clock may say anything
+        at = "?"
+    return f"version {group.version}, by {group.name}, {at}"

@@ -1,0 +1,113 @@
+"""`p2prl chat`: talk to a version of the model, with this machine's engine.
+
+In: a version of the home, lines that the user types. Out: answers, drawn as the recipe says. The engine runs in a node's own
+child process. Nothing is saved or sent.
+"""
+
+import asyncio
+import os
+import tempfile
+from pathlib import Path
+from typing import IO, TYPE_CHECKING
+
+import click
+
+from p2prl.cli.options import home_of
+from p2prl.cli.render import echo
+from p2prl.errors import P2prlError
+
+if TYPE_CHECKING:
+    from p2prl.cli.model.versions import Versions
+    from p2prl.config import NodeConfig
+    from p2prl.models.tokenizer import Tokenizer
+    from p2prl.records import Version
+    from p2prl.rollout.engine_client import EngineClient
+
+
+@click.command()
+@click.argument("step", required=False, type=click.IntRange(min=0), metavar="[VERSION]")
+@click.pass_context
+def chat(ctx: click.Context, step: int | None) -> None:
+    """Talk to a version of the model: its step, by default the newest good one. 0 is the model before any training.
+
+    The model knows what was said before; an empty line begins anew. Ctrl-D ends the chat.
+    """
+    from p2prl import config as configs
+    from p2prl.cli.model.export import base_of
+    from p2prl.cli.model.versions import read_versions
+    from p2prl.models.load import load_tokenizer
+    from p2prl.recipe import title_of
+    from p2prl.runtime.children import open_log
+
+    home = home_of(ctx)
+    versions = read_versions(home)
+    version = versions.version(versions.preferred() if step is None else step)
+    settings, _ = configs.load(home.config_file, os.environ, [])
+    base = base_of(versions)  # the engine needs it for any version
+    tokenizer = load_tokenizer(versions.recipe.model.source, home.models)
+    with (
+        tempfile.TemporaryDirectory(dir=home.scratch) as folder,
+        open_log(home) as child_log,
+        asyncio.Runner() as runner,
+    ):
+        weights = versions.state_of(version, Path(folder), lambda: base)
+        engine = _engine(versions, settings, child_log)
+        try:
+            echo(f"loading version {version} of {versions.recipe.name}", err=True)
+            if title := title_of(versions.recipe_text):
+                echo(f"It learns: {title}", err=True)
+            runner.run(engine.start(tokenizer.stop_ids, tokenizer.pad_id))
+            runner.run(engine.load(weights, version))
+            _talk(runner, engine, tokenizer, version, remembers=not versions.recipe.model.source.startswith("builtin:"))
+        finally:
+            runner.run(engine.stop())
+
+
+def _engine(versions: "Versions", settings: "NodeConfig", child_log: IO[bytes]) -> "EngineClient":
+    from p2prl.planning.resources import child_threads
+    from p2prl.rollout.engine_client import EngineClient, engine_child
+
+    threads = child_threads(settings)
+    return EngineClient(engine_child(threads, child_log), versions.home, settings, versions.recipe, threads, _Log())
+
+
+class _Log:
+    """Implements `engine_client.Log`: only problems matter here."""
+
+    def info(self, event: str, **values: object) -> None:
+        pass
+
+    def warning(self, event: str, **values: object) -> None:
+        echo(": ".join([event, *map(str, values.values())]), err=True)
+
+
+def _talk(
+    runner: asyncio.Runner, engine: "EngineClient", tokenizer: "Tokenizer", version: "Version", remembers: bool = True
+) -> None:
+    """Answer each line. The built-in model knows single sums only, so it gets no earlier lines."""
+    from p2prl.rollout.messages import Outdated
+
+    said: list[int] = []
+    for number in range(2**31):
+        try:
+            text = input("> ")
+        except EOFError:
+            echo("")
+            return
+        if not text:
+            said = []
+            echo("(a new chat)")
+            continue
+        try:
+            prompt = [*said, *tokenizer.encode_turn(text, said[-1])] if said else tokenizer.encode_prompt(text)
+            drawn = runner.run(engine.generate(version, [tuple(prompt)], 1, number))
+        except P2prlError as error:  # text that the model can't read, or a chat over its length
+            if not engine.alive:
+                raise
+            echo(f"{error}\n(a new chat)", err=True)
+            said = []
+            continue
+        assert not isinstance(drawn, Outdated), "nobody else changes this engine's version"
+        answer = drawn.completions[0][0]
+        said = [*prompt, *answer.token_ids] if remembers else []
+        echo(tokenizer.decode(answer.token_ids) + " ..." * (answer.finish_reason == "length"))

@@ -1,0 +1,164 @@
+"""`p2prl data export`: the answers that this node's learner trained on, as a table.
+
+In: the archive of `learner.keep = "all"`. Out: a Parquet file with a row for each answer; text or JSON about it.
+"""
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.render import echo, size
+from p2prl.errors import ConfigError
+from p2prl.records import Trajectory, Version
+from p2prl.step_records import StepInput
+
+if TYPE_CHECKING:
+    from p2prl.cli.model.versions import Versions
+    from p2prl.models.tokenizer import Tokenizer
+
+MAX_ROWS, MAX_TOKENS = 16_384, 2**22  # of a part of the file that is in memory at once
+WHY_MISSING = "a node keeps only the steps that it led itself with learner.keep=all, as far as storage.archive has room"
+
+
+@click.group()
+def data() -> None:
+    """Take the answers that the model was trained on elsewhere, for research.
+
+    A node that learns keeps them all with keep = "all" in the section [learner] of its settings, up to the space that
+    archive in [storage] gives: p2prl run RECIPE --set learner.keep=all --set storage.archive=50GB
+    """
+
+
+@data.command()
+@click.option(
+    "--parquet", "file", required=True, type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    help="The file to write.",
+)  # fmt: skip
+@click.option("--recipe", default="", metavar="RECIPE", help="Of another swarm than the last one.")
+@reading
+def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
+    """Write a row for each answer that this node's learner trained on.
+
+    \b
+    step, version       the version that the answer helped to make
+    group, maker        the answers to one task have the same group; maker is a peer id
+    prompt, text        the task and the answer
+    prompt_ids          the task, as tokens
+    token_ids           the answer, as tokens
+    logprobs            of each token, under the model that drew it
+    drawn               false for tokens that the task gave between two turns
+    token_steps         the version that drew each token
+    token_ages          how many versions old it was when it was trained on
+    reward, detail      what the answer was worth, and why
+
+    Read it with pyarrow.parquet.read_table(FILE), or with pandas. The file's metadata has the recipe. `bin/bench
+    replay` trains on the same answers again.
+    """
+    from p2prl.cli.model.versions import read_versions
+    from p2prl.learner.archive import list_steps, read_steps
+
+    versions = read_versions(home_of(ctx), recipe)
+    folder = versions.home.archive
+    if not list_steps(folder):
+        raise ConfigError(no_archive(versions))
+    chain = {manifest.version.step: manifest.version for manifest in versions.history()}
+    num_steps, num_rows = write_parquet(file, read_steps(folder, chain), versions)
+    num_missing = max(0, versions.head.step - num_steps)
+    if wants_json(ctx, as_json):
+        about = {"file": str(file), "steps": num_steps, "answers": num_rows, "num_bytes": file.stat().st_size}
+        print_json({"schema": 1, **about, "missing_steps": num_missing})
+        return
+    echo(f"{file} has {num_rows} answers from {num_steps} training steps, {size(file.stat().st_size)}")
+    if num_missing:
+        echo(f"{num_missing} of the swarm's {versions.head.step} steps are not in it: {WHY_MISSING}", err=True)
+
+
+def no_archive(versions: "Versions") -> str:
+    """Say that a swarm's answers were not kept, and what to do."""
+    others = versions.home.archive.parent
+    elsewhere = ". There are answers of another swarm: name its recipe with --recipe" if others.is_dir() else ""
+    return (
+        f"no answers of the swarm {versions.recipe.name} are kept here. A node keeps them while it trains with these "
+        f"settings: {versions.home.command} run --set learner.keep=all{elsewhere}"
+    )
+
+
+def write_parquet(file: Path, steps: Iterator[tuple[Version, StepInput]], versions: "Versions") -> tuple[int, int]:
+    """Write a table part by part; return the number of steps and of rows. The file is whole or not there."""
+    try:
+        import pyarrow
+        import pyarrow.parquet
+    except ImportError:
+        raise ConfigError("Parquet files need the package pyarrow; install it with: bin/p2prl --install data") from None
+    from p2prl.models.load import load_tokenizer
+
+    num_steps = num_rows = num_tokens = 0
+    rows: list[dict[str, Any]] = []
+    schema = _schema(pyarrow).with_metadata({"recipe": versions.recipe_text})
+    tokenizer = load_tokenizer(versions.recipe.model.source, versions.home.models)
+    try:
+        with tempfile.TemporaryDirectory(prefix=f".{file.name[:100]}.", dir=file.absolute().parent) as scratch:
+            staged = Path(scratch) / "table"
+            with pyarrow.parquet.ParquetWriter(staged, schema, compression="zstd") as writer:
+                for version, step in steps:
+                    num_steps += 1
+                    for row in rows_of(version, step, tokenizer):
+                        rows.append(row)
+                        num_rows, num_tokens = num_rows + 1, num_tokens + len(row["token_ids"])
+                        if len(rows) == MAX_ROWS or num_tokens >= MAX_TOKENS:
+                            writer.write_table(pyarrow.Table.from_pylist(rows, schema))
+                            rows, num_tokens = [], 0
+                if rows:
+                    writer.write_table(pyarrow.Table.from_pylist(rows, schema))
+            staged.replace(file)
+    except OSError as error:
+        raise ConfigError(f"can't write {file}: {error.strerror or error}; name another file") from None
+    return num_steps, num_rows
+
+
+def _schema(pa: Any) -> Any:
+    text, whole, number, tokens = pa.string(), pa.int64(), pa.float64(), pa.list_(pa.int32())
+    columns = {
+        "step": whole, "version": text, "group": text, "maker": text, "made_at": number, "engine": text,
+        "environment": text, "prompt_index": whole, "prompt": text,
+        "text": text, "prompt_ids": tokens, "temperature": number, "token_ids": tokens,
+        "logprobs": pa.list_(pa.float32()), "drawn": pa.list_(pa.bool_()), "token_steps": pa.list_(whole),
+        "token_ages": tokens, "reward": number, "detail": text, "finish_reason": text,
+    }  # fmt: skip
+    return pa.schema(columns)
+
+
+def rows_of(version: Version, step: StepInput, tokenizer: "Tokenizer") -> Iterator[dict[str, Any]]:
+    """Yield the row of each answer of a step."""
+    import numpy
+
+    for group_id, group, ages in zip(step.group_ids, step.groups, step.ages, strict=True):
+        of_group = {
+            "step": version.step, "version": str(version), "group": group_id.hex(), "maker": group.maker,
+            "made_at": group.made_at, "environment": group.environment, "prompt_index": group.prompt_index,
+            "prompt": tokenizer.decode(group.prompt_ids), "prompt_ids": group.prompt_ids,
+            "temperature": group.sampling.temperature, "engine": group.engine,
+        }  # fmt: skip
+        for trajectory in group.trajectories:
+            completion = trajectory.completion
+            yield of_group | {
+                "text": tokenizer.decode(completion.token_ids),
+                "token_ids": completion.token_ids,
+                "logprobs": numpy.frombuffer(completion.logprobs, "<f4"),
+                "drawn": _each(trajectory, [segment.drawn for segment in completion.segments]),
+                "token_steps": _each(trajectory, [group.versions[each.version].step for each in completion.segments]),
+                "token_ages": _each(trajectory, [ages[segment.version] for segment in completion.segments]),
+                "reward": trajectory.reward,
+                "detail": trajectory.detail,
+                "finish_reason": completion.finish_reason,
+            }
+
+
+def _each(trajectory: Trajectory, of_segments: list[Any]) -> list[Any]:
+    """Return the value of each token, from that of each segment."""
+    segments = zip(trajectory.completion.segments, of_segments, strict=True)
+    return [value for segment, value in segments for _ in range(segment.num_tokens)]

@@ -1,0 +1,223 @@
+"""`p2prl export`: write a version as a folder that other software reads.
+
+In: the node's home, a version's number, a new folder. Out: a Hugging Face folder with a card, or with --adapter a PEFT
+folder; JSON or text about it. The work needs torch, so it runs in a child process (`models/export.py`).
+"""
+
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.render import echo
+from p2prl.errors import ConfigError, P2prlError, StoreError
+
+if TYPE_CHECKING:
+    from p2prl.cli.model.versions import Versions
+    from p2prl.recipe import Recipe
+    from p2prl.records import Version
+
+MAX_ANSWER_BYTES = 2**20
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """The child's last line; `error` is set when it failed."""
+
+    error: str = ""
+    exit_code: int = 1
+    folder: str = ""
+    kind: str = ""
+    weights_hash: str = ""
+    num_bytes: int = 0
+    files: tuple[str, ...] = ()
+
+
+@click.command()
+@click.argument("folder", type=click.Path(path_type=Path), metavar="DIR")
+@click.option(
+    "--version",
+    "step",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Step of the version; default: the newest good one.",
+)
+@click.option(
+    "--best",
+    is_flag=True,
+    help="The version with the highest reward on held-out tasks, which nodes that measure it keep.",
+)
+@click.option(
+    "--average",
+    default=1,
+    show_default=True,
+    type=click.IntRange(1, 1000),
+    metavar="N",
+    help="Write the mean weights of the last N versions on this disk. They often do better than the last one alone.",
+)
+@click.option("--adapter", is_flag=True, help="Only the adapters of a LoRA recipe, for the peft library.")
+@click.option(
+    "--push-to-hub", "repository", metavar="OWNER/NAME", help="Upload the folder to the Hugging Face Hub, too."
+)
+@click.option("--private", is_flag=True, help="Only you can see it there, if it is new.")
+@reading
+def export(
+    ctx: click.Context, folder: Path, step: int | None, best: bool, average: int, adapter: bool,
+    repository: str | None, private: bool, as_json: bool,
+) -> None:  # fmt: skip
+    """Write a version as a Hugging Face folder, ready for AutoModelForCausalLM.from_pretrained.
+
+    DIR must be new or empty. The daemon may run or not.
+    """
+    from p2prl.cli.model.versions import read_versions
+
+    check_folder(folder)
+    versions = read_versions(home_of(ctx))
+    if best:
+        if step is not None or average > 1:
+            raise ConfigError("--best chooses the version by itself: leave out --version and --average")
+        step, reward = versions.best()
+        echo(f"version {step} is the best one here: reward {reward:.3f} on held-out tasks", err=True)
+    elif step is None and (step := versions.preferred()) < versions.head.step:
+        echo(f"learners doubt the versions after {step}; export them with --version N if you want to", err=True)
+    version = versions.version(step)
+    target = folder.absolute()
+    with _scratch(target) as scratch:
+        state = versions.state_of(version, scratch, lambda: base_of(versions)) if version.step else ""
+        earlier = _earlier(versions, version, average - 1, scratch)
+        answer = run_child(request_of(versions, version, str(state), target, adapter, earlier))
+    url = push(target, repository, f"{versions.recipe.name}, version {version}", private) if repository else ""
+    if wants_json(ctx, as_json):
+        facts = {name: getattr(answer, name) for name in ("folder", "kind", "weights_hash", "num_bytes", "files")}
+        about = {"version": str(version), "step": version.step, "averaged": 1 + len(earlier)}
+        print_json({"schema": 1, **about, **facts, "url": url})
+        return
+    kinds = {"whole": "weights", "merged": "weights with the adapters merged", "adapter": "adapters"}
+    whose = f"{1 + len(earlier)} versions up to" if earlier else "version"
+    echo(
+        f"{folder} has the {'mean ' * bool(earlier)}{kinds[answer.kind]} of {whose} {version} of {versions.recipe.name}: "
+        f"{answer.num_bytes / 1e6:.1f} MB, {', '.join(answer.files)}"
+    )
+    if url:
+        echo(f"It is on the hub: {url}")
+
+
+def push(folder: Path, repository: str, message: str, private: bool) -> str:
+    """Upload a folder to a model of the hub, which is made if need be; return its address."""
+    from huggingface_hub import HfApi, errors
+
+    api, again = HfApi(), f"The folder is complete. To upload it later: hf upload {repository} {folder}"
+    try:
+        url = api.create_repo(repository, private=private or None, exist_ok=True)
+        api.upload_folder(repo_id=url.repo_id, folder_path=folder, commit_message=message)
+        return str(url)
+    except errors.HFValidationError as error:
+        raise ConfigError(f"{repository} is no name for the hub: {error}. {again}") from None
+    except (errors.HTTPError, OSError) as error:  # pyright: ignore[reportPrivateImportUsage]
+        status = getattr(getattr(error, "response", None), "status_code", 0)
+        login = "Log in with a token that may write: hf auth login. " if status in (401, 403) else ""
+        why = str(error).strip().partition("\n")[0] or type(error).__name__
+        raise P2prlError(f"the hub did not take it: {why}. {login}{again}") from None
+
+
+@contextmanager
+def _scratch(target: Path) -> Iterator[Path]:
+    """A temporary folder on the disk of the target."""
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        folder = tempfile.TemporaryDirectory(prefix=f".{target.name[:100]}.", dir=target.parent)
+    except OSError as error:
+        raise ConfigError(f"can't write to {target.parent}: {error.strerror or error}; name another folder") from None
+    with folder as path:
+        yield Path(path)
+
+
+def check_folder(folder: Path) -> None:
+    """Raise ConfigError for a folder that is not empty."""
+    try:
+        taken = folder.exists() and (not folder.is_dir() or any(folder.iterdir()))
+    except OSError as error:
+        raise ConfigError(f"can't look into {folder}: {error.strerror}; name another folder") from None
+    if taken:
+        raise ConfigError(f"{folder} is not empty; name a new folder, or empty this one first")
+
+
+def base_of(versions: "Versions") -> Path:
+    """Prepare the base model's state file."""
+    import asyncio
+
+    from p2prl.node.base_model import prepare_base
+
+    return asyncio.run(prepare_base(versions.recipe, versions.home)).weights
+
+
+def _earlier(versions: "Versions", version: "Version", number: int, scratch: Path) -> tuple[tuple[str, str], ...]:
+    """Return paths and hashes of the last versions before this one that are on the disk; fewer if there aren't as many."""
+    steps = [step for step in versions.steps_here() if 0 < step < version.step] if number else []
+    found = []
+    for step in steps[-number:]:
+        folder, wanted = scratch / str(step), versions.version(step)
+        folder.mkdir()
+        found.append((str(versions.state_of(wanted, folder, lambda: base_of(versions))), wanted.hash.hex()))
+    return tuple(found)
+
+
+def request_of(
+    versions: "Versions", version: "Version", state: str, target: Path, adapter: bool,
+    earlier: tuple[tuple[str, str], ...] = (),
+) -> bytes:  # fmt: skip
+    from p2prl.models.card import training_of
+    from p2prl.models.lora_rule import lora_of
+
+    recipe = versions.recipe
+    training = training_of(
+        version,
+        [manifest for manifest in versions.history() if manifest.version.step <= version.step],
+        versions.scores(),
+        swarm=recipe.swarm_id.hex(),
+        recipe_name=recipe.name,
+        recipe_text=versions.recipe_text,
+        environment=" ".join([recipe.environment.name, recipe.environment.version]).strip(),
+        objective=describe_objective(recipe),
+        source=recipe.model.source,
+    )
+    request = {
+        "source": recipe.model.source,
+        "base_hash": recipe.model.hash,
+        "models_cache": str(versions.home.models),
+        "state": state,
+        "target": str(target),
+        "adapter": adapter,
+        "lora": lora_of(recipe.learner),
+        "training": training,
+        "earlier": earlier,
+    }
+    return msgspec.json.encode(request)
+
+
+def describe_objective(recipe: "Recipe") -> str:
+    options = recipe.objective.model_dump(exclude={"name"})
+    options |= options.pop("options")
+    listed = ", ".join(f"{name} = {value}" for name, value in options.items() if value is not None)
+    return f"{recipe.objective.name}: {listed}"
+
+
+def run_child(request: bytes) -> Answer:
+    """Run the export; its progress goes to our stderr. Raises the error that the child reports."""
+    command = [sys.executable, "-P", "-m", "p2prl.models.export"]
+    done = subprocess.run(command, input=request, stdout=subprocess.PIPE, check=False)
+    try:
+        answer = msgspec.json.decode(done.stdout[-MAX_ANSWER_BYTES:].strip().splitlines()[-1], type=Answer)
+    except (IndexError, msgspec.DecodeError):
+        if done.returncode == 130:
+            raise KeyboardInterrupt from None
+        raise StoreError(f"the export ended with code {done.returncode}; its output above says why") from None
+    if answer.error:
+        raise (ConfigError if answer.exit_code == ConfigError.exit_code else P2prlError)(answer.error)
+    return answer

@@ -1,0 +1,214 @@
+"""`p2prl track`: show a swarm's training in W&B, trackio or TensorBoard.
+
+In: the versions of a home, and the API of its node. Out: a point for each training step, by the tracker's own client.
+
+Invariants: this is a process of its own, so a tracker that hangs costs the node nothing. What the tracker has already
+decides what it gets, so that after an outage nothing is missing and nothing is there twice.
+"""
+
+from collections.abc import Mapping
+from time import sleep
+from typing import Any, Protocol
+
+import click
+import msgspec
+
+from p2prl.cli.client import Daemon
+from p2prl.cli.options import home_of
+from p2prl.cli.render import echo
+from p2prl.errors import ConfigError, P2prlError
+from p2prl.runtime.paths import Home
+from p2prl.telemetry.figures import FIGURES, values
+from p2prl.telemetry.status import Status, StepRow
+
+# Clients of experiment trackers, each imported when it is used: W&B, trackio, TensorBoard.
+
+INIT_S = 60.0
+
+
+class Run(msgspec.Struct, frozen=True):
+    """A swarm's training as one node sees it. `id` is the same whenever it is opened again."""
+
+    project: str
+    id: str
+    name: str
+    config: dict[str, Any]
+
+
+class Tracker(Protocol):
+    last_step: int  # the newest one that it had when it was opened; below 0: none
+
+    def log(self, step: int, at: float, values: Mapping[str, float], /) -> None: ...  # `at` is unix seconds
+    def close(self) -> None: ...  # sends what is still on its way
+
+
+class Wandb:
+    def __init__(self, run: Run) -> None:
+        import wandb
+
+        settings = wandb.Settings(console="off", disable_git=True, save_code=False, x_disable_stats=True)
+        settings.init_timeout = INIT_S
+        self._run = wandb.init(
+            project=run.project, id=run.id, name=run.name, config=run.config, resume="allow", settings=settings
+        )
+        self.last_step = self._run.step - 1
+
+    def log(self, step: int, at: float, values: Mapping[str, float]) -> None:
+        self._run.log({**values, "published_at": at}, step=step)
+
+    def close(self) -> None:
+        self._run.finish()
+
+
+class Trackio:
+    def __init__(self, run: Run) -> None:
+        import trackio
+
+        self._run = trackio.init(
+            project=run.project,
+            name=run.name,
+            config=run.config,
+            resume="allow",
+            auto_log_cpu=False,
+            auto_log_gpu=False,
+        )
+        self.last_step = self._run._next_step - 1
+
+    def log(self, step: int, at: float, values: Mapping[str, float]) -> None:
+        self._run.log({**values, "published_at": at}, step=step)
+
+    def close(self) -> None:
+        self._run.finish()
+
+
+class TensorBoard:
+    """Writes files to the folder PROJECT/NAME."""
+
+    def __init__(self, run: Run) -> None:
+        from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+        from torch.utils.tensorboard import SummaryWriter
+
+        folder = f"{run.project}/{run.name}"
+        self._writer = SummaryWriter(folder)
+        known = EventAccumulator(folder, size_guidance={"scalars": 1}).Reload()
+        newest = [known.Scalars(name)[-1].step for name in known.Tags()["scalars"]]
+        self.last_step = max(newest, default=-1)
+
+    def log(self, step: int, at: float, values: Mapping[str, float]) -> None:
+        for name, value in values.items():
+            self._writer.add_scalar(name, value, step, walltime=at)
+        self._writer.flush()
+
+    def close(self) -> None:
+        self._writer.close()
+
+
+TRACKERS = {"trackio": Trackio, "wandb": Wandb, "tensorboard": TensorBoard}
+
+
+def open_tracker(kind: str, run: Run) -> Tracker:
+    """Return the tracker. Raises ConfigError where its package is missing, and whatever its client raises."""
+    try:
+        return TRACKERS[kind](run)
+    except ImportError as error:
+        raise ConfigError(f"{kind} is not installed here ({error}); get it with: bin/p2prl --install {kind}") from None
+
+
+POLL_S = 5.0
+RETRY_S = 60.0  # after a fault of the tracker
+MAX_ROWS = 1000  # of one answer of the node
+NODE_FIGURES = {each.name for each in FIGURES if each.source.startswith("rates.") or each.name == "peers"}
+
+
+@click.command()
+@click.option("--to", "kind", required=True, type=click.Choice(tuple(TRACKERS)), help="Where to show the training.")
+@click.option("--project", default="p2prl", show_default=True, help="Its project there; for TensorBoard, a folder.")
+@click.option("--once", is_flag=True, help="Send what is there, then end.")
+@click.pass_context
+def track(ctx: click.Context, kind: str, project: str, once: bool) -> None:
+    """Show the training in an experiment tracker, beside a node that runs.
+
+    All versions that the node knows are sent first, then each new one. When the tracker was down, it gets what it
+    missed. Log in with the tracker's own command, like `wandb login`; its own variables count too, like WANDB_ENTITY or
+    TRACKIO_SPACE_ID.
+    """
+    home = home_of(ctx)
+    while True:
+        run = run_of(home, project)
+        try:
+            tracker = open_tracker(kind, run)
+            try:
+                follow(home, tracker, once)
+            finally:
+                tracker.close()
+            if once:
+                return
+        except P2prlError:
+            raise
+        except Exception as error:  # noqa: BLE001  # of another project's client: any kind
+            if once:
+                raise P2prlError(f"{kind} failed: {error}. What it has stays; run this again later") from None
+            echo(f"{kind} failed and is tried again in {RETRY_S:.0f} s: {error}", err=True)
+            sleep(RETRY_S)
+
+
+def run_of(home: Home, project: str) -> Run:
+    """Return the run of the home's swarm, one for each node: two of them may have one account."""
+    from p2prl.cli.model.versions import read_versions
+    from p2prl.node.node import open_identity
+
+    recipe = read_versions(home).recipe
+    key, _ = open_identity(home, recipe)
+    swarm = recipe.swarm_id.hex()
+    config = recipe.model_dump(mode="json", by_alias=True) | {"swarm": swarm, "node": key.name}
+    return Run(project, f"{swarm[:16]}-{key.peer_id[-8:]}", f"{recipe.name}-{swarm[:8]}-{key.name}", config)
+
+
+def follow(home: Home, tracker: Tracker, once: bool) -> None:
+    """Send every step that the tracker lacks; then, unless `once`, new ones until the node changes its swarm."""
+    recipe = home.last_recipe.read_bytes()
+    last, rows, node = tracker.last_step, all_steps(home), {}
+    while True:
+        for row in rows:
+            if row.step > last:
+                tracker.log(row.step, row.at, figures_of(row) | (node if row is rows[-1] else {}))
+                last = row.step
+        if once:
+            echo(f"sent all training steps up to {last}")
+            return
+        sleep(POLL_S)
+        rows, node = newest_steps(home)
+        if home.last_recipe.read_bytes() != recipe:
+            return
+        if rows and rows[0].step > last + 1:  # the node does not remember that many
+            rows = [*all_steps(home), *rows]
+
+
+def all_steps(home: Home) -> list[StepRow]:
+    """Return the steps of all versions that the home knows, the oldest first."""
+    from p2prl.cli.model.versions import read_versions
+    from p2prl.versions.chain.credit import step_row
+
+    return [step_row(manifest) for manifest in read_versions(home).history()]
+
+
+def newest_steps(home: Home) -> tuple[list[StepRow], dict[str, float]]:
+    """Return the last steps that the running node saw, and its own figures; nothing while there is none."""
+    try:
+        daemon = Daemon.find(home)
+        now = values(daemon.read("/api/v1/status", Status))
+        return daemon.read("/api/v1/steps", list[StepRow], limit=MAX_ROWS), {
+            f"node/{name}": value for name, value in now.items() if name in NODE_FIGURES
+        }
+    except P2prlError:  # it is stopped, or busy: the next round asks again
+        return [], {}
+
+
+def figures_of(row: StepRow) -> dict[str, float]:
+    """Return a step's values under names that trackers group by their first part."""
+    found = {
+        f"eval/{name[5:]}" if name.startswith("eval_") else f"train/{name}": value
+        for name, value in row.metrics.items()
+    }
+    reward = {} if row.reward_mean is None else {"train/reward": row.reward_mean}
+    return found | reward | {"train/groups": float(row.num_groups)}

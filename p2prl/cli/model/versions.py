@@ -1,0 +1,258 @@
+"""Read the versions of a home without its daemon, which may run or not.
+
+In: a home. Out: the recipe that it ran last, the chain of its head from step 1, the state file of a version.
+
+Invariants: the store is opened read-only; a manifest counts only under its own hash and with its learner's signature.
+"""
+
+import os
+import re
+import shutil
+import sqlite3
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from p2prl.errors import BadRecord, ConfigError, PeerError, StoreError, WrongSwarm
+from p2prl.evaluation.best import find_best
+from p2prl.recipe import Recipe, find, parse
+from p2prl.records import Hash, Manifest, Version
+from p2prl.runtime import codec
+from p2prl.runtime.database import mark
+from p2prl.runtime.paths import Home
+from p2prl.versions.chain.credit import kept_in
+from p2prl.versions.chain.routes import WeightSource, cheapest, sources_of
+from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
+from p2prl.versions.evaluation import scores_by_step
+from p2prl.versions.transfer.partial import content_path
+
+_NAME = re.compile("[0-9a-f]{64}")
+
+
+@dataclass(frozen=True)
+class Versions:
+    home: Home  # of the recipe's swarm
+    recipe: Recipe
+    recipe_text: str
+    chain: tuple[Manifest, ...]  # the head's, oldest first; of old versions only the milestones
+    ids: Mapping[int, Hash] = field(default_factory=dict)  # of the chain's manifests, by step
+
+    @property
+    def base(self) -> Version:
+        return Version(0, 0, bytes.fromhex(self.recipe.model.hash))
+
+    @property
+    def head(self) -> Version:
+        return self.chain[-1].version if self.chain else self.base
+
+    def history(self) -> list[Manifest]:
+        """Return the chain together with the older manifests that this node kept, oldest first."""
+        found = {each.version.step: each for each in (*kept_in(self.home.own_manifests), *self.chain)}
+        return [found[step] for step in sorted(found) if step <= self.head.step]
+
+    def rows(self) -> Iterator[Row]:
+        """Yield the manifests of `history` as their learners sealed them, the chain's first."""
+        with _reading(self.home.database) as connection:
+            on_chain = set(self.ids.values())
+            yield from (Row(*row) for row in connection.execute("SELECT * FROM manifests") if row[0] in on_chain)
+        yield from Journal(self.home.own_manifests).rows()
+
+    def version(self, step: int) -> Version:
+        """Return the version of a step. Raises ConfigError when it isn't known here."""
+        if (kept := find_best(self.home.states)) and kept.version.step == step:
+            return kept.version
+        if step > self.head.step:
+            raise ConfigError(f"there is no version {step}: the newest here is {self.head.step}")
+        found = {manifest.version.step: manifest.version for manifest in self.chain}
+        if step and step not in found:
+            raise ConfigError(f"version {step} is older than what this node keeps. See what is here: p2prl weights")
+        return found[step] if step else self.base
+
+    def beside(self) -> tuple[Manifest, ...]:
+        """Return recent manifests that are not on the chain, as the node may follow one next."""
+        if not self.home.database.is_file():
+            return ()
+        floor, on_chain = self.head.step - self.recipe.learner.max_age, {manifest.version for manifest in self.chain}
+        with _reading(self.home.database) as connection:
+            rows = connection.execute("SELECT sealed FROM manifests WHERE step >= ?", (floor,)).fetchall()
+        found = (_unseal(data, self.recipe.swarm_id) for (data,) in rows)
+        return tuple(each for each in found if isinstance(each, Manifest) and each.version not in on_chain)
+
+    def num_unread(self) -> int:
+        """Number of manifests of this swarm that only another release can read."""
+        if not self.home.database.is_file():
+            return 0
+        with _reading(self.home.database) as connection:
+            sealed = connection.execute("SELECT sealed FROM manifests")
+            found = [_unseal(data, self.recipe.swarm_id) for (data,) in sealed]
+        return sum(isinstance(each, PeerError) and not isinstance(each, WrongSwarm) for each in found)
+
+    def state_of(self, version: Version, folder: Path, base: Callable[[], Path]) -> Path:
+        """Return a state file in `folder`, where no running node deletes it; made from deltas when it isn't here.
+
+        `base` prepares the base model. Raises StoreError when the state can't be made either.
+        """
+        if version.step == 0:
+            return base()
+        if (kept := _keep(content_path(self.home.states, version.hash), folder)) is not None:
+            return kept
+        if (best := find_best(self.home.states)) and best.version == version and (kept := _keep(best.path, folder)):
+            return kept
+        path = cheapest(version, self._deltas(), _files(self.home.states) | {self.base.hash})
+        if path is None:
+            raise StoreError(
+                f"the weights of version {version.step} are not on this disk; there are: {_ranges(self.steps_here())}"
+            )
+        from p2prl.versions.deltas import delta  # numpy: only where it is needed
+
+        assert path.base is not None, "deltas have a base"
+        state = base() if path.base.step == 0 else _keep(content_path(self.home.states, path.base.hash), folder)
+        files = [content_path(self.home.blobs, source.content.content_hash) for source in path.sources]
+        deltas = [kept for file in files if (kept := _keep(file, folder)) is not None]
+        if state is None or len(deltas) < len(files):
+            raise StoreError(f"the node has just deleted files that version {version.step} is made from; try again")
+        try:
+            for begin in range(0, len(deltas), delta.MAX_MERGED):
+                some = slice(begin, begin + delta.MAX_MERGED)
+                parent, state = state, folder / f"state {begin}"
+                delta.apply(parent, deltas[some], state, expected=path.sources[some][-1].version.hash)
+        except (BadRecord, OSError) as error:
+            raise StoreError(
+                f"version {version.step} can't be made from the deltas here: {error}. See: p2prl weights verify"
+            ) from error
+        return state
+
+    def steps_here(self) -> list[int]:
+        """Steps whose weights are on the disk or can be made from it; version 0 is always available."""
+        states, deltas, found = _files(self.home.states) | {self.base.hash}, self._deltas(), [0]
+        for version in (manifest.version for manifest in self.chain):
+            if cheapest(version, deltas, states) is not None:
+                found.append(version.step)
+                states.add(version.hash)  # ends the search for its children here
+        return found
+
+    def scores(self) -> dict[int, float]:
+        """Return the rewards on held-out tasks, by step, as far as they are known here."""
+        kept = find_best(self.home.states)
+        return scores_by_step(self.history()) | ({kept.version.step: kept.reward} if kept else {})
+
+    def best(self) -> tuple[int, float]:
+        """Return the step with the highest reward on held-out tasks, among those whose weights are here, and the reward."""
+        here = {*self.steps_here(), *([kept.version.step] if (kept := find_best(self.home.states)) else [])}
+        found = [(reward, step) for step, reward in self.scores().items() if step in here]
+        if not found:
+            raise StoreError(
+                "no version whose weights are here was tried on held-out tasks; choose one with --version. There are: "
+                + _ranges(sorted(here))
+            )
+        reward, step = max(found)
+        return step, reward
+
+    def preferred(self) -> int:
+        """Return the newest step; while learners doubt the newest versions, the last good one whose weights are here."""
+        if not self.chain:
+            return 0
+        with _reading(self.home.database) as connection:
+            row = connection.execute("SELECT value FROM marks WHERE name = ?", (mark(GOOD_STEP, self.recipe.swarm_id),))
+            (good,) = row.fetchone() or (-1,)
+        here = self.steps_here() if 0 <= good < self.head.step else []
+        return max((step for step in here if 0 < step <= good), default=self.head.step)
+
+    def _deltas(self) -> dict[Version, list[WeightSource]]:
+        """Return the deltas on the disk, by the version that they give."""
+        here = _files(self.home.blobs)
+        return {
+            version: [each for each in sources if each.content.base and each.content.content_hash in here]
+            for version, sources in sources_of(self.chain).items()
+        }
+
+
+def read_versions(home: Home, name: str = "") -> Versions:
+    """Read a home, for the recipe `name` or the one that ran last.
+
+    Raises ConfigError if no node ever ran there, StoreError for files that can't be read.
+    """
+    last = home.last_recipe
+    try:
+        text = find(name, (home.recipes,))[1] if name else last.read_text("utf-8")
+    except FileNotFoundError:
+        raise ConfigError(f"no node ever ran in {home.state}: there are no versions. Begin with: p2prl run") from None
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"can't read the recipe {last}: {error}") from None
+    recipe = parse(text, str(last))
+    found = list(_read_chain(home.database, recipe.swarm_id)) if home.database.is_file() else []
+    ids = {sealed.record.version.step: sealed.id for sealed in found[::-1]}
+    return Versions(home.of(recipe.swarm_id), recipe, text, tuple(sealed.record for sealed in found[::-1]), ids)
+
+
+def _files(folder: Path) -> set[Hash]:
+    return {bytes.fromhex(path.name) for path in folder.glob("??/*") if _NAME.fullmatch(path.name)}
+
+
+def _keep(path: Path, folder: Path) -> Path | None:
+    """Link a file into `folder`, or copy it; None when it isn't here."""
+    kept = folder / path.name
+    try:
+        try:
+            os.link(path, kept)
+        except FileExistsError:
+            return kept
+        except OSError:  # another disk, or one without links
+            shutil.copyfile(path, kept)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise StoreError(f"can't copy {path} to {folder}: {error.strerror}; free some space") from error
+    return kept
+
+
+def _ranges(steps: Sequence[int]) -> str:
+    """Format 1, 2, 3, 7 as "1-3, 7"."""
+    parts: list[list[int]] = []
+    for step in steps:
+        if parts and step == parts[-1][-1] + 1:
+            parts[-1].append(step)
+        else:
+            parts.append([step])
+    return ", ".join(f"{part[0]}" if len(part) == 1 else f"{part[0]}-{part[-1]}" for part in parts)
+
+
+@contextmanager
+def _reading(database: Path) -> Iterator[sqlite3.Connection]:
+    try:
+        with closing(sqlite3.connect(f"{database.absolute().as_uri()}?mode=ro", uri=True, timeout=5.0)) as connection:
+            yield connection
+    except sqlite3.Error as error:
+        raise StoreError(
+            f"can't read the store {database}: {error}; it may be corrupt or belong to another user"
+        ) from None
+
+
+def _unseal(data: bytes, swarm: bytes) -> Manifest | PeerError:
+    try:
+        return codec.unseal(data, Manifest, swarm, owner=lambda manifest: manifest.learner).record
+    except PeerError as error:
+        return error
+
+
+def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.Sealed[Manifest]]:
+    """Read the manifests from the head down."""
+    try:
+        with _reading(database) as connection:
+            connection.execute("BEGIN")  # one state of the chain, which a running node thins
+            found = connection.execute(HEAD, (mark("head", swarm),)).fetchone()
+            manifest_id = bytes(found[0]) if found else codec.ZERO_HASH
+            while manifest_id != codec.ZERO_HASH:
+                row = connection.execute("SELECT sealed, parent FROM manifests WHERE id = ?", (manifest_id,)).fetchone()
+                if row is None:
+                    raise StoreError(f"the store {database} lacks a version of its chain; start the node to fetch it")
+                sealed = codec.unseal(row[0], Manifest, swarm, owner=lambda manifest: manifest.learner)
+                if sealed.id != manifest_id:
+                    raise StoreError(f"the store {database} has a version under a wrong id; check the disk")
+                yield sealed
+                manifest_id = row[1] or sealed.record.parent_id
+    except PeerError as error:
+        raise StoreError(
+            f"the store {database} has a version that can't be read ({error}); another release may have made it"
+        ) from None

@@ -1,0 +1,261 @@
+"""`p2prl weights`: list the versions on this disk, verify them, delete what is no longer needed.
+
+In: the node's home, whether its daemon runs or not. Out: tables or JSON. `gc` needs a stopped daemon, since a running one
+deletes by itself. The weights of other recipes in this home are shown and verified, but only their owner deletes them.
+"""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from p2prl.cli.client import NodeFile, is_running
+from p2prl.cli.options import home_of, json_option, print_json, reading, wants_json
+from p2prl.cli.render import echo, size
+from p2prl.errors import ConfigError, HomeLocked, StoreError
+from p2prl.evaluation.best import find_best
+from p2prl.runtime.paths import Home
+
+if TYPE_CHECKING:
+    from p2prl.cli.model.versions import Versions
+    from p2prl.versions.disk_report import Holding, Holdings
+    from p2prl.versions.weight_files import WeightStore
+
+CORRUPT = ".corrupt"  # suffix of a file that was set aside
+FOUND_CORRUPT = 1  # exit code
+
+
+@click.group(invoke_without_command=True)
+@json_option
+@click.pass_context
+def weights(ctx: click.Context, as_json: bool) -> None:
+    """List, verify or delete the versions on this disk."""
+    if ctx.invoked_subcommand is None:
+        _list(ctx, as_json)
+
+
+@weights.command("list")
+@reading
+def list_(ctx: click.Context, as_json: bool) -> None:
+    """List the versions on this disk, and why each is kept."""
+    _list(ctx, as_json)
+
+
+def _list(ctx: click.Context, as_json: bool) -> None:
+    versions = _versions(ctx)
+    found, elsewhere = _holdings(versions, _store(versions.home)), _elsewhere(versions.home)
+    here, awaited = [each for each in found.versions if each.kept], found.awaited
+    if wants_json(ctx, as_json):
+        print_json(
+            {
+                "schema": 1,
+                "head": str(versions.head),
+                "awaited": awaited
+                and {
+                    "version": str(awaited.version),
+                    "files": awaited.total.num_files,
+                    "files_here": awaited.whole.num_files,
+                    "bytes": awaited.total.num_bytes,
+                    "bytes_here": awaited.here_bytes,
+                },
+                "versions": [_row(each) for each in here],
+                "ahead": {"files": found.ahead.num_files, "bytes": found.ahead.num_bytes},
+                "others": {"files": found.others.num_files, "bytes": found.others.num_bytes},
+                "other_recipes": {"folders": len(elsewhere), "bytes": sum(elsewhere.values())},
+                "bytes": found.num_bytes,
+            }
+        )
+        return
+    newest = f"newest version {versions.head}" if versions.chain else "no version yet but the base model"
+    echo(f"{newest} of {versions.recipe.name}; {_count(len(here), 'version')} here, {size(found.num_bytes)}")
+    if awaited and awaited.total.num_files:
+        files = f"{awaited.whole.num_files} of {_count(awaited.total.num_files, 'file')}"
+        num_bytes = f"{size(awaited.here_bytes)} of {size(awaited.total.num_bytes)}"
+        echo(f"waiting for {awaited.version}: {files} here, {num_bytes}")
+    scores = versions.scores()
+    if best := find_best(versions.home.states):
+        echo(f"best trained version {best.version}, reward {best.reward:.3f}; to save it: p2prl export DIR --best")
+    for each in here:
+        score = f", reward {scores[each.version.step]:.3f} on held-out tasks" if each.version.step in scores else ""
+        state = [f"state {size(each.state_bytes)}"] if each.state_bytes else []
+        deltas = [part for part in each.parts if part.is_held and part.kind == "delta"]
+        files = ", ".join([*state, *(f"delta from {part.base_step} {size(part.num_bytes)}" for part in deltas)])
+        echo(f"{each.version.step:>8}  {each.version!s:<20} {files}: {each.kept}{score}")
+    echo(f"{0:>8}  {versions.base!s:<20} the base model, in {versions.home.models}")
+    for files, what in (
+        (found.ahead, "of versions that this node does not follow yet"),
+        (found.others, "of no version known here; to delete them, run: p2prl weights gc"),
+    ):
+        if files.num_files:
+            echo(f"{_count(files.num_files, 'file')}, {size(files.num_bytes)}, {what}")
+    for folder, num_bytes in elsewhere.items():
+        echo(f"{size(num_bytes)} of other recipes or older releases in {folder}; delete what you don't need")
+
+
+@weights.command()
+@reading
+def verify(ctx: click.Context, as_json: bool) -> None:
+    """Read all files and compare them with their hashes. Corrupt ones are set aside, unless the daemon runs.
+
+    Exit code 1 when a file is corrupt.
+    """
+    from p2prl.versions.weight_files import wrong_content, wrong_state
+
+    home = home_of(ctx)
+    is_running, num_files, total, faults = _daemon_runs(home), 0, 0, []
+    for store in map(_store, _homes(home)):
+        held = store.held
+        for names, path_of, why_wrong in (
+            (held.states, store.state_path, wrong_state),
+            (held.contents, store.content_path, wrong_content),
+        ):
+            num_files, total = num_files + len(names), total + sum(names.values())
+            for name in sorted(names):
+                path, why = path_of(name), why_wrong(path_of(name), name)
+                if why and path.exists():  # a running daemon may have deleted it meanwhile
+                    aside = "" if is_running else str(path.rename(path.with_name(path.name + CORRUPT)))
+                    faults.append({"path": str(path), "why": why, "set_aside": aside})
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, "files": num_files, "bytes": total, "corrupt": faults})
+    else:
+        for fault in faults:
+            aside = (
+                f"renamed to {Path(fault['set_aside']).name}" if fault["set_aside"] else "left there, the daemon runs"
+            )
+            echo(f"corrupt: {fault['path']}: {fault['why']}; {aside}")
+        result = f"{len(faults)} corrupt" if faults else "all whole"
+        echo(f"{_count(num_files, 'file')}, {size(total)}: {result}")
+    if faults:
+        ctx.exit(FOUND_CORRUPT)
+
+
+@weights.command()
+@click.option("--dry-run", is_flag=True, help="Only say what would be deleted.")
+@click.option("--unread", is_flag=True, help="Also delete versions that only another release of p2prl can read.")
+@reading
+def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
+    """Delete old versions that neither this node nor its peers need, and files that `verify` set aside."""
+    versions = _versions(ctx)
+    home = versions.home
+    with _locked(home):
+        if not home.database.is_file():
+            raise StoreError(
+                f"{home.database} is gone, so it is unknown which versions are needed; start the node first"
+            )
+        if not unread and (num := versions.num_unread()):
+            raise StoreError(
+                f"{_count(num, 'version')} of this recipe can't be read by this p2prl, so it is unknown what they need: "
+                "run the release that made them, or give them up with --unread"
+            )
+        store = _store(home)
+        garbage, held = _holdings(versions, store).garbage, store.held
+        tables = ((held.states, garbage.states), (held.contents, garbage.contents), (held.parts, garbage.parts))
+        sizes = [table[name] for table, names in tables for name in names]
+        aside = [path for folder in (home.states, home.blobs) for path in folder.glob(f"*/*{CORRUPT}")]
+        sizes += [path.stat().st_size for path in aside]
+        if not dry_run:
+            store.sweep()
+            store.collect(garbage)
+            named = {content.content_hash for manifest in versions.beside() for content in manifest.contents}
+            store.drop_parts(named - garbage.parts)
+            for path in aside:
+                path.unlink(missing_ok=True)
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, "dry_run": dry_run, "files": len(sizes), "bytes": sum(sizes)})
+    else:
+        verb = "would be" if dry_run else "was" if len(sizes) == 1 else "were"
+        echo(f"{_count(len(sizes), 'file')}, {size(sum(sizes))}, {verb} deleted")
+
+
+# -- the home -------------------------------------------------------------------------------------------------------
+
+
+def _versions(ctx: click.Context) -> "Versions":
+    from p2prl.cli.model.versions import read_versions
+
+    return read_versions(home_of(ctx))
+
+
+def _store(home: Home) -> "WeightStore":
+    from p2prl.versions.weight_files import WeightStore
+
+    store = WeightStore(home.states, home.blobs)
+    store.look()
+    return store
+
+
+def _homes(home: Home) -> list[Home]:
+    """Return this home for each swarm with weights here. The first is for weights of older releases, not sorted by swarm."""
+    above = home.of(b"")
+    names = {path.name for folder in (above.states, above.blobs) for path in folder.glob("?" * 16)}
+    return [above, *(replace(above, swarm=name) for name in sorted(names))]
+
+
+def _elsewhere(home: Home) -> dict[Path, int]:
+    """Return the bytes of other recipes' weights, by folder."""
+    found: dict[Path, int] = {}
+    for other in _homes(home):
+        held = _store(other).held
+        for folder, table in ((other.states, held.states), (other.blobs, held.contents)):
+            if table and other.swarm != home.swarm:
+                found[folder] = sum(table.values())
+    return found
+
+
+def _holdings(versions: "Versions", store: "WeightStore") -> "Holdings":
+    from p2prl import config
+    from p2prl.versions.chain.routes import Needs
+    from p2prl.versions.disk_report import holdings
+
+    settings, _ = config.load(versions.home.config_file, os.environ)
+    needs = Needs(versions.recipe.learner.max_age, settings.storage.cache)
+    return holdings(tuple(reversed(versions.chain)), store.held, needs, versions.base, versions.beside())
+
+
+def _daemon_runs(home: Home) -> bool:
+    import msgspec
+
+    try:
+        return is_running(msgspec.json.decode(home.node_file.read_bytes(), type=NodeFile).pid)
+    except FileNotFoundError:
+        return False
+    except (OSError, msgspec.DecodeError) as error:
+        raise ConfigError(f"can't read {home.node_file}: {error}. Does it belong to another user?") from None
+
+
+@contextmanager
+def _locked(home: Home) -> Iterator[None]:
+    """Prevent the daemon from starting during the block."""
+    from filelock import FileLock, Timeout
+
+    try:
+        with FileLock(home.lock, timeout=0):
+            yield
+    except Timeout:
+        raise HomeLocked(
+            f"a p2prl daemon runs for {home.state}, and deletes by itself what it does not need. "
+            f"To do it now, stop it first: {home.command} stop"
+        ) from None
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def _row(each: "Holding") -> dict[str, object]:
+    contents = [
+        {"kind": part.kind, "base_step": part.base_step, "bytes": part.num_bytes, "held": part.is_held}
+        for part in each.parts
+    ]
+    return {
+        "step": each.version.step,
+        "version": str(each.version),
+        "state_hash": each.version.hash.hex(),
+        "state_bytes": each.state_bytes,
+        "contents": contents,
+        "kept": each.kept,
+    }

@@ -1,0 +1,102 @@
+"""`p2prl id`, `paths` and `version`: show the node's identity, its folders and the installed versions.
+
+In: the home, the installed packages. Out: lines or JSON. Only `version --check` needs the daemon. Packages are looked up,
+never imported.
+"""
+
+import platform
+from importlib.metadata import PackageNotFoundError
+from importlib.metadata import version as version_of
+
+import click
+
+from p2prl import __version__
+from p2prl.cli.options import choose_recipe, daemon_of, home_of, print_json, reading, wants_json
+from p2prl.cli.render import echo
+from p2prl.recipe import releases
+from p2prl.telemetry.status import PeerRow
+
+PACKAGES = ("torch", "transformers", "hivemind")
+NOTES = {"identity": "back this up"} | dict.fromkeys(("states", "blobs", "models", "scratch"), "safe to delete")
+
+
+@click.command("id")
+@click.argument("recipe", required=False)
+@reading
+def show_id(ctx: click.Context, recipe: str | None, as_json: bool) -> None:
+    """Show this node's peer id and name in the swarm of RECIPE.
+
+    In each swarm with a founder the node has another one, so that nobody sees which swarms it is in. Default: the last
+    recipe that ran.
+    """
+    from p2prl.node.node import open_identity
+    from p2prl.runtime.identity import Identity  # cryptography takes a while to load
+
+    home = home_of(ctx)
+    if recipe or home.last_recipe.is_file():
+        identity, file = open_identity(home, choose_recipe(home, recipe or "")[0])
+    else:
+        identity, file = Identity.load(home.identity), home.identity
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, "peer_id": identity.peer_id, "name": identity.name, "file": str(file)})
+    else:
+        echo(f"{identity.peer_id}  {identity.name}")
+
+
+@click.command()
+@reading
+def paths(ctx: click.Context, as_json: bool) -> None:
+    """Show where this node keeps its files."""
+    names = (
+        "config_file",
+        "identity",
+        "token",
+        "node_file",
+        "database",
+        "checkpoints",
+        "logs",
+        "states",
+        "blobs",
+        "models",
+        "scratch",
+    )
+    places = {name: str(getattr(home_of(ctx), name)) for name in names}
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, **places})
+        return
+    for name, place in places.items():
+        echo(f"{name:<12} {place}" + (f"  ({NOTES[name]})" if name in NOTES else ""))
+
+
+@click.command()
+@click.option("--check", is_flag=True, help="Say whether peers of the running node have a newer release.")
+@reading
+def version(ctx: click.Context, check: bool, as_json: bool) -> None:
+    """Show the versions of p2prl, Python and the main packages."""
+    if check:
+        newer, num_peers = releases.newer(row.software for row in daemon_of(ctx).read("/api/v1/peers", list[PeerRow]))
+        if wants_json(ctx, as_json):
+            print_json({"schema": 1, "p2prl": __version__, "newer": newer, "num_peers": num_peers})
+        elif newer:
+            who = "1 peer runs" if num_peers == 1 else f"{num_peers} peers run"
+            echo(f"{who} p2prl {newer}, this is {__version__}. To get it, {releases.UPDATE}")
+        else:
+            echo(f"no peer runs a newer release than this one, {__version__}")
+        return
+    versions = {
+        "p2prl": __version__,
+        "python": platform.python_version(),
+        **{name: installed(name) for name in PACKAGES},
+    }
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, **versions})
+    else:
+        echo("\n".join(f"{name:<13} {number or 'not installed'}" for name, number in versions.items()))
+
+
+def installed(name: str) -> str:
+    """Return a package's version, "" when it is missing."""
+    try:
+        return version_of(name)
+    except PackageNotFoundError:
+        return ""

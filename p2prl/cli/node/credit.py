@@ -1,0 +1,152 @@
+"""`p2prl credit`: what your answers did for the model, and a signed receipt of it.
+
+In: the home's chain of versions, which the learners signed; the running node, if there is one. Out: text or JSON.
+"""
+
+import time
+from collections.abc import Iterator, Sequence
+from itertools import chain, pairwise
+from pathlib import Path
+
+import click
+import msgspec
+
+from p2prl.cli.client import Daemon
+from p2prl.cli.model.versions import Versions, read_versions
+from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.render import echo
+from p2prl.core.roster import Rosters
+from p2prl.errors import ConfigError, NoDaemon, P2prlError, PeerError
+from p2prl.node.node import open_identity
+from p2prl.records import Manifest
+from p2prl.runtime import codec
+from p2prl.runtime.clock import SystemClock
+from p2prl.runtime.identity import friendly_name
+from p2prl.telemetry.status import GivenStatus, Status
+from p2prl.versions.chain.credit import Credit, credit_of, kept_in, midnight, read_receipt, write_receipt
+from p2prl.versions.chain.table import Journal
+
+
+@click.command()
+@click.option("--receipt", is_flag=True, help="Print a signed receipt of all that you gave.")
+@click.option("--check", "text", metavar="RECEIPT", help="Check a member's receipt: its text, or a file that holds it.")
+@click.option(
+    "--proof",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="A file of the signed versions behind a receipt: --receipt writes it, --check reads it.",
+)
+@reading
+def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | None, as_json: bool) -> None:
+    """Show how many of your groups of answers the model learned from, today and ever, and your share of the swarm's work.
+
+    Learners sign who made the answers of each version. So any member of the swarm can check a receipt. Nodes forget old
+    versions that they had no part in, so the receipt of a long run needs its --proof.
+    """
+    if proof and not receipt and text is None:
+        raise ConfigError("--proof goes with --receipt or --check")
+    home = home_of(ctx)
+    versions = read_versions(home)
+    if text is not None:
+        _check(versions, Path(text).read_text() if Path(text[:255]).is_file() else text, proof)
+        return
+    key, _ = open_identity(home, versions.recipe)
+    ever, today = (
+        credit_of(chain(versions.chain, kept_in(versions.home.own_manifests)), key.peer_id, since)
+        for since in (0.0, midnight(time.time()))
+    )
+    if receipt:
+        if not ever.groups:
+            raise ConfigError("the model has learned from none of your answers yet, so there is nothing to sign")
+        if proof:
+            Journal(proof).write(versions.rows())
+        all_groups = msgspec.structs.replace(ever, of_groups=versions.chain[-1].num_groups)
+        echo(write_receipt(versions.ids[versions.head.step], all_groups, key, versions.recipe.swarm_id))
+        echo(
+            "Any member of the swarm can check it: p2prl credit --check RECEIPT" + " --proof FILE" * bool(proof),
+            err=True,
+        )
+        return
+    try:
+        given = Daemon.find(home).read("/api/v1/status", Status).given
+    except NoDaemon:
+        given = GivenStatus()
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, "today": today, "ever": ever, "refused": given.refused})
+        return
+    echo(f"today  {_words(today)}\never   {_words(ever)}")
+    if given.refused:
+        refused = ", ".join(f"{number} {reason.replace('_', ' ')}" for reason, number in sorted(given.refused.items()))
+        echo(f"refused since the node started: {refused}")
+
+
+def _words(found: Credit) -> str:
+    if not found.groups:
+        return "the model learned from none of your answers"
+    share = found.groups / found.of_groups
+    return (
+        f"the model learned from {found.groups} of your groups of answers, in {found.versions} versions: "
+        f"{share:.1%} of the swarm's work"
+    )
+
+
+def _check(versions: Versions, text: str, proof: Path | None) -> None:
+    try:
+        found = read_receipt(text, versions.recipe.swarm_id)
+    except PeerError as error:
+        raise ConfigError(f"the receipt is not valid here: {error}") from None
+    name, claimed = friendly_name(found.signer), found.record
+    known = {each.version.step: (versions.ids[each.version.step], each) for each in versions.chain}
+    if proof:
+        known = {each.record.version.step: (each.id, each.record) for each in _proven(versions, proof)} | known
+        _check_counts([known[step][1] for step in sorted(known)], versions.recipe.learner.max_groups)
+    step = next((step for step, (manifest_id, _) in known.items() if manifest_id == claimed.manifest_id), None)
+    if step is None:
+        raise P2prlError(
+            "the receipt is about a version that is not here. Start your node, so that it gets the newest versions, or "
+            "add the --proof of an old receipt. A version that the swarm gave up counts for nobody"
+        )
+    before = [manifest for each, (_, manifest) in known.items() if each <= step]
+    groups, of_groups = credit_of(before, found.signer).groups, known[step][1].num_groups
+    if groups < claimed.groups and len(before) < step:
+        ask = f"Ask {name} for the others: p2prl credit --receipt --proof FILE"
+        ask = "The proof lacks the others, or their learners are unknown here" if proof else ask
+        raise P2prlError(
+            f"this node has {len(before)} of the receipt's {step} versions, which name {groups} groups of {name}; the "
+            f"receipt claims {claimed.groups}. {ask}"
+        )
+    if groups < claimed.groups or of_groups != claimed.of_groups:
+        raise P2prlError(
+            f"the receipt is false: {name} claims {claimed.groups} of {claimed.of_groups} groups, but the versions name "
+            f"{groups} of {of_groups}"
+        )
+    echo(
+        f"The receipt is true: up to version {step}, the model learned from {claimed.groups} groups of answers of "
+        f"{name} ({found.signer}), {claimed.groups / of_groups:.1%} of the swarm's work."
+    )
+    if added := [each for each in before if each.version.step not in versions.ids]:
+        signers = ", ".join(sorted({friendly_name(each.learner) for each in added}))
+        echo(f"This node lacks {len(added)} of these versions. For those, this is the signed word of {signers} alone.")
+
+
+def _check_counts(manifests: Sequence[Manifest], max_groups: int) -> None:
+    """Raise ConfigError unless the groups of each version fit between its neighbours."""
+    for older, newer in pairwise(manifests):
+        if len(newer.group_ids) > min(max_groups, newer.num_groups - older.num_groups):
+            raise ConfigError(
+                f"the proof is false: the groups of version {newer.version.step} don't fit into the chain"
+            )
+
+
+def _proven(versions: Versions, proof: Path) -> Iterator[codec.Sealed[Manifest]]:
+    """Yield the manifests of a proof that are older than our head, and signed by a learner of our chain or roster."""
+    if not proof.is_file():
+        raise ConfigError(f"there is no file {proof}. Ask the receipt's owner for it")
+    learners = {manifest.learner for manifest in versions.chain}
+    learners |= {*Rosters(versions.recipe, versions.home.roster, SystemClock()).learners()}
+    for row in Journal(proof).rows():
+        try:
+            sealed = codec.unseal(row.sealed, Manifest, versions.recipe.swarm_id, owner=lambda each: each.learner)
+        except PeerError as error:
+            raise ConfigError(f"the proof is not valid here: {error}") from None
+        if sealed.signer in learners and 1 < sealed.record.version.step < versions.head.step:
+            yield sealed

@@ -1,0 +1,261 @@
+"""`p2prl service`: let the node start with the machine, as its user.
+
+In: the home, with the recipe that ran last. Out: a unit of the user's systemd, or an agent of launchd on macOS. The system
+starts the node again when it fails. `remove` takes away all that `install` made.
+"""
+
+import getpass
+import os
+import plistlib
+import shutil
+import subprocess
+import sys
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from hashlib import blake2b
+from pathlib import Path
+
+import click
+
+from p2prl.cli.client import Daemon
+from p2prl.cli.options import home_of
+from p2prl.cli.render import echo
+from p2prl.errors import ConfigError, NoDaemon, P2prlError
+from p2prl.runtime.paths import Home
+
+HOPELESS = "2 5 7"  # exit codes after which a new start would fail too
+STOP_S = 90  # a node finishes its work within 60 s
+START_S = 60.0  # a slow machine loads libraries for half a minute
+FOLDERS = ("XDG_CONFIG_HOME", "XDG_STATE_HOME", "XDG_CACHE_HOME")  # the service has no shell that sets them
+UNIT = """\
+[Unit]
+Description=p2prl, a node that trains language models with others
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+ExecStart={command}
+Restart=on-failure
+RestartSec=10
+RestartPreventExitStatus={hopeless}
+TimeoutStopSec={stop_s}
+KillMode=mixed
+Nice=10
+NoNewPrivileges=yes
+
+[Install]
+WantedBy=default.target
+"""
+
+
+@click.group()
+def service() -> None:
+    """Start the node with the machine, as you, and again when it fails."""
+
+
+@service.command()
+@click.pass_context
+def install(ctx: click.Context) -> None:
+    """Start the node now and whenever the machine starts. It goes on with the recipe that it ran last."""
+    home = home_of(ctx)
+    if not home.last_recipe.is_file():
+        raise ConfigError(f"this node never ran, so it has no swarm yet. Start it once: {home.command} run")
+    manager = manager_of(home)
+    if manager.file.exists():
+        manager.stop()
+    try:
+        pid = Daemon.find(home).pid
+        raise ConfigError(f"a node runs in this home already (pid {pid}). Stop it first: {home.command} stop")
+    except NoDaemon:
+        pass  # as it should be
+    message = manager.install(command_of(home))
+    echo("Starting the node, which can take a minute ...", err=True)
+    if not wait_for_node(home, manager):
+        message += f"\nThe node is still starting, after {START_S:.0f} s."
+    echo(message)
+    echo(
+        f"  what it does:   {home.command} status\n"
+        f"  when it works:  {home.command} limits\n"
+        f"  undo this:      {home.command} service remove"
+    )
+
+
+@service.command()
+@click.pass_context
+def remove(ctx: click.Context) -> None:
+    """Stop the node, and no longer start it with the machine. Its files stay."""
+    manager = manager_of(home_of(ctx))
+    if not manager.file.exists():
+        raise ConfigError("no service is installed for this home")
+    manager.stop()
+    left = manager.remove()
+    echo(f"Removed {manager.file}. The node no longer starts by itself.{left}")
+
+
+def wait_for_node(home: Home, manager: "Manager") -> bool:
+    """Return whether the node answers in time. Where it gave up, remove the service again and raise what the node said."""
+    deadline = time.monotonic() + START_S
+    while True:
+        try:
+            Daemon.find(home)
+            return True
+        except NoDaemon:
+            if (said := manager.last_words()) is not None:
+                manager.stop()
+                manager.remove()
+                raise ConfigError(f"the node can't start, so no service was installed. It says: {said}") from None
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(0.5)
+
+
+def command_of(home: Home) -> tuple[str, ...]:
+    """Return the command that starts the node, with absolute paths."""
+    typed = shutil.which(os.environ.get("P2PRL_COMMAND", "")) or ""
+    start = (str(Path(typed).absolute()),) if typed else (sys.executable, "-P", "-m", "p2prl")
+    folders = [f"{name}={value}" for name in FOLDERS if (value := os.environ.get(name))]
+    return (*(("/usr/bin/env", *folders) if folders else ()), *start, *home.options, "run")
+
+
+def manager_of(home: Home) -> "Manager":
+    name = "p2prl" if not home.options else f"p2prl-{blake2b(os.fsencode(home.state), digest_size=4).hexdigest()}"
+    if sys.platform == "darwin":
+        return Launchd(name)
+    if shutil.which("systemctl") is None:
+        raise ConfigError(
+            "this system has no systemd, so p2prl can't add a service. Start `p2prl run` with the machine"
+        )
+    return Systemd(name)
+
+
+class Manager(ABC):
+    """The part of the system that starts services; `file` describes ours."""
+
+    file: Path
+
+    @abstractmethod
+    def install(self, command: Sequence[str]) -> str:
+        """Write `file` and start the service; return what to tell the user."""
+
+    @abstractmethod
+    def stop(self) -> None: ...
+
+    @abstractmethod
+    def remove(self) -> str:
+        """Take away what `install` made; return what is left for the user to do, or ""."""
+
+    def last_words(self) -> str | None:
+        """Return what the node said before it ended for good; None while it runs, or starts again."""
+        return None
+
+
+class Systemd(Manager):
+    """A unit of the user's own systemd, which runs without a login where the user "lingers"."""
+
+    def __init__(self, name: str) -> None:
+        folder = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "systemd" / "user"
+        self.name, self.file = f"{name}.service", folder / f"{name}.service"
+        self._made_linger = folder / "p2prl-made-linger"  # exists when `remove` has to undo it
+
+    def install(self, command: Sequence[str]) -> str:
+        try:
+            self._control("show-environment")
+        except P2prlError as error:
+            raise ConfigError(
+                f"your own systemd does not answer, as in a container or after `su`: {error}. Log in as this user, and try "
+                "again. In WSL, write systemd=true below [boot] in /etc/wsl.conf, then: wsl --shutdown"
+            ) from None
+        line = " ".join(map(quote, command))
+        self.file.parent.mkdir(parents=True, exist_ok=True)
+        self.file.write_text(UNIT.format(command=line, hopeless=HOPELESS, stop_s=STOP_S))
+        if not self._lingers():
+            _run("loginctl", "enable-linger", check=False)
+            self._made_linger.touch()  # also when an administrator has to do it, as the message below says
+        self._control("daemon-reload")
+        self._control("enable", "--now", str(self.file))  # by its path: systemd may know another XDG_CONFIG_HOME
+        if self._lingers():
+            return "The node starts with this machine from now on."
+        return (
+            "The node starts when you log in, and stops when you log out. To let it run always, an administrator must type: "
+            f"sudo loginctl enable-linger {getpass.getuser()}"
+        )
+
+    def stop(self) -> None:
+        self._control("stop", self.name, check=False)  # fails where no systemd of this user runs, and so no service
+
+    def remove(self) -> str:
+        self._control("disable", self.name, check=False)
+        self.file.unlink()
+        self._control("daemon-reload", check=False)
+        self._control("reset-failed", self.name, check=False)  # there is nothing to reset where it never failed
+        left = ""
+        if self._made_linger.exists() and not any(self.file.parent.glob("p2prl*.service")):
+            _run("loginctl", "disable-linger", check=False)
+            self._made_linger.unlink()
+            if self._lingers():
+                command = f"sudo loginctl disable-linger {getpass.getuser()}"
+                left = f"\nYour other services still start without a login. An administrator can end that: {command}"
+        for folder in (self.file.parent, self.file.parent.parent):
+            if folder.is_dir() and not any(folder.iterdir()):
+                folder.rmdir()
+        return left
+
+    def last_words(self) -> str | None:
+        show = ("systemctl", "--user", "show", self.name, "--value", "-p")
+        if _run(*show, "ActiveState", check=False) != "failed":
+            return None
+        start = _run(*show, "InvocationID", check=False)
+        return _run(
+            "journalctl", "--user", "-q", "-o", "cat", "-n", "5", f"_SYSTEMD_INVOCATION_ID={start}", check=False
+        )
+
+    def _lingers(self) -> bool:
+        return _run("loginctl", "show-user", getpass.getuser(), "-p", "Linger", "--value", check=False) == "yes"
+
+    def _control(self, *args: str, check: bool = True) -> None:
+        _run("systemctl", "--user", *args, check=check)
+
+
+class Launchd(Manager):
+    def __init__(self, name: str) -> None:
+        self.name, self.domain = f"org.{name}", f"gui/{os.getuid()}"
+        self.file = Path.home() / "Library" / "LaunchAgents" / f"{self.name}.plist"
+
+    def install(self, command: Sequence[str]) -> str:
+        agent = {
+            "Label": self.name,
+            "ProgramArguments": list(command),
+            "RunAtLoad": True,
+            "KeepAlive": {"SuccessfulExit": False},
+            "ThrottleInterval": 60,
+            "ExitTimeOut": STOP_S,
+            "ProcessType": "Background",
+        }
+        self.file.parent.mkdir(parents=True, exist_ok=True)
+        self.file.write_bytes(plistlib.dumps(agent))
+        _run("launchctl", "bootstrap", self.domain, str(self.file))
+        return "The node starts when you log in."
+
+    def stop(self) -> None:
+        _run("launchctl", "bootout", f"{self.domain}/{self.name}", check=False)  # fails when it is not loaded
+
+    def remove(self) -> str:
+        self.file.unlink()
+        return ""
+
+
+def quote(word: str) -> str:
+    """Return a word as ExecStart reads it back."""
+    return '"' + word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$") + '"'
+
+
+def _run(*command: str, check: bool = True) -> str:
+    environ = {"XDG_RUNTIME_DIR": f"/run/user/{os.getuid()}", **os.environ}  # missing after `sudo` or `su`
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=STOP_S + 30, check=False, env=environ)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise P2prlError(f"`{' '.join(command)}` did not work: {error}") from None
+    if check and done.returncode:
+        raise P2prlError(f"`{' '.join(command)}` failed: {done.stderr.strip()[:500] or done.returncode}")
+    return done.stdout.strip()

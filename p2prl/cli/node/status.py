@@ -1,0 +1,110 @@
+"""`p2prl status`: show the state of the node.
+
+In: GET /api/v1/status, with --watch the status events. Out: one screen, or the reply's JSON; exit 4 with --check when
+something is wrong.
+"""
+
+import json
+import os
+import shutil
+import sys
+import webbrowser
+from datetime import UTC, datetime
+
+import click
+import msgspec
+
+from p2prl.cli.client import decode
+from p2prl.cli.options import daemon_of, print_json, reading, wants_json
+from p2prl.cli.render import echo, peers_text, status_text
+from p2prl.errors import P2prlError
+from p2prl.telemetry.status import PeerRow, Status
+
+UNHEALTHY = 4
+
+
+@click.command()
+@click.option("--watch", is_flag=True, help="Show each change, until Ctrl-C.")
+@click.option("--check", is_flag=True, help="Exit with 4 when something is wrong.")
+@reading
+def status(ctx: click.Context, watch: bool, check: bool, as_json: bool) -> None:
+    """Show what this node is doing, in one screen."""
+    daemon = daemon_of(ctx)
+    as_json = wants_json(ctx, as_json)
+    reply = daemon.get("/api/v1/status")
+    show(reply, as_json)
+    if watch:
+        for kind, data in daemon.events("status"):
+            reply = data if kind == "status" else daemon.get("/api/v1/status")
+            if not as_json:
+                click.clear()
+            show(reply, as_json)
+    shown = decode(reply, Status)
+    if check and (shown.health or shown.state.now == "degraded"):
+        ctx.exit(UNHEALTHY)
+
+
+def show(reply: bytes, as_json: bool) -> None:
+    if as_json:
+        print_json(reply)
+    else:
+        echo(status_text(decode(reply, Status), datetime.now(UTC)))
+
+
+# `p2prl peers [PEER]`: the peers this node knows.
+
+ORDERS = {
+    "latency": lambda row: float("inf") if row.rtt_s is None else row.rtt_s,
+    "contribution": lambda row: -row.groups,
+}
+
+
+@click.command()
+@click.argument("peer", required=False)
+@click.option("--sort", type=click.Choice(list(ORDERS)), help="Nearest first, or biggest contribution first.")
+@reading
+def peers(ctx: click.Context, peer: str | None, sort: str | None, as_json: bool) -> None:
+    """List the peers this node knows, or only those whose id or name begins with PEER.
+
+    ACCEPTED and REFUSED count a peer's groups of answers. TRUST falls with each one that this node refuses; a peer with
+    too little of it is in quarantine for some hours. FAULTS are errors that an honest peer doesn't make.
+    """
+    rows = daemon_of(ctx).read("/api/v1/peers", list[PeerRow])
+    if peer:
+        rows = [row for row in rows if row.peer_id.startswith(peer) or row.name.startswith(peer)]
+        if not rows:
+            raise P2prlError(f"no peer's id or name begins with {peer!r}. See them all: p2prl peers")
+    if sort:
+        rows.sort(key=ORDERS[sort])
+    if wants_json(ctx, as_json):
+        print_json(msgspec.json.encode(rows))
+    else:
+        width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
+        echo(peers_text(rows, width) if rows else "no peers yet")
+
+
+# `p2prl web`: open this node's page, logged in.
+#
+# The code works once, for a minute; behind the # it stays out of logs and referrers.
+
+
+@click.command()
+@click.option("--print-url", is_flag=True, help="Only print the address.")
+@reading
+def web(ctx: click.Context, print_url: bool, as_json: bool) -> None:
+    """Open this node's page in a browser, logged in."""
+    daemon = daemon_of(ctx)
+    login = json.loads(daemon.post("/api/v1/login-code"))
+    url = f"{daemon.url}/login#{login['code']}"
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, "url": url, "expires_in_s": login["expires_in_s"]})
+        return
+    echo(url)
+    if not print_url and not (has_screen() and webbrowser.open(url)):
+        echo(f"Open this address in a browser on this machine within {login['expires_in_s']:.0f} s.", err=True)
+
+
+def has_screen() -> bool:
+    if not sys.stdout.isatty():
+        return False
+    return sys.platform != "linux" or bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))

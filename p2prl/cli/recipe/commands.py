@@ -1,0 +1,174 @@
+"""`p2prl recipe`: check and show recipes; `new` and `try` have files of their own.
+
+In: a recipe's name or file. Out: text or JSON.
+"""
+
+import asyncio
+from typing import TYPE_CHECKING, Any, cast
+
+import click
+
+from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.recipe.env import ask, check_text, reply_of
+from p2prl.cli.recipe.new import new
+from p2prl.cli.recipe.parts import check_source, task_section
+from p2prl.cli.recipe.trial import try_
+from p2prl.cli.render import echo
+from p2prl.errors import ConfigError, P2prlError
+from p2prl.runtime.text import escape
+
+if TYPE_CHECKING:
+    from p2prl.recipe import Recipe
+    from p2prl.runtime.paths import Home
+
+NUM_READ = 4  # prompts that a check encodes for the model
+
+
+@click.group()
+def recipe() -> None:
+    """Make and check recipes: what a swarm trains, and how.
+
+    All nodes of a swarm run the same recipe. NAME is a recipe's name or its file.
+    """
+
+
+recipe.add_command(new)
+recipe.add_command(try_)
+
+
+@recipe.command("id")
+@click.argument("name")
+@reading
+def show_id(ctx: click.Context, name: str, as_json: bool) -> None:
+    """Print the id of the recipe's swarm. It changes with every value but the name."""
+    found, _ = _find(ctx, name)
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, "recipe": found.name, "swarm": found.swarm_id.hex()})
+    else:
+        echo(found.swarm_id.hex())
+
+
+@recipe.command()
+@click.argument("name", required=False)
+@reading
+def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
+    """List all recipes, or every value of one."""
+    from p2prl import recipe as recipes
+
+    if name is None:
+        known = recipes.available((home_of(ctx).recipes,))
+        titles = {each: known[each][0].partition("\n")[0].removeprefix("# ") for each in sorted(known)}
+        if wants_json(ctx, as_json):
+            print_json(list(titles))
+        else:
+            echo("\n".join(escape(f"{each:<18}  {title}") for each, title in titles.items()))
+        return
+    found, _ = _find(ctx, name)
+    values = found.model_dump(mode="json", by_alias=True)
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, "swarm": found.swarm_id.hex(), "recipe": values})
+        return
+    echo(f"# swarm id {found.swarm_id.hex()}\n{_explained(found, _without_none(values))}", nl=False)
+
+
+@recipe.command()
+@click.argument("name")
+@reading
+def check(ctx: click.Context, name: str, as_json: bool) -> None:
+    """Check that this machine can run a recipe.
+
+    Tries its model, its tasks and its objective. Exits with code 2 when the recipe must be corrected.
+    """
+    from p2prl import recipe as recipes
+    from p2prl.environments import inspection
+    from p2prl.environments.spec import spec_of
+    from p2prl.node.base_model import prepare_base
+
+    found, _ = _find(ctx, name)
+    home = home_of(ctx)
+    check_source(found.model.source)
+    asyncio.run(prepare_base(found, home, learns=True))
+    spec = spec_of(found.environment, recipes.data_folders((home.datasets,)))
+    drawn = ask(ctx, inspection.CheckQuestion(spec), inspection.CheckAnswer)
+    for member in found.eval.sets:  # a node would go on without one that is gone
+        task_section(ctx, member.name, member.params)
+    asyncio.run(_check_prompts(found, home))
+    warnings = _warnings(found, home)
+    if wants_json(ctx, as_json):
+        answer = {"environment": reply_of(drawn), "warnings": [*drawn.problems, *warnings]}
+        print_json({"schema": 1, "swarm": found.swarm_id.hex(), **answer})
+        return
+    echo(f"{found.name}: swarm id {found.swarm_id.hex()}\nmodel          {found.model.source}")
+    echo(check_text(drawn))
+    for warning in warnings:
+        echo(f"! {escape(warning)}")
+
+
+async def _check_prompts(recipe: "Recipe", home: "Home") -> None:
+    """Encode some prompts for the model, as a node does. Raises ConfigError when the model can't read them."""
+    from p2prl.environments.client import EnvironmentClient
+    from p2prl.runtime.children import open_log
+
+    home.create()
+    with open_log(home) as log:
+        environment = EnvironmentClient(recipe, home, log)
+        try:
+            ready = await environment.start()
+            await environment.prompts(range(min(NUM_READ, ready.num_prompts or NUM_READ)))
+        except P2prlError as error:
+            raise ConfigError(f"the model can't read the prompts of this environment: {error}") from error
+        finally:
+            await environment.stop()
+
+
+def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
+    from p2prl import recipe as recipes
+
+    return recipes.find(name, (home_of(ctx).recipes,))
+
+
+def _warnings(found: "Recipe", home: "Home") -> list[str]:
+    """Describe what runs here and may not run on another machine, or learns badly."""
+    warnings = []
+    if found.model.source.startswith("folder:"):
+        warnings.append("the model is a folder of this machine: every node needs the same folder at the same path")
+    if found.learner.training == "lora" and found.learner.committee > 1 and found.learner.part_share < 1:
+        warnings.append("adapters learn less from thinned gradients: write part_share = 1.0 into [learner]")
+    for member in found.environment.members:
+        kind, colon, rest = member.name.partition(":")
+        if not colon and member.name != "addition":
+            warnings.append(
+                f"{member.name} may mean another task elsewhere: write SOURCE:NAME, as `p2prl env list` does"
+            )
+        if kind == "dataset" and rest.startswith(("/", "~")):
+            warnings.append(
+                f"{member.name} is a path of this machine: write the file's name alone, and put the file into "
+                f"{home.datasets}, from where members get it"
+            )
+    return warnings
+
+
+def _explained(recipe: "Recipe", values: dict[str, Any]) -> str:
+    """Return the values as TOML, with the meaning of each key behind it."""
+    import tomlkit
+    from tomlkit.items import AoT, Table
+
+    from p2prl.runtime.toml_model import Section
+
+    text = tomlkit.parse(tomlkit.dumps(values))
+    for name, section in recipe:
+        table = text.item(name) if isinstance(section, Section) and name in text else None
+        if not isinstance(table, Table):
+            continue
+        for key, field in type(section).model_fields.items():
+            item = cast("Any", table.value.item(key)) if key in table else None
+            if field.description and item is not None and not isinstance(item, AoT | Table):
+                item.comment(" ".join(field.description.split()))
+    return tomlkit.dumps(text)
+
+
+def _without_none(value: Any) -> Any:
+    """Replace None, which TOML can't say, by "none", which a recipe reads as None."""
+    if isinstance(value, dict):
+        return {key: _without_none(inner) for key, inner in value.items()}
+    return "none" if value is None else value

@@ -1,0 +1,228 @@
+"""`p2prl env`: list environments, show their prompts, score answers, check a recipe's environment.
+
+In: names, parameters, recipes. Out: text or JSON. Environments run in a child process (`inspection`), with a node's
+limits.
+"""
+
+import os
+import subprocess
+import sys
+import tomllib
+from collections.abc import Sequence
+from datetime import date, time
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+import msgspec
+
+from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.render import echo, span, table
+from p2prl.errors import ConfigError, P2prlError
+from p2prl.runtime.children import describe_exit_code
+from p2prl.runtime.text import escape, quote
+
+if TYPE_CHECKING:
+    from p2prl.environments.inspection import CheckAnswer
+    from p2prl.environments.spec import Spec
+
+TIMEOUT_S = 600
+T = TypeVar("T")
+set_option = click.option(
+    "--param", "--set", "given", multiple=True, metavar="KEY=VALUE", help="Set a parameter, written as in TOML."
+)
+
+
+@click.group()
+def env() -> None:
+    """List environments, show their prompts, score answers."""
+
+
+@env.command("list")
+@reading
+def show_all(ctx: click.Context, as_json: bool) -> None:
+    """List every environment on this machine, as SOURCE:NAME."""
+    from p2prl.environments import inspection
+
+    found = ask(ctx, inspection.ListQuestion(_folders(ctx)), inspection.ListAnswer).environments
+    if wants_json(ctx, as_json):
+        print_json(found)
+    else:
+        rows = [(entry.name, entry.version, entry.about) for entry in found]
+        echo(table(("NAME", "FROM", ""), rows))
+
+
+@env.command()
+@click.argument("name")
+@click.option("--count", default=3, show_default=True, type=click.IntRange(1, 100), help="Number of prompts.")
+@set_option
+@reading
+def show(ctx: click.Context, name: str, count: int, given: tuple[str, ...], as_json: bool) -> None:
+    """Show some prompts of NAME with right answers, its parameters, and a data file's hash."""
+    from p2prl.environments import inspection
+
+    found = ask(ctx, inspection.ShowQuestion(_spec(ctx, name, given), count), inspection.ShowAnswer)
+    if wants_json(ctx, as_json):
+        print_json(reply_of(found))
+        return
+    prompts = "any number of prompts" if found.num_prompts is None else f"{found.num_prompts} training prompts"
+    echo(f"{found.name}  {found.version}  {prompts}")
+    if found.turns:
+        echo("it replies to answers: a recipe sets [environment] max_turns")
+    if found.unsafe:
+        echo(f"not the same everywhere: {found.unsafe}; a recipe needs same_python")
+    if found.data_hash:
+        echo(f'hash = "{found.data_hash}"')
+    for prompt in (*found.prompts, found.held_out):
+        kind = "" if prompt in found.prompts else " (held out)"
+        echo(f"\n--- {prompt.index}{kind}\n{prompt.prompt}")
+        for turn, answer in enumerate(prompt.answers):
+            worth = f", worth {prompt.reward}" if turn == len(prompt.answers) - 1 else ""
+            echo(f"--- right answer{worth}\n{answer}")
+            if turn < len(prompt.said):
+                echo(f"--- reply\n{prompt.said[turn]}")
+    if found.parameters:
+        echo("\nparameters:\n  " + "\n  ".join(map(escape, found.parameters)))
+
+
+@env.command()
+@click.argument("name")
+@click.argument("index", type=click.IntRange(0, 2**53))
+@click.argument("answer", nargs=-1, required=True)
+@set_option
+@reading
+def score(
+    ctx: click.Context, name: str, index: int, answer: tuple[str, ...], given: tuple[str, ...], as_json: bool
+) -> None:
+    """Score ANSWER to prompt INDEX of NAME. Give one ANSWER per turn if NAME replies to answers.
+
+    Write -- before an ANSWER that begins with a minus: env score chain_sum 0 -- -5.
+    """
+    from p2prl.environments import inspection
+
+    found = ask(ctx, inspection.ScoreQuestion(_spec(ctx, name, given), index, answer), inspection.ScoreAnswer)
+    if wants_json(ctx, as_json):
+        print_json(reply_of(found))
+        return
+    for said in found.said:
+        echo(f"--- reply\n{said}")
+    echo(f"{found.reward:g}  {escape(found.detail)}")
+
+
+@env.command()
+@click.argument("recipe")
+@reading
+def check(ctx: click.Context, recipe: str, as_json: bool) -> None:
+    """Draw 100 prompts of RECIPE's environment, score right and wrong answers, and time it.
+
+    "for nothing" is what answers earn that never read the task, such as a copy of the prompt. A model learns to give them.
+
+    The exit code is 1 if there is a problem.
+    """
+    from p2prl import recipe as recipes
+    from p2prl.environments import inspection
+    from p2prl.environments.spec import spec_of
+
+    home = home_of(ctx)
+    chosen, _ = recipes.find(recipe, (home.recipes,))
+    spec = spec_of(chosen.environment, recipes.data_folders((home.datasets,)))
+    found = ask(ctx, inspection.CheckQuestion(spec), inspection.CheckAnswer)
+    if wants_json(ctx, as_json):
+        print_json(reply_of(found))
+    else:
+        echo(check_text(found))
+    if found.problems:
+        ctx.exit(1)
+
+
+def check_text(found: "CheckAnswer") -> str:
+    known = "none is known" if found.reference < 0 else f"{found.reference:.3f} on average"
+    known += f", in up to {found.num_turns} turns" if found.num_turns > 1 else ""
+    drawn = "  ".join(f"{name} {number}" for name, number in sorted(found.members.items()))
+    rows = [
+        ("environment", f"{found.name}  {found.version}"),
+        ("drawn", drawn),
+        ("prompts", f"{found.num_distinct} different, the longest of {found.longest_characters} characters"),
+        ("right answers", known),
+        ("wrong answers", f"{found.wrong:.3f} on average"),
+        ("for nothing", ",  ".join(f"{kind} {reward:.3f}" for kind, reward in found.for_nothing.items())),
+        ("time", f"{span(found.prompt_s)} a prompt, {span(found.reward_s)} a reward, slowest {span(found.slowest_s)}"),
+    ]
+    lines = [f"{name:<14} {escape(text)}" for name, text in rows]
+    return "\n".join(
+        [*lines, *(f"! {escape(problem)}" for problem in found.problems)] if found.problems else [*lines, "ok"]
+    )
+
+
+def ask(ctx: click.Context, question: msgspec.Struct, kind: type[T]) -> T:
+    """Ask a child process. Raises ConfigError or P2prlError if the child reports one, or gives no answer."""
+    from p2prl.environments.isolation.confinement import environ
+    from p2prl.environments.messages import Failed
+
+    try:
+        encoded = msgspec.json.encode(question)
+    except UnicodeEncodeError:
+        raise ConfigError("the command line holds bytes that are no UTF-8 text; type it again") from None
+    try:
+        done = subprocess.run(
+            [sys.executable, "-P", "-m", "p2prl.environments.inspection"], input=encoded,
+            capture_output=True, timeout=TIMEOUT_S, check=False,
+            env=os.environ | environ(home_of(ctx)),
+        )  # fmt: skip
+    except subprocess.TimeoutExpired:
+        raise P2prlError(f"the environment did not answer within {TIMEOUT_S} s; ask its author why") from None
+    try:
+        reply = msgspec.json.decode(done.stdout, type=kind | Failed)  # pyright: ignore[reportArgumentType]
+    except msgspec.MsgspecError:
+        last = done.stderr.decode("utf-8", "replace").strip().splitlines()[-1:]
+        words = f"; its last words: {quote(last[0])}" if last else ""
+        raise P2prlError(
+            f"the environment's process gave no answer ({describe_exit_code(done.returncode)}){words}"
+        ) from None
+    if isinstance(reply, Failed):
+        raise ConfigError(reply.message) if done.returncode == ConfigError.exit_code else P2prlError(reply.message)
+    return reply
+
+
+def reply_of(answer: msgspec.Struct) -> dict[str, Any]:
+    """Return an answer as a command prints it: with the schema's number, without the pipe's tag."""
+    return {"schema": 1} | {name: value for name, value in msgspec.to_builtins(answer).items() if name != "type"}
+
+
+def parse_params(given: Sequence[str]) -> dict[str, Any]:
+    """Read KEY=VALUE, with VALUE written as in TOML; anything else is a text."""
+    found: dict[str, Any] = {}
+    for item in given:
+        key, equals, value = item.partition("=")
+        if not equals or not key.strip():
+            raise ConfigError(f"{item!r} is not KEY=VALUE; write it like digits=3")
+        try:
+            read = tomllib.loads(f"value = {value}")
+        except tomllib.TOMLDecodeError:
+            read = {"value": value}
+        except (ValueError, RecursionError) as error:
+            raise ConfigError(f"{key.strip()} has a value that can't be read: {error}; correct it") from None
+        is_text = len(read) > 1 or isinstance(read["value"], (date, time))  # environments take dates as text
+        found[key.strip()] = value if is_text else read["value"]
+    return found
+
+
+def checked_params(params: dict[str, Any]) -> dict[str, Any]:
+    """Refuse values that no recipe can hold. JSON would turn NaN and infinity into null."""
+    from p2prl.recipe.values import checked_param
+
+    try:
+        return checked_param(params)
+    except ValueError as error:
+        raise ConfigError(f"a parameter is not usable: {error}; correct it") from None
+
+
+def _spec(ctx: click.Context, name: str, given: Sequence[str]) -> "Spec":
+    from p2prl.environments.spec import Member, Spec
+
+    return Spec((Member(name, params=checked_params(parse_params(given))),), folders=_folders(ctx))
+
+
+def _folders(ctx: click.Context) -> tuple[str, ...]:
+    from p2prl.recipe import data_folders
+
+    return tuple(map(str, data_folders((home_of(ctx).datasets,))))

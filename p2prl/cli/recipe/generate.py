@@ -1,0 +1,170 @@
+"""`p2prl generate`: show answers of a recipe's model and their rewards, without a swarm.
+
+In: a recipe, how many prompts. Out: prompts, answers, rewards with their reasons, as text or one JSON line; progress on
+stderr. The engine and the environment run in a node's own child processes.
+"""
+
+import asyncio
+import os
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+
+from p2prl import engines
+from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.render import echo
+from p2prl.errors import ConfigError, P2prlError
+from p2prl.runtime.text import escape
+
+if TYPE_CHECKING:
+    from p2prl.environments.display import Shown
+    from p2prl.node.local_rollouts import LocalRollouts
+    from p2prl.recipe import Recipe
+
+WIDTH = 100  # where no terminal tells its own
+Show = Callable[["Shown", int], None]
+
+
+@click.command()
+@click.argument("recipe")
+@click.option("--count", default=4, show_default=True, type=click.IntRange(1, 1000), help="How many prompts.")
+@click.option("--engine", type=click.Choice(engines.names()), help="What generates; default: as config.toml says.")
+@click.option(
+    "--seed", default=0, show_default=True, type=click.IntRange(0, 2**53), help="Other prompts, other answers."
+)
+@click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
+@reading
+def generate(
+    ctx: click.Context, as_json: bool, recipe: str, count: int, engine: str | None, seed: int, weights: Path | None
+) -> None:
+    """Answer some of RECIPE's training prompts here, and show what each answer is worth.
+
+    No swarm is joined, nothing is sent or trained on. Exit 1 when no prompt could be answered.
+    """
+    from p2prl import config as configs
+    from p2prl import recipe as recipes
+    from p2prl.node.local_rollouts import local_rollouts
+    from p2prl.runtime.children import open_log
+
+    home, started = home_of(ctx), time.monotonic()
+    chosen, _ = recipes.find(recipe, (home.recipes,))
+    settings, _ = configs.load(home.config_file, os.environ, [f"rollout.engine={engine}"] if engine else [])
+    if settings.rollout.engine not in engines.installed():
+        raise ConfigError(engines.not_installed(engines.find(settings.rollout.engine)))
+    home.create()
+
+    def say(text: str) -> None:
+        echo(f"[{time.monotonic() - started:4.0f} s] {text}", err=True)
+
+    in_json = wants_json(ctx, as_json)
+    show = (lambda shown, number: say(f"prompt {number} of {count}")) if in_json else shower(ctx.color, count)
+    with open_log(home) as child_log:
+        rollouts = local_rollouts(chosen, home, settings, say, child_log)
+        found = asyncio.run(run(rollouts, count, seed, weights, show))
+    report = summary(chosen, rollouts, found, seed)
+    if in_json:
+        print_json(report)
+    else:
+        echo(f"\n{summary_text(report)}")
+    if not report["num_answered"]:
+        raise P2prlError("no prompt could be answered; the reasons are above")
+
+
+async def run(rollouts: "LocalRollouts", count: int, seed: int, weights: Path | None, show: Show) -> "list[Shown]":
+    """Draw and show the groups; the child processes are ended, on SIGTERM too."""
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    found: list[Shown] = []
+    try:
+        await rollouts.start(weights)
+        async for shown in rollouts.draw(count, seed):
+            found.append(shown)
+            show(shown, len(found))
+    except asyncio.CancelledError:
+        raise KeyboardInterrupt from None
+    finally:
+        await rollouts.stop()
+    return found
+
+
+def summary(recipe: "Recipe", rollouts: "LocalRollouts", found: "list[Shown]", seed: int) -> dict[str, Any]:
+    from p2prl.rollout.sampler import mean_and_error
+
+    engine, answers = rollouts.engine, [answer for shown in found for answer in shown.answers]
+    rewards = [[answer.reward for answer in shown.answers] for shown in found if shown.answers]
+    mean, error = mean_and_error(rewards) if rewards else (None, None)
+    num_tokens = sum(answer.num_tokens for answer in answers)
+    return {
+        "schema": 1,
+        "recipe": recipe.name,
+        "swarm": recipe.swarm_id.hex(),
+        "engine": engine.ready.name,
+        "plan": str(engine.plan),
+        "seed": seed,
+        "groups": msgspec.to_builtins(found),
+        "num_answered": len(rewards),
+        "num_answers": len(answers),
+        "reward_mean": mean,
+        "reward_error": error,
+        "num_tokens": num_tokens,
+        "tokens_per_s": num_tokens / engine.busy_s if engine.busy_s else 0.0,
+    }
+
+
+def summary_text(report: dict[str, Any]) -> str:
+    mean, num_prompts = report["reward_mean"], len(report["groups"])
+    reward = "none" if mean is None else f"{mean:.3f} +- {report['reward_error']:.3f}"
+    answered = f"{report['num_answers']} answers to {report['num_answered']} of {num_prompts} prompts"
+    return (
+        f"mean reward  {reward} over {answered}\n"
+        f"tokens       {report['num_tokens']}, {report['tokens_per_s']:.0f} a second\n"
+        f"engine       {escape(report['engine'])}"
+    )
+
+
+def shower(color: bool | None, count: int) -> Show:
+    show = printer(color)
+    return lambda shown, number: show(shown, f"prompt {shown.index} ({number} of {count})")
+
+
+def printer(color: bool | None) -> "Callable[[Shown, str], None]":
+    """Return what prints a group: a title, the prompt, then each answer under its reward, wrapped to the terminal."""
+    from rich.console import Console  # some 50 ms
+    from rich.padding import Padding
+    from rich.text import Text
+
+    width = None if sys.stdout.isatty() else WIDTH
+    console = Console(highlight=False, markup=False, emoji=False, no_color=color is False, width=width)
+
+    def indented(text: str, style: str = "") -> None:
+        console.print(Padding(Text(escape(text, keep="\n"), style), (0, 0, 0, 8), expand=False))
+
+    def show(shown: "Shown", title: str) -> None:
+        rewards = [answer.reward for answer in shown.answers]
+        worth = f"  mean reward {sum(rewards) / len(rewards):.3f}" if rewards else ""
+        console.print(f"\n--- {escape(title)}{worth}", style="bold")
+        if shown.prompt:
+            indented(shown.prompt)
+            console.print()
+        if shown.error:
+            console.print(f"! {escape(shown.error)}", style="red")
+        for answer, times in Counter(shown.answers).items():
+            style = "green" if answer.reward >= 1 else "red" if answer.reward <= 0 else "yellow"
+            cut = "" if answer.finish_reason == "stop" else ", cut at the longest length"
+            if any(turn.pieces for turn in answer.turns):
+                cut += "; [N] ends what version N wrote"
+            size = f"{answer.num_tokens} tokens{cut}" + (f", {times} times" if times > 1 else "")
+            console.print(f"{answer.reward:6.3f}  {escape(answer.detail)}  ({size})", style=style)
+            for turn in answer.turns:
+                text = "".join(f"{piece.text}[{piece.step}]" for piece in turn.pieces) or turn.text or "(nothing)"
+                indented(text) if turn.drawn else indented(f"environment: {text}", "dim")
+
+    return show

@@ -1,0 +1,135 @@
+"""The computers that people will bring to a swarm, and the training that suits them.
+
+In: words like "2x RTX 4090, 12GB, cpu"; a recipe and its model's shape. Out: how the recipe must train for these computers to
+take part, with reasons, and what each of them will do.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from p2prl.cli.recipe.plan import about, imagine
+from p2prl.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2prl.models.shape import Shape
+    from p2prl.planning.machine import Hardware, MachinePlan
+    from p2prl.recipe import Recipe
+
+MAX_KINDS, MAX_NUMBER = 16, 1000
+LONGEST_S = 3600.0  # to train one version
+NO_GPU, RAM_BYTES, THREADS = "cpu", 16 * 10**9, 4  # a computer without a GPU, as we imagine it
+GIGABYTES = {  # of well-known cards, by the last word of their names; the smaller one where there are two
+    "2060": 6, "2070": 8, "2080": 8, "3050": 8, "3060": 12, "3070": 8, "3080": 10, "3090": 24, "4060": 8, "4070": 12,
+    "4080": 16, "4090": 24, "5060": 8, "5070": 12, "5080": 16, "5090": 32, "t4": 16, "l4": 24, "l40s": 48, "a10": 24,
+    "a100": 40, "h100": 80, "h200": 141,
+}  # fmt: skip
+SIZES = (8, 12, 16, 24, 32, 48, 80, 141)  # of graphics cards, in GB
+LESS: Mapping[str, object] = {"gradient_checkpointing": True, "compute": "bfloat16"}
+Way = tuple[Mapping[str, object], bool]  # to train, and whether the model has 4 bits
+WAYS: tuple[Way, ...] = (  # each needs less memory than the one before
+    ({}, False),
+    (LESS, False),
+    ({**LESS, "training": "lora"}, False),
+    ({**LESS, "training": "lora"}, True),
+)
+
+
+class Card(NamedTuple):
+    name: str
+    number: int
+    hardware: "Hardware"
+
+
+class Fit(NamedTuple):
+    """`changes`: keys of the recipe's section `learner`. `is_rounded`: the model must have 4 bits."""
+
+    changes: Mapping[str, object]
+    is_rounded: bool
+    plans: "list[tuple[Card, MachinePlan]]"
+
+    @property
+    def num_learners(self) -> int:
+        return sum(card.number for card, plan in self.plans if learns(plan))
+
+
+def parse_cards(text: str) -> list[Card]:
+    """Return the computers that the text lists. Raises ConfigError."""
+    from p2prl.engines import TRANSFORMERS
+    from p2prl.planning.engine import Machine
+    from p2prl.planning.machine import Hardware
+
+    found = []
+    for word in filter(None, (each.strip() for each in text.split(","))):
+        parts = re.fullmatch(r"(?:(\d{1,4}) ?[x*] ?)?(.+)", word, re.IGNORECASE)
+        assert parts is not None
+        number, name = int(parts[1] or 1), parts[2]
+        if not 1 <= number <= MAX_NUMBER:
+            raise ConfigError(f"{word!r}: write at most {MAX_NUMBER} of a kind")
+        if name.lower() == NO_GPU:
+            machine = Machine("cpu", int(0.8 * RAM_BYTES), frozenset({TRANSFORMERS.name}))
+            found.append(Card("no GPU", number, Hardware(machine, int(0.9 * RAM_BYTES), THREADS)))
+            continue
+        last = re.sub(r"(?<=\d{4})[ -]?(ti|super)\b.*", "", name.lower()).split()[-1]
+        memory = f"{GIGABYTES[last]}GB" if last in GIGABYTES else name
+        try:
+            found.append(Card(name if memory == name else f"{name} ({memory})", number, imagine(memory)))
+        except ConfigError:
+            raise ConfigError(
+                f"{name!r} is no graphics card that we know. Write its memory instead, like 12GB, or {NO_GPU} for a "
+                "computer without one"
+            ) from None
+    if not 1 <= len(found) <= MAX_KINDS:
+        raise ConfigError(f"write at least one computer and at most {MAX_KINDS} kinds, like RTX 3060, 24GB, {NO_GPU}")
+    return found
+
+
+def fit(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit:
+    """Choose the way to train that changes least. Raises ConfigError where these computers can't train the model."""
+    if found := _find_way(recipe, shape, cards):
+        return found
+    enough = next((size for size in SIZES if _find_way(recipe, shape, parse_cards(f"{size}GB"))), None)
+    needed = f"a GPU with {enough} GB can" if enough else "no single GPU could"
+    raise ConfigError(
+        f"these computers can't train {shape.size / 1e9:.1f}B parameters within an hour a version; {needed}. "
+        "Choose a smaller model, or other computers"
+    )
+
+
+def _find_way(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit | None:
+    from p2prl.planning.machine import make_plan
+
+    for changes, is_rounded in WAYS:
+        tried = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=changes)})
+        plans = []
+        for card in cards:
+            packs = is_rounded and card.hardware.machine.device == "cuda"
+            packed = msgspec.structs.replace(shape, is_rounded=shape.is_rounded or packs)
+            plans.append((card, make_plan(tried, packed, card.hardware)))
+        found = Fit(changes, is_rounded, plans)
+        if found.num_learners and any(not plan.no_engine for _, plan in plans):
+            return found
+    return None
+
+
+def fit_text(found: Fit) -> str:
+    """Say what each computer will do."""
+    lines = []
+    for card, plan in found.plans:
+        does = "too small for this model" if plan.no_engine else "writes answers"
+        if learns(plan):
+            time = f"alone it takes about {about(max(1.0, plan.draw_s + plan.learn_s))} for a version"
+            does = "can train the model" if plan.no_engine else f"writes answers and can train; {time}"
+        lines.append(f"  {card.number} x {card.name}: {does}")
+    if found.num_learners == 1:
+        lines.append("  Only one of them can train: while it is away, the others wait.")
+    if found.is_rounded:
+        lines.append("  The model has 4 bits, to fit. On computers that train, run: bin/p2prl --install 4bit")
+    return "\n".join(lines)
+
+
+def learns(plan: "MachinePlan") -> bool:
+    """Whether the computer can train at a useful speed."""
+    return not plan.no_learner and plan.learn_s < LONGEST_S

@@ -1,0 +1,157 @@
+"""`p2prl plan`: what this machine, or an imagined one, can do for a recipe.
+
+In: a recipe, a GPU's memory. Out: roles, memory by part, times, disk and traffic, as text or JSON; or a table of models
+and GPUs in Markdown. Only the model's config is read.
+"""
+
+import os
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from p2prl.cli.options import choose_recipe, home_of, print_json, reading, wants_json
+from p2prl.cli.render import echo, size, span, table
+from p2prl.config.limits import parse_bytes
+from p2prl.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2prl.planning.machine import Hardware, MachinePlan
+    from p2prl.recipe import Recipe
+
+SMALL = 3e9  # parameters, up to which 4 bits change nothing in the table
+
+
+@click.command()
+@click.argument("recipe", required=False)
+@click.option("--gpu-memory", metavar="SIZE", help="Plan for a machine with such a GPU, like 12GB.")
+@click.option("--gpus", default=1, type=click.IntRange(1, 64), help="Plan for so many of them.")
+@click.option("--model", metavar="SOURCE", help="Plan for another model than the recipe's, like hf:Qwen/Qwen3-4B.")
+@click.option("--table", "as_table", is_flag=True, help="Compare models and GPUs, for a recipe's settings.")
+@reading
+def plan(
+    ctx: click.Context, recipe: str | None, gpu_memory: str | None, gpus: int, model: str | None, as_table: bool,
+    as_json: bool,
+) -> None:  # fmt: skip
+    """Show what this machine can do for RECIPE: roles, memory, time, disk and traffic.
+
+    Without RECIPE, for the one that ran last.
+    """
+    from p2prl import config as configs
+    from p2prl.models.shape import find_shape
+    from p2prl.planning.engine import Wish
+    from p2prl.planning.machine import make_plan, plan_node
+
+    home = home_of(ctx)
+    settings, _ = configs.load(home.config_file, os.environ)
+    chosen, _ = choose_recipe(home, recipe or settings.node.recipe)
+    if as_table:
+        echo(cards_table(chosen))
+        return
+    if model is None and not int(chosen.model.hash, 16):
+        raise ConfigError(f"{chosen.name} is a template without a model. Name one: --model hf:Qwen/Qwen3-0.6B")
+    shape = find_shape(model or chosen.model.source, home.models)
+    if gpu_memory is not None:
+        made = make_plan(chosen, shape, imagine(gpu_memory, gpus), Wish(splits=True))
+    elif gpus > 1:
+        raise ConfigError("--gpus belongs to --gpu-memory SIZE. Write both")
+    else:
+        made = plan_node(settings, chosen, shape)
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, "role": made.role} | msgspec.to_builtins(made))
+    else:
+        echo(plan_text(made))
+
+
+def imagine(gpu_memory: str, num_gpus: int = 1) -> "Hardware":
+    """Return a machine with such GPUs, vLLM, and enough RAM."""
+    from p2prl.engines import BUILT_IN
+    from p2prl.planning.engine import Machine
+    from p2prl.planning.machine import Hardware
+
+    try:
+        free_bytes = parse_bytes(gpu_memory, "12GB")
+    except ConfigError as error:
+        raise ConfigError(f"--gpu-memory {error}") from None
+    if not 1e9 <= free_bytes < 1e13:
+        raise ConfigError(f"--gpu-memory {gpu_memory} is no size of a GPU. Write it like 12GB")
+    machine = Machine("cuda", int(free_bytes), frozenset(BUILT_IN), num_gpus=num_gpus)
+    return Hardware(machine, 2**53, num_gpus=num_gpus)
+
+
+def plan_text(made: "MachinePlan") -> str:
+    machine, engine, learner = made.hardware.machine, made.engine, made.learner_memory
+    place = "the CPU" if machine.device == "cpu" else "a GPU"
+    if made.hardware.num_gpus > 1:
+        place = f"{made.hardware.num_gpus} GPUs, each"
+    where = f"{place} with {size(machine.free_bytes)} free"
+    draws = f"yes, with {engine.engine}: {engine.batch_tokens:,} tokens at once, context {engine.context:,}"
+    draws += f", on {engine.num_gpus} GPUs together" if engine.num_gpus > 1 else ""
+    learns = f"yes, in passes of {made.pass_tokens:,} tokens"
+    millions = made.num_parameters / 1e6
+    lines = [
+        f"{made.recipe}: {millions:,.{0 if millions > 10 else 1}f}M parameters, {made.training} training, on {where}",
+        f"  generates  {f'no: {made.no_engine}' if made.no_engine else draws}",
+        f"  learns     {f'no: {made.no_learner}' if made.no_learner else learns}",
+        f"  role       {made.role}" + ", as a member of the committee: too small to lead" * made.only_helps,
+        "",
+    ]
+    names = made.engine_memory.__struct_fields__
+    columns = {"engine": made.engine_memory, "learner": learner}
+    if made.resting.total:
+        columns["learner, in RAM"] = made.resting
+    rows = [
+        (name, *(size(number) if (number := getattr(each, name)) else "" for each in columns.values()))
+        for name in names
+    ]
+    rows.append(("together", *(size(each.total) for each in columns.values())))
+    lines.append(table(("memory", *columns), rows, right=(1, 2, 3)))
+    if made.resting.total:
+        lines.append(f"engine and learner take turns on the GPU, which takes about {span(made.turn_s)} a version")
+    lines.append("")
+    if made.draw_s:
+        lines.append(f"drawing the answers of a version alone takes at most about {span(made.draw_s)}")
+    if made.learn_s:
+        lines.append(f"learning from them takes at most about {span(made.learn_s)}")
+    lines += [
+        f"a new version is a download of about {size(made.delta_bytes)}, and of {size(made.version_bytes)} after a pause",
+        f"the disk needs about {size(made.disk_bytes)}",
+    ]
+    return "\n".join(lines)
+
+
+def short_text(made: "MachinePlan") -> str:
+    """Return the plan in a line, for `p2prl run`."""
+    engine = made.no_engine or (
+        f"generates with {made.engine.engine}, {made.engine.batch_tokens:,} tokens at once ({size(made.engine_memory.total)})"
+    )
+    learner = f"can learn ({size(made.learner_memory.total)})"
+    if made.no_learner:
+        learner = f"too small to learn ({made.no_learner}); to try it all the same: --role full"
+    return f"plan: {engine}; {learner}"
+
+
+def about(seconds: float) -> str:
+    return f"{seconds:.0f} s" if seconds < 90 else f"{seconds / 60:.0f} min"
+
+
+def cards_table(recipe: "Recipe") -> str:
+    """Compare models and GPUs in Markdown."""
+    from p2prl.models.shape import MODELS
+    from p2prl.planning.machine import CARDS, make_plan
+
+    lines = ["| | " + " | ".join(f"{card.memory_bytes / 1e9:.0f} GB" for card in CARDS) + " |"]
+    lines.append("|---|" + "---|" * len(CARDS))
+    for name, shape in MODELS.items():
+        modes = (("full", "full", False), ("LoRA", "lora", False), ("LoRA, 4 bits", "lora", True))
+        for title, training, is_rounded in modes[: 3 if shape.size > SMALL else 2]:
+            learner = recipe.learner.model_copy(update={"training": training})
+            shape = msgspec.structs.replace(shape, is_rounded=is_rounded)
+            wanted = recipe.model_copy(update={"learner": learner})
+            cells = []
+            for card in CARDS:
+                made = make_plan(wanted, shape, imagine(f"{card.memory_bytes}"))
+                names = {"full": f"all, {about(made.draw_s + made.learn_s)}", "rollout": "answers", "relay": "no"}
+                cells.append(names.get(made.role, "learns"))
+            lines.append(f"| {name}, {title} | " + " | ".join(cells) + " |")
+    return "\n".join(lines)

@@ -1,0 +1,235 @@
+"""`p2prl recipe try`: is there something to learn, and with which settings?
+
+In: a recipe. Out: how many of 64 tasks have answers of different worth, settings with their reasons, what to type next; with
+--write the settings go into the recipe's file.
+"""
+
+import asyncio
+import math
+import os
+import shlex
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import click
+
+from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.recipe.generate import run
+from p2prl.cli.render import echo, span
+from p2prl.errors import ConfigError, P2prlError
+
+if TYPE_CHECKING:
+    from p2prl.environments.display import Answer, Shown
+    from p2prl.recipe import Recipe
+
+SIZES = (8, 16)  # of a group; the trial draws the larger one
+GOOD, WEAK = 0.5, 0.1  # shares of the groups that teach
+MANY_CUT = 0.05  # of the answers
+NUM_TASKS, MIN_TASKS = 64, 4
+SMALL = 135e6  # parameters of the largest model that shipped recipes train, with this learning rate
+SMALL_RATE, LORA_RATE, LOWEST_SHARE = 3e-5, 3e-4, 1 / 30
+
+
+class Proposal(NamedTuple):
+    key: str  # section.key
+    value: object
+    why: str
+
+
+class Trial(NamedTuple):
+    """`shares` of the groups that teach, by size; `cut`: of the answers, those that reached the longest length."""
+
+    num_tasks: int
+    shares: dict[int, float]
+    verdict: str
+    cut: float
+    proposals: list[Proposal]
+
+    @property
+    def teaches(self) -> bool:
+        return max(self.shares.values()) >= WEAK
+
+
+@click.command("try")
+@click.argument("name")
+@click.option(
+    "--prompts", default=NUM_TASKS, show_default=True, type=click.IntRange(4, 1000), help="How many tasks to try."
+)
+@click.option("--write", is_flag=True, help="Write the proposed settings into the recipe, which must be a file.")
+@reading
+def try_(ctx: click.Context, name: str, prompts: int, write: bool, as_json: bool) -> None:
+    """Let the untrained model answer some tasks, and say whether it can learn from them.
+
+    A model learns from tasks to which it gives both better and worse answers. Ctrl-C ends the trial early.
+    """
+    from p2prl import recipe as recipes
+
+    found, _ = recipes.find(name, (home_of(ctx).recipes,))
+    if write and not Path(name).is_file():
+        raise ConfigError(f"{name} is no file, so nothing can be written into it: make one with p2prl recipe new")
+    trial = try_recipe(ctx, found, prompts)
+    new = changes(found, trial.proposals)
+    if write:
+        write_into(Path(name), new)
+    if wants_json(ctx, as_json):
+        told = {
+            "teaching": trial.shares,
+            "verdict": trial.verdict,
+            "proposals": [each._asdict() for each in trial.proposals],
+        }
+        print_json({"schema": 1, "recipe": found.name, "prompts": trial.num_tasks, **told})
+        return
+    echo(trial_text(found, trial))
+    if new and not write:
+        echo(f"\nWrite these into the recipe: {home_of(ctx).command} recipe try {shlex.quote(name)} --write")
+    echo(next_steps(ctx, name))
+
+
+def next_steps(ctx: click.Context, name: str) -> str:
+    command = home_of(ctx).command
+    return (
+        f"\nStart the swarm:             {command} run {shlex.quote(name)}\n"
+        f"Then, in another terminal:   {command} invite\n"
+        f"and send your friends:       {command} run 'WHAT THAT PRINTED'"
+    )
+
+
+def try_recipe(ctx: click.Context, recipe: "Recipe", count: int) -> Trial:
+    """Let the model answer `count` tasks, and judge what that says."""
+    from p2prl.models.shape import find_shape
+
+    groups = [answers for answers in answered(ctx, recipe, count) if answers]
+    if not groups:
+        raise P2prlError(f"no task could be answered. See why: {home_of(ctx).command} generate {recipe.name}")
+    shares = {size: teaching(groups, size) for size in SIZES}
+    size = find_shape(recipe.model.source, home_of(ctx).models).size
+    return Trial(
+        len(groups), shares, verdict_on(groups, shares), cut_share(groups), propose(recipe, groups, shares, size)
+    )
+
+
+def trial_text(recipe: "Recipe", trial: Trial) -> str:
+    new = {each.key for each in changes(recipe, trial.proposals)}
+    lines = [f"  {key} = {value}{'' if key in new else ' (as it is)'}: {why}" for key, value, why in trial.proposals]
+    if trial.cut > 0.5:
+        lines.append("Most answers were cut, so this says little. With the longer answers, try it again.")
+    return "\n".join([f"\n{trial.verdict}\n", *lines])
+
+
+def answered(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[Answer, ...]]":
+    """Return the largest group of answers to each task; after Ctrl-C to those that were tried."""
+    from p2prl import config as configs
+    from p2prl.node.local_rollouts import local_rollouts
+    from p2prl.runtime.children import open_log
+
+    home = home_of(ctx)
+    settings, _ = configs.load(home.config_file, os.environ)
+    home.create()
+    sampling = recipe.sampling.model_copy(update={"group_size": SIZES[-1]})
+    found: list[Shown] = []
+    started = time.monotonic()
+
+    def show(shown: "Shown", number: int) -> None:
+        found.append(shown)
+        if sys.stderr.isatty():
+            left = f", about {span((time.monotonic() - started) / number * (count - number))} left" * (number < count)
+            print(f"\r{number} of {count} tasks are tried{left:<28}", end="", file=sys.stderr, flush=True)
+
+    with open_log(home) as log:
+        wide = recipe.model_copy(update={"sampling": sampling})
+        rollouts = local_rollouts(wide, home, settings, lambda text: echo(text, err=True), log)
+        try:
+            asyncio.run(run(rollouts, count, 0, None, show))
+        except KeyboardInterrupt:
+            if len(found) < MIN_TASKS:
+                raise
+    return [each.answers for each in found]
+
+
+def teaching(groups: "Sequence[Sequence[Answer]]", size: int) -> float:
+    """Return the share of groups of this size that would have different rewards: the chance over all ways to pick them."""
+
+    def equal(answers: "Sequence[Answer]") -> float:
+        counts = Counter(answer.reward for answer in answers).values()
+        return sum(math.comb(count, size) for count in counts) / math.comb(len(answers), size)
+
+    whole = [answers for answers in groups if len(answers) >= size]
+    return sum(1.0 - equal(answers) for answers in whole) / len(whole) if whole else 0.0
+
+
+def verdict_on(groups: "Sequence[Sequence[Answer]]", shares: dict[int, float]) -> str:
+    rewards = [answer.reward for answers in groups for answer in answers]
+    mean, best = sum(rewards) / len(rewards), max(shares.values())
+    told = f"The model gets {mean:.2f} of the reward. Asked {SIZES[-1]} times, it gave better and worse answers to "
+    told += f"{best:.0%} of {len(groups)} tasks."
+    if best >= GOOD:
+        return f"{told} It can learn from them."
+    if best >= WEAK:
+        return (
+            f"{told} It can learn, but slowly: most of the work would be for nothing. Other tasks may suit it better."
+        )
+    if mean > 0.5:
+        return f"{told} There is nothing left to learn: take harder tasks."
+    return f"{told} It can't learn from them: take easier tasks, a stronger model, or a reward for partial success."
+
+
+def cut_share(groups: "Sequence[Sequence[Answer]]") -> float:
+    answers = [answer for group in groups for answer in group]
+    return sum(answer.finish_reason == "length" for answer in answers) / len(answers)
+
+
+def propose(
+    recipe: "Recipe", groups: "Sequence[Sequence[Answer]]", shares: dict[int, float], num_parameters: int
+) -> list[Proposal]:
+    """Return settings that the trial speaks for, also where the recipe has them already."""
+    size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])
+    why = (
+        f"a task teaches only if its answers differ in reward. With {size} answers, {shares[size]:.0%} of the tasks do"
+    )
+    why += f"; with 8, {shares[8]:.0%}" * (size > 8)
+    found = [Proposal("sampling.group_size", size, why)]
+    longest, cut = recipe.sampling.max_new_tokens, cut_share(groups)
+    lengths = sorted(answer.num_tokens for group in groups for answer in group)
+    usual = lengths[int(0.99 * (len(lengths) - 1))]
+    if recipe.environment.max_turns == 1:
+        length, why = longest, f"99 % of the answers have at most {usual} tokens"
+        if cut > MANY_CUT:
+            length, why = 2 * longest, f"{cut:.0%} of the answers were cut at {longest} tokens"
+        elif 4 * usual <= longest:
+            length, why = 2 * usual, f"{why}, and room for more costs memory"
+        found.append(Proposal("sampling.max_new_tokens", length, why))
+    return [*found, rate_for(recipe, num_parameters)]
+
+
+def rate_for(recipe: "Recipe", num_parameters: int) -> Proposal:
+    """Return the recipe's learning rate, or a rule of thumb that is far from it."""
+    key, rate = "learner.learning_rate", recipe.learner.learning_rate
+    if recipe.model.source.startswith("builtin:"):
+        return Proposal(key, rate, "measured with this model")
+    is_lora = recipe.learner.training == "lora"
+    usual = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
+    why = (
+        f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{' with LoRA' * is_lora}; larger models want less"
+    )
+    return Proposal(key, rate if usual / 4 <= rate <= usual * 4 else float(f"{usual:.1g}"), why)
+
+
+def changes(recipe: "Recipe", proposals: Sequence[Proposal]) -> list[Proposal]:
+    """Return those that the recipe doesn't have yet."""
+    now = recipe.model_dump()
+    return [each for each in proposals if now[each.key.partition(".")[0]][each.key.partition(".")[2]] != each.value]
+
+
+def write_into(file: Path, proposals: Sequence[Proposal]) -> None:
+    """Change these settings of a recipe's file, and keep its comments."""
+    import tomlkit
+
+    document = tomlkit.parse(file.read_text("utf-8"))
+    for key, value, _ in proposals:
+        section, _, name = key.partition(".")
+        document.setdefault(section, {})[name] = value
+    file.write_text(tomlkit.dumps(document), "utf-8")

@@ -1,0 +1,163 @@
+"""The questions of `p2prl recipe new`: model, task, computers, name.
+
+In: what the user types; a wrong answer is explained, and the question comes again. Out: the same that the options give.
+"""
+
+import re
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import click
+
+from p2prl.cli.options import home_of
+from p2prl.cli.recipe.env import checked_params, parse_params
+from p2prl.cli.recipe.parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, check_free, check_source, task_section
+from p2prl.cli.render import echo
+from p2prl.errors import ConfigError, P2prlError
+
+MODELS = (
+    ("HuggingFaceTB/SmolLM2-135M-Instruct", "learns on computers without a GPU"),
+    ("Qwen/Qwen3-0.6B", "wants a GPU with 8 GB"),
+    ("Qwen/Qwen3-1.7B", "wants a GPU with 16 GB"),
+    ("builtin:addition", "the tiny model of the demo, which only adds: to try all this in a minute"),
+)
+FEW = 3e8  # parameters, up to which SMALL suits a model better
+TASKS = (  # what they teach, the recipe that has it, its place there
+    ("to add two one-digit numbers: the smallest models can learn this", FOR_HUB, 0),
+    ("school mathematics", SMALL, 0),
+    ("longer sums", LARGE, 0),
+    ("to count the legs of animals", LARGE, 1),
+    ("to count letters", LARGE, 2),
+    ("to sort words", LARGE, 3),
+    ("to reach a number with given ones", LARGE, 4),
+)
+TAGGED = {  # how a model says which part of its text is the answer, where the user sets nothing else
+    "extract": "tag",
+    "template": "\n{question}\n\nThink step by step, then write the result alone as <answer>...</answer>.",
+}
+T = TypeVar("T")
+
+
+class Wishes(NamedTuple):
+    name: str
+    origin: str
+    model: str
+    task: dict[str, Any] | None
+    cards: str
+
+
+def ask_wishes(ctx: click.Context, name: str | None, out: Path | None) -> Wishes:
+    """Ask for all that a recipe needs. Ctrl-C ends it, before anything is written."""
+    from p2prl.models.shape import find_shape
+
+    echo(
+        "A few questions, then the model tries some tasks. Enter takes what is in [brackets]; Ctrl-C ends this.",
+        err=True,
+    )
+    try:
+        model = _ask_model(ctx)
+        origin, task = (FOR_BUILTIN, None) if model.startswith("builtin:") else _ask_task(ctx)
+        if origin == LARGE and find_shape(model, home_of(ctx).models).size < FEW:
+            origin = SMALL
+        cards = _ask_cards(ctx, model, origin)
+        usual = Path(str(task["name"]).partition(":")[2]).stem.replace("_", "-") if task else origin
+        name = name or _ask("Name of the swarm", usual.lower(), lambda answer: _check_name(answer, out))
+    except click.Abort:
+        echo("\nStopped. Nothing was written.", err=True)
+        raise
+    return Wishes(name, origin, model, task, cards)
+
+
+def _ask(text: str, usual: str, check: Callable[[str], T]) -> T:
+    def checked(answer: str) -> T:
+        try:
+            return check(answer.strip())
+        except P2prlError as error:
+            raise click.UsageError(f"{error}.") from None
+
+    return click.prompt(text, default=usual, value_proc=checked, err=True)
+
+
+def _list(rows: "tuple[tuple[str, ...], ...]") -> None:
+    for number, (text, *more) in enumerate(rows, 1):
+        echo(f"  {number}  {text}{''.join(f'  ({each})' for each in more)}", err=True)
+
+
+def _ask_model(ctx: click.Context) -> str:
+    from p2prl.models.shape import find_shape
+
+    def check(answer: str) -> str:
+        name = MODELS[int(answer) - 1][0] if answer in map(str, range(1, len(MODELS) + 1)) else answer
+        if name.isdigit():
+            raise ConfigError(f"choose a number from 1 to {len(MODELS)}, or write a name like OWNER/NAME")
+        source = name if ":" in name else f"hf:{name}"
+        check_source(source)
+        size = find_shape(source, home_of(ctx).models).size
+        echo(f"{name} has {size / 1e6:,.{int(size < 1e7)}f}M parameters.", err=True)
+        return source
+
+    echo(
+        "\nWhich model? One of these, or the name of any other language model on huggingface.co, like OWNER/NAME:",
+        err=True,
+    )
+    _list(MODELS)
+    return _ask("Model", "1", check)
+
+
+def _ask_task(ctx: click.Context) -> tuple[str, dict[str, Any]]:
+    """Return the recipe to start from, and the task's section."""
+    from p2prl import recipe as recipes
+
+    def check(answer: str) -> tuple[str, dict[str, Any]]:
+        if answer in map(str, range(1, len(TASKS) + 1)):
+            _, origin, place = TASKS[int(answer) - 1]
+            member = recipes.find(origin)[0].environment.members[place]
+            return origin, member.model_dump(include={"name", "version", "params"})
+        try:
+            name, *given = shlex.split(answer)
+        except ValueError as error:
+            raise ConfigError(f"{answer!r} can't be read: {error}") from None
+        if any("=" not in each for each in given):
+            raise ConfigError(f"there is no task {answer!r}. Write its name, and then what it takes, like digits=3")
+        params = checked_params(parse_params(given))
+        section = task_section(ctx, name, params)
+        is_plain = section["name"].partition(":")[0] in ("reasoning_gym", "dataset")
+        if is_plain and not params.keys() & {"template", "extract", "score"}:
+            section["params"] = params | TAGGED
+        return (FOR_HUB if "score" in params else LARGE), section
+
+    echo(
+        "\nWhat shall it learn? One of these, or any task of `p2prl env list`, like: leg_counting max_animals=3\n"
+        'Or a file of yours, like: questions.jsonl, with lines like {"question": "...", "answer": "..."}',
+        err=True,
+    )
+    _list(tuple((text,) for text, _, _ in TASKS))
+    return _ask("Task", "1", check)
+
+
+def _ask_cards(ctx: click.Context, model: str, origin: str) -> str:
+    from p2prl import recipe as recipes
+    from p2prl.cli.recipe.gpus import fit, parse_cards
+    from p2prl.models.shape import find_shape
+
+    def check(answer: str) -> str:
+        fit(recipes.find(origin)[0], find_shape(model, home_of(ctx).models), parse_cards(answer))
+        return answer
+
+    echo(
+        "\nWhich computers will you and your friends bring? Graphics cards by name or memory, and cpu for a computer without "
+        "one, like: RTX 4090, 2x 12GB, cpu",
+        err=True,
+    )
+    return _ask("Computers", "2x cpu", check)
+
+
+def _check_name(name: str, out: Path | None) -> str:
+    from p2prl.recipe import NAME
+
+    if not re.fullmatch(NAME, name):
+        raise ConfigError("a name has small letters, digits and hyphens, like my-swarm")
+    check_free(out or Path(f"{name}.toml"))
+    return name

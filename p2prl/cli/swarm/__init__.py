@@ -1,0 +1,1 @@
+"""Commands that found, publish and join swarms."""

@@ -1,0 +1,249 @@
+"""`p2prl swarm`: found a swarm, and say who may change its model.
+
+In: the founder's key, a recipe, peer ids. Out: a recipe with the founder's id; rosters, signed into the home, where a
+running node finds them, or written as text, so that the key can stay on another machine.
+"""
+
+import re
+import shlex
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+import tomlkit
+
+from p2prl import recipe as recipes
+from p2prl.cli.model.versions import read_versions
+from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.recipe.new import as_new
+from p2prl.cli.render import echo
+from p2prl.cli.swarm.founder import DAY_S, days_option, describe, founded, founder_key, key_option, recipe_option, table
+from p2prl.cli.swarm.join import check_reach, create_home, peers_outside
+from p2prl.cli.swarm.publish import card, page
+from p2prl.core.roster import Rosters, Taken
+from p2prl.errors import ConfigError, PeerError
+from p2prl.leadership.make_roster import from_text, make_roster, to_text
+from p2prl.node.node import open_identity
+from p2prl.recipe import Recipe
+from p2prl.records import Roster
+from p2prl.runtime import codec
+from p2prl.runtime.clock import SystemClock
+from p2prl.runtime.identity import Identity, friendly_name, is_peer_id
+from p2prl.runtime.paths import Home
+
+NUM_VERSIONS = 256
+step_option = click.option(
+    "--go-on-from", "step", metavar="STEP", help="Give up all versions after this one: a bad one was published."
+)
+out_option = click.option(
+    "--out", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Write the roster as text."
+)
+
+
+@click.group()
+def swarm() -> None:
+    """Found a swarm that strangers can join, and say who may change its model.
+
+    All members draw answers. Only the learners that the founder names train the model and lead. The founder's key signs their
+    list, the roster; the swarm needs it only then.
+    """
+
+
+swarm.add_command(card)
+swarm.add_command(page)
+
+
+@swarm.command()
+@click.argument("recipe")
+@click.option("--name", help="The swarm's name. Default: the recipe's, and two words.")
+@click.option("--learner", "learners", multiple=True, metavar="PEER", help="A learner's peer id. Default: this node.")
+@click.option(
+    "--through", metavar="INVITE", help="A peer outside that tries this machine's port. Default: one of a known swarm."
+)
+@days_option
+@key_option
+@out_option
+@click.pass_context
+def create(
+    ctx: click.Context, recipe: str, name: str | None, learners: tuple[str, ...], days: int, key: Path | None,
+    out: Path | None, through: str | None,
+) -> None:  # fmt: skip
+    """Found a swarm that trains RECIPE, with this node as its learner.
+
+    Makes the founder's key, a recipe that names it, and the first roster.
+    """
+    home = home_of(ctx)
+    before, document = as_new(recipes.find(recipe, (home.recipes,)))
+    _check_peers(learners)
+    key, outside = key or home.founder, peers_outside(home, through) if through or not learners else ()
+    if not learners or key == home.founder:
+        create_home(home)
+    founder = Identity.load(key) if key.exists() else Identity.create(key)
+    document["name"] = name = name or f"{before.name[:32]}-{founder.name}"
+    learning = document.setdefault("learner", {})
+    learning.pop("learners", None)
+    learning["founder"] = founder.peer_id
+    document.setdefault("sampling", {})["draws"] = "dictated"  # strangers will draw
+    made = recipes.parse(text := tomlkit.dumps(document), "the new recipe")
+    path = home.recipes / f"{name}.toml"
+    if path.exists():
+        raise ConfigError(f"there is a recipe {name!r} already ({path}). Choose another one with --name")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text, "utf-8")
+    learners = learners or before.learner.learners or (open_identity(home, made)[0].peer_id,)
+    rosters = _rosters(home, made)
+    _sign(rosters, founder, out, until=time.time() + days * DAY_S, add=learners)
+    echo(
+        f"Founded {name} (swarm {made.swarm_id.hex()[:8]}).\n"
+        f"  start it:       {home.command} run {name}\n"
+        f"  invite others:  {home.command} invite    (when it runs; they type: p2prl run 'ADDRESS')\n"
+        f"  its recipe:     {shlex.quote(str(path))}\n"
+        f"  your key:       {shlex.quote(str(key))}\n"
+        "Back the key up: whoever has it says who may change the model, and nobody can restore it.\n"
+        f"{describe(made, rosters)}\n"
+        "Keep one node running at an address that all can reach: strangers find the swarm by it, and members behind two "
+        f"routers reach each other through it.\n{check_reach(home, outside)}"
+    )
+
+
+@swarm.command()
+@click.argument("text", required=False, metavar="[ROSTER]")
+@click.option(
+    "--add", multiple=True, metavar="PEER", help="Name one more learner: what `p2prl id RECIPE` prints there."
+)
+@click.option("--renew", is_flag=True, help="Give all learners more time.")
+@days_option
+@step_option
+@recipe_option
+@key_option
+@out_option
+@reading
+def roster(
+    ctx: click.Context, text: str | None, add: tuple[str, ...], renew: bool, days: int, step: str | None,
+    name: str | None, key: Path | None, out: Path | None, as_json: bool,
+) -> None:  # fmt: skip
+    """Show who may change the model, or change it.
+
+    ROSTER is one that was signed on another machine: its text, or a file that holds it.
+    """
+    home = home_of(ctx)
+    recipe, _ = founded(home, name)
+    rosters = _rosters(home, recipe)
+    if text is not None:
+        try:
+            taken = rosters.take(from_text(Path(text).read_text() if Path(text[:255]).is_file() else text))
+        except PeerError as error:
+            raise ConfigError(f"this roster is not of the founder of {recipe.name}: {error}") from None
+        text = "Took" if taken in (Taken.NEW, Taken.TWIN) else "This roster is not newer than"
+        echo(f"{text} roster {rosters.number}.", err=True)
+        if taken is Taken.TWIN:
+            echo(
+                "The founder signed two different rosters with that number. All nodes use the one that is shown here; to be "
+                f"sure what counts, sign another: {home.command} swarm roster --renew",
+                err=True,
+            )
+    if add or renew or step:
+        _check_peers(add)
+        until, start = time.time() + days * DAY_S, _manifest_id(home, recipe, step) if step else None
+        _sign(rosters, founder_key(home, recipe, key), out, until=until, add=add, go_on_from=start)
+    elif out is not None:
+        _write(rosters, out)
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, **_facts(home, recipe, rosters)})
+    else:
+        echo(describe(recipe, rosters))
+        echo(table(rosters))
+
+
+@swarm.command()
+@click.argument("peers", nargs=-1, required=True, metavar="PEER...")
+@step_option
+@recipe_option
+@key_option
+@out_option
+@click.pass_context
+def revoke(
+    ctx: click.Context, peers: tuple[str, ...], step: str | None, name: str | None, key: Path | None, out: Path | None
+) -> None:
+    """Take the right to learn from peers, for example when a key was stolen.
+
+    Their versions stay, unless you say --go-on-from: then all nodes return to that version, and train on from there.
+    """
+    home = home_of(ctx)
+    recipe, _ = founded(home, name)
+    rosters = _rosters(home, recipe)
+    listed = [learner.peer_id for learner in _newest(rosters).learners]
+    chosen = [peer for peer in listed if peer in peers or friendly_name(peer) in peers]
+    if missing := set(peers) - {*chosen, *map(friendly_name, chosen)}:
+        known = ", ".join(f"{friendly_name(peer)} ({peer})" for peer in listed)
+        raise ConfigError(f"{sorted(missing)[0]!r} is in no roster. There are: {known}")
+    start = None if step is None else _manifest_id(home, recipe, step)
+    _sign(rosters, founder_key(home, recipe, key), out, revoke=chosen, go_on_from=start)
+    echo(describe(recipe, rosters))
+    if step is None:
+        echo("Its versions stay. If they are bad, go back to a good one: --go-on-from STEP")
+
+
+def _rosters(home: Home, recipe: Recipe) -> Rosters:
+    return Rosters(recipe, home.of(recipe.swarm_id).roster, SystemClock())
+
+
+def _newest(rosters: Rosters) -> Roster:
+    if rosters.newest is None:
+        raise ConfigError("the newest roster is not here. Take it from a node: p2prl swarm roster --out FILE")
+    return rosters.newest
+
+
+def _sign(rosters: Rosters, founder: Identity, out: Path | None, **changes: Any) -> None:
+    """Sign the next roster into the home, and write it to `out`."""
+    made = make_roster(rosters.newest, time.time(), **changes)
+    rosters.take(codec.seal(made, founder, rosters.swarm))
+    if out is not None:
+        _write(rosters, out)
+    echo(f"Signed roster {made.number}. This home's node takes it within seconds and tells the others.", err=True)
+
+
+def _write(rosters: Rosters, out: Path) -> None:
+    _newest(rosters)
+    out.write_text(to_text(rosters.sealed) + "\n")
+    echo(f"Wrote {out}. On a node of the swarm: p2prl swarm roster {shlex.quote(out.name)}", err=True)
+
+
+def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
+    """Return the id of the version of a step, or of one that is written out, as `p2prl swarm roster --json` does."""
+    if re.fullmatch(r"[0-9a-f]{64}", step):
+        return bytes.fromhex(step)
+    versions = read_versions(home)
+    if not step.isdecimal() or int(step) not in versions.ids or versions.recipe != recipe:
+        raise ConfigError(
+            f"there is no version {step[:80]!r} of {recipe.name} here: the newest is {versions.head.step}. On another "
+            "machine than the node's, write a version's id, which the node prints: p2prl swarm roster --json"
+        )
+    if int(step) not in versions.steps_here():
+        raise ConfigError(f"the weights of version {step} are gone. See what is left: p2prl weights")
+    return versions.ids[int(step)]
+
+
+def _check_peers(peers: Sequence[str]) -> None:
+    for peer in peers:
+        if not is_peer_id(peer):
+            raise ConfigError(f"{peer!r} is no peer id. The learner's owner finds it with: p2prl id RECIPE")
+
+
+def _facts(home: Home, recipe: Recipe, rosters: Rosters) -> dict[str, object]:
+    """Return the roster and the newest versions for JSON."""
+    newest, versions = rosters.newest, []
+    if home.last_recipe.is_file() and (found := read_versions(home)).recipe == recipe:
+        newest_ids = list(found.ids.items())[-NUM_VERSIONS:]
+        versions = [{"step": step, "id": name.hex()} for step, name in newest_ids]
+    return {
+        "recipe": recipe.name,
+        "founder": recipe.learner.founder,
+        "number": rosters.number,
+        "learners": [msgspec.structs.asdict(each) for each in newest.learners] if newest else [],
+        "go_on_from": newest.go_on_from.hex() if newest else "",
+        "versions": versions,
+    }

@@ -1,0 +1,234 @@
+"""Find the swarm that `p2prl run` joins: by an invite, by its name, or chosen from those that live.
+
+In: what the user typed, the home's cards. Out: a recipe in the home, and peers to join through.
+"""
+
+import asyncio
+import os
+import sys
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+import msgspec
+
+from p2prl import config as configs
+from p2prl import recipe as recipes
+from p2prl.cli.options import choose_recipe
+from p2prl.cli.render import echo
+from p2prl.cli.swarm.founder import helpers
+from p2prl.config import NodeConfig
+from p2prl.errors import ConfigError, P2prlError, PeerError
+from p2prl.network.addresses import check, is_public, tcp_endpoint
+from p2prl.network.transport import Transport
+from p2prl.peers import recipe_exchange
+from p2prl.peers.invites import SCHEME, Invite, parse_invite
+from p2prl.peers.reach import MAX_ASKED, describe_reach
+from p2prl.recipe import Recipe
+from p2prl.records import Roster
+from p2prl.runtime import codec
+from p2prl.runtime.clock import day
+from p2prl.runtime.identity import Identity, unique_name
+from p2prl.runtime.paths import Home
+from p2prl.runtime.tempdir import OwnedFolder
+from p2prl.telemetry.status import SwarmRow
+
+
+class Way(msgspec.Struct, frozen=True):
+    """A way into a swarm. `founder` is the key that the recipe must name, "" where only an invite is known."""
+
+    invite: Invite
+    founder: str = ""
+
+
+class Setup(NamedTuple):
+    """Settings and recipe of a node at its start. `origins` are those of the settings, `text` is the recipe's."""
+
+    settings: NodeConfig
+    origins: dict[str, str]
+    recipe: Recipe
+    text: str
+
+
+def set_up(home: Home, name: str, overrides: tuple[str, ...]) -> Setup:
+    """Find the swarm or recipe that `name` means, "" for the last one, and make the home ready for it."""
+    settings, origins = configs.load(home.config_file, os.environ, overrides)
+    name = name or settings.node.recipe
+    if way := find_way(home, name):
+        name = join_swarm(home, way, settings)
+        overrides += (f"swarm.join={[*settings.swarm.join, *way.invite.peers]}",)
+        settings, origins = configs.load(home.config_file, os.environ, overrides)
+    recipe, text = choose_recipe(home, name)
+    create_home(home)  # not before: a mistyped recipe must leave no home behind
+    home.last_recipe.write_text(text)
+    return Setup(settings, origins, recipe, text)
+
+
+def list_swarms(home: Home) -> list[SwarmRow]:
+    """Return the public swarms that are known here."""
+    from p2prl.cli.swarm.swarms import known_cards
+
+    return [SwarmRow(name=each.name, task=each.card.task) for each in known_cards(home)]
+
+
+def check_swarm(home: Home, name: str) -> None:
+    """Raise ConfigError where `name` is no invite, swarm or recipe."""
+    if find_way(home, name) is None:
+        choose_recipe(home, name)
+
+
+def find_way(home: Home, name: str) -> Way | None:
+    """Return the way into the swarm that the user means; None for a recipe of this machine."""
+    if name.startswith(SCHEME):
+        return Way(parse_invite(name))
+    if "@" in name and not Path(name).is_file():
+        from p2prl.cli.swarm.swarms import known_cards
+        from p2prl.peers.cards import choose
+
+        listed = choose(known_cards(home), name)
+    elif not name and not home.last_recipe.is_file() and sys.stdin.isatty() and sys.stderr.isatty():
+        listed = _ask_user(home)
+    else:
+        return None
+    return listed and Way(Invite(listed.swarm, listed.card.addresses), listed.founder)
+
+
+def _ask_user(home: Home):
+    """Show the swarms that live, and return the card of the chosen one; None where there is none."""
+    from p2prl.cli.swarm.swarms import founders_known, look
+
+    echo("Looking for public swarms ...", err=True)
+    living, known = [found for found in look(home) if found.lives and found.num_learners], founders_known(home)
+    if not living:
+        return None
+    for number, found in enumerate(living, 1):
+        card, founder = found.listed.card, found.listed.founder
+        nodes = f"{found.num_nodes} node{'s' * (found.num_nodes != 1)}"
+        echo(
+            f"{number}  {card.name} by {unique_name(founder)}{' (ok)' * (founder in known)}, {nodes}: {card.task}",
+            err=True,
+        )
+    number = click.prompt("Which one do you want to join?", type=click.IntRange(1, len(living)), default=1, err=True)
+    return living[number - 1].listed
+
+
+def create_home(home: Home) -> None:
+    """Make the home's folders and the node's identity, where they are missing."""
+    try:
+        home.create()
+    except OSError as error:
+        raise ConfigError(f"can't create {home.state}: {error.strerror}. Choose another folder with --home") from None
+    if not home.identity.exists():
+        Identity.create(home.identity)
+        echo(
+            f"Your node has a new key, {home.identity}. Nothing to do now: a copy of the file lets another machine go on as "
+            "this node, with the trust that it has earned.",
+            err=True,
+        )
+
+
+def join_swarm(home: Home, way: Way, settings: NodeConfig) -> str:
+    """Return the file of the swarm's recipe. Before the first join, say what the user gets into."""
+    invite, reach = way.invite, "not known yet"
+    path = joined_recipe(home, invite.swarm_id)
+    found = recipe_exchange.known_recipe(invite, home)
+    if found is None:
+        with OwnedFolder() as folder:  # a mistyped invite must leave no key behind
+            found, reach = asyncio.run(_fetch(Path(folder) / "identity", way, settings))
+    recipe = recipes.parse(found, "its recipe")
+    if way.founder and recipe.learner.founder != way.founder:
+        raise ConfigError("this card is not by the founder of its swarm. Ask for another one, or for an invite")
+    if not path.exists():
+        echo(introduce(recipe, home, settings, reach), err=True)
+    create_home(home)
+    home.recipes.mkdir(parents=True, exist_ok=True)
+    path.write_text(found, "utf-8")
+    return str(path)
+
+
+def joined_recipe(home: Home, swarm: bytes) -> Path:
+    """Return the file of a swarm's recipe that came from its peers."""
+    return home.recipes / f"{swarm.hex()[:16]}.toml"
+
+
+def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> str:
+    """Say in five lines who rules a swarm, and what it gets from this machine."""
+    founder, learners = recipe.learner.founder, recipe.learner.learners
+    by = "only learners that the founder names" if founder else f"only {len(learners)} learners that the recipe names"
+    return (
+        f"Joining the swarm {recipe.name}.\n"
+        f"  founder:             {unique_name(founder) if founder else 'none, it is a swarm among friends'}\n"
+        f"  changes the model:   {by + helpers(recipe) if founder or learners else 'every member'}\n"
+        "  other peers see:     this machine's network address, the node's name, the answers that it writes\n"
+        f"  stored here:         answers in {home.state}, versions of the model in {home.cache} (at most "
+        f"{settings.storage.cache / 1e9:.3g} GB)\n"
+        f"  others can reach it: {reach}"
+    )
+
+
+async def _fetch(file: Path, way: Way, settings: NodeConfig) -> tuple[str, str]:
+    """Return the recipe's text, and whether the peer that sent it can reach this machine."""
+    from p2prl.node.node import make_transport
+
+    transport, reach = make_transport(Identity.create(file), file, settings, way.invite.swarm_id), "not known yet"
+
+    async def ask(peer: str) -> None:
+        nonlocal reach
+        if way.founder:
+            await check_learners(transport, peer, way)
+        reach = await describe_reach(transport, peer)
+
+    text = await recipe_exchange.fetch_recipe(transport, way.invite, lambda text: echo(text, err=True), then=ask)
+    return text, reach
+
+
+def peers_outside(home: Home, through: str | None) -> tuple[str, ...]:
+    """Return the addresses of an invite, or one address, or by default some public ones of known swarms."""
+    from p2prl.cli.swarm.swarms import known_cards
+
+    if through:
+        return parse_invite(through).peers if through.startswith(SCHEME) else (check(through),)
+    return tuple(filter(is_public, (each.card.addresses[0] for each in known_cards(home))))[:MAX_ASKED]
+
+
+def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
+    """Listen on the node's port for a moment, and say whether one of these peers can reach the port."""
+    later = f"`{home.command} status` on that node says whether others can reach it, once a peer has joined."
+
+    async def ask(file: Path) -> str:
+        from p2prl.node.node import make_transport
+
+        transport = make_transport(Identity.create(file), file, configs.load(home.config_file, os.environ, ())[0], b"")
+        await transport.start()
+        try:
+            for report in await asyncio.gather(*map(transport.dial, addresses)):
+                if report.peer:
+                    said = await describe_reach(transport, report.peer)
+                    return f"The peer at {tcp_endpoint(report.address)[0]} can reach this machine: {said}."
+            return f"No peer outside answers, so this machine's port was not tried. {later}"
+        finally:
+            await transport.stop()
+
+    try:
+        with OwnedFolder() as folder:
+            return asyncio.run(ask(Path(folder) / "identity")) if addresses else later
+    except P2prlError as error:
+        return f"This machine's port was not tried: {error}. {later}"
+
+
+async def check_learners(transport: Transport, peer: str, way: Way) -> None:
+    """Raise ConfigError where nobody may train the swarm's model any more."""
+    from p2prl.node.swarm_news import METHOD, News
+
+    swarm = way.invite.swarm_id
+    try:
+        roster = codec.unseal(codec.decode(await transport.call(peer, METHOD, swarm), News).roster, Roster, swarm)
+    except PeerError:
+        return  # the node asks other peers too
+    until = max((learner.expires_at for learner in roster.record.learners), default=0)
+    if roster.signer == way.founder and until <= time.time():
+        raise ConfigError(
+            f"nobody may train the model of this swarm since {day(until)}, when its learners' time ended. Its founder "
+            "can renew it: p2prl swarm roster --renew"
+        )

@@ -1,0 +1,198 @@
+"""A user's preferences: defaults < config.toml < P2PRL_SECTION__KEY < `--set section.key=value`.
+
+In: a config file, the environment, `--set` options. Out: `NodeConfig`, and where each value came from. The daemon never
+writes the file. An unknown section or key is refused wherever it comes from.
+"""
+
+import re
+import tomllib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator, BeforeValidator, Field, ValidationError
+
+from p2prl import engines
+from p2prl.config.limits import parse_bytes
+from p2prl.errors import ConfigError
+from p2prl.runtime.toml_model import Section, explain
+
+ENV_PREFIX = "P2PRL_"
+NOT_CONFIG = {"P2PRL_HOME", "P2PRL_COMMAND"}
+
+
+def parse_amount(value: object, example: str) -> object:
+    """Return the bytes in a text like `example`; leave a value of another type to pydantic."""
+    return parse_bytes(value, example) if isinstance(value, str) else value
+
+
+def check_address(value: str) -> str:
+    if value in ("auto", "relay") or re.fullmatch(r"/(ip4|ip6|dns[46]?)/[^/\s]+/tcp/[1-9][0-9]{0,4}", value):
+        return value
+    raise ValueError("use auto, relay, or an address like /ip4/203.0.113.7/tcp/24420")
+
+
+Rate = Annotated[float, BeforeValidator(lambda value: parse_amount(value, "5MB/s")), Field(ge=0)]
+Size = Annotated[int, BeforeValidator(lambda value: parse_amount(value, "100GB")), Field(ge=0, le=2**53)]
+Port = Annotated[int, Field(ge=0, le=65535)]
+
+
+class NodeSection(Section):
+    name: Annotated[str, Field(max_length=64)] = ""
+    """The name that other peers see; empty: two words made from the peer id."""
+    role: Literal["full", "rollout", "learner", "relay"] = "full"
+    """full: generates and may train; rollout: only generates; learner: only trains; relay: neither."""
+    recipe: str = ""
+    """The recipe of `p2prl run` without an argument; empty: the one that ran last."""
+
+
+class SwarmSection(Section):
+    host: str = "0.0.0.0"
+    """The address to listen on for peers."""
+    port: Port = 24420
+    """The TCP port for peers; 0: any free one."""
+    address: Annotated[str, AfterValidator(check_address)] = "auto"
+    """The address at which others reach this node. auto: finds out; relay: through other nodes alone, with no address
+    of its own published; or one like /ip4/203.0.113.7/tcp/24420, for a port that you opened in a router."""
+    join: tuple[str, ...] = ()
+    """Addresses of peers to join through."""
+    relay: bool = True
+    """Use relays where two peers can't reach each other directly."""
+    up: Rate = 0.0
+    """Upload limit for all peers together, like "5MB/s"; 0: no limit."""
+    down: Rate = 0.0
+    """Download limit for all peers together, like "5MB/s"; 0: no limit."""
+
+
+class LimitsSection(Section):
+    threads: Annotated[int, Field(ge=0, le=1024)] = 0
+    """CPU threads for the engine and for the learner each; 0: shares the cores between them."""
+
+
+class RolloutSection(Section):
+    engine: Annotated[str, AfterValidator(engines.check_name)] = "auto"
+    """auto: vLLM where it is installed and the GPU is large enough, else transformers."""
+    dtype: Literal["auto", "float32", "bfloat16", "int8", "nf4"] = "auto"
+    """auto: float32 for transformers on a CPU, which agrees best with the learner, else bfloat16, or int8 where that is too
+    large. nf4: 4 bits, for recipes that admit them."""
+    adapters: Literal["merged", "name"] = "merged"
+    """How vLLM loads LoRA versions. merged: into its weights, as the learner has them; name: as adapters, faster."""
+    memory: Size = 0
+    """The most memory that the engine may take, like "8GB", which leaves room on the GPU for other programs or a second
+    node; 0: most of what is free."""
+    gpus: Literal["one", "all"] = "one"
+    """all: each GPU of this machine writes answers; a model that is too large for one lies on several."""
+
+
+class LearnerSection(Section):
+    gpus: Literal["one", "all"] = "one"
+    """all: this machine's GPUs compute each training step together."""
+    lead: bool = True
+    """false: only compute gradients in a leader's committee, which needs a third of a leader's memory."""
+    pass_tokens: Annotated[int, Field(ge=0)] = 0
+    """The most tokens that the learner computes at once; fewer need less memory. 0: as `p2prl plan` says."""
+    keep: Literal["sample", "all"] = "sample"
+    """all: the groups of each training step of this node go into an archive, for `p2prl data export`."""
+
+
+class StorageSection(Section):
+    keep_checkpoints: Annotated[int, Field(ge=1, le=100)] = 3
+    """How many of the learner's checkpoints to keep."""
+    cache: Size = 10_000_000_000
+    """Disk space for versions of the weights, like "10GB". The newest version and those in use always stay."""
+    archive: Size = 10_000_000_000
+    """Disk space for the archive of `learner.keep = "all"`. When it is full, the oldest steps go."""
+
+
+class WebSection(Section):
+    host: Literal["127.0.0.1", "::1"] = "127.0.0.1"
+    """The address of the status page."""
+    port: Port = 8420
+    """The port of the status page; 0: any free one."""
+    hosts: tuple[str, ...] = ()
+    """More host names under which the page may be opened."""
+
+
+class LogSection(Section):
+    level: Literal["debug", "info", "warning", "error"] = "info"
+    """The least serious messages to log."""
+
+
+class NodeConfig(Section):
+    node: NodeSection = NodeSection()
+    swarm: SwarmSection = SwarmSection()
+    limits: LimitsSection = LimitsSection()
+    rollout: RolloutSection = RolloutSection()
+    learner: LearnerSection = LearnerSection()
+    storage: StorageSection = StorageSection()
+    web: WebSection = WebSection()
+    log: LogSection = LogSection()
+
+
+def load(path: Path, environ: Mapping[str, str], overrides: Sequence[str] = ()) -> tuple[NodeConfig, dict[str, str]]:
+    """Return the configuration, and the origin of each `section.key`: default, the file, the variable or --set."""
+    layers = [(str(path), _from_file(path)), *_from_environment(environ), *map(_from_option, overrides)]
+    values: dict[str, dict[str, Any]] = {}
+    origins = dict.fromkeys(descriptions(), "default")
+    for origin, layer in layers:
+        for section, entries in layer.items():
+            if not isinstance(entries, dict):
+                raise ConfigError(f"{origin}: {section!r} must be a section, like [{section}]")
+            values[section] = values.get(section, {}) | entries
+            origins |= {f"{section}.{key}": origin for key in entries}
+        _validate(values, origin)
+    return _validate(values, str(path)), origins
+
+
+def descriptions() -> dict[str, str]:
+    """Return the documentation of each `section.key`."""
+    sections: dict[str, Any] = {name: field.annotation for name, field in NodeConfig.model_fields.items()}
+    return {
+        f"{name}.{key}": field.description or ""
+        for name, section in sections.items()
+        for key, field in section.model_fields.items()
+    }
+
+
+def _validate(values: dict[str, dict[str, Any]], origin: str) -> NodeConfig:
+    try:
+        return NodeConfig.model_validate(values)
+    except ValidationError as error:
+        raise ConfigError(f"{origin}: {explain(error, NodeConfig)}. `p2prl config show` lists all keys") from None
+
+
+def _from_file(path: Path) -> dict[str, Any]:
+    try:
+        return tomllib.loads(path.read_text("utf-8"))
+    except FileNotFoundError:
+        return {}
+    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+        raise ConfigError(f"can't read {path}: {error}") from None
+
+
+def _from_environment(environ: Mapping[str, str]) -> list[tuple[str, dict[str, Any]]]:
+    layers: list[tuple[str, dict[str, Any]]] = []
+    for name in sorted(environ):
+        if not name.startswith(ENV_PREFIX) or name in NOT_CONFIG:
+            continue
+        section, separator, key = name.removeprefix(ENV_PREFIX).lower().partition("__")
+        if not separator:
+            raise ConfigError(f"unknown variable {name}. Write P2PRL_SECTION__KEY, for example P2PRL_WEB__PORT=8421")
+        layers.append((name, {section: {key: _value(environ[name])}}))
+    return layers
+
+
+def _from_option(text: str) -> tuple[str, dict[str, Any]]:
+    name, separator, value = text.partition("=")
+    section, dot, key = name.strip().partition(".")
+    if not separator or not dot:
+        raise ConfigError(f"--set {text!r} is not SECTION.KEY=VALUE, for example --set web.port=8421")
+    return "--set", {section: {key: _value(value.strip())}}
+
+
+def _value(text: str) -> Any:
+    """Read the text as TOML where it is TOML (numbers, true, lists); else return it as it is."""
+    try:
+        return tomllib.loads(f"v = {text}")["v"]
+    except tomllib.TOMLDecodeError:
+        return text

@@ -1,0 +1,107 @@
+"""The context that all parts of a node share: identity, clock, transport, log, configuration, recipe and roster.
+
+In: a home, a configuration, a recipe, a transport. Out: one `Here`, made by `make_here` for the daemon, the simulator and
+the tests alike. State that changes has owners of its own: groups, versions, leadership, peers.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from p2prl.config import NodeConfig
+from p2prl.core.pause import Pause
+from p2prl.core.roster import Rosters
+from p2prl.network.metered_transport import MeteredTransport
+from p2prl.network.transport import Transport
+from p2prl.recipe import Recipe
+from p2prl.records import Wire
+from p2prl.runtime import codec
+from p2prl.runtime.clock import Clock
+from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import Home
+from p2prl.telemetry.events import Ring
+from p2prl.telemetry.metrics import Measures, Metrics
+from p2prl.telemetry.node_log import NodeLog, Write, write_line
+
+
+@dataclass(frozen=True)
+class Here:
+    """`home` is the home of the recipe's swarm."""
+
+    identity: Identity
+    clock: Clock
+    transport: MeteredTransport
+    log: NodeLog
+    config: NodeConfig
+    recipe: Recipe
+    rosters: Rosters
+    home: Home
+    pause: Pause
+    measures: Measures
+
+    @property
+    def me(self) -> str:
+        return self.identity.peer_id
+
+    @property
+    def swarm(self) -> bytes:
+        return self.recipe.swarm_id
+
+    @property
+    def name(self) -> str:
+        return self.config.node.name or self.identity.name
+
+    @property
+    def offers_to_learn(self) -> bool:
+        """Whether this node learns when it may. A founder's roster can name it at any time."""
+        return self._has_learner and self.config.learner.lead and self.recipe.may_learn(self.me)
+
+    @property
+    def offers_to_help(self) -> bool:
+        """Whether this node computes gradients for a leader that gives it a seat in its committee."""
+        return self._has_learner and self.recipe.learner.committee > 1
+
+    @property
+    def _has_learner(self) -> bool:
+        return self.config.node.role in ("full", "learner")
+
+    @property
+    def can_learn(self) -> bool:
+        return self.offers_to_learn and self.rosters.may_learn(self.me)
+
+    @property
+    def generates(self) -> bool:
+        return self.config.node.role in ("full", "rollout")
+
+    def now(self) -> float:
+        """Monotonic seconds, for timeouts and pauses."""
+        return self.clock.monotonic()
+
+    def unix(self) -> float:
+        """Unix seconds, for timestamps that are stored or sent."""
+        return self.clock.unix()
+
+    def seal(self, record: Wire) -> bytes:
+        return codec.seal(record, self.identity, self.swarm)
+
+
+def make_here(
+    home: Home,
+    config: NodeConfig,
+    recipe: Recipe,
+    identity: Identity,
+    clock: Clock,
+    make_transport: Callable[[NodeLog, Pause], Transport],
+    *,
+    events: Ring | None = None,
+    metrics: Metrics | None = None,
+    write: Write = write_line,
+    cpu: Callable[[], float] = lambda: 0.0,
+) -> Here:
+    log = NodeLog(clock, events or Ring(), write)
+    pause = Pause(log, clock, home.limits_file)
+    inner = make_transport(log, pause)
+    transport = MeteredTransport(inner, clock, up=config.swarm.up or None, down=config.swarm.down or None, cpu=cpu)
+    transport.on_fault = lambda peer, error: log.blame(error, peer)
+    home = home.of(recipe.swarm_id)
+    rosters = Rosters(recipe, home.roster, clock)
+    return Here(identity, clock, transport, log, config, recipe, rosters, home, pause, Measures(metrics or Metrics()))

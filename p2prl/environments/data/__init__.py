@@ -1,0 +1,1 @@
+"""Data sets: reading users' files, and the canonical file that travels between peers."""

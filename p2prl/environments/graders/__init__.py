@@ -1,0 +1,1 @@
+"""Built-in graders, which compare a completion with a reference answer."""

@@ -1,0 +1,193 @@
+"""Grade mathematics as mathematics, with the package math-verify.
+
+In: a right answer in LaTeX or plain, an answer's text. Out: reward 1 if both are worth the same, and with `same_form` only if
+the answer is also worked out as far as the right one. With `no_copy`, a copy of most of the prompt earns nothing. And
+where the prompt has an expression that is worth the right answer, notation counts: a fraction is then no decimal.
+
+Without these options, a copy of the question earns 1 in tasks like "simplify", "expand" and "compute". That is the default
+because recipes of earlier releases mean it.
+
+math-verify's own time limits are off, because they use the same alarm as `LimitGuard`, which limits this code instead.
+Only the last `_MAX_CHARACTERS` of an answer are read.
+"""
+
+import logging
+import math
+import re
+from fractions import Fraction
+from typing import Any, NamedTuple
+
+from p2prl.environments.graders.text import Grader
+from p2prl.errors import ConfigError
+
+# Compare how far two expressions of equal value are worked out.
+#
+# So sqrt(63) is not 3 sqrt(7), and a product of brackets is not its expansion.
+#
+# The order of terms and factors does not matter, nor how a single number is written: 3/4, 0.75. A sum of numbers is no
+# single number. Pure.
+
+_FRACTION = re.compile(r"frac\s*\{\s*-?([0-9]{1,50})\s*\}\s*\{\s*-?([0-9]{1,50})\s*\}")
+_UNORDERED = ("Add", "Mul", "FiniteSet", "Equality", "Unequality", "Union", "And", "Or")
+Form = Fraction | str | tuple[Any, ...]
+
+
+def is_reduced(text: str) -> bool:
+    """Whether all fractions of whole numbers in a LaTeX text are in lowest terms. The parser reduces them itself."""
+    return all(math.gcd(int(above), int(below)) == 1 for above, below in _FRACTION.findall(text))
+
+
+def has_form(right: Any, found: Any) -> bool:
+    """Whether `found` is worked out as far as `right`."""
+    wanted, form = form_of(right), form_of(found)
+    return form == wanted or (isinstance(form, Fraction) and isinstance(wanted, Fraction))
+
+
+def form_of(expression: Any) -> Form:
+    """Return a single number, a name, or a kind of expression with the forms of its parts."""
+    kind, parts = type(expression).__name__, getattr(expression, "args", ())
+    if kind == "FiniteSet":  # "x = 1 or x = 2" is the set of 1 and 2
+        parts = [
+            part.args[1] if type(part).__name__ == "Equality" and part.args[0].is_Symbol else part for part in parts
+        ]
+    forms = [form_of(part) for part in parts]
+    if not forms:
+        return _number(expression)
+    if kind == "UnevaluatedExpr":  # math-verify puts the 1/100 of a percentage into one
+        return forms[0]
+    if kind == "Pow" and forms[1] == -1 and isinstance(forms[0], Fraction) and forms[0]:
+        return 1 / forms[0]
+    if kind in ("Add", "Mul"):
+        forms = [
+            inner for form in forms for inner in (form[1:] if isinstance(form, tuple) and form[0] == kind else [form])
+        ]
+    if kind == "Mul":
+        forms = _one_number(forms)
+    if len(forms) == 1 and kind in ("Add", "Mul"):
+        return forms[0]
+    return (kind, *(sorted(forms, key=repr) if kind in _UNORDERED else forms))
+
+
+def _number(leaf: Any) -> Form:
+    try:
+        return Fraction(str(leaf))
+    except (ValueError, ZeroDivisionError):
+        return str(leaf)
+
+
+def _one_number(factors: list[Form]) -> list[Form]:
+    """Multiply signs, a whole number and a unit fraction, as in -3/4 or 3x/4. Other products are still to be worked out."""
+    numbers = [factor for factor in factors if isinstance(factor, Fraction)]
+    above = [abs(number.numerator) for number in numbers if abs(number.numerator) != 1]
+    below = [number.denominator for number in numbers if number.denominator != 1]
+    if len(above) > 1 or len(below) > 1 or (math.gcd(*above, *below) != 1 and above and below):
+        return factors
+    rest: list[Form] = [factor for factor in factors if not isinstance(factor, Fraction)]
+    product = math.prod(numbers, start=Fraction(1))
+    return rest if product == 1 and rest else [product, *rest]
+
+
+_MAX_CHARACTERS = 4000
+# sympy works out whole powers and factorials in C code that no alarm interrupts. What these miss ends the process.
+_HUGE = (
+    re.compile(r"[0-9]{51}"),
+    re.compile(r"(?:\*\*|\^)[\s{(\\a-z]*-?[0-9]{4}"),  # an exponent of four digits
+    re.compile(r"(?:\*\*|\^)[\s{(]*[0-9.a-z]*[\s})]*(?:\*\*|\^)"),  # a power in an exponent
+    re.compile(r"[0-9]{4}[\s})]*!|![\s})]*!"),
+)
+_EXPRESSION = re.compile(r"\$+([^$]+)\$+|\\[(\[](.+?)\\[)\]]|(-?[0-9.]*[0-9](?: ?[/:] ?[0-9.]*[0-9]| ?%)?)", re.DOTALL)
+_DIVISION = re.compile(r"frac|\\div|\\over\b|[/:÷]")
+
+
+class Gold(NamedTuple):
+    text: str
+    parsed: Any
+    prompt: str = ""  # only with `no_copy`
+
+
+class MathGrader(Grader):
+    package = "math-verify"
+
+    def __init__(self, same_form: bool = False, no_copy: bool = False) -> None:
+        self._same_form, self._no_copy = same_form, no_copy
+        try:
+            import math_verify
+        except ImportError as error:
+            raise ConfigError(
+                "the grader math needs the package math-verify; install it with: bin/p2prl --install tasks"
+            ) from error
+        self._parse, self._verify = math_verify.parse, math_verify.verify
+        # It warns that its time limits are off, and about each answer that it can't read.
+        logging.getLogger("math_verify").setLevel(logging.CRITICAL)
+
+    def gold(self, value: object, where: str) -> Gold:
+        text = str(value).strip()
+        if _too_large(text):
+            raise ConfigError(f"the answer of {where}, {text[:50]!r}, is too large to work out; correct it")
+        parsed = self._parse(_marked(text), parsing_timeout=0)
+        if not parsed:
+            raise ConfigError(f"the answer of {where}, {text[:50]!r}, is no mathematics; correct it")
+        return Gold(text, parsed)
+
+    def for_prompt(self, gold: Gold, prompt: str) -> Gold:
+        return gold._replace(prompt=prompt) if self._no_copy else gold
+
+    def grade(self, gold: Gold, answer: str) -> tuple[float, str]:
+        text, parsed, prompt = gold
+        counts = answer[-_MAX_CHARACTERS:]
+        if 2 * len(answer.strip()) > len(prompt) > 0 and answer.strip() in prompt:
+            return 0.0, "a copy of the prompt"
+        if _too_large(counts):
+            return 0.0, "a number, power or factorial too large to work out"
+        found = self._parse(counts, parsing_timeout=0)
+        if not found:
+            return 0.0, "no mathematics in the answer"
+        if not self._same(parsed, found):
+            return 0.0, f"expected {text}"[:200]
+        if self._same_form and not self._is_worked_out(parsed, found):
+            return 0.0, f"worth the same, but not worked out: expected {text}"[:200]
+        if _notation(str(found[-1])) != _notation(str(parsed[-1])) and self._stands_in(prompt, parsed):
+            return 0.0, f"worth the same, as the prompt is: expected {text}"[:200]
+        return 1.0, "right"
+
+    def _same(self, right: Any, found: Any) -> bool:
+        return self._verify(right, found, timeout_seconds=0)
+
+    def _stands_in(self, prompt: str, right: list[Any]) -> bool:
+        """Whether an expression near the end of the prompt is worth the right answer."""
+        texts = {"".join(groups) for groups in _EXPRESSION.findall(prompt[-_MAX_CHARACTERS:])}
+        parsed = (self._parse(f"${text}$", parsing_timeout=0) for text in sorted(texts) if not _too_large(text))
+        return any(self._same(right, each) for each in parsed)
+
+    def _is_worked_out(self, right: list[Any], found: list[Any]) -> bool:
+        """`parse` returns expressions, then the text that they were read from."""
+        if right[-1] == found[-1]:
+            return True
+        pairs = [(self._result(one), self._result(other)) for one in right[:-1] for other in found[:-1]]
+        return is_reduced(str(found[-1])) and any(has_form(one, other) for one, other in pairs)
+
+    def _result(self, expression: Any) -> Any:
+        """Return b of an equation a = b if a is a name, or always worth b. "3x = 6" has no result, though x is 2."""
+        while type(expression).__name__ == "And":
+            expression = expression.args[-1]
+        if type(expression).__name__ != "Equality":
+            return expression
+        left, right = expression.args
+        return right if left.is_Symbol or self._same(left, right) else expression
+
+    def reference(self, gold: Gold) -> str:
+        return _marked(gold.text)
+
+
+def _marked(text: str) -> str:
+    return text if "\\boxed" in text or "$" in text else f"${text}$"
+
+
+def _notation(text: str) -> tuple[int, bool]:
+    """Return how many divisions a result has, and whether it is a percentage."""
+    result = text.rpartition("=")[2]
+    return len(_DIVISION.findall(result)), "%" in result
+
+
+def _too_large(text: str) -> bool:
+    return any(pattern.search(text) for pattern in _HUGE)

@@ -1,0 +1,273 @@
+"""Answer the questions of `p2prl env`, in a process of its own with PYTHONHASHSEED=0.
+
+In: one question as JSON on stdin. Out: one answer, or `Failed`, as JSON on stdout; what an environment prints goes to
+stderr. Prompts and rewards have the same limits as in a node.
+
+    python -m p2prl.environments.inspection
+"""
+
+import json
+import os
+import signal
+import statistics
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2prl.environments import registry
+from p2prl.environments.baselines import Task, earned_for_nothing
+from p2prl.environments.isolation.confinement import restrict
+from p2prl.environments.isolation.limits import Guarded, LimitGuard, Limits, RanTooLong, RewardFailed
+from p2prl.environments.messages import Failed
+from p2prl.environments.mixture import converses
+from p2prl.environments.protocol import HELD_OUT_FROM
+from p2prl.environments.spec import Spec, open_environment
+from p2prl.errors import ConfigError, P2prlError
+
+OPENING = Limits(call_s=60.0, memory_bytes=2**36)  # for another package's imports, or a large data file
+NUM_CHECKED = 100  # prompts, a tenth of them held out
+NUM_REPEATED = 10  # prompts whose wrong answers are judged twice
+WRONG = ("I don't know.", "7", "\ufffd" * 50)
+
+
+class ListQuestion(msgspec.Struct, frozen=True, tag=True):
+    folders: tuple[str, ...] = ()
+
+
+class ShowQuestion(msgspec.Struct, frozen=True, tag=True):
+    spec: Spec  # of one member, whose version may be left out
+    count: int = 3
+
+
+class ScoreQuestion(msgspec.Struct, frozen=True, tag=True):
+    spec: Spec
+    index: int
+    answers: tuple[str, ...]  # one per turn
+
+
+class CheckQuestion(msgspec.Struct, frozen=True, tag=True):
+    spec: Spec
+
+
+Question = ListQuestion | ShowQuestion | ScoreQuestion | CheckQuestion
+
+
+class ListAnswer(msgspec.Struct, frozen=True, tag=True):
+    environments: tuple[registry.Entry, ...]
+
+
+class Shown(msgspec.Struct, frozen=True):
+    """A prompt with right answers, one per turn, and the replies to them. `answer` is the first of the answers."""
+
+    index: int
+    prompt: str
+    answer: str | None
+    reward: float | None
+    answers: tuple[str, ...] = ()
+    said: tuple[str, ...] = ()
+
+
+class ShowAnswer(msgspec.Struct, frozen=True, tag=True):
+    name: str
+    version: str
+    num_prompts: int | None
+    prompts: tuple[Shown, ...]
+    held_out: Shown
+    unsafe: str = ""
+    data_hash: str = ""
+    parameters: tuple[str, ...] = ()
+    turns: bool = False  # the environment replies to answers
+
+
+class ScoreAnswer(msgspec.Struct, frozen=True, tag=True):
+    reward: float
+    detail: str
+    said: tuple[str, ...] = ()
+
+
+class CheckAnswer(msgspec.Struct, frozen=True, tag=True):
+    """`reference` and `wrong` are mean rewards of right and wrong answers; -1 if no right answer is known.
+
+    `for_nothing`: mean rewards of answers that never read the task, by kind.
+    """
+
+    name: str
+    version: str
+    members: dict[str, int]
+    num_distinct: int
+    longest_characters: int
+    reference: float
+    wrong: float
+    prompt_s: float
+    reward_s: float
+    slowest_s: float
+    problems: tuple[str, ...]
+    num_turns: int = 1  # of the longest conversation with right answers
+    for_nothing: dict[str, float] = {}
+
+
+def open_guarded(spec: Spec, *, strict: bool) -> Guarded:
+    """Open an environment inside limits. `strict`: refuse what a node refuses, such as a missing version or hash."""
+    try:
+        environment = LimitGuard(OPENING)(lambda: open_environment(spec, strict=strict))
+    except RanTooLong:
+        names = ", ".join(member.name for member in spec.members)
+        raise ConfigError(
+            f"{names} was not loaded within {OPENING.call_s:g} s: its package may wait for a network, or for a lock; "
+            "ask its author, or take another environment"
+        ) from None
+    return Guarded(environment, LimitGuard(Limits()))
+
+
+def replies(task: Guarded, index: int, answers: Sequence[str]) -> tuple[str, ...]:
+    """Return the reply to each answer. Raises ConfigError if the conversation is over before the last one."""
+    found: list[str] = []
+    for number, response in enumerate(task.responses(index, answers), 1):
+        if response is not None:
+            found.append(response)
+        elif number < len(answers):
+            raise ConfigError(f"it is over after {number} of the {len(answers)} answers; give no more than that")
+    return tuple(found)
+
+
+def repeated(task: Guarded, index: int, answer: str, max_turns: int) -> list[str]:
+    """Return the same answer for every turn that the environment grants."""
+    answers = [answer]
+    while len(answers) < max_turns and task.respond(index, answers) is not None:
+        answers.append(answer)
+    return answers
+
+
+def show(question: ShowQuestion) -> ShowAnswer:
+    task, (member, *_) = open_guarded(question.spec, strict=False), question.spec.members
+
+    def shown(index: int) -> Shown:
+        text, right = task.prompt(index), task.right_answers(index)
+        try:
+            reward, said = task.reward(index, right)[0] if right else None, replies(task, index, right)
+        except (RewardFailed, ConfigError):
+            reward, said = None, ()
+        return Shown(index, text, right[0] if right else None, reward, right, said)
+
+    environment, folders = task.environment, [Path(folder) for folder in question.spec.folders]
+    return ShowAnswer(
+        environment.name, environment.version, environment.num_prompts,
+        tuple(map(shown, range(question.count))), shown(HELD_OUT_FROM),
+        getattr(environment, "unsafe", ""), getattr(environment, "data_hash", ""),
+        registry.parameters(member.name, member.params, folders), converses(environment),
+    )  # fmt: skip
+
+
+def score(question: ScoreQuestion) -> ScoreAnswer:
+    task = open_guarded(question.spec, strict=False)
+    try:
+        said = replies(task, question.index, question.answers)
+        return ScoreAnswer(*task.reward(question.index, question.answers), said)
+    except RewardFailed as error:
+        return ScoreAnswer(0.0, str(error))
+
+
+def check(question: CheckQuestion) -> CheckAnswer:
+    """Draw 100 prompts, twice, and score right and wrong answers."""
+    task, max_turns = open_guarded(question.spec, strict=True), question.spec.rules.max_turns
+    environment, problems = task.environment, dict[str, None]()
+    prompt_s, reward_s = [], []
+
+    def tried(seconds: list[float], work: Callable[..., Any], *args: Any) -> Any:
+        started = time.perf_counter()
+        try:
+            return work(*args)
+        except RewardFailed as error:
+            problems[str(error)[:200]] = None
+            return None
+        finally:
+            seconds.append(time.perf_counter() - started)
+
+    def earned(index: int, answers: Sequence[str]) -> float:
+        return (tried(reward_s, task.reward, index, answers) or (0.0,))[0]
+
+    def earned_by(index: int, text: str) -> float:
+        return earned(index, tried([], repeated, task, index, text, max_turns) or [text])
+
+    indices = [*range(NUM_CHECKED * 9 // 10), *range(HELD_OUT_FROM, HELD_OUT_FROM + NUM_CHECKED // 10)]
+    prompts = [tried(prompt_s, task.prompt, index) for index in indices]
+    known = [(tried([], task.right_answers, index) or ())[:max_turns] for index in indices]
+    right = [earned(index, answers) for index, answers in zip(indices, known, strict=True) if answers]
+    wrong = [earned_by(index, text) for index in indices for text in WRONG]
+    for_nothing, gifts = earned_for_nothing(
+        [
+            Task(prompt or "", answers[0] if len(answers) == 1 else "", task.member(index).name)
+            for index, prompt, answers in zip(indices, prompts, known, strict=True)
+        ],
+        lambda place, text: earned_by(indices[place], text),
+    )
+    if converses(environment) and max_turns == 1:
+        problems["it replies to answers, and the recipe gives it no second turn: set [environment] max_turns"] = None
+    if prompts != [tried([], task.prompt, index) for index in indices]:
+        problems["a prompt changed when it was asked for again: receivers would refuse its groups"] = None
+    if len(set(prompts)) < NUM_CHECKED // 10:
+        problems[f"only {len(set(prompts))} of {NUM_CHECKED} prompts differ: there is little to learn"] = None
+    if right and statistics.fmean(right) <= statistics.fmean(wrong):
+        problems["right answers earn no more than wrong ones: check grader, columns and extract"] = None
+    problems |= dict.fromkeys([*gifts, *changes(task, indices[:NUM_REPEATED], max_turns)])
+    texts = [prompt for prompt in prompts if prompt is not None]
+    return CheckAnswer(
+        environment.name, environment.version, dict(Counter(task.member(index).name for index in indices)),
+        len(set(texts)), max(map(len, texts), default=0),
+        statistics.fmean(right) if right else -1.0, statistics.fmean(wrong),
+        statistics.fmean(prompt_s), statistics.fmean(reward_s), max(*prompt_s, *reward_s), tuple(problems),
+        max(1, *map(len, known)),
+        for_nothing,
+    )  # fmt: skip
+
+
+def changes(task: Guarded, indices: Sequence[int], max_turns: int) -> list[str]:
+    """Return which replies and rewards change when the same answers are judged again."""
+    found, again = [], "when the same answers were judged again: receivers would refuse its groups"
+    for index in indices:
+        try:
+            answers = repeated(task, index, WRONG[0], max_turns)
+            if len({replies(task, index, answers) for _ in range(2)}) > 1:
+                found.append(f"a reply changed {again}")
+            if len({task.reward(index, answers)[0] for _ in range(2)}) > 1:
+                found.append(f"a reward changed {again}")
+        except ConfigError:
+            found.append(f"a conversation ended sooner {again}")
+        except RewardFailed:
+            continue  # `check` reports it
+    return found
+
+
+def main() -> int:
+    answer_file = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)
+    try:
+        asked = msgspec.json.decode(sys.stdin.buffer.read(), type=Question)
+        if not isinstance(asked, ListQuestion):
+            restrict(asked.spec)
+        match asked:
+            case ListQuestion(folders):
+                answer = ListAnswer(tuple(registry.entries([Path(folder) for folder in folders])))
+            case ShowQuestion() as question:
+                answer = show(question)
+            case ScoreQuestion() as question:
+                answer = score(question)
+            case question:
+                answer = check(question)
+        code = 0
+    except P2prlError as error:
+        answer, code = Failed(str(error)), 2 if isinstance(error, ConfigError) else 1
+    # Texts of environments and names of files may hold what UTF-8 can't.
+    answer_file.write(json.dumps(msgspec.to_builtins(answer), ensure_ascii=False).encode("utf-8", "replace"))
+    answer_file.close()
+    return code
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends it, whatever environment code runs
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""Limits on environment code: time, memory, files and the network."""

@@ -1,0 +1,40 @@
+"""Start processes for environments, and take from them the rights that environments don't need.
+
+In: a home, a `Spec`. Out: variables for a new process; in it, no access to the user's files.
+
+Environments are installed by the node's owner, but recipes choose them and peers write the answers that they judge.
+"""
+
+import os
+import re
+import sys
+import tempfile
+from pathlib import Path
+
+from p2prl.environments.isolation import sandbox_runner
+from p2prl.environments.spec import Spec
+from p2prl.runtime import confine
+from p2prl.runtime.paths import Home
+from p2prl.runtime.seccomp import ESCAPES
+
+_SECRET = re.compile(r"TOKEN|SECRET|PASSW|CREDENTIAL|_KEY|_PAT\b")
+
+
+def environ(home: Home) -> dict[str, str]:
+    """Return what to add to a new process's variables: its own folder, and what makes prompts the same everywhere."""
+    home.scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
+    own = dict.fromkeys(("TMPDIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "HF_HOME"), str(home.scratch))
+    secrets = {name: "" for name in os.environ if _SECRET.search(name)}
+    return {"PYTHONHASHSEED": "0", "OMP_NUM_THREADS": "1", **own, **secrets}
+
+
+def restrict(spec: Spec) -> None:
+    """Leave this process Python, the environments' data and its own folder. Call it before environments are loaded."""
+    if any("sandbox" in member.params for member in spec.members):
+        sandbox_runner.start()
+    programs = [*filter(None, sys.path), sys.prefix, sys.base_prefix, "/usr", "/bin", "/lib", "/lib64", "/nix/store"]
+    named = [Path(member.name.removeprefix("dataset:")).expanduser() for member in spec.members]
+    links = [path for folder in spec.folders for path in Path(folder).glob("*")]  # they may lead out of the folder
+    data = map(str, (*spec.folders, *links, *filter(Path.is_absolute, named)))
+    rights = confine.system_files() | dict.fromkeys(programs, confine.RUN) | dict.fromkeys(data, confine.READ)
+    confine.restrict(rights | {tempfile.gettempdir(): confine.CHANGE}, ESCAPES)

@@ -1,0 +1,209 @@
+"""Limits on the time and memory of environment code.
+
+In: a call. Out: what it returns, or RewardFailed.
+
+The limits are for accidents: the node's owner installed the environment, and peers control only answers. Python can't
+interrupt a call that stays inside C code, so the kernel ends the process (SIGPROF) when such a call has used `_GRACE_S`
+of processor time beyond its limit. The daemon then asks a new process, answer by answer.
+
+Invariants: nothing that guarded code raises ends the process, if no signal raises there: Ctrl-C is ignored, or ends it.
+"""
+
+import resource
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType
+from typing import Protocol, TypeGuard, TypeVar
+
+import msgspec
+
+from p2prl.environments.mixture import member_of
+from p2prl.environments.protocol import Answered, Conversing, Environment, Replaying
+from p2prl.errors import ConfigError, P2prlError
+
+# Call an environment inside limits.
+#
+# Invariants: a reward is a number in [0, 1]. Whatever the environment's code does, a call returns or raises RewardFailed.
+
+T = TypeVar("T")
+P = TypeVar("P")
+
+
+class RewardFailed(P2prlError):
+    """The environment's code raised, ran too long or wanted too much memory."""
+
+
+class RanTooLong(RewardFailed):
+    pass
+
+
+class Guard(Protocol):
+    """Returns what `work` returns. Raises RewardFailed if `work` raises or passes its limits."""
+
+    def __call__(self, work: Callable[[], T]) -> T: ...
+
+
+class Guarded:
+    def __init__(self, environment: Environment, guard: Guard) -> None:
+        self.environment, self._guard = environment, guard
+        self._known: dict[tuple[int, type], bool] = {}
+
+    def _can(self, member: Environment, protocol: type[P]) -> TypeGuard[P]:
+        """Whether the member has a protocol's methods; Python takes as long to find out as a simple reward."""
+        key = id(member), protocol
+        if key not in self._known:
+            self._known[key] = isinstance(member, protocol)
+        return self._known[key]
+
+    def prompt(self, index: int) -> str:
+        member, own = member_of(self.environment, index)
+        return self._guard(lambda: member.prompt(own))
+
+    def member(self, index: int) -> Environment:
+        return member_of(self.environment, index)[0]
+
+    def right_answers(self, index: int) -> tuple[str, ...]:
+        """Return one text per turn; none if the environment knows no right answer."""
+        member, own = member_of(self.environment, index)
+        known = self._guard(lambda: member.answer(own)) if self._can(member, Answered) else None
+        return () if known is None else (known,) if isinstance(known, str) else tuple(known)
+
+    def respond(self, index: int, answers: Sequence[str]) -> str | None:
+        """Return the reply to these answers, or None if the conversation is over."""
+        member, own = member_of(self.environment, index)
+        return self._guard(lambda: member.respond(own, list(answers))) if self._can(member, Conversing) else None
+
+    def responses(self, index: int, answers: Sequence[str]) -> Iterator[str | None]:
+        """Yield the reply after each of these turns, computed in one pass if the environment can."""
+        member, own = member_of(self.environment, index)
+        if self._can(member, Replaying):
+            replies = self._guard(lambda: list(member.responses(own, list(answers))))
+            yield from (replies[number] if number < len(replies) else None for number in range(len(answers)))
+        else:
+            yield from (self.respond(index, answers[:number]) for number in range(1, len(answers) + 1))
+
+    def reward(self, index: int, answers: Sequence[str]) -> tuple[float, str]:
+        member, own = member_of(self.environment, index)
+
+        def work() -> tuple[float, str]:
+            given, detail = member.reward(own, list(answers) if self._can(member, Conversing) else answers[-1])
+            return float(given), str(detail)
+
+        given, detail = self._guard(work)
+        if not 0.0 <= given <= 1.0:  # true for NaN too
+            raise RewardFailed(f"the environment gave {given}, which is not in 0 to 1")
+        return given, detail
+
+
+_REPEAT_S = 0.2
+_GRACE_S = 3.0
+_MAX_MESSAGE_CHARACTERS = 1000
+
+
+class Limits(msgspec.Struct, frozen=True):
+    """Limits of one call: seconds, and bytes of address space beyond what the process has when the call begins."""
+
+    call_s: float = 5.0
+    memory_bytes: int = 2 * 2**30
+
+
+class _TimedOut(BaseException):
+    """Not an Exception, so that `except Exception` in an environment's code does not swallow it."""
+
+
+class LimitGuard:
+    """Implements `guarded.Guard` with an alarm and an address-space limit, in the main thread of a child process."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self._budgets: list[tuple[float, float]] = []  # when each one ends, and its whole length
+
+    @contextmanager
+    def within(self, seconds: float) -> Iterator[None]:
+        """Implements `judge.Within`; may be nested."""
+        self._budgets.append((time.monotonic() + seconds, seconds))
+        try:
+            yield
+        finally:
+            self._budgets.pop()
+
+    def __call__(self, work: Callable[[], T]) -> T:
+        now, call_s, alarm = time.monotonic(), self._limits.call_s, _Alarm()
+        left_s, whole_s = min([(call_s, call_s), *((end - now, whole) for end, whole in self._budgets)])
+        too_long = RanTooLong(f"the environment ran longer than {whole_s:g} s")
+        if left_s <= 0:
+            raise too_long
+        previous = signal.signal(signal.SIGALRM, alarm)
+        try:
+            with _address_space(self._limits.memory_bytes):
+                try:
+                    # The alarm repeats, for code that swallows the first one.
+                    signal.setitimer(signal.ITIMER_REAL, left_s, _REPEAT_S)
+                    signal.setitimer(signal.ITIMER_PROF, left_s + _GRACE_S)
+                    made = self._tried(work)
+                finally:
+                    signal.setitimer(signal.ITIMER_REAL, 0)
+            if alarm.rang:
+                raise too_long
+            return made
+        except (_TimedOut, RewardFailed) as error:
+            raise (too_long if alarm.rang else error) from None
+        finally:
+            # Again, because a late alarm may have skipped the first one; the next alarm is _REPEAT_S away.
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.setitimer(signal.ITIMER_PROF, 0)
+            signal.signal(signal.SIGALRM, previous)
+
+    def _tried(self, work: Callable[[], T]) -> T:
+        try:
+            return work()
+        except (ConfigError, _TimedOut):
+            raise
+        except MemoryError:
+            raise RewardFailed(f"the environment wanted more than {self._limits.memory_bytes} bytes") from None
+        except BaseException as error:  # noqa: BLE001  # third-party code; a timeout in a group of tasks is one too
+            raise RewardFailed(f"the environment raised {type(error).__name__}: {_message(error)}") from error
+
+
+class _Alarm:
+    """Interrupts again and again. Code that swallows that for `_GRACE_S` ends with its process."""
+
+    def __init__(self) -> None:
+        self._num_left = round(_GRACE_S / _REPEAT_S)
+        self.rang = False
+
+    def __call__(self, signum: int, frame: FrameType | None) -> None:
+        self.rang = True
+        self._num_left -= 1
+        if self._num_left <= 0:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        raise _TimedOut
+
+
+def _message(error: BaseException) -> str:
+    try:
+        return str(error)[:_MAX_MESSAGE_CHARACTERS].encode("utf-8", "replace").decode()
+    except _TimedOut:
+        raise
+    except BaseException as worse:  # noqa: BLE001  # third-party code, as above
+        return f"(its text can't be made: {type(worse).__name__})"
+
+
+@contextmanager
+def _address_space(extra_bytes: int) -> Iterator[None]:
+    if not sys.platform.startswith("linux"):
+        yield  # elsewhere the limit isn't enforced or can't be lowered
+        return
+    soft, hard = resource.getrlimit(resource.RLIMIT_AS)
+    num_pages = int(Path("/proc/self/statm").read_bytes().split()[0])
+    wanted = num_pages * resource.getpagesize() + extra_bytes
+    ceilings = [limit for limit in (soft, hard) if limit != resource.RLIM_INFINITY]
+    resource.setrlimit(resource.RLIMIT_AS, (min([wanted, *ceilings]), hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_AS, (soft, hard))

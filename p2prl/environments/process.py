@@ -1,0 +1,102 @@
+"""The environment process: makes prompts and judges answers, away from the daemon's event loop and memory.
+
+In: an inherited socket, a model source (for its tokenizer), the recipe's environment. Out: `Ready` or `Failed`, then a
+reply to each request, until the socket closes. It needs PYTHONHASHSEED=0, without which some data sets differ between
+machines:
+
+    python -m p2prl.environments.process FD SOURCE CACHE SPEC_JSON [STOP_STRINGS_JSON]
+
+Invariant: before environments are loaded, the process loses the right to read the user's files; before it reads peers'
+answers, that to use the network.
+"""
+
+import os
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from p2prl.environments.isolation.confinement import restrict
+from p2prl.environments.isolation.limits import LimitGuard, Limits, RewardFailed
+from p2prl.environments.judge import Judge
+from p2prl.environments.messages import Failed, Ready, Request, Result
+from p2prl.environments.mixture import period_of
+from p2prl.environments.spec import Spec, decode, open_environment
+from p2prl.errors import ConfigError, P2prlError
+from p2prl.models.load import load_tokenizer
+from p2prl.models.stop_strings import StopStrings
+from p2prl.pipes import BlockingPipe, PipeClosed
+from p2prl.runtime import confine
+from p2prl.runtime.text import escape_output
+
+
+def main(fd: int, source: str, cache: Path, spec_json: str, stop_json: str = "[]") -> int:
+    """Return 0 when the daemon closes the pipe, 1 if the process could not start (`Failed` says why)."""
+    # Ctrl-C reaches the whole process group; the daemon drains, then closes the pipe.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    pipe: BlockingPipe[Request] = BlockingPipe.inherited(fd, Request)
+    try:
+        try:
+            judge, ready = _start(source, cache, spec_json, stop_json, restrict)
+            confine.refuse_calls({"socket"})
+        except (P2prlError, ImportError, OSError) as error:
+            pipe.send(Failed(str(error)))
+            return 1
+        pipe.send(ready)
+    except PipeClosed:
+        return 0
+    serve(judge, pipe)
+    return 0
+
+
+def _start(
+    source: str, cache: Path, spec_json: str, stop_json: str, confined: Callable[[Spec], None] = lambda spec: None
+) -> tuple[Judge, Ready]:
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        raise P2prlError(
+            "the environment process was started without PYTHONHASHSEED=0: its rewards could differ; set it"
+        )
+    spec, tokenizer = decode(spec_json), load_tokenizer(source, cache)
+    confined(spec)
+    environment = open_environment(spec)
+    stop = msgspec.json.decode(stop_json, type=tuple[str, ...])
+    stops = StopStrings(stop, tokenizer.decode, tokenizer.stop_ids) if stop else None
+    guard = LimitGuard(Limits())
+    judge = Judge(environment, tokenizer, guard, stops, spec.rules, guard.within)
+    judge.prompt(0)  # fails now if the model can't read the environment's prompts
+    if spec.rules.max_turns > 1:
+        tokenizer.encode_turn("1", tokenizer.stop_ids[0])  # and if its template takes no second turn
+    ready = Ready(
+        tokenizer.hash,
+        environment.version,
+        environment.num_prompts,
+        tuple(tokenizer.stop_ids),
+        tokenizer.pad_id,
+        period_of(environment),
+    )
+    return judge, ready
+
+
+def answer(judge: Judge, request: Request) -> Result | Failed:
+    try:
+        prompts, judgements = map(judge.prompt, request.indices), map(judge.check, request.groups)
+        given = map(judge.turn, request.turns)
+        return Result(request.id, tuple(prompts), tuple(judgements), tuple(given), judge.texts(request.parts))
+    except (RewardFailed, ConfigError) as error:
+        return Failed(str(error), request.id)
+
+
+def serve(judge: Judge, pipe: BlockingPipe[Request]) -> None:
+    while True:
+        try:
+            pipe.send(answer(judge, pipe.receive()))
+        except PipeClosed:
+            return
+
+
+if __name__ == "__main__":
+    escape_output()
+    descriptor, model_source, cache_folder, *rest = sys.argv[1:]
+    raise SystemExit(main(int(descriptor), model_source, Path(cache_folder), *rest))

@@ -1,0 +1,211 @@
+"""Task sets of `verifiers` 0.4 as environments: `verifiers:NAME`, where NAME is an installed package that exports one.
+
+In: a task set's name, its parameters, and those of its environment as the table `env`. Out: prompts, replies and
+rewards by index.
+
+Tasks with tools have several turns, and so have those whose package brings an `Env` that talks to its one agent. They
+are played in this process, each time from the beginning (`verifiers_play`). Whatever needs more is refused: containers,
+remote tool servers, set-up and clean-up, several agents, special harnesses, rewritten answers (training uses them as
+they were drawn), and models as judge or user (receivers could not compute the same reward). Rewards are the task's own,
+weighted, and divided by the sum of their weights if that is above 1. The last tenth of the tasks is held out.
+
+Recipes come from strangers, and verifiers imports whatever module a name or parameter says. So only packages made for
+verifiers are imported, and parameters that name code or a file are refused.
+"""
+# pyright: reportMissingImports=false
+
+import asyncio
+import inspect
+import itertools
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from importlib.metadata import distributions
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from p2prl.environments.protocol import nearest, package_version, refuse_unknown
+from p2prl.environments.sources.plugins import described, source_name
+from p2prl.environments.split import Split
+from p2prl.errors import ConfigError
+from p2prl.runtime.text import quote
+
+MAX_TASKS = 100_000
+
+
+class TasksetEnvironment:
+    """Implements `protocol.Environment`."""
+
+    def __init__(self, name: str, tasks: list[Any], env: Any) -> None:
+        self.name = f"verifiers:{name}"
+        # A task set that comes with verifiers has no package of its own.
+        self.version = package_version(name.replace("_", "-")) or package_version("verifiers")
+        self._tasks, self._env, self._split = tasks, env, Split.tail(len(tasks))
+        self.num_prompts: int | None = len(self._split.training)
+
+    def prompt(self, index: int) -> str:
+        from p2prl.environments.sources.verifiers_episode import opening
+
+        play, asked = self._play(index, [])
+        if not asked:
+            raise ValueError("the task is over before anything was asked")
+        return opening(play.asked, play.tools)
+
+    def reward(self, index: int, answer: str | Sequence[str]) -> tuple[float, str]:
+        from p2prl.environments.sources.verifiers_episode import scored
+
+        answers = [answer] if isinstance(answer, str) else answer
+        trace = asyncio.run(scored(self._env, self._tasks[self._split.place(index)], answers))
+        given = {name: reward for name, reward in trace.rewards.items() if reward is not None}
+        total = sum(reward.value for reward in given.values())
+        weights = sum(max(0.0, reward.weight) for reward in given.values())
+        detail = ", ".join(f"{name} {reward.score:g}" for name, reward in sorted(given.items()))
+        return total / max(1.0, weights), detail or "the task gave no reward"
+
+    def _play(self, index: int, answers: Sequence[str]) -> tuple[Any, bool]:
+        from p2prl.environments.sources.verifiers_episode import played
+
+        return asyncio.run(played(self._env, self._tasks[self._split.place(index)], answers))
+
+
+class ConversingTaskset(TasksetEnvironment):
+    """Implements `protocol.Conversing` and `protocol.Replaying` too."""
+
+    def respond(self, index: int, answers: Sequence[str]) -> str | None:
+        play, asked = self._play(index, answers)
+        return play.heard[-1] if asked else None
+
+    def responses(self, index: int, answers: Sequence[str]) -> Sequence[str]:
+        return self._play(index, answers)[0].heard[1:]
+
+
+def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:
+    """Return the installed packages that need verifiers. Only loading one shows whether it has a task set."""
+    found = []
+    for package in distributions():
+        needs = [need for need in package.requires or () if "extra ==" not in need]
+        if "verifiers" in (re.split(r"[^A-Za-z0-9_.-]", need, maxsplit=1)[0] for need in needs):
+            name = source_name(package.name).replace("-", "_")
+            found.append((name, f"{package.name}=={package.version}", "made for verifiers"))
+    return sorted(found)
+
+
+def refuse_foreign_code(name: str, params: Mapping[str, Any]) -> None:
+    """Raises ConfigError if the name or a parameter leads to a module that was not made for verifiers, or to a file."""
+    made = {entry[0] for entry in entries(())}
+    for key, value in (("id", name), *_named(params)):
+        if key in ("fn", "system_prompt") and value:
+            raise ConfigError(
+                f"environment verifiers:{quote(name)}: its parameter {key} = {quote(value)} names a function or a file of "
+                "this machine; take it out of the recipe"
+            )
+        module = str(value).rsplit("/", 1)[-1].partition("@")[0].replace("-", "_").lower()  # as verifiers reads it
+        if key == "id" and module not in made and not _comes_with_verifiers(module):
+            hint = f"did you mean {nearest(module, made)!r}?" if made else "is its package installed?"
+            raise ConfigError(f"there is no package {quote(value)} made for verifiers here; {hint}")
+
+
+def _named(value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield every key of nested parameters with its value."""
+    inner = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, list) else ()
+    for key, each in inner:
+        yield str(key), each
+        yield from _named(each)
+
+
+def _comes_with_verifiers(module: str) -> bool:
+    spec = find_spec("verifiers")  # which imports nothing
+    folders = [Path(place, "v1") for place in (spec and spec.submodule_search_locations) or ()]
+    groups = ("tasksets", "envs", "harnesses", "judges")
+    return module.isidentifier() and any(
+        (folder / group / name).exists() for folder in folders for group in groups for name in (module, f"{module}.py")
+    )
+
+
+def parameters(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
+    from verifiers.v1.envs.single_agent import SingleAgentEnv
+    from verifiers.v1.utils import loaders
+
+    defaults: dict[str, Any] = {} if loaders.environment_class(name) is SingleAgentEnv else {"env": {}}
+    for key, field in loaders.taskset_config_type(name).model_fields.items():
+        if key != "id":
+            defaults[key] = None if field.is_required() or field.default_factory else field.default
+    return defaults
+
+
+def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> TasksetEnvironment:
+    """Raises ConfigError for a task set that is missing, can't be made, or can't be played here."""
+    owner = f"environment verifiers:{name}"
+    if find_spec("verifiers") is None:
+        raise ConfigError(f"{owner} needs the package verifiers; install it with: bin/p2prl --install verifiers")
+    refuse_foreign_code(name, params)
+    from verifiers.v1.utils import loaders
+
+    try:
+        known, env_kind = parameters(name, params), loaders.environment_class(name)
+    except Exception as error:  # noqa: BLE001  # another package's code
+        raise ConfigError(f"{owner} can't be loaded: {described(error)}; ask its author") from error
+    refuse_unknown(params, known, owner)
+    try:
+        own = {key: value for key, value in params.items() if key != "env"}
+        env = env_kind(loaders.resolve_env_config({**params.get("env", {}), "taskset": own | {"id": name}}))
+        tasks = list(itertools.islice(env.taskset, MAX_TASKS))
+    except Exception as error:  # noqa: BLE001  # another package's code
+        raise ConfigError(
+            f"{owner} can't be made from {quote(dict(params))}: {described(error)}; correct its parameters"
+        ) from error
+    if not tasks:
+        raise ConfigError(f"{owner} has no tasks; an environment needs at least one")
+    plain, shared = "env" not in known, env.taskset.toolsets(env.taskset.config)
+    lacks = _env_needs(name, env, shared) or next(filter(None, (_task_needs(task, plain) for task in tasks)), "")
+    if lacks:
+        raise ConfigError(f"{owner} {lacks}: p2prl plays a task with one agent, by code alone; take another")
+    converses = not plain or bool(shared) or any(type(task).toolsets(task.config) for task in tasks)
+    return (ConversingTaskset if converses else TasksetEnvironment)(name, tasks, env)
+
+
+def _env_needs(name: str, env: Any, shared: Sequence[Any]) -> str:
+    """Return why an environment can't be played in this process, "" if it can."""
+    from verifiers.v1.configs.agent import agent_config_fields
+    from verifiers.v1.env import Env
+    from verifiers.v1.utils import loaders
+
+    seats = agent_config_fields(env.config)
+    needs = {
+        f"has {len(seats)} agents": len(seats) != 1,
+        "brings a harness of its own": loaders.default_harness_id(name) != "bash"
+        or any(seat.harness is not None and seat.harness.id not in ("null", "bash") for seat in seats.values()),
+        "starts and stops something around its rollouts": type(env).start is not Env.start,
+        "has tool servers elsewhere": any(map(_is_remote, shared)),
+    }
+    return next((what for what, needed in needs.items() if needed), "")
+
+
+def _is_remote(toolset: Any) -> bool:
+    return bool(toolset.config.url) or toolset.config.runtime.type != "subprocess"
+
+
+def _task_needs(task: Any, plain: bool) -> str:
+    """Return why a task can't be played without a runtime, "" if it can. `plain`: no `Env` speaks for the user."""
+    from verifiers.v1.session import Response, hook_boundary
+    from verifiers.v1.task import Task
+    from verifiers.v1.utils.decorators import discover_decorated
+
+    data, kind, rewards = task.data, type(task), task.hooks("reward")
+    messages = [] if data.prompt is None or isinstance(data.prompt, str) else data.prompt
+    runtimes = [inspect.signature(reward).parameters.get("runtime") for reward in rewards]
+    rewriting = (hook_boundary(hook, allow_trace=False) is Response for hook in discover_decorated(task, "intercept"))
+    needs = {
+        "has tasks without a prompt, and no user who speaks": data.prompt is None and plain,
+        "has prompts of several speakers": any(message.role not in ("user", "system") for message in messages),
+        "has tasks without text": data.prompt is not None
+        and not f"{data.system_prompt or ''}{data.prompt_text or ''}".strip(),
+        "has tool servers elsewhere": any(map(_is_remote, kind.toolsets(task.config))),
+        "rewrites answers": any(rewriting),
+        "has tasks that need a container": bool(data.image) or bool(getattr(task, "NEEDS_CONTAINER", False)),
+        "prepares or clears up a runtime": kind.setup is not Task.setup or kind.finalize is not Task.finalize,
+        "has a model as judge": bool(task.config.judges),
+        "has rewards that need a runtime": any(given and given.default is given.empty for given in runtimes),
+        "has no rewards": not rewards,
+    }
+    return next((what for what, needed in needs.items() if needed), "")

@@ -1,0 +1,356 @@
+"""Play one conversation with a task of `verifiers` 0.4 from its beginning, with the answers so far.
+
+In: an environment, a task, answers. Out: what the model is asked next, or that the conversation is over; a scored
+trace.
+
+The task's code runs as it does in verifiers: tool servers with the rollout's state, stops and interceptions around the
+model (`RolloutSession`), the environment's `run` with its one agent. What we replace is the loop of verifiers' `null`
+harness, so that there are no model server, sockets or processes.
+"""
+
+import json
+import re
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
+
+from mcp.server.mcpserver import MCPServer
+from pydantic import TypeAdapter
+from verifiers.v1 import graph
+from verifiers.v1.agent import Agents, Segment
+from verifiers.v1.configs.agent import AgentConfig
+from verifiers.v1.dialects import parse_message
+from verifiers.v1.episode import EnvInfo, Episode
+from verifiers.v1.harnesses.utils.compaction import bound_tool_message
+from verifiers.v1.mcp import server as tool_server
+from verifiers.v1.session import RolloutLimits, RolloutSession, hook_boundary
+from verifiers.v1.state import state_cls
+from verifiers.v1.trace import AgentInfo, Trace, TraceTask
+from verifiers.v1.types import (
+    AssistantMessage,
+    Request,
+    Response,
+    SystemMessage,
+    Tool,
+    ToolCall,
+    ToolMessage,
+    UserMessage,
+    content_text,
+)
+from verifiers.v1.utils.decorators import discover_decorated
+
+# Write a conversation of `verifiers` as text for a model, and read tool calls from the model's text.
+#
+# Tools are listed in the prompt, called as <tool_call>{"name": ..., "arguments": {...}}</tool_call>, and answer as
+# <tool_response>...</tool_response>. Hermes and Qwen do the same, and any model can read and write it.
+
+# pyright: reportMissingImports=false
+
+
+MAX_DEPTH = 100  # of a call's JSON: not every version of Python reads deeper ones
+_CALL = re.compile(r"<tool_call>(.*?)</tool_call>", re.DOTALL)
+_TOOLS = """You may call tools. Their signatures:
+<tools>
+{}
+</tools>
+
+To call one, write its name and arguments as JSON:
+<tool_call>
+{{"name": "NAME", "arguments": {{}}}}
+</tool_call>"""
+
+
+def opening(messages: Sequence[Any], tools: Sequence[Tool]) -> str:
+    """Return the prompt as one text: the system's messages, the tools, the user's messages."""
+    system = [_text(message) for message in messages if isinstance(message, SystemMessage)]
+    others = [_text(message) for message in messages if not isinstance(message, SystemMessage)]
+    signatures = [
+        json.dumps({"name": tool.name, "description": tool.description, "parameters": tool.parameters}, sort_keys=True)
+        for tool in tools
+    ]
+    listed = _TOOLS.format("\n".join(signatures)) if tools else ""
+    return "\n\n".join(part for part in (*system, listed, *others) if part)
+
+
+def going_on(messages: Sequence[Any]) -> str:
+    """Return what the model is told between two turns."""
+    return "\n".join(map(_text, messages))
+
+
+def _text(message: Any) -> str:
+    text = content_text(message.content)
+    return f"<tool_response>\n{text}\n</tool_response>" if isinstance(message, ToolMessage) else text
+
+
+def assistant(text: str, turn: int, has_tools: bool) -> AssistantMessage:
+    """Calls that can't be read stay text."""
+    calls: list[ToolCall] = []
+    for found in _CALL.finditer(text) if has_tools else ():
+        try:
+            call = json.loads(found[1])
+        except (ValueError, RecursionError):
+            continue
+        if isinstance(call, Mapping) and _is_name(call.get("name")) and _is_flat(call):
+            arguments = json.dumps(call.get("arguments", {}))
+            calls.append(ToolCall(id=f"call-{turn}-{len(calls)}", name=call["name"], arguments=arguments))
+    return AssistantMessage(content=_CALL.sub("", text).strip() if calls else text, tool_calls=calls or None)
+
+
+def _is_name(name: object) -> bool:
+    """Refuse lone surrogates, which JSON can hold and UTF-8 can't."""
+    return isinstance(name, str) and not any("\ud800" <= character <= "\udfff" for character in name)
+
+
+def _is_flat(call: object) -> bool:
+    """Goes level by level, because recursion would need too much stack."""
+    level = [call]
+    for _ in range(MAX_DEPTH):
+        level = [
+            part
+            for whole in level
+            for part in (whole.values() if isinstance(whole, dict) else whole if isinstance(whole, list) else ())
+        ]
+        if not level:
+            return True
+    return False
+
+
+def result(call: ToolCall, text: str) -> ToolMessage:
+    text = text.encode("utf-8", "replace").decode()  # it may repeat an argument with a lone surrogate
+    message = {"role": "tool", "tool_call_id": call.id, "content": text, "name": call.name}
+    return ToolMessage.model_validate(bound_tool_message(message))
+
+
+# pyright: reportMissingImports=false
+
+
+class Asked(BaseException):
+    """The model is asked and has no answer yet. Not an Exception, so that environment code does not swallow it."""
+
+
+class Over(Exception):
+    """A stop ended the conversation."""
+
+
+async def played(env: Any, task: Any, answers: Sequence[str]) -> tuple["Play", bool]:
+    """Return the conversation, and whether the model is asked for another answer."""
+    seats: list[Seat] = []
+
+    def make(name: str, config: Any) -> Any:
+        seats.append(Seat(name, config, answers, env.taskset.toolsets(env.taskset.config)))
+        return seats[-1]
+
+    agents, asked = Agents(env.config, make), False
+    try:
+        await env.setup(agents)
+        await env.run(task, agents)
+    except Asked:
+        asked = True
+    except BaseExceptionGroup as group:  # the environment waits for the answer in a group of tasks
+        if group.subgroup(Asked) is None:
+            raise
+        asked = True
+    if (play := seats[0].played) is None:
+        raise ValueError("the environment ran no agent")
+    return play, asked
+
+
+async def scored(env: Any, task: Any, answers: Sequence[str]) -> Any:
+    """Return the conversation's trace with its rewards."""
+    play, asked = await played(env, task, answers)
+    if asked:
+        await play.close("max_turns")
+    episode = Episode(env=EnvInfo(id=env.config.env_id), task=play.trace.task, traces=[play.trace], ok=True)
+    await env.finalize(task, episode)
+    return play.trace
+
+
+class Seat:
+    """Stands for the environment's one agent: its `run` calls `run(task)` or `interaction(task)`, once."""
+
+    def __init__(self, name: str, config: AgentConfig, answers: Sequence[str], shared: Sequence[Any]) -> None:
+        """`shared` are the tool servers of the whole task set."""
+        self.name, self.config, self.trainable = name, config, True
+        self._left, self._shared = list(answers), shared
+        self.played: Play | None = None
+
+    async def run(self, task: Any, **_: Any) -> Any:
+        async with self._open(task) as play:
+            await play.segment([])
+        return play.trace
+
+    @asynccontextmanager
+    async def interaction(self, task: Any, **_: Any) -> AsyncIterator["Play"]:
+        async with self._open(task) as play:
+            yield play
+            await play.close("user_closed")
+
+    @asynccontextmanager
+    async def _open(self, task: Any) -> AsyncIterator["Play"]:
+        if self.played is not None:
+            raise TypeError("the environment runs its agent more than once, which are several conversations")
+        info = AgentInfo(config=self.config, name=self.name, trainable=self.trainable)
+        self.played = play = Play(task, self._left, info)
+        async with AsyncExitStack() as stack:
+            await play.start(stack, self._shared)
+            yield play
+        await play.close("agent_completed")
+
+
+class Play:
+    """`asked` are the new messages that the model was last asked with, `heard` their texts each time it was asked."""
+
+    def __init__(self, task: Any, left: list[str], info: AgentInfo) -> None:
+        self.task, self._left, self._begun = task, left, False
+        self.asked: list[Any] = []
+        self.heard: list[str] = []
+        self.tools: list[Tool] = []
+        self._servers: dict[str, tuple[MCPServer, str]] = {}
+        self._messages: list[Any] = []
+        self.trace: Any = Trace(
+            task=TraceTask(type=type(task).__name__, data=task.data, key=task.key, hash=task.hash),
+            agent=info, state=state_cls(type(task))(),
+        )  # fmt: skip
+        rewrites = [(hook_boundary(hook, allow_trace=False), hook) for hook in discover_decorated(task, "intercept")]
+        stops = [(hook_boundary(hook, allow_trace=True), hook) for hook in task.hooks("stop")]
+        no_model: Any = None
+        self._session = RolloutSession(
+            ctx=no_model, trace=self.trace, gates_tools=True,
+            limits=RolloutLimits(max_turns=info.config.max_turns),
+            trace_stops=[hook for kind, hook in stops if kind is Trace],
+            request_stops=[hook for kind, hook in stops if kind is Request],
+            response_stops=[hook for kind, hook in stops if kind is Response],
+            request_interceptors=[hook for kind, hook in rewrites if kind is Request],
+        )  # fmt: skip
+
+    async def start(self, stack: AsyncExitStack, shared: Sequence[Any]) -> None:
+        """Start the tools, the task set's before the task's own, and write the prompt."""
+        own = type(self.task).toolsets(self.task.config)
+        for toolset in (*shared, *own):
+            _share_state(toolset, self.trace)
+            await stack.enter_async_context(toolset._exit_stack)
+            await toolset.setup()
+            if toolset in own:
+                await toolset.setup_task(self.task.data)
+            server, prefix = MCPServer(toolset.server_name or type(toolset).__name__), toolset.server_name
+            toolset.register(server)
+            for tool in await server.list_tools():
+                name = f"{prefix}_{tool.name}" if prefix else tool.name
+                if name in self._servers:
+                    raise ValueError(f"there are two tools {name!r}")
+                self._servers[name] = server, tool.name
+                self.tools.append(Tool(name=name, description=tool.description or "", parameters=tool.input_schema))
+        data = self.task.data
+        if data.system_prompt:
+            self._messages.append(SystemMessage(content=data.system_prompt))
+        prompt = data.prompt
+        self._messages += [UserMessage(content=prompt)] if isinstance(prompt, str) else list(prompt or [])
+
+    async def turn(self, message: Any = None) -> Any:
+        """Speak for the user, as `verifiers.Interaction` does, and return the model's answer."""
+        prompted = not self._begun and self.task.data.prompt is not None
+        if (message is None) != prompted:
+            raise ValueError("a prompted task's opening reply is taken by a bare turn(), and nothing else is")
+        self._begun = True
+        if isinstance(message, str):
+            message = [UserMessage(content=message)]
+        before = len(self.trace.nodes)
+        num_turns = self.trace.num_turns
+        await self.segment([parse_message(each) if isinstance(each, dict) else each for each in message or []])
+        if self.trace.num_turns == num_turns:
+            return Segment(messages=[], terminated=True)
+        new = [node.message for node in self.trace.nodes[before:]]
+        first = next(place for place, each in enumerate(new) if isinstance(each, AssistantMessage))
+        return Segment(messages=[each for each in new[first:] if isinstance(each, (AssistantMessage, ToolMessage))])
+
+    async def close(self, reason: str) -> None:
+        """End and score the conversation. Only the first reason counts."""
+        self.trace.stop(reason)
+        if not self.trace.ok:
+            self.trace.ok = True
+            await self.task.score(self.trace, None)
+
+    async def segment(self, messages: list[Any]) -> None:
+        """Play on until an answer calls no tool, or the conversation ends."""
+        try:
+            if messages and self._session.request_interceptors:
+                prepared, records = await self._session.prepare_users(Request(messages=messages))
+                messages = prepared.messages
+                self.trace.request_rewrites.extend(records)
+            self._messages += messages
+            while calls := await self._answer():
+                for call in calls:
+                    self._messages.append(await self._called(call))
+        except Over:
+            return
+
+    async def _answer(self) -> list[ToolCall]:
+        """Take the model's next turn as `verifiers.v1.interception` does, and return its tool calls."""
+        session, trace = self._session, self.trace
+        if session.stopped or await session.refused() is not None:
+            raise Over
+        request, records, stopped = await session.rewrite_request(
+            Request(messages=self._messages, tools=self.tools or None)
+        )
+        trace.request_rewrites.extend(records)
+        turn = graph.prepare_turn(trace, request.messages, request.tools)
+        if stopped is not None:
+            turn.commit_prompt()
+            self._stop(stopped)
+        self.heard.append(going_on(turn.tail))
+        if not self._left:
+            self.asked = turn.tail
+            raise Asked
+        message = assistant(self._left.pop(0), trace.num_turns, bool(self.tools))
+        reason = "tool_calls" if message.tool_calls else "stop"
+        response = Response(id=str(trace.num_turns), created=0, model="", message=message, finish_reason=reason)
+        response, _, stopped = await session.rewrite_response(response)
+        node = turn.commit(response)
+        session.consume_prepared(turn.tail)
+        stopped = stopped or await session.gate_tool_calls(node)
+        if stopped is not None:
+            self._stop(stopped)
+        self._messages.append(response.message)
+        return response.message.tool_calls or []
+
+    def _stop(self, reason: str) -> None:
+        self.trace.stop(reason)
+        raise Over
+
+    async def _called(self, call: ToolCall) -> ToolMessage:
+        try:
+            arguments: object = json.loads(call.arguments or "{}")
+        except json.JSONDecodeError as error:
+            return result(call, f"error: invalid JSON in tool arguments ({error}); resend the call with valid JSON")
+        if self._session.request_interceptors or self._session.request_stops:
+            decision = await self._session.decide_tool(call.id, call.name, arguments)
+            if decision["action"] == "stop":
+                self._stop(decision["reason"])
+            if decision["action"] == "deny":
+                return ToolMessage.model_validate(bound_tool_message(decision["message"]))
+        if not isinstance(arguments, dict):
+            kind = type(arguments).__name__
+            return result(call, f"error: tool arguments must be a JSON object, got {kind}; resend as an object")
+        if call.name not in self._servers:
+            return result(call, f"error: unknown tool {call.name!r}")
+        server, name = self._servers[call.name]
+        try:
+            reply: Any = await server.call_tool(name, arguments)
+        except Exception as error:  # noqa: BLE001  # an MCP server answers with it, too
+            return result(call, str(error))
+        return result(call, "\n".join(block.text if block.type == "text" else str(block) for block in reply.content))
+
+
+def _share_state(toolset: Any, trace: Any) -> None:
+    """Let a tool read and write the rollout's state; verifiers does that over HTTP."""
+    ours, theirs = TypeAdapter(type(trace.state)), toolset._state_adapter
+
+    async def pull() -> Any:
+        return theirs.validate_json(ours.dump_json(trace.state))
+
+    async def push(before: bytes) -> None:
+        after = theirs.dump_json(tool_server._call_state.get())
+        if after != before:
+            trace.state = ours.validate_json(after)
+
+    toolset._pull_state, toolset._push_state = pull, push

@@ -1,0 +1,96 @@
+"""Keep the version with the highest reward on held-out tasks, however old it gets.
+
+In: versions that are due for evaluation, the medians of their scores. Out: a hard link to the best one's weights, with the
+reward in its name, and one to the newest of them while its scores come in.
+
+Invariant: the links are in the folder of states, where no other file has such a name, so that nothing else deletes them.
+"""
+
+import os
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from p2prl.records import Version
+
+if TYPE_CHECKING:
+    from p2prl.core.context import Here
+    from p2prl.versions.store import Versions
+
+NAME = re.compile(r"best-(-?\d\.\d{4})-(\d+)\.(\d+)\.([0-9a-f]{64})")
+UNSCORED = -1.0
+
+
+class Best(NamedTuple):
+    reward: float
+    version: Version
+    path: Path
+
+
+class BestKeeper:
+    """Learners keep the best of all versions that they had, other nodes the best of those that they evaluated."""
+
+    def __init__(self, here: "Here", versions: "Versions") -> None:
+        self._here, self._versions = here, versions
+        self._seen: object = None
+
+    def moved(self, version: Version) -> None:
+        """Take a new version of the head's chain, and the score that came with it."""
+        seen = self._versions.evaluations.newest, self._here.rosters.number
+        if seen != self._seen:
+            self._seen = seen
+            self.update()
+        if self._here.can_learn and not self._versions.scores.is_last(version):
+            self.update(version)
+
+    def update(self, candidate: Version | None = None) -> None:
+        """Keep a candidate, give the newest median to its version, and drop versions that the founder took back."""
+        versions, states, newest = self._versions, self._here.home.states, self._versions.evaluations.newest
+        try:
+            kept = {each.version: each.path for each in _kept(states)}
+            is_new = candidate is not None and candidate not in kept
+            if candidate is not None and is_new and candidate.step and versions.has_state(candidate):
+                kept[candidate] = versions.state_path(candidate)
+            for version in [each for each in kept if self._is_revoked(each)]:
+                if NAME.fullmatch((path := kept.pop(version)).name):
+                    path.unlink()
+            scored = max((each for each in kept if newest and each.step == newest.step), default=None)
+            if newest and scored and 0.0 <= newest.score.reward <= 1.0:
+                is_final = newest.num_nodes > self._here.recipe.eval.nodes
+                keep_if_best(states, scored, kept[scored], newest.score.reward, is_final)
+            if is_new and candidate in kept and candidate != scored:
+                keep_if_best(states, candidate, kept[candidate], UNSCORED, is_final=False)
+        except OSError as error:
+            self._here.log.warning("the best version is not kept", why=str(error)[:200])
+
+    def _is_revoked(self, version: Version) -> bool:
+        found = self._versions.tree.find(version)
+        return found is not None and not self._versions.tree.counts(found)
+
+
+def find_best(states: Path) -> Best | None:
+    """Return the best version that was kept in this folder."""
+    return max((each for each in _kept(states) if each.reward != UNSCORED), default=None)
+
+
+def keep_if_best(states: Path, version: Version, weights: Path, reward: float, is_final: bool = True) -> None:
+    """Set a version's reward. Keep the best one, and the newest one until its reward is final. Raises OSError."""
+    path = states / f"best-{reward:.4f}-{version.term}.{version.step}.{version.hash.hex()}"
+    if before := [each.path for each in _kept(states) if each.version == version]:
+        before[0].rename(path)
+    else:
+        os.link(weights, path)
+    settled = sorted(_kept(states), key=lambda each: each.version)
+    if not is_final or settled[-1].version != version:
+        settled.pop()
+    for each in sorted(settled)[:-1]:
+        each.path.unlink(missing_ok=True)
+
+
+def _kept(states: Path) -> list[Best]:
+    found = []
+    for path in states.glob("best-*"):
+        if parts := NAME.fullmatch(path.name):
+            reward, term, step, name = parts.groups()
+            found.append(Best(float(reward), Version(int(term), int(step), bytes.fromhex(name)), path))
+    return found

@@ -1,0 +1,135 @@
+"""Says which nodes try a version on held-out tasks, and brings their scores to the leader.
+
+In: versions that are due, the directory of peers. Out: those that this node must try; scores in `Versions.evaluations`, and
+in `Versions.scores` where this node has a second opinion.
+
+Invariants: each version that is due is tried by the leader, if it has an engine, and by `eval.nodes` others, which its hash
+chooses. In a swarm with a founder, learners try versions for themselves too: see `evaluation/cross_check.py`. A node tries
+only versions whose weights it has. Strangers with few good groups have no say.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from blake3 import blake3
+
+from p2prl.core.context import Here
+from p2prl.errors import BadRecord, PeerError
+from p2prl.evaluation.best import BestKeeper
+from p2prl.leadership.state import Leadership
+from p2prl.models.average import write_average
+from p2prl.peers.store import Peers
+from p2prl.records import Version, Wire
+from p2prl.runtime import codec
+from p2prl.versions.evaluation import Score
+from p2prl.versions.scores import Evaluation, Head
+from p2prl.versions.store import Versions
+
+METHOD = "score"
+
+
+class ScoreReport(Wire, frozen=True):
+    """Mean rewards of held-out tasks under a version: the recipe's own, then each of its sets that could be tried.
+
+    `sets` has a place for each set. Releases before 0.2 don't know it, and drop reports without the reward of a set.
+    """
+
+    version: Version
+    rewards: tuple[float, ...]
+    error: float
+    sets: tuple[float | None, ...] = ()
+
+
+class Trial(NamedTuple):
+    """`is_opinion`: only for this node's own judgement of the learner. `averaged`: versions whose mean is tried, too."""
+
+    head: Head
+    is_opinion: bool
+    averaged: tuple[Version, ...] = ()
+
+
+class Evaluator:
+    def __init__(self, here: Here, peers: Peers, versions: Versions, leadership: Leadership) -> None:
+        self._here, self._peers, self._versions, self._leadership = here, peers, versions, leadership
+        self._best = BestKeeper(here, versions)
+        versions.scores.on_move = self._best.moved
+        here.transport.serve(METHOD, self._on_score)
+
+    def due(self) -> Trial | None:
+        """Return the version that this node must try now; it is due no more."""
+        scores, leadership = self._versions.scores, self._leadership
+        judges = self._has_opinion and (leadership.stands_by() or scores.is_doubted)
+        scores.is_scored_here = leadership.leads or judges
+        if not (leadership.leads or leadership.leader) or (due := scores.take_due()) is None:
+            return None
+        is_ours = leadership.leads or (self._is_chosen(due.version) and not scores.is_last(due.version))
+        gives_opinion = (judges and scores.needs_opinion(due.version)) or (
+            self._has_opinion and scores.is_last(due.version)
+        )
+        if not self._versions.has_state(due.version) or not (is_ours or gives_opinion):
+            return None
+        averaged = tuple(filter(self._versions.has_state, scores.to_average(due.version.step)))
+        has_average = leadership.leads and len(averaged) > 1 and averaged[-1] == due.version
+        return Trial(due, not is_ours, averaged if has_average else ())
+
+    @asynccontextmanager
+    async def average(self, trial: Trial) -> AsyncIterator[tuple[Path, Version]]:
+        """Give a file with the mean weights of the trial's versions, and a name for an engine to load it under."""
+        path, last = self._versions.files.staged_state(), trial.head.version
+        try:
+            name = await asyncio.to_thread(write_average, [*map(self._versions.state_path, trial.averaged)], path)
+            yield path, Version(last.term, last.step, name)
+        finally:
+            await asyncio.to_thread(path.unlink, missing_ok=True)
+
+    @property
+    def _has_opinion(self) -> bool:
+        """Whether this node is a learner that judges the leader's versions."""
+        return bool(self._here.rosters.founder) and self._here.can_learn and not self._leadership.leads
+
+    def _is_chosen(self, version: Version) -> bool:
+        infos = self._peers.infos()
+        others = [peer for peer, info in infos.items() if info.role in ("full", "rollout")]
+        able = {self._here.me, *others} - {self._leadership.leader}
+        place = {peer: blake3(version.hash + peer.encode()).digest() for peer in able}
+        wanted, num_members = self._here.recipe.eval.nodes, self._peers.num_members()
+        if num_members > 2 * (len(infos) + 1):  # we know a small part of them: take our chance
+            return int.from_bytes(place[self._here.me][:8]) * num_members < wanted << 64
+        return self._here.me in sorted(able, key=place.__getitem__)[:wanted]
+
+    async def tried(self, trial: Trial, score: Score) -> None:
+        """Count a score of ours, and bring it to the leader."""
+        (manifest_id, version, _), scores = trial.head, self._versions.scores
+        if self._has_opinion and self._versions.tree.counts(manifest_id):
+            scores.measured(trial.head, Evaluation(score.reward, score.error, version.step))
+        if trial.is_opinion:
+            return
+        self._take(self._here.me, version, score)
+        if not self._leadership.leads and (leader := self._leadership.leader):
+            tried = (each for each in score.sets if each is not None)
+            report = ScoreReport(version, (score.reward, *tried), score.error, score.sets)
+            try:
+                await self._here.transport.call(leader, METHOD, codec.encode(report))
+            except PeerError as error:
+                self._here.log.blame(error, leader)
+
+    async def _on_score(self, peer: str, body: bytes) -> bytes:
+        report = codec.decode(body, ScoreReport)
+        sets = report.sets or report.rewards[1:]
+        values = [value for value in (*report.rewards, *sets, report.error) if value is not None]
+        if not report.rewards or not all(0.0 <= value <= 1.0 for value in values):
+            raise BadRecord("sent a score that is not between 0 and 1", peer=peer)
+        tree = self._versions.tree
+        found = tree.find(report.version)
+        is_ours = found is not None and tree.is_on_chain(self._versions.head_id, found)
+        is_due = bool(self._versions.scores.every) and not self._versions.scores.is_last(report.version)
+        if is_ours and is_due and not self._peers.is_new(peer) and not self._peers.is_quarantined(peer):
+            self._take(peer, report.version, Score(report.rewards[0], report.error, sets))
+        return b""
+
+    def _take(self, peer: str, version: Version, score: Score) -> None:
+        self._versions.evaluations.take(peer, version.step, score, self._versions.head.step)
+        self._best.update(version)

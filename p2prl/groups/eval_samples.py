@@ -1,0 +1,101 @@
+"""Keeps what evaluated versions answered to the first held-out prompts, so that people can read two side by side.
+
+In: the groups of an evaluation. Out: their texts, in a file for each version.
+
+Invariants: at most MAX_VERSIONS files, spread over the whole run; the first and the newest stay. Texts are kept, not signed
+groups: a peer could send those to a learner, which would blame their maker for prompts outside the lottery.
+"""
+
+import asyncio
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from p2prl.core.context import Here
+from p2prl.core.ports import EnvironmentPort
+from p2prl.environments.display import Answer, Shown, Turn, Written, cut_middle, shown_answers
+from p2prl.errors import P2prlError, PeerError
+from p2prl.network.transport import MAX_ITEM_BYTES
+from p2prl.records import Group, Name, PeerId, Version, Wire
+from p2prl.runtime import codec
+
+MAX_VERSIONS, MAX_PROMPTS, MAX_ANSWERS = 64, 8, 16
+MAX_CHARACTERS = 4000  # of a prompt, or of all turns of an answer
+MAX_BYTES = MAX_ITEM_BYTES
+
+
+class Evaluated(Wire, frozen=True):
+    """One node's answers under one version. `at` is unix seconds."""
+
+    version: Version
+    maker: PeerId
+    name: Name
+    at: Annotated[float, Meta(ge=0, le=2**40)]
+    groups: Annotated[tuple[Shown, ...], Meta(max_length=MAX_PROMPTS)]
+
+    def written(self) -> list[Written]:
+        """Return the groups that can be shown."""
+        about = str(self.version), self.version.step, self.maker, self.name, self.at
+        groups = (each for each in self.groups if 0 < len(each.answers) <= MAX_ANSWERS)
+        means = ((sum(one.reward for one in each.answers) / len(each.answers), each) for each in groups)
+        return [Written(*about, mean, each) for mean, each in means if math.isfinite(mean)]
+
+
+async def keep_evaluated(here: Here, environment: EnvironmentPort, version: Version, groups: Sequence[Group]) -> None:
+    """Keep the texts of an evaluation's first groups. Raises OSError."""
+    first = sorted(groups, key=lambda group: group.prompt_index)[:MAX_PROMPTS]
+    most = MAX_CHARACTERS // (2 * here.recipe.environment.max_turns - 1)
+    shown = tuple([await shown_group(environment, group, most) for group in first])
+    await asyncio.to_thread(
+        write_evaluated, here.home.evaluated, Evaluated(version, here.me, here.name, here.unix(), shown)
+    )
+
+
+def write_evaluated(folder: Path, evaluated: Evaluated) -> None:
+    """Write a version's file. Over the limit, delete the one whose neighbours are closest to each other."""
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    (folder / str(evaluated.version.step)).write_bytes(codec.encode(evaluated))
+    if len(steps := _steps(folder)) > MAX_VERSIONS:
+        place = min(range(1, len(steps) - 1), key=lambda place: steps[place + 1] - steps[place - 1])
+        (folder / str(steps[place])).unlink()
+
+
+def read_evaluated(folder: Path, step: int) -> Evaluated | None:
+    """Return the answers of the version nearest to `step`."""
+    for near in sorted(_steps(folder), key=lambda each: abs(each - step)):
+        try:
+            return codec.decode((folder / str(near)).read_bytes(), Evaluated, limit=MAX_BYTES)
+        except (OSError, PeerError):  # half written, or just deleted
+            continue
+    return None
+
+
+def _steps(folder: Path) -> list[int]:
+    return sorted(int(path.name) for path in folder.glob("*") if path.name.isdecimal())
+
+
+async def shown_group(environment: EnvironmentPort, group: Group, max_characters: int) -> Shown:
+    """Return the texts of a group, each cut to `max_characters`, or why there are none."""
+    try:
+        (prompt,) = await environment.prompts([group.prompt_index])
+        answers = await shown_answers(environment, group.trajectories, group.versions)
+    except P2prlError as error:
+        return Shown(group.prompt_index, "", error=str(error))
+    return Shown(
+        group.prompt_index,
+        cut_middle(prompt.text, max_characters),
+        tuple(_cut(each, max_characters) for each in answers),
+    )
+
+
+def _cut(answer: Answer, max_characters: int) -> Answer:
+    return msgspec.structs.replace(answer, turns=tuple(_cut_turn(turn, max_characters) for turn in answer.turns))
+
+
+def _cut_turn(turn: Turn, max_characters: int) -> Turn:
+    text = cut_middle(turn.text, max_characters)
+    return turn if text == turn.text else Turn(text, turn.drawn)

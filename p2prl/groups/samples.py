@@ -1,0 +1,174 @@
+"""Lets people read what the model was trained on: sampled groups with their texts.
+
+In: questions of the page and the command line, questions of peers. Out: prompts, answers, rewards with reasons.
+
+Learners keep a sample of all groups (`table`), other nodes of their own ones only. A new leader has none from before, so a
+node shows the leader's groups and its own together.
+
+Invariants: a peer that asks gets ids alone, then fetches the groups as a learner does; a group from a peer counts only
+with its maker's signature; long texts are cut. Texts are foreign: whoever shows them escapes them.
+"""
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Iterable
+from typing import Annotated
+
+from msgspec import Meta
+
+from p2prl.core.context import Here
+from p2prl.core.ports import EnvironmentPort
+from p2prl.environments.display import Reading, Written
+from p2prl.errors import PeerError
+from p2prl.groups.eval_samples import MAX_BYTES, Evaluated, read_evaluated, shown_group
+from p2prl.groups.exchange import GroupExchange
+from p2prl.groups.store import Groups, reward_mean
+from p2prl.groups.table import ORDERS, SAMPLE, StoredGroup
+from p2prl.leadership.state import Leadership
+from p2prl.peers.store import Peers
+from p2prl.records import Count, Group, Hash, Name, Wire
+from p2prl.runtime import codec
+from p2prl.runtime.identity import friendly_name
+
+METHOD, EVALUATED = "sample", "evaluated"
+ASK_S = 5.0  # for the leader's whole answer
+SEARCH_S, MAX_SEARCHED = 5.0, 1024  # for texts among groups that are here
+MAX_CHARACTERS, MAX_PAGE_CHARACTERS = 20_000, 2**21  # of a prompt or a turn; about as many of all that is shown at once
+
+
+class SampleRequest(Wire, frozen=True):
+    """`order` is one of `table.ORDERS`. `step` None means all versions, `maker` "" all peers."""
+
+    order: Name
+    step: Count | None
+    maker: Name
+
+
+class SampleReply(Wire, frozen=True):
+    ids: Annotated[tuple[Hash, ...], Meta(max_length=SAMPLE)]
+
+
+class EvaluatedRequest(Wire, frozen=True):
+    """Asks for the held-out answers of the evaluated version nearest to `step`."""
+
+    step: Count
+
+
+def place(order: str, step: int, reward: float) -> tuple[float, int]:
+    """Return the key that sorts groups as `table.ORDERS` does."""
+    return {"best": -reward, "worst": reward}.get(order, 0.0), -step
+
+
+class Answers:
+    def __init__(
+        self,
+        here: Here,
+        peers: Peers,
+        leadership: Leadership,
+        groups: Groups,
+        exchange: GroupExchange,
+        environment: EnvironmentPort,
+    ) -> None:
+        self._here, self._peers, self._leadership = here, peers, leadership
+        self._groups, self._exchange, self._environment = groups, exchange, environment
+        here.transport.serve(METHOD, self._on_request)
+        here.transport.serve_stream(EVALUATED, self._serve_evaluated)
+
+    async def _on_request(self, peer: str, body: bytes) -> bytes:
+        return codec.encode(SampleReply(tuple(row.id for row in self._own(codec.decode(body, SampleRequest), SAMPLE))))
+
+    def _own(self, request: SampleRequest, most: int) -> list[StoredGroup]:
+        order = request.order if request.order in ORDERS else "newest"
+        return self._groups.sample(order, request.step, request.maker, most)
+
+    async def read(self, order: str, step: int | None, peer: str, task: str, limit: int) -> Reading:
+        """Return up to `limit` groups: of the peer whose name or id begins with `peer`, of tasks with `task`."""
+        makers = [maker for maker, name in self._names().items() if maker.startswith(peer) or name.startswith(peer)]
+        if peer and len(makers) != 1:
+            return Reading(note=f"{len(makers) or 'no'} peers have a name or id that begins so. See: p2prl peers")
+        request = SampleRequest(order, step, makers[0] if peer else "")
+        source, leader, note = self._here.me, self._leadership.leader, ""
+        fetched: dict[Hash, Group] = {}
+        if leader not in ("", source):
+            try:
+                async with asyncio.timeout(ASK_S):
+                    fetched, source = await self._ask(leader, request, SAMPLE if task else limit), leader
+            except (PeerError, TimeoutError):
+                note = "the leader did not answer, so these are groups of this node alone"
+        own = self._own(request, MAX_SEARCHED if task else limit)
+        places = {name: place(order, each.versions[0].step, reward_mean(each)) for name, each in fetched.items()}
+        places |= {row.id: place(order, row.version.step, row.reward_mean) for row in own}
+        ids = sorted(places, key=lambda name: (places[name], name))
+        found = await self._written(
+            filter(None, (fetched.get(name) or self._stored(name) for name in ids)), task, limit
+        )
+        if task and len(found) < limit and len(ids) >= SAMPLE and not note:
+            note = f"{len(found)} found among at most {len(ids)} groups; name a version or a peer to search others"
+        return Reading(source, note, found)
+
+    async def compare(self, step: int | None, beside: int, task: str, limit: int) -> Reading:
+        """Return pairs of groups: the answers of two evaluated versions to one held-out prompt. None is the newest."""
+        one, other = [await self._evaluated(each) for each in (beside, 2**53 if step is None else step)]
+        if one is None or other is None or one.version == other.version:
+            return Reading(note="only evaluated versions can be compared, and no two of them are near these numbers")
+        others = {group.shown.index: group for group in other.written()}
+        wanted = (group for group in one.written() if task.casefold() in group.shown.prompt.casefold())
+        pairs = [(group, others[group.shown.index]) for group in wanted if group.shown.index in others]
+        is_exact = beside == one.version.step and step in (None, other.version.step)
+        note = "" if is_exact else "these are the nearest versions that were evaluated"
+        return Reading(other.maker, note, tuple(group for pair in pairs[:limit] for group in pair))
+
+    async def _evaluated(self, step: int) -> Evaluated | None:
+        """Return the answers of the version nearest to `step`, of those that this node and the leader have."""
+        here, leader = self._here, self._leadership.leader
+        found = [await asyncio.to_thread(read_evaluated, here.home.evaluated, step)]
+        if leader not in ("", here.me):
+            try:
+                async with asyncio.timeout(ASK_S / 2):
+                    body = codec.encode(EvaluatedRequest(step))
+                    items = [item async for item in here.transport.stream(leader, EVALUATED, body, max_bytes=MAX_BYTES)]
+                sent = (codec.decode(item, Evaluated, limit=MAX_BYTES) for item in items[:1])
+                found += [each for each in sent if each.maker == leader]
+            except (PeerError, TimeoutError) as error:  # it may be of an older release
+                here.log.debug("the leader sent no evaluated answers", why=str(error)[:200])
+        return min(filter(None, found), key=lambda each: abs(each.version.step - step), default=None)
+
+    async def _serve_evaluated(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
+        step = codec.decode(body, EvaluatedRequest).step
+        if found := await asyncio.to_thread(read_evaluated, self._here.home.evaluated, step):
+            yield codec.encode(found)
+
+    def _names(self) -> dict[str, str]:
+        """Return the names of this node and its peers, by id."""
+        return {self._here.me: self._here.name} | {peer: info.name for peer, info in self._peers.infos().items()}
+
+    async def _ask(self, leader: str, request: SampleRequest, most: int) -> dict[Hash, Group]:
+        """Return the leader's first `most` groups for a request, by id."""
+        reply = codec.decode(await self._here.transport.call(leader, METHOD, codec.encode(request)), SampleReply)
+        ids = reply.ids[:most]
+        sealed = [self._unseal(body) async for body in self._exchange.bodies(leader, ids)] if ids else []
+        return {each.id: each.record for each in sealed if each.record.versions and each.record.trajectories}
+
+    def _stored(self, group_id: Hash) -> Group | None:
+        body = self._groups.body(group_id)
+        return self._unseal(body).record if body else None
+
+    def _unseal(self, body: bytes) -> codec.Sealed[Group]:
+        return codec.unseal(body, Group, self._here.swarm, owner=lambda group: group.maker)
+
+    async def _written(self, groups: Iterable[Group], task: str, limit: int) -> tuple[Written, ...]:
+        """Return the first `limit` groups with these texts; an empty `task` fits all."""
+        names, found, until = self._names(), [], self._here.now() + SEARCH_S
+        most = min(MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * self._here.recipe.sampling.max_group_size))
+        for group in groups:
+            if len(found) == limit or self._here.now() > until:
+                break
+            shown = await shown_group(self._environment, group, most)
+            about = [group.environment, shown.prompt, *(answer.detail for answer in shown.answers)]
+            about += [turn.text for answer in shown.answers for turn in answer.turns]
+            if task and not any(task.casefold() in text.casefold() for text in about):
+                continue
+            version, name = group.versions[0], names.get(group.maker) or friendly_name(group.maker)
+            at = group.made_at if math.isfinite(group.made_at) else 0.0
+            found.append(Written(str(version), version.step, group.maker, name, at, reward_mean(group), shown))
+        return tuple(found)

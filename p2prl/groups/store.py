@@ -1,0 +1,299 @@
+"""The state of every rollout group that this node knows: made, announced, pulled, admitted, trained or dropped.
+
+In: groups made here, announcements and digests of peers, verdicts, moves of the head. Out: groups to pull, groups to train
+on, our groups that wait for the learner.
+
+Invariants: this object alone knows the state of groups, in memory (the pull queue) and on disk (the table), and keeps both
+consistent. A group is in at most one manifest of the head's chain. Groups of a branch that lost wait for training again.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import TypeVar
+
+from p2prl.core.context import Here
+from p2prl.errors import BadRecord, PeerError
+from p2prl.groups.difficulty import Difficulty
+from p2prl.groups.pull_queue import Judge, Owner, Pull, PullQueue
+from p2prl.groups.table import GroupTable, StoredGroup
+from p2prl.records import Announcement, Group, GroupHeader, Hash, Version
+from p2prl.runtime import codec
+from p2prl.runtime.database import Database
+from p2prl.versions.store import Versions
+
+MAX_REASONS = 64  # different reasons for refusals that the leader may name
+KNOWN_S = 3600.0  # an announced group that was not trained on by then is forgotten
+KEEP_BODIES_S = 600.0  # bodies of trained groups are kept so long: they are needed again if their branch loses
+MAX_BODIES_BYTES = 512 * 2**20
+LARGE_BYTES, LARGE_TOKENS = 2**17, 2**14  # of a group whose signature takes long enough to be worth a thread
+LOG_BYTES, ROW_BYTES = 2**21, 2**15  # of the database's log: half of what SQLite lets it grow to; for a group's row
+T = TypeVar("T")
+
+
+@dataclass
+class Counts:
+    """Counted since this daemon started."""
+
+    groups: int = 0  # made here
+    answers: int = 0
+    admitted: int = 0  # our groups that the leader admitted
+    too_old: int = 0  # our groups that we gave up before a step used them
+    refused: dict[str, int] = field(default_factory=dict)  # our groups that the leader refused, by reason
+    refused_here: dict[str, int] = field(default_factory=dict)  # peers' groups that this node refused, by reason
+
+
+class Groups:
+    def __init__(self, here: Here, database: Database, versions: Versions) -> None:
+        self._here, self._versions = here, versions
+        self._table, self._queue = GroupTable(database, here.swarm), PullQueue()
+        self.counts, self._database, self._logged_bytes = Counts(), database, 0
+        self.period: int | None = None  # of the prompts, once the environment has started
+        # Whether we share the allowance of new makers, until the leader's verdicts say it.
+        self.is_new_maker = bool(here.rosters.founder) and not here.can_learn
+        self.ready = asyncio.Event()  # set when there is more to train on
+        self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
+        versions.on_move = self._head_moved
+        self._drop_unread()
+        for row in self._table.own_waiting():
+            self._queue.own(row.maker, row.header, here.now())
+
+    def _drop_unread(self) -> None:
+        """Drop waiting groups that another release made and this one can't read."""
+        unread = [row.id for row in self._table.to_train() if self._read(self._table.body(row.id)) is None]
+        self.drop(unread, "unread")
+
+    # -- the lottery ------------------------------------------------------------------------------------------------
+
+    def knows_difficulty(self, version: Version) -> bool:
+        """Whether this node can tell which prompts are drawn under a version."""
+        return not self._here.recipe.sampling.by_difficulty or not version.step or self._table_of(version) is not None
+
+    def difficulty(self, version: Version) -> Difficulty:
+        """Return a version's table; without its manifest, one in which no prompt was seen."""
+        return Difficulty(self._here.recipe, self.period, self._table_of(version) or b"")
+
+    def chances(self, group_ids: Sequence[Hash], groups: Sequence[Group]) -> dict[Hash, float]:
+        """Return `StepInput.chances`."""
+        tables = {version: self.difficulty(version) for version in {group.versions[0] for group in groups}}
+        found = (tables[group.versions[0]].chance(group.prompt_index) for group in groups)
+        return dict(zip(group_ids, found, strict=True))
+
+    def _table_of(self, version: Version) -> bytes | None:
+        manifest = self._versions.manifest(self._versions.tree.find(version) or b"")
+        return None if manifest is None else manifest.difficulty
+
+    # -- groups made here -------------------------------------------------------------------------------------------
+
+    def next_counters(self, num: int) -> tuple[int, ...]:
+        """Return numbers that no group of this node has had."""
+        return self._table.next_counters(num)
+
+    async def keep(self, group: Group) -> GroupHeader | None:
+        """Do as `made` does; other tasks go on while a large group is signed."""
+        if sum(len(trajectory.completion.token_ids) for trajectory in group.trajectories) <= LARGE_TOKENS:
+            return self.made(group)
+        await self.make_room()
+        return self.made(group, await asyncio.to_thread(self._here.seal, group))
+
+    def made(self, group: Group, sealed: bytes = b"") -> GroupHeader | None:
+        """Keep a group of ours and return its header; None when it is too large for the swarm."""
+        sealed = sealed or self._here.seal(group)
+        if len(sealed) > codec.limit_of(Group):
+            why = f"it has {len(sealed)} bytes, over the limit of {codec.limit_of(Group)}"
+            fix = "run a recipe with smaller groups or shorter answers"
+            self._here.log.warning("a group made here is too large for the swarm and was dropped", why=why, fix=fix)
+            return None
+        header = header_of(group, codec.sealed_id(sealed), len(sealed))
+        self._save(group, header, sealed, "own")
+        self.counts.groups += 1
+        self.counts.answers += len(group.trajectories)
+        return header
+
+    def _save(self, group: Group, header: GroupHeader, sealed: bytes, state: str) -> None:
+        self._table.save(group, header, sealed, state, self._here.unix())
+        self._queue.own(group.maker, header, self._here.now())
+        self._logged_bytes += ROW_BYTES + len(sealed)
+        self.ready.set()
+
+    async def make_room(self) -> None:
+        """Empty the database's log when it is half full, so that saving the next group doesn't hold up other tasks."""
+        if self._logged_bytes >= LOG_BYTES:
+            self._logged_bytes = 0
+            await asyncio.to_thread(self._database.checkpoint)
+
+    def waiting(self) -> list[StoredGroup]:
+        """Return our groups that are in no manifest yet, and drop those that are too old to be trained on."""
+        rows = self._table.own_waiting()
+        old = {row.id for row in rows if not self._is_young(row)}
+        self.drop(old, "too_old")
+        return [row for row in rows if row.id not in old]
+
+    def _is_young(self, row: StoredGroup) -> bool:
+        age = self._versions.age_of(row.version)
+        return age is not None and age <= self._here.recipe.learner.max_age
+
+    # -- groups of peers --------------------------------------------------------------------------------------------
+
+    def heard(self, announcement: Announcement) -> int:
+        """Take an announcement; return how many of its groups were known before."""
+        return len(announcement.headers) - len(self._queue.heard(announcement, self._here.now()))
+
+    def told(self, holder: str, maker: str, header: GroupHeader) -> None:
+        """Take a group that a peer other than its maker offers."""
+        self._queue.told(holder, maker, (header,), self._here.now())
+
+    def to_pull(self, limit: int, is_new: Judge, owner_of: Owner) -> tuple[Pull, ...]:
+        return self._queue.to_pull(self._here.now(), limit, is_new, owner_of)
+
+    async def unseal(self, data: bytes) -> codec.Sealed[Group]:
+        """Verify and decode a group, while other tasks go on. Raises PeerError."""
+        return await _aside(lambda data: codec.unseal(data, Group, self._here.swarm, owner=attrgetter("maker")), data)
+
+    def arrived(self, group_id: Hash) -> None:
+        self._queue.have(group_id)
+
+    def not_sent(self, group_ids: Iterable[Hash], peer: str) -> None:
+        """Note which of the groups asked of `peer` did not come; has no effect on those that did."""
+        for group_id in group_ids:
+            self._queue.failed(group_id, peer, self._here.now())
+
+    def ignore(self, group_ids: Iterable[Hash]) -> None:
+        """Never pull these groups."""
+        self._queue.forget(group_ids)
+
+    def let_come_again(self, group_ids: Sequence[Hash]) -> None:
+        """Forget groups that could not be judged, so that they are pulled again after the next digest exchange."""
+        self._queue.forget(group_ids)
+        self._queue.reopen(group_ids)
+
+    def was_judged(self, group_id: Hash) -> bool:
+        return self._table.knows(group_id)
+
+    def at_counter(self, maker: str, counter: int) -> Hash | None:
+        """Return the id of the maker's group with this counter."""
+        return self._table.at_counter(maker, counter)
+
+    def admit(self, group: Group, group_id: Hash, sealed: bytes) -> None:
+        """Keep a group of a peer for training."""
+        self._save(group, header_of(group, group_id, len(sealed)), sealed, "admitted")
+
+    def refuse(self, group_id: Hash, reason: str) -> None:
+        """Never train on this group."""
+        self.count_refused(reason)
+        self._give_up((group_id,), "refused", reason)
+
+    def count_refused(self, reason: str) -> None:
+        """Count a refusal, also of data that can't be decoded as a group."""
+        self.counts.refused_here[reason] = self.counts.refused_here.get(reason, 0) + 1
+
+    # -- what peers may ask for -------------------------------------------------------------------------------------
+
+    def digest(self, limit: int | None = None) -> tuple[bytes, ...]:
+        """Return prefixes of the ids of the newest groups known here."""
+        return self._queue.digest(limit)
+
+    def missing(self, prefixes: Iterable[bytes]) -> Iterator[tuple[str, GroupHeader]]:
+        """Yield (maker, header) of groups that we can offer to a peer with this digest."""
+        return self._queue.missing(prefixes)
+
+    def body(self, group_id: Hash) -> bytes | None:
+        """Return the sealed group, if it is here."""
+        return self._table.body(group_id)
+
+    # -- training ---------------------------------------------------------------------------------------------------
+
+    def to_train(self) -> list[StoredGroup]:
+        """Return all groups that a step may use, the longest waiting first."""
+        return self._table.to_train()
+
+    def load(self, group_ids: Iterable[Hash]) -> dict[Hash, Group]:
+        """Read groups for a step, and drop those that can't be read."""
+        found = {group_id: self._read(self._table.body(group_id)) for group_id in group_ids}
+        self.drop([group_id for group_id, group in found.items() if group is None], "lost")
+        return {group_id: group for group_id, group in found.items() if group is not None}
+
+    async def load_one(self, group_id: Hash) -> dict[Hash, Group]:
+        """Do the same for one group, while other tasks go on."""
+        if (group := await _aside(self._read, self._table.body(group_id) or b"")) is None:
+            self.drop([group_id], "lost")
+        return {} if group is None else {group_id: group}
+
+    def _read(self, data: bytes | None) -> Group | None:
+        try:
+            return codec.unseal(data or b"", Group, self._here.swarm).record
+        except PeerError:
+            return None
+
+    def drop(self, group_ids: Iterable[Hash], reason: str) -> None:
+        """Give up groups that can no longer be trained on."""
+        ids = tuple(group_ids)
+        if ids and reason == "too_old":
+            self.counts.too_old += len({row.id for row in self._table.own_waiting()}.intersection(ids))
+        self._give_up(ids, "dropped", reason)
+
+    def leader_admitted(self, num: int) -> None:
+        """Count groups of ours that the leader took."""
+        self.counts.admitted += num
+
+    def leader_refused(self, group_id: Hash, reason: str) -> None:
+        """Count a refusal by the leader, and give the group up unless the reason says nothing against it."""
+        refused = self.counts.refused
+        if reason == "duplicate":
+            return
+        if len(refused) >= MAX_REASONS and reason not in refused:
+            raise BadRecord("too many kinds of refusal")
+        refused[reason] = refused.get(reason, 0) + 1
+        if reason == "quarantined":
+            return
+        row = self._table.get(group_id)
+        if row is not None and row.own and row.state in ("own", "admitted"):
+            self._give_up((group_id,), "dropped", reason[:64])
+
+    def _give_up(self, group_ids: Sequence[Hash], state: str, reason: str) -> None:
+        if group_ids:
+            self._table.set_state(group_ids, state, reason, self._here.unix())
+            self._queue.forget(group_ids)
+
+    def _head_moved(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
+        """Mark the groups of the head's new versions as trained; groups of an abandoned branch wait again."""
+        if returned := self._table.whole_ids(returned):
+            self._table.unmark_trained(returned)
+            self._queue.reopen(returned)
+            for row in filter(None, map(self._table.get, returned)):
+                if row.state in ("own", "admitted"):
+                    self._queue.own(row.maker, row.header, self._here.now())
+            self.announce_at = 0.0
+        self._table.mark_trained(trained := self._table.whole_ids(trained), self._here.unix())
+        self._queue.trained(trained)
+
+    def sample(self, order: str, step: int | None, maker: str, limit: int) -> list[StoredGroup]:
+        """Return groups that a version was trained on, for people to read. See `GroupTable.sample`."""
+        return self._table.sample(order, step, maker, limit)
+
+    # -- upkeep -----------------------------------------------------------------------------------------------------
+
+    def expire(self) -> None:
+        """Forget announced groups that are too old to be trained on."""
+        horizon = self._versions.head.step - self._here.recipe.learner.max_age
+        self._queue.expire(self._here.now(), KNOWN_S, max(0, horizon))
+
+    async def prune(self) -> None:
+        """Delete bodies that are no longer needed."""
+        learner, older_than = self._here.recipe.learner, self._here.unix() - KEEP_BODIES_S
+        num_young = 2 * (learner.max_age + 1) * learner.max_groups
+        await asyncio.to_thread(self._table.prune, MAX_BODIES_BYTES, older_than, num_young)
+
+
+async def _aside(read: Callable[[bytes], T], data: bytes) -> T:
+    return await asyncio.to_thread(read, data) if len(data) > LARGE_BYTES else read(data)
+
+
+def header_of(group: Group, group_id: Hash, num_bytes: int) -> GroupHeader:
+    """Return the header that announces a group."""
+    return GroupHeader(group_id, num_bytes, group.versions[0], len(group.trajectories), reward_mean(group))
+
+
+def reward_mean(group: Group) -> float:
+    return sum(trajectory.reward for trajectory in group.trajectories) / len(group.trajectories)

@@ -1,0 +1,187 @@
+"""Keep makers from drawing groups in vain: each may have so many in flight as the learner can use, by its leader's lease.
+
+In: the groups that a learner finds when it is free for a step; a maker's groups in flight. Out: the allowance for the next
+lease; the number of groups that a maker may have in flight now.
+
+A group is in flight from the start of its drawing until it is trained on or given up. A leader can't count the makers of a
+large swarm, and needn't: where groups are to spare it lowers the allowance of all, and where some are missing it raises it.
+
+Invariants: proven makers have one allowance and new ones another, so what new keys draw costs the others nothing. An
+allowance never falls to 0: a swarm in which nobody draws begins again.
+"""
+
+import math
+from collections import deque
+from collections.abc import Iterable
+from statistics import fmean
+from typing import NamedTuple, Self
+
+import msgspec
+
+from p2prl.network.limits import NEW_PARTS
+from p2prl.recipe.sections import LearnerSection
+from p2prl.records import Lease, Manifest
+
+THOUSANDTHS = 1000  # in a lease
+METRICS = "allowance", "new_allowance"  # in a manifest
+IN_FLIGHT = 3  # steps' worth of groups at first: in the step, ready for the next one, being drawn
+SPARE = 1 / 30  # of a step for each version of max_age: of the groups that are passed over, few then grow too old
+TREND = 0.5
+YOUNG = 1.5  # where groups have two thirds of max_age when they are trained on, more of them would only grow too old
+MAX_CHANGE = 0.5
+MAX_AHEAD = 1.75  # times the allowance under which the groups of a step were drawn
+GROWTH = 4
+FIRST_S = 10.0  # a group is taken to be in flight for so long before the first one was
+
+
+class Allowance(NamedTuple):
+    """Groups that one maker may have in flight: a proven one, and one whose key is new."""
+
+    proven: float
+    new: float
+
+    @classmethod
+    def of(cls, lease: Lease) -> Self:
+        """Read a lease. One without allowances, as leaders of older releases send, sets no limit."""
+        return cls(*(each / THOUSANDTHS or math.inf for each in (lease.allowance, lease.new_allowance)))
+
+    @classmethod
+    def since(cls, lease: Lease | None, head: Manifest | None) -> Self | None:
+        """Read a manifest that the leader made after its lease. Most nodes hear few leases, but get every manifest."""
+        if lease is None or head is None or head.learner != lease.leader or head.version <= lease.head:
+            return None
+        found = [head.metrics.get(name, 0.0) for name in METRICS]
+        return cls(*found) if all(each > 0 for each in found) else None
+
+    def in_metrics(self) -> dict[str, float]:
+        return dict(zip(METRICS, (each / THOUSANDTHS for each in self.in_lease()), strict=True))
+
+    def in_lease(self) -> tuple[int, int]:
+        proven, new = (max(1, round(each * THOUSANDTHS)) if math.isfinite(each) else 0 for each in self)
+        return proven, new
+
+
+class Found(msgspec.Struct, frozen=True):
+    """The supply of groups that a learner found when it was free for a step.
+
+    `spare` is the number of groups beyond the `wanted` ones of a step, below 0 where some were missing, and `before` that
+    number at the last step. `age` is the mean number of versions between the drawing of a group and its training. `waited` is
+    the time that the learner waited for groups, in steps. `expired` groups grew too old since the last step.
+    """
+
+    spare: float
+    before: float
+    wanted: float
+    age: float
+    waited: float = 0.0
+    expired: int = 0
+
+
+def first(learner: LearnerSection, num_makers: int) -> Allowance:
+    """Return the allowance of a swarm that has not trained yet."""
+    each = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_makers)
+    return Allowance(each, each / NEW_PARTS)
+
+
+def with_floor(allowance: Allowance, learner: LearnerSection, num_makers: int) -> Allowance:
+    """Leave each maker its share of one step: makers that ignore their allowance must not talk that of all others down."""
+    share = min(learner.max_in_flight, learner.groups_per_step / num_makers)
+    return Allowance(max(allowance.proven, share), max(allowance.new, share / NEW_PARTS))
+
+
+def after_step(each: float, found: Found, max_age: int) -> float:
+    """Return what one maker may have in flight from now on.
+
+    A change has its effect after about `age` versions. So it is made in parts, and it is smaller while the groups to spare
+    are getting fewer already. That never raises the allowance: where groups come in bursts, they get fewer at most steps. A
+    learner that waits as long as it steps needs twice as many groups.
+    """
+    delay = 1 + found.age
+    goal = found.wanted * min(1.0, SPARE * max_age)
+    expected = max(found.spare + TREND * delay * min(0.0, found.spare - found.before), min(found.spare, goal))
+    in_flight = found.wanted * (1 + delay) + max(0.0, found.spare)
+    change = (goal - expected) / in_flight / (2 * delay)
+    if found.spare < 0:
+        room = max(0.0, 1 - YOUNG * found.age / max_age)
+        change = room * max(change, found.waited / delay)
+    elif found.spare > 0:
+        change -= min(1.0, found.expired / found.wanted) / delay
+    return each * (1 + max(-MAX_CHANGE, min(change, MAX_CHANGE)))
+
+
+class Demand:
+    """Watches what the learner of this node finds."""
+
+    def __init__(self, learner: LearnerSection) -> None:
+        self._learner = learner
+        self._found: Allowance | None = None  # groups to spare when the learner was free, of proven and of new makers
+        self._before = Allowance(0.0, 0.0)
+        self._expired = set[bytes]()
+        self._waits_since: float | None = None
+        self._told = deque[Allowance](maxlen=1 + learner.max_age)  # under the last versions, the newest first
+
+    def free(self, num_proven: int, num_new: int) -> None:
+        """Take the numbers of groups that a step may use. Only the first call after a step counts, before any waiting."""
+        if self._found is None:
+            wanted = self._learner.groups_per_step
+            self._found = Allowance(num_proven - wanted, num_new - wanted / NEW_PARTS)
+
+    def expired(self, group_ids: Iterable[bytes]) -> None:
+        """Count groups of proven makers that grew too old while they waited."""
+        self._expired.update(group_ids)
+
+    def after_wait(self, before: Allowance, wait_s: float, now: float) -> Allowance | None:
+        """Return GROWTH times the allowance when no group has come for as long as the learner waits for a full step.
+
+        The first allowance follows from the number of members, which false keys can make as large as they like. `wait_s` is
+        how long the learner would wait now.
+        """
+        if wait_s < self._learner.longest_wait_s:
+            self._waits_since = None  # there are some groups
+            return None
+        since = self._waits_since = now if self._waits_since is None else self._waits_since
+        if now - since <= self._learner.longest_wait_s:
+            return None
+        self._waits_since = now
+        return Allowance(*(min(GROWTH * max(each, 1 / THOUSANDTHS), self._learner.max_in_flight) for each in before))
+
+    def after_step(self, before: Allowance, ages: Iterable[int], waited: float) -> Allowance:
+        """Return the allowance after a step on groups of these ages, for which the learner waited so many steps' time."""
+        self._waits_since = None
+        found, last, age = self._found or self._before, self._before, fmean(ages)
+        self._found, self._before = None, found
+        learner, wanted = self._learner, self._learner.groups_per_step
+        supply, self._expired = Found(found.proven, last.proven, wanted, age, waited, len(self._expired)), set()
+        proven = after_step(before.proven, supply, learner.max_age)
+        new = after_step(before.new, Found(found.new, last.new, wanted / NEW_PARTS, age, waited), learner.max_age)
+        # Groups are missing because of the allowance under which they were drawn: a rise since then is still on its way.
+        self._told.appendleft(before)
+        then, least = self._told[min(round(age), len(self._told) - 1)], 1 / THOUSANDTHS
+        proven = min(proven, max(before.proven, MAX_AHEAD * then.proven))
+        proven = max(least, min(proven, learner.max_in_flight))
+        return Allowance(proven, max(least, min(new, proven)))
+
+
+class Places:
+    """Turns an allowance into whole groups. With 2.4 a maker has 2 in flight all the time, and a third 40 % of the time.
+
+    `chance` (0 to 1) differs between makers, so that they don't all begin at once.
+    """
+
+    def __init__(self, chance: float) -> None:
+        self._chance, self._asked_at = chance, 0.0
+        self._is_used = False  # whether the last place is, which the maker has at times only
+        self._owed_s: float | None = None  # time of its use that is to be made up for by rest
+
+    def now(self, allowed: float, num_in_flight: int, now: float) -> int:
+        """Return how many groups may be in flight now. The caller then begins as many as are missing."""
+        whole, part = int(allowed), allowed % 1
+        if self._owed_s is None:  # as if the maker had always been here
+            self._owed_s, self._asked_at = FIRST_S * max(0.0, self._chance - part), now
+        passed_s, self._asked_at = now - self._asked_at, now
+        if self._is_used:
+            self._owed_s += passed_s
+        elif self._owed_s > 0:
+            self._owed_s -= passed_s * part / (1 - part)
+        self._is_used = part > 0 and (num_in_flight == whole + 1 or self._owed_s <= 0)
+        return whole + self._is_used

@@ -1,0 +1,159 @@
+"""Lets idle learners audit waiting groups, so that the leader needn't before it trains on them.
+
+In: groups that the leader must audit in any case; calls of the standby and of members. Out: their findings, to `Audits`.
+
+Invariants: only the roster's learners audit, each at most one step's corner for each version. A finding counts only for a
+group that was lent to its sender. A finding blames no maker: the leader scores a doubtful group itself, and
+some of the others. The standby scores only groups that it admitted itself: with others, a leader could keep it from
+giving its opinion and from taking over.
+"""
+
+import math
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from itertools import islice
+from typing import Annotated
+
+from msgspec import Meta
+
+from p2prl.core.context import Here
+from p2prl.core.gpu_lock import Turns
+from p2prl.errors import P2prlError, PeerError
+from p2prl.groups.audits import SUSPICION, log_bet
+from p2prl.groups.logprob_check import LOG_LIMIT, MAX_MAKERS, LogprobCheck, after
+from p2prl.groups.store import Groups
+from p2prl.groups.verdicts import Verdicts
+from p2prl.leadership.state import Leadership
+from p2prl.learner.committee.member import Helper
+from p2prl.network.limits import NEW_PARTS
+from p2prl.records import Hash, PartReceipt, Wire
+from p2prl.runtime import codec
+from p2prl.step_records import Ratios, StepInput
+from p2prl.trainer.parallel.messages import MAX_LOT, Lot
+from p2prl.trainer.protocol import Audited
+from p2prl.versions.store import Versions
+
+ASK, TELL = "to_audit", "audited"
+MAX_SEARCHED = 1024  # waiting groups, in one call
+
+
+class Findings(Wire, frozen=True):
+    """The log of the bet against each group that the sender scored under the group's own versions."""
+
+    bets: Annotated[tuple[tuple[Hash, float], ...], Meta(max_length=MAX_LOT)]
+
+
+class LentAudits:
+    def __init__(
+        self, here: Here, versions: Versions, leadership: Leadership, groups: Groups, verdicts: Verdicts, helper: Helper,
+        turns: Turns,
+    ) -> None:  # fmt: skip
+        self._here, self._versions, self._leadership = here, versions, leadership
+        self._groups, self._verdicts, self._helper, self._turns = groups, verdicts, helper, turns
+        self._lent: dict[str, dict[Hash, str]] = {}  # by auditor: groups with their makers
+        self._lent_at: dict[str, Hash] = {}  # heads
+        self._size = min(MAX_LOT, -(-here.recipe.learner.groups_per_step // NEW_PARTS))
+        self._asked_at = b""  # a head
+        self.in_step: Collection[Hash] = ()  # groups that this node trains on now
+        here.transport.serve(ASK, self._on_ask)
+        here.transport.serve(TELL, self._on_findings)
+
+    async def help(self, score: Callable[[StepInput], Awaitable[object]]) -> None:
+        """Audit some groups for the leader, once for each head. The learner process must hold the head."""
+        here, versions, leader, head = self._here, self._versions, self._leadership.leader, self._versions.head
+        is_wanted = here.rosters.founder and here.recipe.sampling.is_dictated and here.can_learn
+        must_draw = self._turns.shared and self._leadership.is_seated(here.me)  # or the leader would have a lot for it
+        if not is_wanted or must_draw or leader in ("", here.me) or self._asked_at == versions.head_id:
+            return
+        self._asked_at = versions.head_id
+        try:
+            body = await here.transport.call(leader, ASK, versions.head_id, timeout_s=2.0)
+            lent = codec.decode(body, Lot).group_ids[: self._size]
+            if self._leadership.stands_by():
+                admitted = {row.id for row in self._groups.to_train()}
+                lent = tuple(name for name in lent if name in admitted)
+            fetched = zip(lent, await self._helper.fetch(leader, lent), strict=True)
+            groups = {name: group for name, group in fetched if all(map(versions.has_state, group.versions))}
+            ages = tuple((0,) * len(group.versions) for group in groups.values())
+            if not groups:
+                return
+            async with self._turns.learn():
+                reply = await score(StepInput(tuple(groups.values()), tuple(groups), ages, head, 0, 0.0))
+            if isinstance(reply, Audited) and not reply.missing:
+                findings = Findings(tuple(zip(groups, map(log_bet, reply.evidence), strict=True)))
+                for group_id, bet in findings.bets:  # this node may lead next
+                    self._verdicts.audits.told(here.me, groups[group_id].maker, group_id, bet)
+                await here.transport.call(leader, TELL, codec.encode(findings), timeout_s=2.0)
+        except PeerError as error:
+            if error.code != "unknown_method":
+                here.log.blame(error, leader)
+        except P2prlError as error:  # the learner's loop starts another process if this one ended
+            here.log.warning("can't audit groups for the leader", why=str(error)[:200])
+
+    async def _on_ask(self, peer: str, body: bytes) -> bytes:
+        here, audits = self._here, self._verdicts.audits
+        here.rosters.check(peer, "asks for groups to audit")
+        is_due = self._lent_at.get(peer) != body == self._versions.head_id and peer not in audits.barred
+        if not (here.rosters.founder and self._leadership.leads and is_due):
+            return codec.encode(Lot())
+        self._lent_at[peer] = body
+        taken = {*self.in_step, *(name for lent in self._lent.values() for name in lent)}
+        rows = (row for row in self._groups.to_train()[-MAX_SEARCHED:] if row.maker not in (peer, here.me))
+        due = (row for row in rows if row.id not in taken and audits.may_lend(row.maker, row.id))
+        self._lent[peer] = {row.id: row.maker for row in islice(due, self._size)}
+        return codec.encode(Lot(0, tuple(self._lent[peer])))
+
+    async def _on_findings(self, peer: str, body: bytes) -> bytes:
+        self._here.rosters.check(peer, "audits groups")
+        lent = self._lent.pop(peer, {})
+        for group_id, bet in codec.decode(body, Findings).bets:
+            if maker := lent.pop(group_id, ""):
+                self._verdicts.audits.told(peer, maker, group_id, bet)
+        return b""
+
+
+# Decides which log ratios of a step count against a maker: only those that the leader has computed itself. No I/O.
+#
+# What members tell goes through the makers' test too, but there it only raises a suspicion. Then the leader computes the part
+# with that group again, and those with the maker's next groups.
+#
+# Invariant: a member can't frame a maker, not even with true ratios. It can choose the group that raises the suspicion, and
+# high ratios of chosen groups would add up. So that group counts only if it is proof by itself, and the next ones all count.
+
+WATCHED = 32  # groups after a suspicion; more while the leader's own test has one
+
+
+class MakerSuspicion:
+    def __init__(self, me: str, verdicts: Verdicts) -> None:
+        self._me, self._verdicts, self._told = me, verdicts, LogprobCheck()
+        self._watched: dict[str, int] = {}  # makers, with the groups that are left
+        self._suspect: set[Hash] = set()  # groups of this round
+        self._scored: dict[Hash, Sequence[float]] = {}
+
+    def begin(self) -> None:
+        self._suspect, self._scored = set(), {}
+
+    def is_to_score(self, lot: StepInput, told: Ratios) -> bool:
+        """Take the log ratios that a part tells, and return whether the leader must have its own."""
+        for group, group_id, ratios in zip(lot.groups, lot.group_ids, told, strict=False):
+            if self._told.is_implausible(group.maker, ratios):
+                self._suspect.add(group_id)
+        return not self._suspect.isdisjoint(lot.group_ids) or any(group.maker in self._watched for group in lot.groups)
+
+    def scored(self, lot: StepInput, ratios: Ratios) -> None:
+        self._scored.update(zip(lot.group_ids, ratios, strict=True))
+
+    def judge(self, step: StepInput, receipts: Sequence[PartReceipt], reported: Ratios) -> None:
+        """Test the makers of a step that was made. Without receipts, the leader computed all of it."""
+        ours = [each.member == self._me for each in receipts for _ in range(each.num_groups)] or [True] * len(reported)
+        suspects = []
+        for group, group_id, told, is_ours in zip(step.groups, step.group_ids, reported, ours, strict=True):
+            maker, ratios = group.maker, told if is_ours else self._scored.get(group_id, ())
+            if is_ours or maker in self._watched or after(-math.inf, ratios) > LOG_LIMIT:
+                self._verdicts.check_logprobs(maker, group_id, ratios)
+            if maker in self._watched:
+                self._watched[maker] -= 1
+                if self._watched[maker] <= 0 and self._verdicts.logprobs.level(maker) <= SUSPICION:
+                    del self._watched[maker]
+            if group_id in self._suspect:
+                suspects.append(maker)
+        self._watched = dict([*(self._watched | dict.fromkeys(suspects, WATCHED)).items()][-MAX_MAKERS:])

@@ -1,0 +1,160 @@
+"""Chooses the groups of the next step from those that wait, and tells the allowance how many are still free.
+
+In: `Groups.to_train`. Out: `replay.Choice`.
+"""
+
+import asyncio
+import itertools
+import math
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from p2prl.core.context import Here
+from p2prl.groups import replay
+from p2prl.groups.store import Groups
+from p2prl.groups.table import StoredGroup
+from p2prl.groups.verdicts import Verdicts
+from p2prl.leadership.quota import Demand
+from p2prl.records import Group, Hash, Version
+from p2prl.runtime import codec
+from p2prl.step_records import DeltaBase, StepInput
+from p2prl.trainer.protocol import Audited
+from p2prl.versions.chain import routes
+from p2prl.versions.store import Versions
+
+MAKERS_AT_ONCE = 256
+RHO_ON_GROUPS = 64  # groups of version 0 to measure a fresh batch's effective sample size with
+
+
+class Waiting(NamedTuple):
+    """Groups that a step may use, with all that the choice depends on."""
+
+    rows: list[StoredGroup]
+    ages: dict[Version, int | None]
+    new: frozenset[str]  # makers with few good groups so far
+    now: float
+    unix: float
+
+
+class NextBatch:
+    def __init__(self, here: Here, versions: Versions, groups: Groups, verdicts: Verdicts, demand: Demand) -> None:
+        self._here, self._versions, self._groups, self._verdicts = here, versions, groups, verdicts
+        self._demand = demand
+        self._rules = replay.rules_of(here.recipe)
+        self._secret = here.identity.sign(b"p2prl replay 1\0" + here.swarm)  # the same after a restart
+        # Waits use the monotonic clock, so that a correction of the clock by NTP does not stop the steps.
+        self.last_step_at = -math.inf
+        self._waiting_since: dict[Hash, float] = {}
+        self._queue: dict[str, None] = {}  # new makers, by how long they have waited for a step
+
+    async def choose(self) -> replay.Choice:
+        """Choose the groups of the next step, in a thread: thousands may be waiting."""
+        waiting = await self.waiting()
+
+        def choose() -> replay.Choice:
+            candidates = self.candidates(waiting)
+            self._demand.free(*replay.num_usable(candidates, self._rules))
+            proven = (each for each in candidates if not each.is_new)
+            self._demand.expired(each.id for each in proven if (each.age or 0) > self._rules.max_age)
+            return replay.choose(candidates, waiting.now, self._rules, since=self.last_step_at, secret=self._secret)
+
+        return await asyncio.to_thread(choose)
+
+    async def load(self, group_ids: Sequence[Hash]) -> dict[Hash, Group]:
+        """Read the groups of a batch. Other tasks run in between, since a large group takes milliseconds."""
+        batch: dict[Hash, Group] = {}
+        for group_id in group_ids:
+            batch |= await self._groups.load_one(group_id)
+            await asyncio.sleep(0)
+        for group in batch.values():
+            self._queue.pop(group.maker, None)
+        return batch
+
+    def to_audit(self, batch: Mapping[Hash, Group], term: int) -> StepInput | None:
+        """Return the groups of a batch whose draws must be checked before a step trains on it."""
+        audited = self._verdicts.to_audit(batch, self._versions.head_id, self._versions.has_state)
+        groups = tuple(audited.values())
+        return StepInput(groups, tuple(audited), self.ages(groups), self._versions.head, term, 0.0) if groups else None
+
+    def states(self, audit: StepInput) -> tuple[DeltaBase, ...]:
+        """Return the weights on disk that drew these groups, and others that may stand in for missing ones."""
+        versions = self._versions
+        recent = (manifest.version for _, manifest in itertools.islice(versions.history(), self._rules.max_age + 1))
+        wanted = dict.fromkeys([*(version for group in audit.groups for version in group.versions), *recent])
+        return tuple(DeltaBase(each, str(versions.state_path(each))) for each in wanted if versions.has_state(each))
+
+    def state_before(self) -> DeltaBase | None:
+        """Return the weights of the head's parent, if they are on disk."""
+        versions = self._versions
+        if (head := versions.manifest(versions.head_id)) is None or not versions.has_state(head.parent):
+            return None
+        return DeltaBase(head.parent, str(versions.state_path(head.parent)))
+
+    def audited(self, batch: Mapping[Hash, Group], audit: StepInput, reply: Audited) -> dict[Hash, Group]:
+        """Take the evidence against each answer; return the groups of the batch that can still be trained on."""
+        for group, group_id, evidence in zip(audit.groups, audit.group_ids, reply.evidence, strict=True):
+            self._verdicts.audited(group.maker, group_id, evidence, set(reply.missing).isdisjoint(group.versions))
+        left = {row.id for row in self._groups.to_train()}
+        return {group_id: group for group_id, group in batch.items() if group_id in left}
+
+    def ages(self, groups: Sequence[Group]) -> tuple[tuple[int, ...], ...]:
+        """Return the ages of each group's versions."""
+        return tuple(tuple(self._versions.age_of(version) or 0 for version in group.versions) for group in groups)
+
+    def fresh(self, chosen: tuple[Hash, ...]) -> tuple[Group, ...]:
+        """Return more waiting groups of version 0, up to RHO_ON_GROUPS with the chosen ones.
+
+        None is a new key's: nobody has audited its log-probs, which would set the size of all later steps.
+        """
+        trusted = (row for row in self._groups.to_train() if not self._verdicts.is_new(row.maker))
+        rows = (row for row in trusted if row.id not in chosen and self._versions.age_of(row.version) == 0)
+        wanted = itertools.islice(rows, max(0, RHO_ON_GROUPS - len(chosen)))
+        return tuple(self._groups.load([row.id for row in wanted]).values())
+
+    def bases(self) -> tuple[tuple[DeltaBase, ...], bool]:
+        """Return the states on disk to make the next version's deltas from, and whether it needs an anchor."""
+        versions, head_path = self._versions, self._versions.state_path(self._versions.head)
+        if not head_path.is_file():  # the cache may be deleted at any time
+            return (), True
+        history = (manifest for _, manifest in versions.history())
+        wanted = routes.to_publish(history, versions.base, head_path.stat().st_size)
+        here = [version for version in wanted.bases if versions.has_state(version)]
+        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in here), wanted.anchor
+
+    def usable(self) -> list[Hash]:
+        """Return the waiting groups that are not too old."""
+        young = range(self._rules.max_age + 1)
+        return [row.id for row in self._groups.to_train() if self._versions.age_of(row.version) in young]
+
+    async def waiting(self) -> Waiting:
+        rows, versions = self._groups.to_train(), self._versions
+        ages = {version: versions.age_of(version) for version in {row.version for row in rows}}
+        makers, new = list({row.maker for row in rows}), set[str]()
+        for start in range(0, len(makers), MAKERS_AT_ONCE):
+            new.update(filter(self._verdicts.is_new, makers[start : start + MAKERS_AT_ONCE]))
+            await asyncio.sleep(0)
+        return Waiting(rows, ages, frozenset(new), self._here.now(), self._here.unix())
+
+    def candidates(self, waiting: Waiting) -> list[replay.Entry]:
+        known, now, unix = self._waiting_since, waiting.now, waiting.unix
+        since = self._waiting_since = {
+            row.id: known.get(row.id, now - max(0.0, unix - row.made_at)) for row in waiting.rows
+        }
+        queue = self._queue | dict.fromkeys(row.maker for row in waiting.rows if row.maker in waiting.new)
+        self._queue = dict.fromkeys(maker for maker in queue if maker in waiting.new)
+        order = list(self._queue)
+        if (step := self._versions.head.step) % 2:  # a queue may be longer than a newcomer's group lives
+            order.sort(key=lambda maker: codec.content_hash(self._secret + f"{step} {maker}".encode()))
+        places = {maker: place for place, maker in enumerate(order)}
+        return [
+            replay.Entry(
+                row.id,
+                row.maker,
+                waiting.ages[row.version],
+                since[row.id],
+                teaches=row.teaches,
+                is_new=row.maker in waiting.new,
+                queued=places.get(row.maker, 0),
+            )
+            for row in waiting.rows
+        ]

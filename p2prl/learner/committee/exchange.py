@@ -1,0 +1,91 @@
+"""Keeps the parts of the last steps on disk, serves them, and downloads those of other learners.
+
+In: hashes of parts. Out: files that are named by their hash, in a folder for each parent version.
+
+Invariant: no file is read or written on the event loop. Of a download only the size and the hash are checked here.
+"""
+
+import asyncio
+import shutil
+import threading
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+
+from p2prl.core.context import Here
+from p2prl.errors import BadRecord, PeerError, Unreachable
+from p2prl.records import Hash
+from p2prl.runtime import codec
+from p2prl.trainer.parallel.messages import GRADIENT, MAX_HEAD_BYTES, PartRequest, split_part
+from p2prl.trainer.protocol import hash_of, max_part_bytes
+from p2prl.versions.store import Versions
+
+KEPT_STEPS = 8  # whose parts stay, so that a standby can catch up
+_folders = threading.Lock()
+
+
+def folder_for(parts: Path, parent_id: Hash) -> Path:
+    """Return the folder for the parts of one step, and remove those of old steps."""
+    folder = parts / parent_id.hex()
+    with _folders:
+        if not folder.is_dir():
+            for old in sorted(parts.iterdir(), key=lambda path: path.stat().st_mtime_ns)[:-KEPT_STEPS]:
+                shutil.rmtree(old, ignore_errors=True)
+            folder.mkdir()
+    return folder
+
+
+def told_ratios(path: Path) -> tuple[tuple[float, ...], ...]:
+    """Return the log ratios that a part tells; () if it is malformed, which the learner finds when it merges."""
+    try:
+        with path.open("rb") as file:
+            return split_part(memoryview(file.read(MAX_HEAD_BYTES)))[0].log_ratios
+    except BadRecord:
+        return ()
+
+
+def serve_part(here: Here, body: bytes) -> AsyncIterator[bytes]:
+    name, parts = codec.decode(body, PartRequest).part_hash.hex(), here.home.parts
+    return send(here, next(parts.glob(f"*/{name}"), parts / name))
+
+
+async def download(here: Here, versions: Versions, holders: Sequence[str], parent_id: Hash, name: Hash) -> Path:
+    """Return a part's file, from this disk or from the first holder that sends it. Raises PeerError."""
+    path = await asyncio.to_thread(folder_for, here.home.parts, parent_id) / name.hex()
+    if path.is_file():
+        return path
+    learner, (peer, *others) = here.recipe.learner, holders
+    max_bytes = max_part_bytes(versions.max_bytes // 2, learner.part_share, learner.part_bits)
+    try:
+        items = here.transport.stream(peer, GRADIENT, codec.encode(PartRequest(name)), max_bytes=max_bytes)
+        await receive(items, peer, path.name, path)
+    except PeerError:
+        if not others:
+            raise
+        return await download(here, versions, others, parent_id, name)
+    return path
+
+
+async def send(here: Here, path: Path) -> AsyncIterator[bytes]:
+    """Yield a file as the items of a stream."""
+    try:
+        with path.open("rb", buffering=0) as file:
+            while item := await asyncio.to_thread(file.read, here.transport.up_item_bytes() - 1):
+                yield item
+    except OSError:
+        raise Unreachable("this node does not have that file") from None
+
+
+async def receive(items: AsyncIterator[bytes], peer: str, digest: str, path: Path) -> None:
+    """Write a stream to `path` if it has this hash. Raises PeerError."""
+    staged = path.with_name(f"{peer}-{path.name}")
+    try:
+        with staged.open("wb", buffering=0) as file:
+            async for item in items:
+                await asyncio.to_thread(file.write, item)
+        if await asyncio.to_thread(hash_of, staged) != digest:
+            raise BadRecord("sent another file than it named", peer=peer)
+        staged.rename(path)
+    except OSError as error:
+        raise Unreachable(f"its file can't be stored here: {error.strerror}", peer=peer) from None
+    finally:
+        staged.unlink(missing_ok=True)

@@ -1,0 +1,376 @@
+"""Shares the work on one version's gradient among learners: the leader gives lots, collects their parts and checks some.
+
+In: the groups of a step; calls of members, see `helper`. Out: the members, for the lease; the files of all parts.
+
+Invariants: `Seats` and `Lots` take the decisions. Parts are files, and no file is read or written on the event loop. The
+leader downloads no more than a part can have. It chooses which parts to compute again when it has them.
+"""
+
+import asyncio
+import contextlib
+import math
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from pathlib import Path
+
+import msgspec
+
+from p2prl.core.context import Here
+from p2prl.core.supervisor import end_tasks
+from p2prl.errors import BadRecord, LearnerError, PeerError
+from p2prl.leadership.rank import rank
+from p2prl.leadership.state import Leadership
+from p2prl.learner.audits import MakerSuspicion
+from p2prl.learner.committee.exchange import download, told_ratios
+from p2prl.learner.committee.member import Compute, Helper
+from p2prl.learner.committee.scheduler import Lots
+from p2prl.peers.store import Peers
+from p2prl.records import Group, Hash, PartReceipt
+from p2prl.runtime import codec
+from p2prl.step_records import LearnerRow, PartFile, StepInput
+from p2prl.trainer import protocol
+from p2prl.trainer.parallel.messages import (
+    BUSY,
+    HELD,
+    LOT,
+    PART,
+    WAIT_S,
+    GroupIds,
+    HeldLots,
+    Lot,
+    LotRequest,
+    PartOffer,
+)
+from p2prl.trainer.protocol import gradient_bytes
+from p2prl.versions.chain.credit import learner_rows, tag_of
+from p2prl.versions.store import Versions
+
+# Choose the members of the leader's committee, which of them learn instead of drawing, and which parts to check. No I/O.
+#
+# Invariants: a member keeps its seat until the next review, since starting a learner takes long. A peer that announces a high
+# speed and delivers nothing gives way to all others, and one that lied has no seat. One false part may be chance:
+# another machine's rounding can put an answer on the other side of a clip.
+
+REVIEW_S = 300.0
+IDLE_S = 900.0  # of rounds without a part of a member
+STARVED, FED = 0.25, 0.05  # time that the leader waited for groups, in steps
+FIRST_PARTS, PROBATION = 2, 10  # parts that are all checked: the roster's first; a stranger's, or after a false one
+CHECKED_SHARE = 1 / 32  # of the other parts
+FIRST_DOUBT, MAX_DOUBT = 2, 5  # see `is_behind`
+FORGIVEN = 30  # checks, after which a false part no longer counts
+
+
+class Seats:
+    def __init__(self, num_seats: int) -> None:
+        self.members: tuple[str, ...] = ()
+        self.barred: set[str] = set()
+        self._num_seats = self._num_learning = num_seats
+        self.num_parts: Counter[str] = Counter()
+        self._since_false: dict[str, int] = {}  # checks
+        self._doubts: Counter[str] = Counter()
+        self._idle_s: dict[str, float] = {}
+        self._review_at: float | None = None
+
+    def fill(self, ranked: Sequence[str], seated: Collection[str], now: float) -> None:
+        """Seat the first of the peers, and between two reviews those that are `seated`, by this leader or the last."""
+        if self._review_at is None:
+            self._review_at = now + REVIEW_S
+        elif now >= self._review_at:
+            self._review_at, seated = now + REVIEW_S, ()
+        able = [peer for peer in ranked if peer not in self.barred]
+        able.sort(key=lambda peer: (peer not in seated, self._idle_s.get(peer, 0.0) // IDLE_S))
+        self.members = tuple(able[: self._num_seats])
+
+    def gets_lots(self, peer: str, stops_drawing: bool) -> bool:
+        """Whether a peer is to learn now. `stops_drawing`: its engine would have to leave the GPU."""
+        return peer not in self.barred and peer in self.members[: self._num_learning if stops_drawing else None]
+
+    def is_to_check(self, peer: str, is_stranger: bool, chance: float) -> bool:
+        """Count a part that is here, and return whether to compute it again. `chance` is a random number from 0 to 1."""
+        self.num_parts[peer] += 1
+        is_new = self.num_parts[peer] <= (PROBATION if is_stranger else FIRST_PARTS)
+        is_doubted = self._doubts[peer] > 0 or self._since_false.get(peer, PROBATION) < PROBATION
+        is_due = is_new or is_doubted or chance < CHECKED_SHARE
+        if is_due and peer in self._since_false:
+            self._since_false[peer] += 1
+        return is_due
+
+    def is_behind(self, peer: str, looks_old: bool) -> bool:
+        """Note a part that passed its check, and return whether too many looked old to be chance.
+
+        One that looks old raises a doubt. While there is one, all parts are checked, and each adds 1 or takes 1 off.
+        """
+        doubt = self._doubts[peer]
+        doubt = self._doubts[peer] = min(max(doubt + 1, FIRST_DOUBT), MAX_DOUBT) if looks_old else max(doubt - 1, 0)
+        return doubt == MAX_DOUBT
+
+    def sent_false_part(self, peer: str) -> None:
+        if self._since_false.get(peer, FORGIVEN) < FORGIVEN:
+            self.barred.add(peer)
+        self._since_false[peer] = 0
+
+    def after_step(self, delivered: Collection[str], step_s: float, waited_s: float) -> None:
+        """Let one more member draw if groups were missing, and one more learn if they were waiting."""
+        for peer in self.members[: self._num_learning]:
+            self._idle_s[peer] = 0.0 if peer in delivered else self._idle_s.get(peer, 0.0) + step_s
+        if waited_s > STARVED * step_s:
+            self._num_learning = max(0, min(self._num_learning, len(self.members)) - 1)
+        elif waited_s <= FED * step_s:
+            self._num_learning = min(self._num_seats, self._num_learning + 1)
+
+
+TICK_S = 0.2
+SEAT_S = 1.0
+SILENT_S = 4.0  # without a call of a member, until its lots go to others
+HELD_S = 1.0  # that a new leader waits to hear which lots the members have
+Check = Callable[[StepInput], Awaitable[protocol.Reply]]  # compute the lot of a part again
+
+
+class Gathered(msgspec.Struct, frozen=True):
+    """A part that counts, with its groups."""
+
+    receipt: PartReceipt
+    group_ids: tuple[Hash, ...]
+    file: PartFile
+
+
+class Committee:
+    def __init__(
+        self,
+        here: Here,
+        peers: Peers,
+        versions: Versions,
+        leadership: Leadership,
+        helper: Helper,
+        suspicion: MakerSuspicion,
+    ) -> None:
+        self.suspicion = suspicion
+        self._here, self._peers, self._versions, self._leadership = here, peers, versions, leadership
+        self._helper, self._lots, self._seats = helper, Lots(here.me), Seats(here.recipe.learner.committee - 1)
+        self._step: StepInput | None = None  # while its round is open
+        self._parent_id, self._term = b"", 0  # of the last round
+        self._inherited: dict[GroupIds, str] = {}
+        self._files: dict[GroupIds, Path] = {}  # of the parts that count; their hashes are the names
+        self._heard: dict[str, float] = {}
+        self._random = random.Random(here.identity.sign(b"p2prl parts 1\0" + peers.boot_id))  # no peer can foresee it
+        self._changed = asyncio.Event()
+        self._pulls: list[asyncio.Task] = []
+        for method, handler in ((LOT, self._on_lot), (PART, self._on_part), (BUSY, self._on_busy)):
+            here.transport.serve(method, handler)
+
+    # -- the leader -------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Keep the seats filled while this node leads."""
+        leadership = self._leadership
+        while True:
+            if leadership.leads:
+                ranked = self._eligible()
+                self._seats.fill(ranked, {*filter(leadership.is_seated, ranked)}, self._here.now())
+                leadership.members = tuple(map(tag_of, self._seats.members))
+            await asyncio.sleep(SEAT_S)
+
+    def _eligible(self) -> list[str]:
+        """Return the peers that may have a seat: the roster, proven peers, new ones; each by speed and uplink."""
+        here, learner, live, speeds = self._here, self._here.recipe.learner, self._peers.live(), self._lots.speeds()
+        infos = {
+            peer: msgspec.structs.replace(info, can_learn=True, learn_speed=speeds.get(peer, info.learn_speed))
+            for peer, info in self._peers.infos().items()
+            if info.can_help and peer in live and (learner.members == "any" or here.rosters.may_learn(peer))
+        }
+        part_bytes = gradient_bytes(self._versions.max_bytes // 2, learner.part_share, learner.part_bits)
+        ranked = rank(infos, here.swarm, learner.committee * part_bytes / here.recipe.step_tokens)
+        honest = (peer for peer in ranked if not self._peers.is_quarantined(peer))
+        return sorted(honest, key=lambda peer: (not here.rosters.may_learn(peer), self._peers.is_new(peer)))
+
+    async def inherit(self, batch: tuple[Hash, ...], waiting: Callable[[], Collection[Hash]]) -> tuple[Hash, ...]:
+        """Return the batch; in a term's first step, with the lots that members have from the last leader.
+
+        Only peers that may lead are asked: a stranger could choose what is trained on.
+        """
+        here, leadership = self._here, self._leadership
+        if not batch or not here.offers_to_help or self._term == leadership.term:
+            return batch
+        self._term, self._inherited = leadership.term, {}
+        rows = learner_rows(self._versions.history())
+        self._seats.num_parts |= Counter({peer: row.parts for peer, row in rows.items()})
+        peers = [peer for peer in self._eligible() if leadership.is_seated(peer) and here.rosters.may_learn(peer)]
+        held = [self._helper.held(self._versions.head_id), *await asyncio.gather(*map(self._held_by, peers))]
+        free, taken = {*waiting()}, list[Hash]()
+        for peer, lots in zip((here.me, *peers), held, strict=True):
+            self._lots.expect(peer, rows.get(peer, LearnerRow()).tokens_per_s)
+            for lot in lots:
+                if 0 < len(lot) == len(free & {*lot}) <= here.recipe.learner.max_groups - len(taken):
+                    self._inherited[lot], self._heard[peer] = peer, here.now()
+                    free, taken = free - {*lot}, [*taken, *lot]
+        return tuple(dict.fromkeys((*taken, *batch)))[: max(len(batch), len(taken))]
+
+    async def _held_by(self, peer: str) -> tuple[GroupIds, ...]:
+        body = codec.encode(LotRequest(self._versions.head_id))
+        try:
+            return codec.decode(await self._here.transport.call(peer, HELD, body, timeout_s=HELD_S), HeldLots).lots
+        except PeerError as error:
+            self._here.log.blame(error, peer)
+            return ()
+
+    async def gather(self, step: StepInput, compute: Compute, check: Check) -> tuple[Gathered, ...]:
+        """Return the parts of a step: of all groups but those of liars; () when the round came to nothing."""
+        sizes = dict(zip(step.group_ids, map(_num_tokens, step.groups), strict=True))
+        self._lots.begin(sizes, self._inherited, self._here.now())
+        self._step, self._parent_id = step, self._versions.head_id
+        self._inherited, self._files, self._pulls = {}, {}, []
+        try:
+            if not await self._work(step, compute):
+                return ()
+        finally:
+            self._step = None
+            await end_tasks(self._pulls)
+        if num := sum(work.is_inherited for work in self._lots.lots.values()):
+            self._here.log.info("took over lots of the last leader", lots=num)
+        self.suspicion.begin()
+        parts = [await self._gathered(lot_of(step, lot), work.done_by) for lot, work in self._lots.lots.items()]
+        faults = {n: await self._fault(step, part, check) for n, part in enumerate(parts) if part.receipt.checked}
+        return self.refuse(parts, {number: why for number, why in faults.items() if why})
+
+    async def _work(self, step: StepInput, compute: Compute) -> bool:
+        """Compute lots until all parts are here; return False if the step can't be made."""
+        me = self._here.me
+        self._wake()
+        while not self._lots.is_over:
+            if self._versions.head_id != self._parent_id or not self._leadership.leads:
+                return False
+            if not (lot := self._next_lot(me)):
+                await self._wait()
+            elif path := await self._helper.part(self._parent_id, lot_of(step, lot), compute):
+                self._lots.offer(me, lot, self._here.now())
+                self._arrived(me, lot, path)
+            else:
+                return False
+        return True
+
+    async def _gathered(self, lot: StepInput, peer: str) -> Gathered:
+        path, size, is_stranger = self._files[lot.group_ids], len(lot.groups), not self._here.rosters.may_learn(peer)
+        is_suspect = self.suspicion.is_to_score(lot, await asyncio.to_thread(told_ratios, path))
+        chance = 0.0 if is_suspect else self._random.random()
+        checked = peer != self._here.me and self._seats.is_to_check(peer, is_stranger, chance)
+        receipt = PartReceipt(peer, bytes.fromhex(path.name), size, self._lots.speeds().get(peer, 0), checked)
+        return Gathered(receipt, lot.group_ids, PartFile(str(path), size))
+
+    async def _fault(self, step: StepInput, part: Gathered, check: Check) -> str:
+        """Compute a part again, and return what is wrong with it."""
+        match await check(lot := with_parts(step, [part])):
+            case protocol.Checked(_, log_ratios, looks_old):
+                self.suspicion.scored(lot, log_ratios)
+                return "it is of the version before" if self._seats.is_behind(part.receipt.member, looks_old) else ""
+            case protocol.BadParts(_, found):
+                return found[0]
+            case protocol.Untrainable(_, message):  # an honest member would have found so too
+                return message
+            case other:
+                raise LearnerError(f"the learner answered a check with {type(other).__name__}")
+
+    def refuse(self, parts: Sequence[Gathered], faults: dict[int, str]) -> tuple[Gathered, ...]:
+        """Blame the members whose parts are at fault, and return the parts of the others."""
+        liars = {parts[number].receipt.member: why for number, why in faults.items()}
+        for peer, why in liars.items():
+            if peer != self._here.me:
+                self._seats.sent_false_part(peer)
+                self._here.log.blame(BadRecord(f"sent a part that can't be used: {why}", peer=peer))
+        return tuple(part for part in parts if part.receipt.member not in liars)
+
+    def published(self, parts: Sequence[PartReceipt], step_s: float, waited_s: float) -> None:
+        """Note a new version, and send the waiting members to fetch it."""
+        self._seats.after_step({part.member for part in parts}, step_s, waited_s)
+        self._wake()
+
+    def _wake(self) -> None:
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
+
+    async def _wait(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(TICK_S):
+                await self._changed.wait()
+
+    def _next_lot(self, peer: str) -> GroupIds:
+        now = self._heard[peer] = self._here.now()
+        for other in sorted(self._lots.busy()):
+            if now - self._heard.get(other, -math.inf) > SILENT_S + self._leadership.lag_s:
+                self._lots.drop(other)
+        return self._lots.ask(peer, now)
+
+    def _arrived(self, peer: str, lot: GroupIds, path: Path) -> None:
+        if self._lots.arrive(peer, lot, self._here.now()):
+            self._files[lot] = path
+            self._wake()
+
+    # -- calls of members -------------------------------------------------------------------------------------------
+
+    async def _on_busy(self, peer: str, body: bytes = b"") -> bytes:
+        self._peers.heard(peer)
+        if peer in self._heard:
+            self._heard[peer] = self._here.now()
+        return b""
+
+    async def _on_lot(self, peer: str, body: bytes) -> bytes:
+        """Answer with work, or after WAIT_S without."""
+        request, ends_at = codec.decode(body, LotRequest), self._here.now() + WAIT_S
+        await self._on_busy(peer)
+        if self._seats.gets_lots(peer, request.stops_drawing):
+            self._lots.expect(peer)
+        while self._leadership.leads and peer in self._seats.members and request.parent_id == self._versions.head_id:
+            step = self._step if request.parent_id == self._parent_id else None
+            if step and self._seats.gets_lots(peer, request.stops_drawing) and (lot := self._next_lot(peer)):
+                return codec.encode(Lot(_number(lot), lot, lot_of(step, lot).ages))
+            if self._here.now() >= ends_at:
+                break
+            await self._wait()
+        return codec.encode(Lot())
+
+    async def _on_part(self, peer: str, body: bytes) -> bytes:
+        offer = codec.decode(body, PartOffer)
+        await self._on_busy(peer)
+        if self._step is None or offer.parent_id != self._parent_id or peer not in self._lots.busy():
+            return b""  # too late
+        lot = next((lot for lot in self._lots.lots if _number(lot) == offer.number), ())
+        if not offer.num_bytes:
+            self._lots.drop(peer)
+        elif self._lots.offer(peer, lot, self._here.now()):
+            pull = self._pull(peer, lot, offer.part_hash)
+            self._pulls.append(asyncio.create_task(pull, name=f"pull a part from {peer}"))
+        return b""
+
+    async def _pull(self, peer: str, lot: GroupIds, name: Hash) -> None:
+        try:
+            self._arrived(peer, lot, await download(self._here, self._versions, [peer], self._parent_id, name))
+        except PeerError as error:
+            self._here.log.blame(error, peer)
+            self._lots.drop(peer)
+
+
+def with_parts(step: StepInput, parts: Sequence[Gathered]) -> StepInput:
+    """Return the step of these parts, with its groups in their order."""
+    picked = [group_id for part in parts for group_id in part.group_ids]
+    return msgspec.structs.replace(lot_of(step, picked), parts=tuple(part.file for part in parts))
+
+
+def lot_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
+    """Return a step with some of its groups."""
+    places = {group_id: place for place, group_id in enumerate(step.group_ids)}
+    picked = [places[group_id] for group_id in group_ids]
+    return msgspec.structs.replace(
+        step,
+        groups=tuple(step.groups[place] for place in picked),
+        group_ids=tuple(group_ids),
+        ages=tuple(step.ages[place] for place in picked),
+    )
+
+
+def _number(lot: GroupIds) -> int:
+    """Return the number of a lot, which is the same under every leader."""
+    return int.from_bytes(codec.content_hash(b"".join(lot))[:6])
+
+
+def _num_tokens(group: Group) -> int:
+    return sum(len(group.prompt_ids) + len(each.completion.token_ids) for each in group.trajectories)

@@ -1,0 +1,110 @@
+"""Computes lots for the leader, as a member of its committee.
+
+In: lots, by call. Out: parts, as files that others download.
+
+Invariant: a part belongs to a version, not to a leader. A lot is computed once, however many leaders give it.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from p2prl.core.context import Here
+from p2prl.core.gpu_lock import Turns
+from p2prl.core.supervisor import end_tasks
+from p2prl.errors import BadRecord, PeerError, Unreachable
+from p2prl.groups.exchange import GroupExchange
+from p2prl.groups.store import Groups
+from p2prl.leadership.state import Leadership
+from p2prl.learner.committee.exchange import folder_for
+from p2prl.records import Group, Hash, Version
+from p2prl.runtime import codec
+from p2prl.step_records import StepInput
+from p2prl.trainer.parallel import messages as wire
+from p2prl.trainer.parallel.messages import GroupIds, HeldLots, Lot, LotRequest, PartOffer
+from p2prl.trainer.protocol import hash_of
+
+BUSY_S = 1.0  # between two signs of life
+GROUPS_AT_ONCE = 64
+Compute = Callable[[StepInput, Path], Awaitable[bool]]  # write the part of a lot; False where its groups can't be used
+
+
+class Helper:
+    def __init__(
+        self, here: Here, leadership: Leadership, groups: Groups, exchange: GroupExchange, turns: Turns
+    ) -> None:
+        self._here, self._leadership, self._groups = here, leadership, groups
+        self._exchange, self._turns = exchange, turns
+        self._parent_id = b""
+        self._parts: dict[Lot, Path | None] = {}  # on that version; None until the lot is computed
+        here.transport.serve(wire.HELD, self._on_held)
+
+    async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
+        """Ask the leader for a lot, compute it, and offer the part. Return whether there was one."""
+        reply = await self._call(wire.LOT, LotRequest(parent_id, self._turns.shared), wire.WAIT_S + 3)
+        leader, signs = self._leadership.leader, asyncio.create_task(self._say_busy(), name="signs of life")
+        try:
+            if reply and (lot := codec.decode(reply, Lot)).group_ids:
+                await self._deliver(lot, parent_id, parent, compute)
+                return True
+        except PeerError as error:
+            self._here.log.blame(error, leader)
+        finally:
+            await end_tasks([signs])
+        return False
+
+    async def _deliver(self, lot: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
+        groups = await self.fetch(self._leadership.leader, lot.group_ids)
+        if [len(group.versions) for group in groups] != [len(ages) for ages in lot.ages]:
+            raise BadRecord("sent ages that don't fit the groups of a lot")
+        async with self._turns.learn():
+            path = await self.part(parent_id, StepInput(groups, lot.group_ids, lot.ages, parent, 0, 1.0), compute)
+        file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)
+        await self._call(wire.PART, PartOffer(parent_id, lot.number, *file))
+
+    async def _say_busy(self) -> None:
+        while True:
+            await asyncio.sleep(BUSY_S)
+            await self._call(wire.BUSY, None)
+
+    async def _call(self, method: str, record: object, timeout_s: float = 2.0) -> bytes:
+        """Return the reply of the peer that leads by now; b"" without one."""
+        here, leader = self._here, self._leadership.leader
+        try:
+            if leader not in ("", here.me):
+                return await here.transport.call(leader, method, codec.encode(record), timeout_s=timeout_s)
+        except PeerError as error:
+            here.log.blame(error, leader)
+        return b""
+
+    async def part(self, parent_id: Hash, lot: StepInput, compute: Compute) -> Path | None:
+        """Return the file with the part of a lot; None where its groups can't be used."""
+        if parent_id != self._parent_id:
+            self._parent_id, self._parts = parent_id, {}
+        key = Lot(0, lot.group_ids, lot.ages)
+        if (path := self._parts.setdefault(key, None)) is None or not path.is_file():
+            path = await asyncio.to_thread(folder_for, self._here.home.parts, parent_id) / "staged"
+            if not await compute(lot, path):
+                return None
+            path = self._parts[key] = path.rename(path.with_name(await asyncio.to_thread(hash_of, path)))
+        return path
+
+    def held(self, parent_id: Hash) -> tuple[GroupIds, ...]:
+        """Return the lots on this version that are computed here, or were."""
+        return tuple(lot.group_ids for lot in self._parts)[: wire.MAX_LOTS] if parent_id == self._parent_id else ()
+
+    async def _on_held(self, peer: str, body: bytes) -> bytes:
+        self._here.rosters.check(peer, "asks for lots")
+        return codec.encode(HeldLots(self.held(codec.decode(body, LotRequest).parent_id)))
+
+    async def fetch(self, leader: str, group_ids: tuple[Hash, ...]) -> tuple[Group, ...]:
+        """Return groups from this node's disk or from the leader."""
+        found = {name: data for name in group_ids if (data := self._groups.body(name)) is not None}
+        lacking = [name for name in group_ids if name not in found]
+        for begin in range(0, len(lacking), GROUPS_AT_ONCE):
+            async for data in self._exchange.bodies(leader, tuple(lacking[begin : begin + GROUPS_AT_ONCE])):
+                found[codec.sealed_id(data)] = data
+        if found.keys() != {*group_ids}:
+            raise Unreachable("did not send the groups of a step", peer=leader)
+        sealed = (codec.unseal(found[name], Group, self._here.swarm, owner=lambda one: one.maker) for name in group_ids)
+        return tuple(each.record for each in sealed)

@@ -1,0 +1,270 @@
+"""One run of p2pd with its DHT node.
+
+In: settings. Out: a `Session` that calls, streams, topics and the directory use. A closed session leaves no process and no
+socket behind, even when its launch was cancelled.
+"""
+
+# pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
+
+import asyncio
+import contextlib
+import signal
+import socket
+from collections.abc import Collection
+from dataclasses import dataclass
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any
+
+from hivemind.dht import DHTNode
+from hivemind.dht.routing import DHTID
+from hivemind.p2p import P2P, PeerID
+from hivemind.p2p.p2p_daemon_bindings.utils import (
+    P2PDaemonError,
+    P2PHandlerError,
+    raise_if_failed,
+    read_pbmsg_safe,
+    write_pbmsg,
+)
+from hivemind.proto import p2pd_pb2
+
+from p2prl.errors import ConfigError, PreflightFailed, Unreachable
+from p2prl.network import addresses
+from p2prl.network.libp2p.validator import PublisherValidator
+from p2prl.runtime import confine
+from p2prl.runtime.identity import Identity
+from p2prl.runtime.tempdir import OwnedFolder
+
+# Raised by hivemind when the network fails. TimeoutError is an OSError, IncompleteReadError an EOFError.
+NETWORK_ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError)
+LAUNCH_TIMEOUT_S = 60.0
+MAX_CACHED_RECORDS = 2000
+MAX_STORED_KEYS = 20_000
+_EXIT_S = 1.0
+
+
+@dataclass(frozen=True)
+class Settings:
+    """Settings of p2pd. `address`: what the user says; "": p2pd finds out. `hidden`: only relays lead here."""
+
+    identity: Identity
+    identity_file: Path
+    host: str
+    port: int
+    address: str
+    hidden: bool
+    relay: bool
+
+    @property
+    def loopback(self) -> bool:
+        return addresses.is_loopback(self.host)
+
+    @property
+    def listen(self) -> str:
+        if self.hidden:
+            return "/ip4/127.0.0.1/tcp/0"  # p2pd wants some address, and tells peers
+        return f"/{'ip6' if ':' in self.host else 'ip4'}/{self.host}/tcp/{self.port}"
+
+    @property
+    def reachability(self) -> str | None:
+        """Return what to tell p2pd, None to let it find out.
+
+        Only public nodes relay for others, and it takes a public one to find out. So the first of a swarm must be told.
+        """
+        if self.hidden:
+            return "private"
+        return "public" if self.address or (not self.loopback and _has_public_address()) else None
+
+
+class Session:
+    """A running p2pd with its DHT node. `announced` are this node's addresses."""
+
+    def __init__(self, p2p: P2P, node: DHTNode, announced: tuple[str, ...]) -> None:
+        self.p2p, self.node, self.announced = p2p, node, announced
+
+    @property
+    def pid(self) -> int:
+        return self.p2p._child.pid
+
+    async def died(self) -> None:
+        """Wait until p2pd has ended."""
+        await self.p2p._child.wait()
+
+    async def request(self, kind: int, **fields: object) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Send p2pd a request over a new connection, and return the open connection once p2pd has accepted.
+
+        The caller closes the writer, and must keep a reference while it reads: a collected writer closes the connection.
+        """
+        reader, writer = await self.p2p._client.control.daemon_connector.open_connection()
+        try:
+            await write_pbmsg(writer, p2pd_pb2.Request(type=kind, **fields))
+            response = p2pd_pb2.Response()
+            await read_pbmsg_safe(reader, response)
+            raise_if_failed(response)
+        except BaseException:  # goes on, a cancellation too: the connection must not leak
+            writer.close()
+            raise
+        return reader, writer
+
+    async def dial(self, address: str, timeout_s: float) -> None:
+        peer = PeerID.from_base58(addresses.peer_of(address))
+        await asyncio.wait_for(self.p2p._client.connect(peer, [addresses.route_of(address)]), timeout_s)
+
+    async def close(self) -> None:
+        self.node.is_alive = False
+        for task in (self.node.cache_refresh_task, *self.p2p._client.control._handler_tasks.values()):
+            if task is not None:
+                task.cancel()
+        await _end(self.p2p)
+
+
+async def launch(settings: Settings) -> Session:
+    """Start p2pd and its DHT node. Raises PreflightFailed when the port is taken or the identity unusable."""
+    _check_identity(settings)
+    if not settings.hidden:
+        _check_port(settings)
+    begun: list[P2P] = []
+    folder = OwnedFolder()
+    rights = {**confine.system_files(), str(settings.identity_file): confine.READ, folder.name: confine.CHANGE}
+
+    class Daemon(P2P):  # local: hivemind's own class stays as it is for others in this process
+        sockets, _UNIX_SOCKET_PREFIX = folder, f"/unix{folder.name}/"
+
+        def __init__(self) -> None:
+            super().__init__()
+            self._daemon_listen_maddr = self._client_listen_maddr = {"unix": None}  # until `create` sets them
+            begun.append(self)
+
+        @staticmethod
+        def _make_process_args(*args: object, **kwargs: object) -> list[str]:
+            command = [*P2P._make_process_args(*args, **kwargs), "-pubsub=1", "-pubsubSignStrict=1"]
+            return confine.launcher(command, rights)
+
+    try:
+        p2p = await Daemon.create(
+            host_maddrs=[settings.listen],
+            announce_maddrs=[settings.address.rsplit("/p2p/", 1)[0]] if settings.address else None,
+            force_reachability=settings.reachability,
+            identity_path=str(settings.identity_file),
+            check_if_identity_free=False,  # it starts a second p2pd and knows RSA keys only
+            nat_port_map=not settings.loopback,  # by UPnP or NAT-PMP, renewed while it runs, removed at its end
+            auto_nat=not settings.loopback,
+            use_relay=settings.relay or settings.hidden,
+            use_auto_relay=settings.hidden or (settings.relay and not settings.loopback),
+            startup_timeout=LAUNCH_TIMEOUT_S,
+        )
+        return Session(p2p, await _start_dht(p2p, settings), await visible(p2p, settings))
+    except BaseException as error:  # a cancellation too: no process may stay
+        for p2p in begun:
+            await asyncio.shield(_end(p2p))
+        if isinstance(error, (*NETWORK_ERRORS, ValueError)):
+            raise PreflightFailed(
+                f"can't start the network on {settings.listen}: {str(error)[:300]}. Check swarm.port and swarm.address"
+            ) from None
+        raise
+
+
+class _Node(DHTNode):
+    """Finds the holders of a key without downloading the key's records.
+
+    hivemind's peers answer a search with all that they hold of the key, so each renewal of one record would move the whole
+    directory many times. The neighbouring key has the same holders and no records.
+    """
+
+    async def find_nearest_nodes(self, queries: Collection[DHTID], *args: Any, **options: Any) -> dict[DHTID, Any]:
+        asked = {DHTID(query ^ 1): query for query in queries}
+        if on_found := options.get("found_callback"):
+            options["found_callback"] = lambda query, *found: on_found(asked[query], *found)
+        nearest = await super().find_nearest_nodes(asked, *args, **options)
+        return {asked[query]: nodes for query, nodes in nearest.items()}
+
+
+async def _start_dht(p2p: P2P, settings: Settings) -> DHTNode:
+    node = await _Node.create(
+        p2p=p2p,
+        node_id=DHTID.generate(source=p2p.peer_id.to_bytes()),  # the same after a restart: no stale twin in the tables
+        record_validator=PublisherValidator(settings.identity),
+        cache_size=MAX_CACHED_RECORDS,
+        parallel_rpc=64,
+        reuse_get_requests=False,  # one search that hangs would hang all later ones of its key
+        ensure_bootstrap_success=False,
+        strict=False,
+    )
+    node.protocol.storage.maxsize = MAX_STORED_KEYS
+    return node
+
+
+async def visible(p2p: P2P, settings: Settings, *, latest: bool = False) -> tuple[str, ...]:
+    """Return the addresses to announce: the user's, or else those that p2pd sees, with loopback only if alone."""
+    if settings.address:
+        return (settings.address,)
+    found: list[str] = []
+    for maddr in await p2p.get_visible_maddrs(latest=latest):
+        with contextlib.suppress(ConfigError):
+            found.append(addresses.check(str(maddr)))
+    if settings.hidden:
+        return tuple(address for address in found if "/p2p-circuit" in address)
+    public = [address for address in found if not addresses.is_loopback(address)]
+    return tuple(found if settings.loopback or not public else public)
+
+
+def peer_bytes(peer: str) -> PeerID:
+    try:
+        return PeerID.from_base58(peer)
+    except ValueError:
+        raise Unreachable(f"{peer[:64]!r} is not a peer id") from None
+
+
+def _check_identity(settings: Settings) -> None:
+    """Check that the key file is this node's. hivemind would write a new key if it were missing."""
+    try:
+        found = Identity.load(settings.identity_file)
+    except ConfigError as error:
+        raise PreflightFailed(str(error)) from None
+    if found.peer_id != settings.identity.peer_id:
+        raise PreflightFailed(f"{settings.identity_file} holds another key than this node's. Restore the right file")
+
+
+def _has_public_address() -> bool:
+    """Whether this machine itself has an address on the internet, so that no router is between."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect(("192.0.2.1", 9))  # sends nothing: the kernel only chooses the address to send from
+        except OSError:
+            return False
+        return ip_address(probe.getsockname()[0]).is_global
+
+
+def _check_port(settings: Settings) -> None:
+    """Check that the port is free. p2pd would silently share it with another p2pd of the same user."""
+    family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((settings.host, settings.port))
+            probe.listen(1)
+        except OSError as error:
+            raise PreflightFailed(
+                f"can't listen on {settings.host} port {settings.port}: {error.strerror}. "
+                "Stop what uses it, or choose another: --set swarm.port=PORT (0: any free one)"
+            ) from None
+
+
+async def _end(p2p: P2P) -> None:
+    """Terminate p2pd, kill it if it lingers, remove its sockets, even when this is cancelled."""
+    tasks = [p2p._reader_task, p2p._listen_task]
+    if p2p._client is not None:
+        tasks += [p2p._client.control._read_task, p2p._client.control._write_task]
+    p2p._terminate()
+    child = p2p._child
+    try:
+        if child is not None and child.returncode is None:
+            exited = asyncio.ensure_future(child.wait())
+            if not (await asyncio.wait({exited}, timeout=_EXIT_S))[0]:
+                with contextlib.suppress(ProcessLookupError):
+                    child.send_signal(signal.SIGKILL)
+                await asyncio.wait({exited}, timeout=_EXIT_S)
+        if running := [task for task in tasks if task is not None]:
+            await asyncio.wait(running, timeout=_EXIT_S)
+    finally:
+        p2p.sockets.cleanup()

@@ -1,0 +1,227 @@
+"""A transport that limits the requests of peers, keeps our traffic under its caps, and counts bytes.
+
+In: another transport; caps for upload and download; `limit_key`, since peers with the same key share one set of limits.
+Out: the same Protocol; bytes by peer and by topic or method; a call of `on_fault` for every fault in a request or message.
+
+Invariants: a peer that asks too often is delayed, then refused, without delaying other peers. Both caps hold within 5 % over
+any 5 s and may change at any time. Under a cap, peers that download from us at the same time get equal shares, however many
+streams each has; without one, TCP shares the bandwidth between connections, and each peer has one. Gossip and small calls
+never wait for a cap: streams slow down for them. All new keys together have a quarter of the requests that run at once, of
+the event loop's time, and of the cap while other peers download.
+"""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from functools import partial
+
+from p2prl.errors import PeerError
+from p2prl.network.addresses import LAN
+from p2prl.network.limits import NEW_PARTS, Bucket, LoopTime, Meter, PeerTraffic, Quota, Recent, Slots, Uplink
+from p2prl.network.transport import (
+    MAX_ITEM_BYTES,
+    CallHandler,
+    StreamHandler,
+    TopicHandler,
+    Traffic,
+    Transport,
+    closing,
+)
+from p2prl.runtime.clock import Clock
+
+CAP_BURST_S = 0.1
+IDLE_S = 1.0  # without an upload to other peers, until new keys have the whole cap
+SMALL_BYTES = 4 * 2**10  # replies up to this size are sent at once: heartbeats, votes
+MIN_ITEM_BYTES = 4 * 2**10
+UP_ITEM_S, DOWN_ITEM_S = 0.05, 0.02  # an item has as many bytes as the cap allows in this time
+
+
+class MeteredTransport:
+    """`up` and `down` are caps in bytes a second, None for no cap. `cpu` gives this thread's CPU seconds."""
+
+    def __init__(
+        self,
+        inner: Transport,
+        clock: Clock,
+        *,
+        up: float | None = None,
+        down: float | None = None,
+        limit_key: Callable[[str], str] = lambda peer: peer,
+        cpu: Callable[[], float] = lambda: 0.0,
+    ) -> None:
+        self._inner, self._now, self.limit_key = inner, clock.monotonic, limit_key
+        self.peer_id, self.addresses, self.on_state = inner.peer_id, inner.addresses, inner.on_state
+        self.start, self.stop, self.join, self.peers = inner.start, inner.stop, inner.join, inner.peers
+        self.network, self.host, self.dial = inner.network, inner.host, inner.dial
+        self.on_fault: Callable[[str, PeerError], None] = lambda peer, error: None
+        self._up, self._down = Bucket(up, CAP_BURST_S), Bucket(down, CAP_BURST_S)
+        self._upload_locks = Recent(
+            asyncio.Lock
+        )  # by limit key, so that one part of each peer's uploads waits for the cap
+        self.is_new: Callable[[str], bool] = lambda peer: False
+        self._new_turn, self._proven_at = asyncio.Lock(), -math.inf
+        self._requests, self._messages = Quota(), Quota()
+        self._loop_time = LoopTime(self._now, cpu)
+        self._calls = Slots(per_peer=32, total=256, waiting=96)
+        self._streams = Slots(per_peer=8, total=64, waiting=24)
+        self._topics: dict[str, list[TopicHandler]] = {}
+        self._meter, self._uplink = Meter(), Uplink()
+
+    @property
+    def rates(self) -> tuple[float | None, float | None]:
+        """Return the caps for upload and download."""
+        return self._up.rate, self._down.rate
+
+    @property
+    def uplink(self) -> int:
+        """Return the bytes a second that this node can send over the internet; 0 while it is not known."""
+        measured, cap = self._uplink.rate, int(self._up.rate or 0)
+        return min(measured, cap) if measured and cap else measured or cap
+
+    def set_rates(self, up: float | None, down: float | None) -> None:
+        self._up.set_rate(up, self._now())
+        self._down.set_rate(down, self._now())
+
+    def up_item_bytes(self) -> int:
+        """Return the size of the longest item to send, so that a capped upload flows evenly."""
+        return _item_bytes(self._up.rate, UP_ITEM_S)
+
+    def down_item_bytes(self) -> int:
+        """Return the size of the longest item to request, so that a capped download flows evenly."""
+        return _item_bytes(self._down.rate, DOWN_ITEM_S)
+
+    def with_peer(self, peer: str) -> PeerTraffic:
+        """Return the bytes exchanged with `peer`."""
+        return self._meter.peers[peer]
+
+    def traffic(self) -> Traffic:
+        return self._meter.traffic()
+
+    def serve(self, method: str, handler: CallHandler) -> None:
+        async def limited(peer: str, body: bytes) -> bytes:
+            async with self._admitted(peer, method, body, self._calls):
+                reply = await self._loop_time.run(self.limit_key(peer), self.is_new(peer), partial(handler, peer, body))
+            if len(reply) > SMALL_BYTES:
+                await self._wait_for_cap(peer, len(reply))
+                self._meter.sent(method, len(reply), peer)
+            else:
+                self._sent(method, len(reply), peer)
+            return reply
+
+        self._inner.serve(method, limited)
+
+    def serve_stream(self, method: str, handler: StreamHandler) -> None:
+        async def limited(peer: str, body: bytes) -> AsyncIterator[bytes]:
+            async with self._admitted(peer, method, body, self._streams), closing(handler(peer, body)) as items:
+                # Later items cost in proportion to their bytes, which the peer must take.
+                item = await self._loop_time.run(self.limit_key(peer), self.is_new(peer), partial(_next, items))
+                while item is not None:
+                    await self._wait_for_cap(peer, len(item))
+                    self._meter.sent(method, len(item), peer)
+                    yield item
+                    if self.network(peer) != LAN:
+                        self._uplink.sent(len(item), self._now())
+                    item = await _next(items)
+
+        self._inner.serve_stream(method, limited)
+
+    def subscribe(self, topic: str, handler: TopicHandler) -> None:
+        """Add a handler. Every handler of a topic gets each message, even if another one raises."""
+        if topic not in self._topics:
+            self._topics[topic] = []
+            self._inner.subscribe(topic, partial(self._hear, topic))
+        self._topics[topic].append(handler)
+
+    def _hear(self, topic: str, publisher: str, data: bytes) -> None:
+        self._meter.received(topic, len(data), publisher)
+        try:
+            self._messages.ask(self.limit_key(publisher), self._now())
+        except PeerError as error:
+            self.on_fault(publisher, error)
+            return
+        for handler in self._topics[topic]:
+            try:
+                handler(publisher, data)
+            except PeerError as error:
+                self.on_fault(publisher, error)
+
+    @contextlib.asynccontextmanager
+    async def _admitted(self, peer: str, method: str, body: bytes, slots: Slots) -> AsyncIterator[None]:
+        """Run a request within the peer's limits and report its fault."""
+        self._meter.received(method, len(body), peer)
+        key = self.limit_key(peer)
+        try:
+            await asyncio.sleep(self._requests.ask(key, self._now()))
+            async with slots.slot(key, self.is_new(peer)):
+                yield
+        except PeerError as error:
+            self.on_fault(peer, error)
+            raise
+
+    async def _wait_for_cap(self, peer: str, num_bytes: int) -> None:
+        """Wait until `num_bytes` to `peer` fit under the cap. Long items wait part by part, between those of other peers."""
+        async with self._upload_locks[self.limit_key(peer)]:
+            while num_bytes > 0:
+                part = min(num_bytes, self.up_item_bytes())
+                if self._up.rate and self.is_new(peer):
+                    async with self._new_turn:
+                        began = self._now()
+                        await self._take_up(part)
+                        if self._up.rate and began - self._proven_at < IDLE_S:
+                            await asyncio.sleep(began + NEW_PARTS * part / self._up.rate - self._now())
+                else:
+                    await self._take_up(part)
+                    self._proven_at = self._now()
+                num_bytes -= part
+
+    async def _take_up(self, num_bytes: int) -> None:
+        try:
+            await asyncio.sleep(self._up.take(num_bytes, self._now()))
+        except asyncio.CancelledError:
+            self._up.take(-num_bytes, self._now())
+            raise
+
+    async def call(self, peer: str, method: str, body: bytes, *, timeout_s: float = 5.0) -> bytes:
+        self._sent(method, len(body), peer)
+        reply = await self._inner.call(peer, method, body, timeout_s=timeout_s)
+        self._meter.received(method, len(reply), peer)
+        self._down.take(len(reply), self._now())
+        return reply
+
+    async def stream(
+        self, peer: str, method: str, body: bytes, *, item_timeout_s: float = 10.0, max_bytes: int
+    ) -> AsyncGenerator[bytes, None]:
+        self._sent(method, len(body), peer)
+        items = self._inner.stream(peer, method, body, item_timeout_s=item_timeout_s, max_bytes=max_bytes)
+        async with closing(items):
+            async for item in items:
+                self._meter.received(method, len(item), peer)
+                await asyncio.sleep(self._down.take(len(item), self._now()))
+                yield item
+
+    async def publish(self, topic: str, data: bytes) -> None:
+        self._sent(topic, len(data))
+        await self._inner.publish(topic, data)
+
+    async def put(self, key: str, value: bytes, *, ttl_s: float) -> bool:
+        self._sent("directory", len(value))
+        return await self._inner.put(key, value, ttl_s=ttl_s)
+
+    async def get(self, key: str) -> dict[str, bytes]:
+        records = await self._inner.get(key)
+        self._meter.received("directory", sum(map(len, records.values())))
+        return records
+
+    def _sent(self, name: str, num_bytes: int, peer: str = "") -> None:
+        """Count bytes that don't wait for the cap; streams wait for them."""
+        self._meter.sent(name, num_bytes, peer)
+        self._up.take(num_bytes, self._now())
+
+
+async def _next(items: AsyncIterator[bytes]) -> bytes | None:
+    return await anext(items, None)
+
+
+def _item_bytes(rate: float | None, seconds: float) -> int:
+    return MAX_ITEM_BYTES if rate is None else max(MIN_ITEM_BYTES, min(int(rate * seconds), MAX_ITEM_BYTES))

@@ -1,0 +1,334 @@
+"""The daemon: opens the home, creates the parts of a node, runs and drains them.
+
+In: a home, a config, a recipe. Out: a running `Node`; `run` returns when it was asked to stop and has drained.
+
+Order: lock, identity, database, web page (so that progress is seen), network, loops. The end is the reverse.
+"""
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+import tempfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from time import thread_time
+from typing import IO
+
+from filelock import FileLock, Timeout
+
+from p2prl import __version__
+from p2prl.config import NodeConfig, SwarmSection
+from p2prl.core.context import Here, make_here
+from p2prl.core.pause import Pause
+from p2prl.core.ports import Ports
+from p2prl.core.roster import Rosters
+from p2prl.core.supervisor import end_tasks
+from p2prl.environments.client import EnvironmentClient
+from p2prl.errors import ConfigError, HomeLocked, P2prlError, PeerError
+from p2prl.groups.admission import REASONS
+from p2prl.models.shape import find_shape
+from p2prl.network.metered_transport import MeteredTransport
+from p2prl.network.transport import Transport
+from p2prl.node import disk
+from p2prl.node.base_model import prepare_base
+from p2prl.node.control import Control
+from p2prl.node.loops import Loops
+from p2prl.node.parts import Parts, open_parts
+from p2prl.node.peer_files import is_wanted, missing, serve_data, take_from_peers
+from p2prl.node.sensors import Sensors
+from p2prl.node.status_loop import StatusLoop
+from p2prl.node.throttle import Throttle
+from p2prl.peers.loop import HELLO
+from p2prl.planning.machine import MachinePlan, keep_to, plan_node
+from p2prl.planning.resources import child_threads
+from p2prl.recipe import Recipe
+from p2prl.records import WIRE_SCHEMAS, Hello
+from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_children
+from p2prl.runtime import codec
+from p2prl.runtime.accelerator import accelerator_bytes
+from p2prl.runtime.children import Child, open_log
+from p2prl.runtime.clock import SystemClock
+from p2prl.runtime.database import Database, open_database
+from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import Home
+from p2prl.telemetry.events import Ring
+from p2prl.telemetry.metrics import Metrics
+from p2prl.telemetry.node_log import NodeLog
+from p2prl.trainer import protocol as learner_messages
+from p2prl.versions.sync.model_files import list_files, serve_model
+from p2prl.web.app import Door, make_app
+from p2prl.web.auth import ensure_token
+from p2prl.web.server import Server, listen, port_of, url_of
+
+# Make the child processes of a node: engines, learner and environment. They are started when they are needed.
+
+
+def make_children(
+    here: Here, plan: MachinePlan | None, log: IO[bytes], on_death: Callable[[str], None]
+) -> tuple[Ports, Sequence[Child]]:
+    """Return the processes as the loops use them, and those that compute."""
+    threads = child_threads(here.config)
+    environment = EnvironmentClient(here.recipe, here.home, log)
+    engines = engine_children(here.config, log, plan.engine.num_gpus if plan else 1)
+    module, environ = "p2prl.trainer.process", child_environ(threads) | learner_messages.ENVIRON
+    learner = Child(module, (), learner_messages.Reply, environ=environ, stderr=log)
+    for child in (*engines, learner):
+        child.on_death = on_death
+    environment.on_death(on_death)
+    engine = GpuEngines(engines) if len(engines) > 1 else engines[0]
+    return Ports(engine, learner, environment), (*engines, learner)
+
+
+# Chooses the key that a node has in a swarm.
+#
+# In a swarm with a founder, which strangers join, it is a key of this swarm alone, so that nobody can tell by it which other
+# swarms the node is in. It follows from the home's identity: a backup of that file is enough.
+
+
+def open_identity(home: Home, recipe: Recipe) -> tuple[Identity, Path]:
+    """Return the node's key in the swarm, and its file. Raises ConfigError."""
+    own, place = Identity.load(home.identity), home.of(recipe.swarm_id)
+    if not recipe.learner.founder:
+        return own, home.identity
+    roster = Rosters(recipe, place.roster, SystemClock()).newest
+    if roster is not None and own.peer_id in (learner.peer_id for learner in roster.learners):
+        return own, home.identity  # the founder was given this one
+    key = own.for_swarm(recipe.swarm_id)
+    if not place.swarm_identity.exists():
+        place.swarm_identity.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        key.save(place.swarm_identity)
+    return key, place.swarm_identity
+
+
+DRAIN_S = 30.0
+
+
+class Node:
+    """One daemon. Make it with `open_node`."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        vocab_size: int,
+        database: Database,
+        lock: FileLock,
+        web_socket: socket.socket,
+        child_log: IO[bytes],
+        plan: MachinePlan | None,
+    ) -> None:
+        """`plan`: None for a model of an unusual shape."""
+        self.parts, self._here, self._database = parts, parts.here, database
+        self._lock, self._web_socket, self._child_log = lock, web_socket, child_log
+        self.stopping = asyncio.Event()
+        self._drain_s = DRAIN_S
+        self.failure: P2prlError | None = None
+        threads, has_gpu = child_threads(self._here.config), accelerator_bytes() > 0
+        self.plan = plan
+        ports, children = make_children(parts.here, plan, child_log, self._on_death)
+        self._throttle = Throttle(parts.here.pause, children)
+        self.loops = Loops(parts, ports, threads, vocab_size, self._probe, self._on_fatal, has_gpu)
+        self._status, self._sensors = StatusLoop(parts, self.loops, plan), Sensors(parts.here)
+        self.control = Control(parts, self.loops.supervisor, self.stop)
+        self.control.find_answers = lambda: self.loops.answers
+        self._server: Server | None = None
+
+    @property
+    def url(self) -> str:
+        """The address of the page."""
+        return url_of(self._web_socket)
+
+    def stop(self, timeout_s: float = DRAIN_S) -> None:
+        """Begin to drain; a second call ends the node at once."""
+        self._drain_s = 0.0 if self._here.pause.draining else timeout_s
+        self._here.pause.drain()
+        self.stopping.set()
+
+    async def run(self) -> None:
+        """Run until `stop`."""
+        try:
+            if await self._started():
+                await self.stopping.wait()
+                await self._drain()
+        finally:
+            await self._close()
+        if self.failure is not None:
+            raise self.failure
+
+    async def _probe(self, address: str) -> Hello | None:
+        """Ask an address of our own peer id who answers there, under a passing identity: no node can dial itself."""
+        here = self._here
+        with tempfile.TemporaryDirectory() as folder:
+            file = Path(folder) / "identity.key"
+            guest = Identity.create(file)
+            local = NodeConfig(swarm=SwarmSection(host="127.0.0.1", port=0))
+            transport = make_transport(guest, file, local, here.swarm)
+            await transport.start()
+            try:
+                (report,) = await transport.join([address])
+                if not report.peer:
+                    return None
+                asking = Hello(guest.peer_id, bytes(8), here.swarm, "", WIRE_SCHEMAS, "", here.unix())
+                answer = await transport.call(report.peer, HELLO, codec.encode(asking), timeout_s=3.0)
+                return codec.decode(answer, Hello)
+            except PeerError:
+                return None
+            finally:
+                await transport.stop()
+
+    def _on_death(self, why: str) -> None:
+        if not self._here.pause.draining:  # the signal that stops us reaches the children too, as from systemd
+            self._here.log.warning("a child process died; it is started again when it is needed", why=why)
+
+    def _on_fatal(self, failure: P2prlError) -> None:
+        """Stop the node at once, and raise `failure` from `run`."""
+        self.failure = failure
+        self.stop(0.0)
+
+    async def _started(self) -> bool:
+        """Start the node; False when it was asked to stop meanwhile, so that there is nothing to drain."""
+        starting = asyncio.create_task(self._start(), name="start")
+        stopping = asyncio.create_task(self.stopping.wait(), name="stop while starting")
+        try:
+            await asyncio.wait({starting, stopping}, return_when=asyncio.FIRST_COMPLETED)
+            if starting.done():
+                await starting  # raises the failure of the start
+                return True
+            return False
+        finally:
+            await end_tasks([starting, stopping])
+
+    async def _start(self) -> None:
+        here = self._here
+        door = Door(token=ensure_token(here.home.token), port=port_of(self._web_socket), hosts=here.config.web.hosts)
+        app = make_app(self._status.status, self.control, here.log.events, here.measures.metrics, door)
+        self._server = Server(app, self._web_socket)
+        await self._server.start()
+        write_node_file(here.home, self.url)
+        here.log.tell_found()
+        self.loops.supervisor.start("limits", self._sensors.run)
+        self.loops.supervisor.start("share", self._throttle.run)
+        await self.loops.start()
+        self.loops.supervisor.start("status", lambda: self._status.run(self.control))
+        self.loops.supervisor.start("disk", self._status.watch_disk)
+
+    async def _drain(self) -> None:
+        """Wait for the current batch to be announced; no new ones are drawn."""
+        self._here.log.info("draining")
+        deadline = self._here.now() + self._drain_s
+        while not self.loops.is_drained:
+            if self._here.now() >= deadline or self._drain_s == 0.0:
+                return
+            await asyncio.sleep(0.05)
+
+    async def _close(self) -> None:
+        await self.loops.stop()
+        self._child_log.close()
+        await self._here.transport.stop()
+        self._here.log.events.close()
+        if self._server is not None:
+            await self._server.stop()
+        self._database.close()
+        self._here.home.node_file.unlink(missing_ok=True)
+        self._lock.release()
+
+
+async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
+    """Open the home. Problems that the user can solve are raised here, before anything runs."""
+    lock = take_lock(home)
+    try:
+        clock = SystemClock()
+        identity, key_file = open_identity(home, recipe)
+        if config.swarm.join and (is_wanted(recipe, home) or missing(recipe, home)):
+            inner = make_transport(identity, key_file, config, recipe.swarm_id)
+            transport = MeteredTransport(inner, clock, up=config.swarm.up or None, down=config.swarm.down or None)
+            await take_from_peers(recipe, home, transport, config.swarm.join)
+        model = await prepare_base(recipe, home, learns=config.node.role in ("full", "learner"), runs=True)
+        disk.check_room(home, model.weights.stat().st_size)
+        await asyncio.to_thread(accelerator_bytes)  # slow; the result is cached
+        plan = await asyncio.to_thread(_plan, config, recipe, home)
+        config = config if plan is None else keep_to(plan, config)
+        metrics = Metrics(__version__, environment=recipe.environment.name, refusals=tuple(REASONS))
+        metrics.start_timestamp.set(clock.unix())
+
+        def connect(log: NodeLog, pause: Pause) -> Transport:
+            return make_transport(
+                identity,
+                key_file,
+                config,
+                recipe.swarm_id,
+                lambda peer, error: log.blame(error, peer),
+                lambda: pause.draining,
+            )
+
+        events = Ring(first_id=int(clock.unix() * 1000))
+        here = make_here(
+            home, config, recipe, identity, clock, connect, events=events, metrics=metrics, cpu=thread_time
+        )
+        database = open_database(home.database, clock.unix())
+        parts = open_parts(here, database, model.weights)
+        web_socket = listen(config.web.host, config.web.port)
+        node = Node(parts, model.vocab_size, database, lock, web_socket, open_log(home), plan)
+        serve_data(here.transport, recipe, home)
+        if recipe.model.files:
+            folder = model.weights.parent
+            serve_model(here.transport, node.loops.follower.weights.served, folder, list_files(folder))
+        return node
+    except BaseException:  # goes on; the home must be free again
+        lock.release()
+        raise
+
+
+def _plan(config: NodeConfig, recipe: Recipe, home: Home) -> MachinePlan | None:
+    try:
+        return plan_node(config, recipe, find_shape(recipe.model.source, home.models))
+    except ConfigError:
+        return None
+
+
+def make_transport(
+    identity: Identity,
+    identity_file: Path,
+    config: NodeConfig,
+    swarm: bytes,
+    on_fault: Callable[[str, PeerError], None] | None = None,
+    is_stopping: Callable[[], bool] | None = None,
+) -> Transport:
+    from p2prl.network.libp2p.transport import Libp2pTransport  # imports hivemind: seconds
+
+    transport = Libp2pTransport(
+        identity,
+        identity_file,
+        host=config.swarm.host,
+        port=config.swarm.port,
+        prefix=swarm.hex(),
+        address=config.swarm.address,
+        relay=config.swarm.relay,
+    )
+    if on_fault is not None:
+        transport.on_fault(on_fault)
+    if is_stopping is not None:
+        transport.stops_while(is_stopping)
+    return transport
+
+
+def take_lock(home: Home) -> FileLock:
+    lock = FileLock(home.lock)
+    try:
+        lock.acquire(timeout=0)
+    except Timeout:
+        pid = ""
+        with contextlib.suppress(OSError, ValueError):
+            pid = f" (pid {json.loads(home.node_file.read_text())['pid']})"
+        raise HomeLocked(
+            f"another p2prl daemon{pid} holds {home.state}. Stop it ({home.command} stop), or use another --home"
+        ) from None
+    return lock
+
+
+def write_node_file(home: Home, url: str) -> None:
+    staged = home.node_file.with_suffix(".staged")
+    started = SystemClock().unix()
+    staged.write_text(json.dumps({"pid": os.getpid(), "url": url, "started_at": started, "version": __version__}))
+    staged.rename(home.node_file)

@@ -1,0 +1,211 @@
+"""Take the base model and data files from peers of the swarm, before the node starts.
+
+In: a recipe that names the hash of its model's files, addresses of peers. Out: the model in the home's cache, as
+`models.load.prepare` leaves it, or nothing: then the model comes from its source.
+
+Invariant: the model is used only when its weights and all other files have the recipe's hashes.
+"""
+
+import asyncio
+import os
+import re
+import shutil
+import sys
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from pathlib import Path
+
+from blake3 import blake3
+
+from p2prl.environments.data.rows import DATA_ENDINGS, data_hash, find_data
+from p2prl.errors import BadRecord, ConfigError, PeerError, PreflightFailed, Unreachable
+from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, keep_copy, model_folder
+from p2prl.network.metered_transport import MeteredTransport
+from p2prl.network.transport import Transport, closing
+from p2prl.node.disk import check_needs, versions_need
+from p2prl.recipe import Recipe, data_folders
+from p2prl.runtime.paths import Home
+from p2prl.runtime.text import escape, quote
+from p2prl.versions.sync.model_files import fetch_files, fetch_list
+from p2prl.versions.transfer.transfer import Surroundings
+from p2prl.versions.weight_files import wrong_state
+
+# Take a recipe's data files from peers, so that an invite is enough where the founder made a data set for the swarm.
+#
+# Invariants: a file is kept only when its content has the recipe's hash. The user's own files stay as they are, also one with
+# the same name. No peer holds a download up by sending slowly while another one has the file.
+
+METHOD = "p2prl/data"
+MAX_FILE_BYTES, MAX_TOTAL_BYTES = 2**28, 2**30
+BRISK, SLOW = 256e3, 8e3  # bytes a second: a peer that is not brisk is asked again after all others
+GRACE_S = 15.0
+BLOCK_BYTES = 2**16  # at the rate SLOW, each comes within an item's timeout
+KIND = "dataset:"
+
+
+def missing(recipe: Recipe, home: Home) -> dict[str, str]:
+    """Return the hashes of the data files that this home lacks and peers can have, by name."""
+    return {name: wanted for name, wanted, path in _files(recipe, home) if path is None}
+
+
+def _files(recipe: Recipe, home: Home) -> Iterator[tuple[str, str, Path | None]]:
+    """Yield name, hash and place of each data file. A folder of files is not sent, and a file elsewhere is private."""
+    for member in (*recipe.environment.members, *recipe.eval.sets):
+        name, wanted = member.name.removeprefix(KIND), str(member.params.get("hash", ""))
+        if member.name == name or Path(name).name != name or Path(name).suffix not in DATA_ENDINGS:
+            continue
+        if not name.isprintable() or not re.fullmatch("[0-9a-f]{64}", wanted):
+            continue
+        try:
+            path = find_data(name, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
+            yield name, wanted, path if data_hash(path) == wanted else None
+        except ConfigError:  # there is none
+            yield name, wanted, None
+
+
+def serve_data(transport: Transport, recipe: Recipe, home: Home) -> None:
+    """Give the recipe's data files to members that ask for their hashes."""
+    files = {
+        wanted: path
+        for _, wanted, path in _files(recipe, home)
+        if path and path.is_file() and path.stat().st_size <= MAX_FILE_BYTES
+    }
+
+    async def answer(peer: str, body: bytes) -> AsyncIterator[bytes]:
+        path = files.get(body.hex())
+        if path is None:
+            raise Unreachable("this node has no such data file")
+        with path.open("rb") as file:
+            while block := await asyncio.to_thread(file.read, BLOCK_BYTES):
+                yield block
+
+    transport.serve_stream(METHOD, answer)
+
+
+async def take_data(
+    recipe: Recipe,
+    home: Home,
+    transport: MeteredTransport,
+    peers: Sequence[str],
+    blame: Callable[[PeerError], None],
+    say: Callable[[str], None],
+) -> None:
+    """Download what is missing from the first peer that has it. The environment says what it lacks after that."""
+    folder, left = home.of(recipe.swarm_id).data, MAX_TOTAL_BYTES
+    for name, wanted in missing(recipe, home).items():
+        untried = deque((peer, BRISK) for peer in peers)
+        while untried:
+            peer, rate = untried.popleft()
+            try:
+                num_bytes = await _take(transport, peer, wanted, folder / name, rate, min(left, MAX_FILE_BYTES))
+                left -= num_bytes
+                say(f"the data file {name} came from a peer ({num_bytes / 1e3:,.0f} kB)")
+                break
+            except TimeoutError:
+                blame(Unreachable(f"sent {name} at less than {rate / 1e3:.0f} kB/s", peer=peer))
+                if rate == BRISK:  # this machine's own line may be slow
+                    untried.append((peer, SLOW))
+            except PeerError as error:
+                error.peer = error.peer or peer
+                blame(error)
+            except OSError as error:
+                why = f"can't write the data file {quote(name)} into {folder}: {error.strerror}"
+                raise PreflightFailed(f"{why}. Free some space, or choose another disk with --home") from None
+
+
+async def _take(transport: MeteredTransport, peer: str, wanted: str, path: Path, rate: float, max_bytes: int) -> int:
+    """Return the size of the file. Raises TimeoutError where fewer than `rate` bytes come in a second."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    staged, digest = path.with_name(f".{wanted}.part"), blake3()
+    try:
+        with staged.open("wb") as file:
+            stream = transport.stream(peer, METHOD, bytes.fromhex(wanted), max_bytes=max_bytes)
+            async with asyncio.timeout(GRACE_S) as limit, closing(stream) as items:
+                async for item in items:
+                    digest.update(item)
+                    file.write(item)
+                    limit.reschedule((limit.when() or 0.0) + len(item) / rate)
+            num_bytes = file.tell()
+        if digest.hexdigest() != wanted:
+            raise BadRecord(f"sent another file than {path.name}", peer=peer)
+        staged.replace(path)
+        return num_bytes
+    finally:
+        staged.unlink(missing_ok=True)
+
+
+Say = Callable[[str], None]
+
+
+def is_wanted(recipe: Recipe, home: Home) -> bool:
+    """Whether peers can have a model that is not here yet."""
+    if not recipe.model.files:
+        return False
+    return not (model_folder(recipe.model.source, home.models) / RECEIPT_NAME).exists()
+
+
+def print_line(text: str) -> None:
+    print(escape(text), file=sys.stderr, flush=True)
+
+
+async def take_from_peers(
+    recipe: Recipe, home: Home, transport: MeteredTransport, addresses: Sequence[str], say: Say = print_line
+) -> bool:
+    """Return whether peers had the model. Raises PreflightFailed when the disk is too small for it."""
+    told = set[str]()
+
+    def blame(error: PeerError) -> None:
+        line = f"{error.peer or 'a peer'}: {str(error)[:200]}"
+        if line not in told:
+            told.add(line)
+            say(line)
+
+    parts = home.models / f".{recipe.model.files[:32]}.peers"
+    await transport.start()
+    try:
+        reports = await transport.join(addresses)
+        peers = list(dict.fromkeys([*(each.peer for each in reports if each.peer), *sorted(await transport.peers())]))
+        await take_data(recipe, home, transport, peers, blame, say)
+        if not is_wanted(recipe, home):
+            return False
+        files = await fetch_list(transport, peers, bytes.fromhex(recipe.model.files), blame)
+        size = files.num_bytes
+        check_needs([(home.models, size), versions_need(home.cache, size)])
+        say(f"downloading the model {recipe.model.source} from peers: {size / 1e6:,.0f} MB")
+        paths = await fetch_files(transport, files, peers, parts, Surroundings(blame=blame, progress=_progress(say)))
+    except PeerError as error:
+        say(f"the model does not come from peers ({str(error)[:200]}); trying its source")
+        return False
+    finally:
+        await transport.stop()
+    await asyncio.to_thread(_keep, recipe, home, paths, parts)
+    return True
+
+
+def _progress(say: Say) -> Callable[[int, int], None]:
+    """Report each tenth of a large file."""
+    tenths = {0}
+
+    def report(num_bytes: int, of_bytes: int) -> None:
+        tenth = 10 * num_bytes // of_bytes
+        if of_bytes > 64 * 2**20 and tenth not in tenths:
+            tenths.add(tenth)
+            say(f"{10 * tenth} % of {of_bytes / 1e6:,.0f} MB")
+
+    return report
+
+
+def _keep(recipe: Recipe, home: Home, paths: dict[str, Path], parts: Path) -> None:
+    """Put the downloaded files where `prepare` looks for them."""
+    if wrong_state(paths[WEIGHTS_NAME], digest := bytes.fromhex(recipe.model.hash)):
+        raise ConfigError(
+            f"the recipe {recipe.name} contradicts itself: its model has files with another hash than model.hash. "
+            "Ask whoever made it for a right one"
+        )
+    staged = parts / "model"
+    shutil.rmtree(staged, ignore_errors=True)
+    staged.mkdir(mode=0o700)
+    for name, path in paths.items():
+        os.replace(path, staged / name)
+    keep_copy(staged, recipe.model.source, home.models, digest)
+    shutil.rmtree(parts, ignore_errors=True)

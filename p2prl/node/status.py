@@ -1,0 +1,320 @@
+"""Reads the state of a node for the page and the command line.
+
+In: `Parts`, `Loops`. Out: a `Status`, rows of peers, a report on versions, a list of problems. Metrics, plots and the page
+are made from these records.
+"""
+
+from collections.abc import Iterator
+
+import msgspec
+
+from p2prl import __version__
+from p2prl.core.pause import WHY
+from p2prl.core.supervisor import Supervisor
+from p2prl.node.loops import Loops
+from p2prl.node.parts import Parts
+from p2prl.peers.membership import Member
+from p2prl.records import Version
+from p2prl.runtime.program import as_typed
+from p2prl.telemetry import figures, status
+from p2prl.telemetry.status import finite, rfc3339
+from p2prl.versions.chain.credit import learner_rows
+from p2prl.versions.chain.routes import Needs
+from p2prl.versions.disk_report import Awaited, Holding, holdings
+from p2prl.versions.evaluation import scores_by_step
+
+# Says why a node draws no groups, and what it does instead.
+
+
+def why_waiting(parts: Parts, code: str) -> str:
+    """Return "" for a node that draws."""
+    pause = parts.here.pause
+    if pause.rest and code == pause.rest.code:
+        return pause.rest.why
+    if pause.reason or code not in WHY:
+        return WHY.get(code, "")
+    return f"{WHY[code]}, so this node {_instead(parts, code)}"
+
+
+def _instead(parts: Parts, code: str) -> str:
+    leadership = parts.leadership
+    if code == "evaluating":
+        return "evaluates a version"
+    if leadership.leads:
+        return "trains the model"
+    if leadership.is_seated(parts.here.me):
+        return "helps to train the model"
+    return "checks answers and stands by to train" if leadership.stands_by() else "rests"
+
+
+MAX_VERSIONS = 32  # in a report, besides older ones that are still on this disk
+FAILURES = {"rollout": "engine_failed", "train": "learner_failed"}  # loop -> code of its failure
+
+
+class Rates(msgspec.Struct, frozen=True):
+    """Means over the last seconds; `started_at` is when the node started, in unix seconds."""
+
+    started_at: float = 0.0
+    tokens_per_s: float = 0.0
+    up_bytes_per_s: float = 0.0
+    down_bytes_per_s: float = 0.0
+
+
+def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
+    here, supervisor, rollout, learner = parts.here, loops.supervisor, loops.rollout, loops.learner
+    waiting, loaded = (rollout.waiting, rollout.version) if rollout is not None else ("", None)
+    rest, waiting = here.pause.rest, here.pause.reason or waiting
+    last = learner.last if learner is not None else {}
+    head, traffic = parts.versions.head, here.transport.traffic()
+    manifest = parts.versions.manifest(parts.versions.head_id)
+    metrics = finite(last or (manifest.metrics if manifest else {}))
+    health = find_problems(parts, supervisor)
+    return status.Status(
+        version=__version__,
+        node=status.NodeStatus(
+            peer_id=parts.here.me,
+            name=parts.here.name,
+            role=parts.here.config.node.role,
+            boot_id=parts.peers.boot_id.hex(),
+            started_at=rfc3339(rates.started_at),
+        ),
+        swarm=_swarm(parts),
+        state=status.StateStatus(
+            now=_now(parts, health, loaded is not None),
+            reasons=tuple(sorted({waiting, *(item.code for item in health)} - {""})),
+            why=why_waiting(parts, waiting),
+            until=rfc3339(rest.until) if rest and rest.until else None,
+            loops=msgspec.convert(supervisor.health, dict[str, status.LoopStatus], from_attributes=True),
+        ),
+        policy=status.PolicyStatus(
+            version=str(loaded) if loaded else "",
+            step=loaded.step if loaded else 0,
+            behind=max(0, head.step - loaded.step) if loaded else 0,
+            staleness_p50=metrics.get("age_p50", metrics.get("age_mean", 0.0)),
+            staleness_p95=metrics.get("age_p95", metrics.get("age_max", 0.0)),
+        ),
+        rates=_rates(parts, rates),
+        lag=_lag(sorted(supervisor.lags)),
+        given=_given(parts, rollout.num_tokens if rollout is not None else 0),
+        training=_training(parts, metrics),
+        traffic=status.TrafficStatus(
+            sent=figures.bytes_by_kind(figures.IN_STATUS, traffic.sent),
+            received=figures.bytes_by_kind(figures.IN_STATUS, traffic.received),
+        ),
+        failover=status.FailoverStatus(
+            term_changed_at=tuple(status.TermChange(term=term, at=at) for term, at in parts.versions.term_changes)
+        ),
+        fetches=tuple(_fetches(parts)),
+        health=health,
+    )
+
+
+def _swarm(parts: Parts) -> status.SwarmStatus:
+    return status.SwarmStatus(
+        id=parts.here.swarm.hex(),
+        recipe=parts.here.recipe.name,
+        policy_version=str(parts.versions.head),
+        term=parts.leadership.term,
+        leader=parts.leadership.leader,
+        role="leader" if parts.leadership.leads else "follower",
+        peers_alive=len(parts.peers.live()) - 1,
+        reachability=parts.peers.reachability,
+        addresses=tuple(parts.here.transport.addresses()),
+    )
+
+
+def _rates(parts: Parts, rates: Rates) -> status.RateStatus:
+    up_cap, down_cap = parts.here.transport.rates
+    return status.RateStatus(
+        rollout_tokens_per_s=rates.tokens_per_s,
+        up_bytes_per_s=rates.up_bytes_per_s,
+        down_bytes_per_s=rates.down_bytes_per_s,
+        up_cap_bytes_per_s=up_cap,
+        down_cap_bytes_per_s=down_cap,
+    )
+
+
+def _given(parts: Parts, num_tokens: int) -> status.GivenStatus:
+    return status.GivenStatus(
+        groups=parts.groups.counts.groups,
+        admitted=parts.groups.counts.admitted,
+        refused=dict(parts.groups.counts.refused),
+        waiting=len(parts.groups.waiting()),
+        too_old=parts.groups.counts.too_old,
+        tokens=num_tokens,
+        sent_bytes=sum(parts.here.transport.traffic().sent.values()),
+    )
+
+
+def _training(parts: Parts, metrics: dict[str, float]) -> status.TrainingStatus:
+    first, last = parts.versions.tree.first_last_rewards(parts.versions.head_id) or (None, None)
+    evaluations, began_at = parts.versions.evaluations, parts.here.measures.step_began_at
+    evaluation, base, unknown = evaluations.newest, evaluations.base, [None] * evaluations.num_sets
+    sets = zip(evaluation.score.sets if evaluation else unknown, base.sets if base else unknown, strict=True)
+    return status.TrainingStatus(
+        step=parts.versions.head.step,
+        next_s=None if began_at is None else parts.here.now() - began_at,
+        reward_mean=metrics.get("reward_mean"),
+        reward_first=first,
+        reward_last=last,
+        eval_reward=evaluation.score.reward if evaluation else None,
+        eval_error=evaluation.score.error if evaluation else None,
+        eval_version=str(evaluation.step) if evaluation else "",
+        eval_nodes=evaluation.num_nodes if evaluation else 0,
+        eval_spread=evaluation.spread if evaluation else 0.0,
+        eval_base=base.reward if base else None,
+        eval_average=evaluations.average,
+        eval_sets={each.title: both for each, both in zip(parts.here.recipe.eval.sets, sets, strict=True)},
+        num_groups=parts.versions.num_groups,
+        buffered=len(parts.groups.to_train()),
+        refused=dict(parts.groups.counts.refused_here),
+        last=metrics,
+        learners=learner_rows(parts.versions.history()),
+    )
+
+
+def find_problems(parts: Parts, supervisor: Supervisor) -> tuple[status.HealthItem, ...]:
+    """Return the problems that loops reported, and the loops that failed and have not recovered."""
+    items = [
+        status.HealthItem(
+            code=code, level=notice.level, message=notice.message, fix=notice.fix, since=rfc3339(notice.since)
+        )
+        for code, notice in parts.here.log.notices.items()
+    ]
+    items += [
+        status.HealthItem(
+            code=FAILURES.get(name, "loop_failed"),
+            level="error",
+            message=f"the {name} loop failed lately, and starts again by itself: {health.error}",
+            fix=as_typed("see p2prl logs --level error"),
+            since=rfc3339(health.failed_at),
+        )
+        for name, health in supervisor.health.items()
+        if not health.ok
+    ]
+    return tuple(sorted(items, key=lambda item: (item.code, item.message)))
+
+
+def _now(parts: Parts, health: tuple[status.HealthItem, ...], is_loaded: bool) -> str:
+    if parts.here.pause.draining:
+        return "draining"
+    if any(item.level == "error" for item in health):
+        return "degraded"
+    if parts.here.pause.rest is not None:
+        return "paused"
+    if parts.here.generates and not is_loaded:
+        return "starting" if parts.peers.joined else "joining"
+    if not parts.peers.joined and not parts.here.generates:
+        return "joining"  # a node that generates goes on without peers, and has "no_peers" in `reasons`
+    return "working"
+
+
+def _lag(lags: list[float]) -> status.LagStatus:
+    """Percentiles of sorted samples."""
+    if not lags:
+        return status.LagStatus()
+    p50, p99 = (lags[min(len(lags) - 1, int(share * len(lags)))] for share in (0.5, 0.99))
+    return status.LagStatus(p50_s=p50, p99_s=p99, max_s=lags[-1], num_samples=len(lags))
+
+
+def _fetches(parts: Parts) -> Iterator[status.FetchStatus]:
+    """Yield our downloads, the oldest version first. A file of several versions counts for the newest."""
+    named = {content.content_hash: (m.version, content) for m in parts.versions.manifests() for content in m.contents}
+    running = [(*named[name], progress) for name, progress in parts.versions.transfers.items() if name in named]
+    for version, content, progress in sorted(running, key=lambda each: (each[0].step, each[1].kind)):
+        yield status.FetchStatus(
+            version=str(version),
+            kind=content.kind,
+            num_bytes=progress.num_bytes,
+            of_bytes=progress.of_bytes,
+            bytes_per_s=progress.bytes_per_s,
+            num_peers=progress.num_peers,
+        )
+
+
+def peer_rows(parts: Parts) -> Iterator[status.PeerRow]:
+    """Yield the members of the swarm, then other peers with faults."""
+    members = {member.peer_id: member for member in parts.peers.members()}
+    strangers = [Member(peer, since=parts.here.now()) for peer in parts.here.log.faults.peers() if peer not in members]
+    return (_peer_row(parts, member) for member in (*members.values(), *strangers))
+
+
+def _peer_row(parts: Parts, member: Member) -> status.PeerRow:
+    info, peer = member.info, member.peer_id
+    counts, traffic = parts.peers.verdicts(peer), parts.here.transport.with_peer(peer)
+    return status.PeerRow(
+        peer_id=peer,
+        name=info.name if info else "",
+        role=info.role if info else "",
+        rtt_s=member.rtt_s,
+        version=str(info.held) if info else "",
+        step=info.held.step if info else 0,
+        leader=peer == parts.leadership.leader,
+        groups=counts.admitted,
+        refused=counts.refused,
+        faults=parts.here.log.faults.of(peer),
+        trust=round(parts.peers.score(peer), 3),
+        quarantined=parts.peers.is_quarantined(peer),
+        sent_bytes=traffic.sent_bytes,
+        received_bytes=traffic.received_bytes,
+        software=info.software if info else "",
+        seen_s=parts.here.now() - (member.heard_at if member.heard_at is not None else member.since),
+    )
+
+
+def weights_report(parts: Parts) -> status.WeightsReport:
+    here, versions = parts.here, parts.versions
+    needs = Needs(
+        here.recipe.learner.max_age,
+        here.config.storage.cache,
+        states=frozenset(versions.in_use),
+        contents=frozenset(versions.transfers),
+        pulled=versions.uploads.now(here.now()),
+    )
+    chain = [manifest for _, manifest in versions.history()]
+    held, base_path = versions.files.held, versions.state_path(versions.base)
+    arriving = dict(held.parts) | {name: progress.num_bytes for name, progress in versions.transfers.items()}
+    files = msgspec.structs.replace(held, parts=arriving)
+    found = holdings(chain, files, needs, versions.base, versions.beside())
+    peers = {peer: info.held for peer, info in parts.peers.infos().items()}
+    scores = scores_by_step(reversed(chain))  # later versions know the scores of more nodes
+    if newest := versions.evaluations.newest:
+        scores[newest.step] = newest.score.reward
+    shown = [each for number, each in enumerate(found.versions) if number < MAX_VERSIONS or each.kept]
+    return status.WeightsReport(
+        head=str(versions.head),
+        full_bytes=base_path.stat().st_size if base_path.exists() else 0,
+        held_bytes=found.num_bytes,
+        budget_bytes=here.config.storage.cache,
+        newest=sum(version.step >= versions.head.step for version in peers.values()),
+        num_peers=len(peers),
+        awaited=_awaited_row(found.awaited),
+        versions=tuple(_version_row(each, peers, scores.get(each.version.step)) for each in shown),
+    )
+
+
+def _awaited_row(awaited: Awaited | None) -> status.AwaitedRow | None:
+    return awaited and status.AwaitedRow(
+        version=str(awaited.version),
+        num_files=awaited.total.num_files,
+        whole_files=awaited.whole.num_files,
+        num_bytes=awaited.total.num_bytes,
+        here_bytes=awaited.here_bytes,
+    )
+
+
+def _version_row(each: Holding, peers: dict[str, Version], reward: float | None) -> status.VersionRow:
+    return status.VersionRow(
+        step=each.version.step,
+        version=str(each.version),
+        published_at=each.published_at,
+        ways=tuple(
+            status.WayRow(kind=part.kind, base_step=part.base_step, num_bytes=part.num_bytes, held=part.is_held)
+            for part in each.parts
+        ),
+        state_bytes=each.state_bytes,
+        held_bytes=each.held_bytes,
+        kept=each.kept,
+        reward=reward,
+        holders=tuple(sorted(peer for peer, held in peers.items() if held == each.version)),
+    )

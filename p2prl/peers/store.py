@@ -1,0 +1,216 @@
+"""The other nodes of the swarm: which are alive, their directory records, their reputations.
+
+In: messages heard from peers, directory records, verdicts on groups. Out: the live set, records, reputations.
+
+Invariant: this object alone knows the state of peers, in memory and in the tables `addresses`, `standings` and `marks`.
+"""
+
+from collections.abc import Sequence, Set
+
+from p2prl import __version__
+from p2prl.core.context import Here
+from p2prl.network.addresses import LAN, to_publish
+from p2prl.peers import reputation
+from p2prl.peers.membership import Member, Membership, Recorded
+from p2prl.peers.reputation import Reputations, Standing, TrainedKeys, VerdictCounts
+from p2prl.recipe.releases import Outdated
+from p2prl.records import WIRE_SCHEMAS, Hello, PeerInfo, Verdict, Version
+from p2prl.runtime.accelerator import accelerator_bytes
+from p2prl.runtime.database import Database, mark
+
+MAX_ADDRESSES = 256
+NEW_GROUPS = 10  # good ones, until a peer is no longer new
+
+
+class Peers:
+    """`boot_id` distinguishes this run of the node from others with the same key."""
+
+    def __init__(self, here: Here, database: Database, boot_id: bytes) -> None:
+        self._here, self._database, self.boot_id = here, database, boot_id
+        votes, network_of = here.rosters.may_learn, here.transport.network
+        self._members = Membership(here.me, boot_id, is_new=self.is_new, network_of=network_of, votes=votes)
+        here.transport.limit_key, here.transport.is_new = self.limit_key, self.is_new
+        self._mark = mark("trained_keys", here.swarm)
+        saved = database.run("SELECT value FROM marks WHERE name = ?", (self._mark,))
+        self._trained = TrainedKeys(NEW_GROUPS, saved[0][0] if saved else b"")
+        rows = database.run("SELECT peer, good, bad, at FROM standings")
+        self._reputations = Reputations({peer: Standing(*rest) for peer, *rest in rows})
+        self.joined = False
+        self.num_listed = 0  # members of the swarm, as the directory tells
+        self.num_told = 0  # the same as the leader counts them; 0 while we lead
+        self.skew_s = 0.0  # this machine's clock minus the swarm's
+        self.reachability = "unknown"  # of this node's port from outside: yes or no
+
+    # -- liveness ---------------------------------------------------------------------------------------------------
+
+    def live(self) -> frozenset[str]:
+        """Return the peers that were heard lately and answer calls, and this node."""
+        return self._members.live(self._here.now())
+
+    def others(self) -> list[str]:
+        """Return the live peers without this node, in a fixed order."""
+        return sorted(self.live() - {self._here.me})
+
+    def probable(self) -> frozenset[str]:
+        """Return peers that are probably there, most of a large swarm that this node knows."""
+        return self._members.probable(self._here.now())
+
+    def num_members(self) -> int:
+        """Return the size of the swarm, this node included: an estimate where it is large."""
+        return self.num_told or max(len(self.live()), self.num_listed)
+
+    def heard(self, peer: str) -> None:
+        self._members.heard(peer, self._here.now())
+
+    def has_place(self, peer: str) -> bool:
+        """Whether the table of peers would take this one now."""
+        return self._members.has_place(peer, self._here.now())
+
+    def answered(self, peer: str, rtt_s: float = -1.0, held: Version | None = None) -> None:
+        """Note that a call to `peer` succeeded; `rtt_s` is its round trip, if it was measured; `held` is its version."""
+        self._members.measured(peer, rtt_s, self._here.now(), held)
+
+    def speaks(self, peer: str, wire_schemas: tuple[int, ...]) -> None:
+        """Note the wire schemas of a peer; one that shares none with this release is not live."""
+        self._members.speaks(peer, wire_schemas)
+
+    def outdated(self) -> frozenset[Outdated]:
+        return self._members.outdated(self._here.now())
+
+    def unanswered(self, peer: str) -> None:
+        self._members.unanswered(peer)
+
+    def to_greet(self, round_number: int) -> tuple[str, ...]:
+        return self._members.to_greet(self._here.now(), round_number)
+
+    def expire(self) -> None:
+        self._members.expire(self._here.now())
+
+    # -- directory records ------------------------------------------------------------------------------------------
+
+    def record(self, info: PeerInfo) -> Recorded:
+        """Take a verified directory record."""
+        return self._members.record(info, self._here.now())
+
+    def has_record(self, hello: Hello) -> bool:
+        """Whether the record of this run of the peer is here, or would find no place."""
+        member = self._members.get(hello.peer_id)
+        return member is None or (member.info is not None and member.info.boot_id == hello.boot_id)
+
+    def has_newer(self, peer: str, sequence: int) -> bool:
+        """Whether the peer's newest record, by its number, is newer than the one here."""
+        member = self._members.get(peer)
+        return member is not None and member.info is not None and member.info.sequence < sequence
+
+    def known(self) -> Set[str]:
+        """Return the ids of `members`, as a view that changes with them."""
+        return self._members.known()
+
+    def members(self) -> tuple[Member, ...]:
+        return self._members.members()
+
+    def infos(self) -> dict[str, PeerInfo]:
+        """Return the newest directory record of each other peer."""
+        return self._members.infos()
+
+    @property
+    def num_changes(self) -> int:
+        """A count of changes to directory records."""
+        return self._members.num_changes
+
+    def describe(self, held: Version, sequence: int = 0) -> PeerInfo:
+        """Return this node's own directory record; `held` is the version that it serves."""
+        here = self._here
+        return PeerInfo(
+            peer_id=here.me,
+            boot_id=self.boot_id,
+            sequence=sequence,
+            name=here.name,
+            role=here.config.node.role if here.pause.rest is None else "resting",
+            addresses=to_publish(here.transport.addresses(), map(here.transport.network, self.others()))[:16],
+            held=held,
+            can_learn=here.offers_to_learn and here.pause.rest is None,
+            accelerator_bytes=accelerator_bytes(),
+            software=f"p2prl {__version__}",
+            wire_schemas=WIRE_SCHEMAS,
+            learn_speed=here.measures.learn_speed,
+            uplink=here.transport.uplink,
+            can_help=here.offers_to_help and here.pause.rest is None,
+        )
+
+    def hello(self) -> Hello:
+        here, software = self._here, f"p2prl {__version__}"
+        return Hello(
+            here.me, self.boot_id, here.swarm, here.recipe.name, WIRE_SCHEMAS, software, here.unix(), here.rosters.mark
+        )
+
+    def known_addresses(self) -> tuple[str, ...]:
+        """Return the addresses at which peers of this swarm answered in this run or an earlier one, the newest first."""
+        sql = "SELECT address FROM addresses WHERE swarm IN (?, x'') ORDER BY number DESC"
+        rows = self._database.run(sql, (self._here.swarm,))
+        return tuple(dict.fromkeys((*(row[0] for row in rows), *self._members.good_addresses())))
+
+    def save_addresses(self) -> None:
+        """Keep the newest MAX_ADDRESSES addresses that the user named, or at which peers answered. Raises StoreError."""
+        named, here = self._here.config.swarm.join, self._here
+        if addresses := (*named, *self._members.good_addresses()):
+            with self._database.transaction():
+                rows = [(address, here.swarm) for address in addresses]
+                self._database.run_each("INSERT OR REPLACE INTO addresses (address, swarm) VALUES (?, ?)", rows)
+                kept = "SELECT number FROM addresses ORDER BY number DESC LIMIT ?"
+                self._database.run(f"DELETE FROM addresses WHERE number NOT IN ({kept})", (MAX_ADDRESSES,))
+
+    # -- reputation -------------------------------------------------------------------------------------------------
+
+    def judged(self, peer: str, verdict: Verdict) -> None:
+        """Count a verdict of this node on a group of `peer`."""
+        if peer != self._here.me and self._reputations.judged(peer, verdict, self._here.unix()):
+            text = "peer in quarantine: its groups are refused for a few hours"
+            self._here.log.warning(text, peer=peer, why=verdict.reason)
+
+    def is_quarantined(self, peer: str) -> bool:
+        standing = self._reputations.standing(peer)
+        return peer != self._here.me and reputation.quarantined(standing, self._here.unix())
+
+    def is_stranger(self, peer: str) -> bool:
+        """Whether this is neither a learner nor we, in a swarm that strangers can join."""
+        here = self._here
+        return bool(here.rosters.founder) and peer != here.me and not here.rosters.may_learn(peer)
+
+    def trained(self, makers: Sequence[bytes], anew: bool = False) -> None:
+        """Count the groups of new versions, by `Manifest.makers`. Raises StoreError.
+
+        `anew`: forget all counts first, as versions were taken back, whose learner may have named any makers.
+        """
+        if anew:
+            self._trained = TrainedKeys(NEW_GROUPS)
+        if self._here.rosters.founder and (self._trained.add(makers) or anew):
+            self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (self._mark, self._trained.to_bytes()))
+
+    def is_new(self, peer: str) -> bool:
+        """Whether this is a stranger with few good groups so far, or in quarantine.
+
+        Where draws are dictated, admission earns nothing: it takes typed answers too, which only an audit finds.
+        """
+        if not self.is_stranger(peer):
+            return False
+        here = self._here
+        num_admitted = 0 if here.recipe.sampling.is_dictated else self._reputations.num_good(peer, here.unix())
+        return max(num_admitted, self._trained.count(peer)) < NEW_GROUPS or self.is_quarantined(peer)
+
+    def limit_key(self, peer: str) -> str:
+        """Return the owner of a set of limits: the peer, or all new peers of one network."""
+        network = self._here.transport.network(peer)
+        return network if network not in ("", LAN) and self.is_new(peer) else peer
+
+    def score(self, peer: str) -> float:
+        return reputation.score(self._reputations.standing(peer), self._here.unix())
+
+    def verdicts(self, peer: str) -> VerdictCounts:
+        return self._reputations.counts(peer)
+
+    def save_reputations(self) -> None:
+        """Save the reputations that changed. Raises StoreError."""
+        rows = [(peer, each.good, each.bad, each.at) for peer, each in self._reputations.take_changed().items()]
+        if rows:
+            self._database.run_each("INSERT OR REPLACE INTO standings VALUES (?, ?, ?, ?)", rows)

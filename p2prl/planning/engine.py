@@ -1,0 +1,196 @@
+"""Choose the engine, its device and precision, and the memory for its cache.
+
+In: settings of config and recipe, the machine's memory, the model's size. Out: a `Plan`, or a ConfigError that says what to
+do. Pure: `machine.py` measures.
+"""
+
+from typing import Literal
+
+import msgspec
+
+from p2prl.engines import (
+    AUTO,
+    BUILT_IN,
+    GIB,
+    PRECISIONS,
+    TRANSFORMERS,
+    WIDE,
+    EngineKind,
+    find,
+    not_installed,
+    without_numbers,
+)
+from p2prl.errors import ConfigError
+
+MAX_BATCH_TOKENS = {"cpu": 2**16, "cuda": 2**20, "mps": 2**18}  # with more in work, answers only wait for each other
+SHARE = {"cpu": 0.5, "cuda": 0.85, "mps": 0.5}  # of the free memory; the learner and other programs need some too
+KILL_SHARE = 0.2  # of the free memory: the system does not kill an engine for using less
+MIN_PROMPT = 32  # tokens that must fit before an answer of full length
+FALLBACK = "int8"  # where the usual precision is too large
+
+
+class Wish(msgspec.Struct, frozen=True, kw_only=True):
+    """Settings from config and recipe. `max_batch_tokens` fitted when memory ran out before; 0: not known.
+
+    `max_bytes`: the most memory that the engine may take; 0: its share of what is free.
+
+    `splits`: whether a model that is too large for one GPU may lie on several. `dictated`: whether the recipe dictates the
+    random number of each token. `precisions`: those that it admits.
+    """
+
+    engine: str = AUTO
+    dtype: str = "auto"
+    group_size: int = 8
+    max_new_tokens: int = 256
+    max_batch_tokens: int = 0
+    max_bytes: int = 0
+    splits: bool = False
+    dictated: bool = False
+    precisions: tuple[str, ...] = (*WIDE, FALLBACK)
+
+
+class Machine(msgspec.Struct, frozen=True):
+    """The best device there is, its memory, and the engines that are installed. `total_bytes`: 0 for a CPU's.
+
+    `num_gpus`: how many like this one an engine may use.
+    """
+
+    device: Literal["cpu", "cuda", "mps"]
+    free_bytes: int
+    engines: frozenset[str]
+    total_bytes: int = 0
+    num_gpus: int = 1
+
+
+class Model(msgspec.Struct, frozen=True):
+    """A model's shape. `is_folder`: a Hugging Face folder, not the built-in policy. `num_shared`: tied embeddings.
+
+    `num_embedded`: parameters of embeddings and output layer, which stay in bf16 where others are packed.
+    """
+
+    num_parameters: int
+    num_layers: int
+    num_kv_heads: int
+    head_dim: int
+    max_positions: int
+    is_folder: bool
+    num_shared: int = 0
+    num_embedded: int = 0
+
+    def position_bytes(self, dtype: str) -> int:
+        """Return the bytes of one token's keys and values."""
+        return 2 * self.num_layers * self.num_kv_heads * self.head_dim * (4 if dtype == "float32" else 2)
+
+    def weights_bytes(self, dtype: str) -> int:
+        outside = 0 if dtype in WIDE else self.num_embedded
+        return int(PRECISIONS[dtype] * (self.num_parameters - outside)) + 2 * outside
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """`batch_tokens`: cache positions in work at once; `context`: the longest prompt and answer together.
+
+    `device_share`: what the engine needs in all, of the device's whole memory; 0.0 where that is not known. With several
+    `num_gpus` all bytes are of each.
+    """
+
+    engine: str = ""  # "": nothing is planned yet
+    device: str = ""
+    dtype: str = ""
+    weights_bytes: int = 0
+    cache_bytes: int = 0
+    batch_tokens: int = 0
+    context: int = 0
+    free_bytes: int = 0
+    why: str = ""
+    device_share: float = 0.0
+    num_gpus: int = 1
+
+    def __str__(self) -> str:
+        if not self.dtype:  # nothing is planned, or the engine loads no model
+            return self.engine
+        where = self.device if self.num_gpus == 1 else f"{self.num_gpus} GPUs, on each"
+        return (
+            f"{self.engine} on {where} in {self.dtype}: weights {self.weights_bytes / GIB:.2f} GiB, cache "
+            f"{self.cache_bytes / GIB:.2f} GiB for {self.batch_tokens} tokens at once, context {self.context}"
+            + (f" ({self.why})" if self.why else "")
+        )
+
+
+def decide(wish: Wish, machine: Machine, model: Model) -> Plan:
+    """Choose the configured engine, or the best built-in one. Raises ConfigError with the reason when none can run."""
+    if wish.engine != AUTO:
+        choices, why = [find(wish.engine)], "asked for"
+    else:
+        preferred = [kind for kind in BUILT_IN.values() if machine.device in kind.preferred_on]
+        choices, why = [*preferred, TRANSFORMERS], ""
+    attempts = [(kind, wish.dtype, 1) for kind in choices]
+    if wish.splits:
+        numbers = [number for number in range(2, machine.num_gpus + 1) if model.num_kv_heads % number == 0]
+        attempts += [(kind, wish.dtype, number) for kind in choices if kind.splits for number in numbers]
+    if wish.dtype == AUTO and FALLBACK in wish.precisions:
+        attempts += [(kind, FALLBACK, 1) for kind in choices if FALLBACK in kind.precisions and kind.on]
+    for kind, asked, num_gpus in attempts:
+        dtype = kind.on[machine.device].dtype if asked == AUTO and machine.device in kind.on else asked
+        obstacle = _obstacle(kind, dtype, wish, machine, model)
+        if not obstacle and not kind.on:
+            return Plan(kind.name, machine.device, why=why)
+        plan = None if obstacle else _fit(kind, dtype, why, wish, machine, model, num_gpus)
+        if plan is not None:
+            return plan
+        less = "" if wish.dtype == AUTO else "set rollout.dtype = auto, "
+        why = obstacle or (
+            f"{kind.name} needs more memory for this model than there is ({machine.free_bytes / GIB:.1f} GiB are free, "
+            f"{machine.device}): free some, {less}or run a recipe with a smaller model"
+        )
+    raise ConfigError(why)
+
+
+def _obstacle(kind: EngineKind, dtype: str, wish: Wish, machine: Machine, model: Model) -> str:
+    """Return the reason why the engine can't run here, apart from memory; "" when it can."""
+    if kind.name not in machine.engines:
+        return not_installed(kind)
+    if wish.dictated and not kind.takes_numbers:
+        return without_numbers(kind)
+    if kind.on and machine.device not in kind.on:
+        return f"{kind.name} does not run on this GPU ({machine.device}); set rollout.engine = transformers"
+    if not model.is_folder and not kind.runs_builtin:
+        return f"{kind.name} can't run the built-in policy; set rollout.engine = transformers"
+    if kind.on and dtype not in kind.precisions:
+        return f"{kind.name} can't generate in {dtype}; set rollout.engine = transformers"
+    if kind.on and dtype not in wish.precisions:
+        return f"this recipe takes no answers drawn in {dtype}; set rollout.dtype to {' or '.join(wish.precisions)}"
+    return ""
+
+
+def _fit(
+    kind: EngineKind, dtype: str, why: str, wish: Wish, machine: Machine, model: Model, num_gpus: int
+) -> Plan | None:
+    needs, device = kind.on[machine.device], machine.device
+    copied = model.num_shared if kind.copies_shared else 0
+    weights_bytes = (model.weights_bytes(dtype) + int(copied * PRECISIONS[dtype])) // num_gpus
+    share_bytes = int(SHARE[device] * machine.free_bytes)
+    usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes
+    position_bytes, most = model.position_bytes(dtype) // num_gpus, MAX_BATCH_TOKENS[device]
+    batch_tokens = min(most, wish.max_batch_tokens or most, usable // max(1, position_bytes))
+    num_blocks = max(0, batch_tokens // needs.block - (needs.block > 1))
+    context = min(model.max_positions, num_blocks // wish.group_size * needs.block)
+    if context < min(model.max_positions, wish.max_new_tokens + MIN_PROMPT):
+        return None
+    cache_bytes = batch_tokens * position_bytes
+    needed_bytes, total_bytes = weights_bytes + cache_bytes + needs.overhead_bytes, machine.total_bytes
+    share = needed_bytes / total_bytes if total_bytes else 0.0
+    sizes = weights_bytes, cache_bytes, batch_tokens, context
+    return Plan(kind.name, device, dtype, *sizes, machine.free_bytes, why, share, num_gpus)
+
+
+def after_kill(plan: Plan, wish: Wish) -> int | None:
+    """Return the bound on cache positions to try once the system killed the engine.
+
+    None where memory can't have been the reason, and where not even one group would fit within less.
+    """
+    if plan.device != "cpu" or plan.weights_bytes + plan.cache_bytes < KILL_SHARE * plan.free_bytes:
+        return None
+    block = find(plan.engine).on[plan.device].block
+    needed = min(plan.context, wish.max_new_tokens + MIN_PROMPT)
+    least = (wish.group_size * -(-needed // block) + (block > 1)) * block
+    return max(least, plan.batch_tokens // 2) if plan.batch_tokens > least else None

@@ -1,0 +1,69 @@
+"""Measure this machine and read a model's shape, in the engine process, to plan its memory.
+
+In: a model's files. Out: `plan.Machine`, `plan.Model`.
+"""
+
+from pathlib import Path
+
+import psutil
+
+from p2prl.engines import installed
+from p2prl.errors import ConfigError
+from p2prl.models.builtin import HIDDEN_SIZE, MAX_POSITIONS, NUM_HEADS, NUM_LAYERS
+from p2prl.models.load import ModelFiles
+from p2prl.models.state import open_state
+from p2prl.planning.engine import Machine, Model
+
+CGROUP = Path("/sys/fs/cgroup")
+
+
+def measure(device: str = "auto", splits: bool = False) -> Machine:
+    """Raise ConfigError when `device` is "cuda" and no GPU answers. `splits`: measure all GPUs, not only the first."""
+    import torch
+
+    if device != "cpu" and torch.cuda.is_available():
+        num_gpus = torch.cuda.device_count() if splits else 1
+        free_bytes, total_bytes = min(map(torch.cuda.mem_get_info, range(num_gpus)))
+        return Machine("cuda", free_bytes, installed(), total_bytes, num_gpus)
+    if device == "cuda":
+        raise ConfigError("the GPU that generated here is gone: look at nvidia-smi and the system's log, then restart")
+    # On an Apple GPU, which shares the processor's memory, this is untested.
+    return Machine(
+        "mps" if device == "auto" and torch.backends.mps.is_available() else "cpu", free_memory(), installed()
+    )
+
+
+def free_memory(cgroup: Path = CGROUP) -> int:
+    """Return the free memory in bytes, within the limit of a container."""
+    free_bytes = psutil.virtual_memory().available
+    try:
+        limit = int((cgroup / "memory.max").read_text())
+        used = int((cgroup / "memory.current").read_text())
+    except (OSError, ValueError):  # no such group, or "max"
+        return free_bytes
+    stat = cgroup / "memory.stat"
+    counts = dict(line.split() for line in stat.read_text().splitlines()) if stat.exists() else {}
+    cached = int(counts.get("inactive_file", 0))  # files read before: the system drops them when memory is needed
+    return max(0, min(free_bytes, limit - used + cached))
+
+
+def describe(files: ModelFiles) -> Model:
+    with open_state(files.weights) as (places, _):
+        num_parameters = sum((place.end - place.begin) // 2 for place in places)
+    if files.folder is None:
+        return Model(num_parameters, NUM_LAYERS, NUM_HEADS, HIDDEN_SIZE // NUM_HEADS, MAX_POSITIONS, False)
+    from transformers import AutoConfig
+
+    config = AutoConfig.from_pretrained(files.folder, local_files_only=True, trust_remote_code=False).get_text_config()
+    heads = config.num_attention_heads
+    tied, embedded = getattr(config, "tie_word_embeddings", False), config.vocab_size * config.hidden_size
+    return Model(
+        num_parameters,
+        config.num_hidden_layers,
+        getattr(config, "num_key_value_heads", None) or heads,
+        getattr(config, "head_dim", None) or config.hidden_size // heads,
+        getattr(config, "max_position_embeddings", 2048),
+        True,
+        embedded if tied else 0,
+        embedded if tied else 2 * embedded,
+    )

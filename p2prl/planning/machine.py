@@ -1,0 +1,306 @@
+"""Plan what a machine can do for a recipe: its roles, the memory of engine and learner, times, disk and traffic.
+
+In: a recipe, its model's shape, the machine's memory. Out: a `MachinePlan`, and the role that a node takes by it.
+
+On a GPU engine and learner take turns, so each may fill it; what the learner keeps between its turns waits in RAM. On a CPU
+both are in memory at once. Times are reckoned from a card's published figures: trust their order of magnitude.
+"""
+
+from importlib.util import find_spec
+from pathlib import Path
+
+import msgspec
+import psutil
+
+from p2prl.config import NodeConfig
+from p2prl.engines import GIB, WIDE, installed
+from p2prl.errors import ConfigError
+from p2prl.models.shape import BUILTIN, Shape
+from p2prl.planning.engine import MIN_PROMPT, Machine, Model, Plan, Wish, decide
+from p2prl.planning.hardware import CGROUP, free_memory
+from p2prl.planning.resources import DELTA_SHARE, child_threads, floor_bytes, torchrun_world_size
+from p2prl.planning.trainer import (
+    GRADIENT_BYTES,
+    WEIGHT_BYTES,
+    Parts,
+    learner_parts,
+    long_enough,
+    needs_norms,
+    num_trained,
+)
+from p2prl.recipe import Recipe
+from p2prl.runtime.accelerator import gpu_memory, gpus
+
+GPU_OVERHEAD, CPU_OVERHEAD = GIB, GIB // 2  # of a process with torch, apart from its model
+MIN_PASS = 64
+RAM_SHARE = 0.9  # of all RAM, that engine and learner may have on a machine without a GPU
+CHECKPOINT_BYTES = 12  # a trained parameter in a checkpoint: its master and Adam's moments
+KEPT_CHECKPOINTS = 3
+BUS_BYTES = 10e9  # a second between RAM and GPU
+PUBLISH_S = 4.0  # for each GB of a version: hashes and a delta, with two threads
+Fitted = tuple[int, Parts, Parts, str]
+
+
+class Speed(msgspec.Struct, frozen=True):
+    """A device's published peak: operations and bytes a second."""
+
+    name: str
+    memory_bytes: int
+    flops: float
+    bytes_per_s: float
+
+
+CARDS = (
+    Speed("RTX 4060", 8 * 10**9, 30e12, 272e9),
+    Speed("RTX 3060", 12 * 10**9, 25e12, 360e9),
+    Speed("RTX 4060 Ti", 16 * 10**9, 44e12, 288e9),
+    Speed("RTX 4090", 24 * 10**9, 165e12, 1008e9),
+    Speed("H100", 80 * 10**9, 989e12, 3350e9),
+)
+THREAD = Speed("a processor's core", 0, 50e9, 10e9)
+LEARN_SHARE, DRAW_SHARE = 0.15, 0.4  # of the peaks, that training and generation reach
+
+
+class Hardware(msgspec.Struct, frozen=True):
+    """`machine` is as engines see it, with what is free now. `ram_bytes`: all RAM; `threads`: of engine and learner each.
+
+    `num_gpus`: how many like this one learn together.
+    """
+
+    machine: Machine
+    ram_bytes: int
+    threads: int = 1
+    num_gpus: int = 1
+
+    @property
+    def speed(self) -> Speed:
+        if self.machine.device == "cpu":
+            return Speed(THREAD.name, 0, self.threads * THREAD.flops, self.threads * THREAD.bytes_per_s)
+        return [CARDS[0], *(card for card in CARDS if card.memory_bytes <= 1.05 * self.machine.free_bytes)][-1]
+
+
+class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
+    """`no_engine` and `no_learner` say why this machine can't generate or learn, "" where it can."""
+
+    recipe: str
+    num_parameters: int
+    training: str
+    hardware: Hardware
+    no_engine: str
+    no_learner: str
+    engine: Plan
+    engine_limit: int  # bytes that it must keep to, so that the learner has room beside it; 0: none
+    engine_memory: Parts
+    learner_memory: Parts
+    pass_tokens: int
+    pass_limit: int  # the same where memory is what bounds it; else 0
+    resting: Parts  # of the learner, in RAM while the engine has the GPU
+    draw_s: float  # for all answers of a version, drawn here alone and of full length
+    learn_s: float
+    turn_s: float  # of learn_s, to move engine and learner out of the GPU and back
+    version_bytes: int
+    delta_bytes: int  # a guess, from SmolLM2
+    disk_bytes: int
+    needed_bytes: int  # free memory with which any machine could learn
+    learn_speed: int  # tokens a second, 0 where it can't learn
+    only_helps: bool = False  # in a committee: there is no memory for the optimiser
+
+    @property
+    def role(self) -> str:
+        """Return the role that suits this machine."""
+        if self.no_engine:
+            return "relay" if self.no_learner else "learner"
+        return "rollout" if self.no_learner else "full"
+
+
+def measure_machine(config: NodeConfig) -> Hardware:
+    """Look at this machine, without torch."""
+    gpu, free_bytes = gpu_memory(), free_memory()
+    num_gpus = max(1, len(gpus()))
+    machine = Machine("cpu", free_bytes, installed())
+    if gpu.total_bytes:
+        machine = Machine("cuda", gpu.free_bytes, installed(), num_gpus=num_gpus if config.rollout.gpus == "all" else 1)
+    if (world_size := torchrun_world_size()) > 1:
+        num_gpus = world_size
+    elif config.learner.gpus != "all":
+        num_gpus = 1
+    return Hardware(machine, int(RAM_SHARE * total_memory()), child_threads(config), num_gpus)
+
+
+def total_memory(cgroup: Path = CGROUP) -> int:
+    """Return the machine's RAM in bytes, or the limit of a container."""
+    total = psutil.virtual_memory().total
+    try:
+        return min(total, int((cgroup / "memory.max").read_text()))
+    except (OSError, ValueError):  # no such group, or "max"
+        return total
+
+
+def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
+    """Plan for this machine."""
+    engine, hardware = config.rollout, measure_machine(config)
+    wish = Wish(engine=engine.engine, dtype=engine.dtype, splits=engine.gpus == "all", max_bytes=engine.memory)
+    packs = hardware.machine.device == "cuda" and find_spec("bitsandbytes") is not None
+    return make_plan(recipe, msgspec.structs.replace(shape, is_rounded=shape.is_rounded and packs), hardware, wish)
+
+
+def keep_to(plan: MachinePlan, config: NodeConfig) -> NodeConfig:
+    """Give up a role that this machine can't fill, unless the user asked for it, and keep engine and learner to their memory.
+
+    Where it can't do anything now, it tries to generate: other programs may free the memory.
+    """
+
+    def changed(section: str, **values: object) -> NodeConfig:
+        return config.model_copy(update={section: getattr(config, section).model_copy(update=values)})
+
+    if "role" not in config.node.model_fields_set:
+        config = changed("node", role="rollout" if plan.role == "relay" else plan.role)
+    if plan.only_helps and "lead" not in config.learner.model_fields_set:
+        config = changed("learner", lead=False)
+    if plan.pass_limit and not config.learner.pass_tokens:
+        config = changed("learner", pass_tokens=plan.pass_limit)
+    return changed("rollout", memory=plan.engine_limit) if plan.engine_limit and config.node.role == "full" else config
+
+
+def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | None = None) -> MachinePlan:
+    wish = msgspec.structs.replace(
+        wish or Wish(),
+        group_size=recipe.sampling.max_group_size,
+        max_new_tokens=recipe.longest_answer,
+        dictated=recipe.sampling.is_dictated,
+        precisions=recipe.sampling.precisions,
+    )
+    sizes = shape.size, shape.num_layers, shape.num_kv_heads, shape.head_dim, shape.max_positions
+    shared = shape.num_embedded if shape.is_tied else 0
+    model = Model(*sizes, is_folder=shape != BUILTIN, num_shared=shared, num_embedded=shape.num_outside)
+    engine, no_engine = _fit_engine(wish, model, hardware)
+    needed = learner_parts(shape, recipe.learner, _least_pass(recipe, shape), norms=needs_norms(recipe.objective)).total
+    engine_limit = 0
+    pass_tokens, learner_memory, resting, no_learner = _fit_learner(recipe, shape, hardware, engine)
+    if no_learner and not no_engine and hardware.machine.device == "cpu":  # an engine with less memory is only slower
+        limit = max(1, hardware.ram_bytes - needed - 2 * overhead(hardware))
+        smaller, too_small = _fit_engine(msgspec.structs.replace(wish, max_bytes=limit), model, hardware)
+        fitted = _fit_learner(recipe, shape, hardware, smaller)
+        if not too_small and not fitted[3]:
+            engine, engine_limit, (pass_tokens, learner_memory, resting, no_learner) = smaller, limit, fitted
+    as_member = _fit_learner(recipe, shape, hardware, engine, leads=False)
+    if only_helps := bool(no_learner) and recipe.learner.committee > 1 and not as_member[3]:
+        pass_tokens, learner_memory, resting, no_learner = as_member
+    trained = num_trained(shape, recipe.learner)
+    version_bytes = WEIGHT_BYTES * trained
+    turn_s = 2 * (resting.total + engine.weights_bytes) / BUS_BYTES if resting.total else 0.0
+    learn_s = 0.0 if no_learner else _learn_s(recipe, shape, hardware, pass_tokens) + turn_s
+    return MachinePlan(
+        recipe=recipe.name,
+        num_parameters=shape.size,
+        training=recipe.learner.training,
+        hardware=hardware,
+        no_engine=no_engine,
+        no_learner=no_learner,
+        engine=engine,
+        engine_limit=engine_limit,
+        engine_memory=_engine_parts(engine, hardware),
+        learner_memory=learner_memory,
+        pass_tokens=pass_tokens,
+        pass_limit=pass_tokens if pass_tokens < _best_pass(recipe, shape, hardware) else 0,
+        resting=resting,
+        draw_s=0.0 if no_engine else _draw_s(recipe, shape, engine, hardware),
+        learn_s=learn_s,
+        turn_s=turn_s,
+        version_bytes=version_bytes,
+        delta_bytes=int(DELTA_SHARE[recipe.learner.training] * version_bytes),
+        disk_bytes=WEIGHT_BYTES * shape.size
+        + floor_bytes(version_bytes)
+        + KEPT_CHECKPOINTS * CHECKPOINT_BYTES * trained,
+        needed_bytes=needed + GPU_OVERHEAD,
+        learn_speed=int(_num_tokens(recipe) / learn_s) if learn_s else 0,
+        only_helps=only_helps,
+    )
+
+
+def _fit_engine(wish: Wish, model: Model, hardware: Hardware) -> tuple[Plan, str]:
+    """Return the engine's plan, and "" or why none can run."""
+    try:
+        return decide(wish, hardware.machine, model), ""
+    except ConfigError as error:
+        return Plan(), str(error)
+
+
+def _engine_parts(engine: Plan, hardware: Hardware) -> Parts:
+    other = overhead(hardware) * bool(engine.engine)
+    return Parts(weights=engine.weights_bytes, cache=engine.cache_bytes, other=other)
+
+
+def overhead(hardware: Hardware) -> int:
+    return CPU_OVERHEAD if hardware.machine.device == "cpu" else GPU_OVERHEAD
+
+
+def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan, leads: bool = True) -> Fitted:
+    """Return the tokens of a pass, the memory for it where it runs and in RAM, and "" or why there is too little."""
+    learner, device, other = recipe.learner, hardware.machine.device, overhead(hardware)
+    engine_bytes = _engine_parts(engine, hardware).total
+    takes_turns = device != "cpu" and engine_bytes > 0
+    room = hardware.ram_bytes if device == "cpu" else hardware.machine.free_bytes
+    if engine_bytes:
+        room -= other if takes_turns else engine_bytes  # an engine that sleeps leaves its context on the GPU
+    least, tokens = _least_pass(recipe, shape), _best_pass(recipe, shape, hardware)
+    num_gpus = hardware.num_gpus
+    while True:
+        needed = learner_parts(
+            shape, learner, tokens, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus
+        )
+        parts = msgspec.structs.replace(needed, optimiser=0 if takes_turns else needed.optimiser, other=other)
+        if parts.total <= room or tokens == least:
+            break
+        tokens = max(least, tokens // 2)
+    alone = learner_parts(shape, learner, tokens, leads=leads)  # what all GPUs hold together
+    resting = Parts(weights=alone.weights, optimiser=alone.optimiser) if takes_turns else Parts()
+    why = ""
+    if parts.total > room:
+        why = f"{parts.total / 1e9:.1f} GB are needed, and {max(0, room) / 1e9:.1f} GB are free for it"
+    elif resting.total > hardware.ram_bytes:
+        have = f"{hardware.ram_bytes / 1e9:.1f} GB"
+        why = f"{resting.total / 1e9:.1f} GB of RAM are needed while the engine has the GPU, and {have} are free"
+    return tokens, parts, resting, why
+
+
+def _best_pass(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
+    """Return the tokens of a pass where memory is no bound."""
+    enough = long_enough(hardware.machine.device, shape.size, needs_norms(recipe.objective))
+    return max(_least_pass(recipe, shape), min(recipe.learner.micro_batch_tokens, enough, _num_tokens(recipe)))
+
+
+def _least_pass(recipe: Recipe, shape: Shape) -> int:
+    """Return the tokens of a pass with one answer."""
+    return max(MIN_PASS, min(shape.max_positions, recipe.longest_answer + MIN_PROMPT))
+
+
+def _num_tokens(recipe: Recipe) -> int:
+    """Return the most tokens that a version learns from, with short prompts."""
+    return recipe.learner.groups_per_step * recipe.sampling.group_size * (recipe.longest_answer + MIN_PROMPT)
+
+
+def _draw_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) -> float:
+    speed, num_engines = hardware.speed, max(1, hardware.machine.num_gpus // engine.num_gpus)
+    length = recipe.longest_answer + MIN_PROMPT
+    most = recipe.learner.groups_per_step * recipe.sampling.group_size
+    at_once = max(1, min(most, engine.batch_tokens // length))
+    cache_bytes = engine.cache_bytes / max(1, engine.batch_tokens) * at_once * length / 2  # half full on average
+    widened = 0 if engine.dtype in WIDE else 2 * WEIGHT_BYTES * shape.size  # written and read for each token
+    reading, reckoning = (
+        (engine.weights_bytes + widened + cache_bytes) / speed.bytes_per_s,
+        2 * shape.size * at_once / engine.num_gpus / speed.flops,
+    )
+    return _num_tokens(recipe) / at_once * max(reading, reckoning) / DRAW_SHARE / num_engines
+
+
+def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int) -> float:
+    """Return the time for passes, and for writing the version."""
+    learner = recipe.learner
+    passes = 3 + learner.gradient_checkpointing - (learner.training == "lora")
+    flops = hardware.num_gpus * LEARN_SHARE * hardware.speed.flops
+    training_s = 2 * passes * shape.size * _num_tokens(recipe) / flops
+    if hardware.num_gpus > 1:  # each round of passes fetches the weights twice, and sends the gradient
+        sent = 2 * WEIGHT_BYTES * shape.size + GRADIENT_BYTES * num_trained(shape, learner)
+        training_s += -(-_num_tokens(recipe) // (pass_tokens * hardware.num_gpus)) * sent / BUS_BYTES
+    return training_s + PUBLISH_S * WEIGHT_BYTES * num_trained(shape, learner) / 1e9

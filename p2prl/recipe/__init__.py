@@ -1,0 +1,186 @@
+"""Recipes: what all nodes of a swarm agree on, and the swarm id that follows from it.
+
+In: recipe TOML from disk, from the wheel or from a peer. Out: a checked `Recipe`. Its `swarm_id`, a hash of every key
+but the name (`recipe_values.canonical`), is in every topic, key and protocol name. No node can override a key.
+
+A text that names no schema always means schema UNSAID; `find` writes that into the text.
+"""
+
+import difflib
+import os
+import re
+import tomllib
+from functools import cached_property
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from blake3 import blake3
+from pydantic import Field, ValidationError, model_validator
+
+from p2prl import __version__
+from p2prl.errors import ConfigError
+from p2prl.recipe.releases import UPDATE, too_old_for
+from p2prl.recipe.sections import (
+    EnvironmentSection,
+    EvalSection,
+    LearnerSection,
+    ModelSection,
+    ObjectiveSection,
+    SamplingSection,
+    WeightsSection,
+)
+from p2prl.recipe.values import SCHEMA, canonical, older_defaults
+from p2prl.runtime.toml_model import Section, explain
+
+UNSAID = 4  # stays when SCHEMA rises: otherwise an update would move such a recipe into another swarm
+MAX_RECIPE_BYTES = 32 * 2**10
+NAME = r"^[a-z0-9][a-z0-9-]{0,63}$"
+MAX_ANSWER_TOKENS = 2**17  # as in `records.Tokens`
+
+
+class Recipe(Section):
+    schema_: Annotated[int, Field(alias="schema", ge=1, le=SCHEMA, strict=True)] = UNSAID
+    """The schema that the recipe was written for."""
+    name: Annotated[str, Field(pattern=NAME)]
+    """For people; the only key that is not in the swarm id."""
+    needs: Annotated[str, Field(pattern=r"^([0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4})?$")] = ""
+    """The oldest release of p2prl that can run the recipe, like 0.2.0; empty: any that knows its keys."""
+    model: ModelSection
+    environment: EnvironmentSection
+    sampling: SamplingSection = SamplingSection()
+    objective: ObjectiveSection = ObjectiveSection()
+    learner: LearnerSection = LearnerSection()
+    eval: EvalSection = EvalSection()
+    weights: WeightsSection = WeightsSection()
+    wire: Literal[1] = 1
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_old_defaults(cls, data: Any) -> Any:
+        schema = data.get("schema", UNSAID) if isinstance(data, dict) else None
+        if isinstance(schema, int):
+            for path, value in older_defaults(schema).items():
+                section, key = path.split(".")
+                given = data.get(section, {})
+                if isinstance(given, dict):
+                    data = data | {section: {key: value} | given}
+        return data
+
+    @model_validator(mode="after")
+    def _short_enough(self) -> "Recipe":
+        if self.longest_answer > MAX_ANSWER_TOKENS:
+            raise ValueError(
+                f"environment.max_turns times sampling.max_new_tokens and environment.max_given_tokens are "
+                f"{self.longest_answer} tokens, over {MAX_ANSWER_TOKENS}; lower one"
+            )
+        return self
+
+    @property
+    def most_drawn(self) -> int:
+        """The most tokens that the policy draws for one answer."""
+        return self.environment.max_turns * self.sampling.max_new_tokens
+
+    @property
+    def longest_answer(self) -> int:
+        """The most tokens of one answer, with those that the environment says."""
+        return self.most_drawn + (self.environment.max_given_tokens if self.environment.max_turns > 1 else 0)
+
+    @property
+    def step_tokens(self) -> int:
+        """The most tokens of answers that a version learns from."""
+        return self.learner.groups_per_step * self.sampling.group_size * self.longest_answer
+
+    @property
+    def needs_base(self) -> bool:
+        """Whether a learner needs the weights of version 0 beside those that it trains."""
+        return self.learner.training == "lora" or bool(self.objective.kl_base)
+
+    def may_learn(self, peer_id: str) -> bool:
+        """Whether the recipe lets this peer lead. `Rosters.may_learn` asks the founder's roster too."""
+        return not self.learner.learners or peer_id in self.learner.learners
+
+    @cached_property
+    def swarm_id(self) -> bytes:
+        return blake3(canonical(self)).digest()
+
+
+def title_of(text: str) -> str:
+    """Return the first sentence of a recipe's first line, if that is a comment: it says what the model learns."""
+    first = text.partition("\n")[0]
+    return re.sub(r"(?<=\.) .*", "", first.removeprefix("#").strip()) if first.startswith("#") else ""
+
+
+def parse(text: str, origin: str) -> Recipe:
+    """Return the recipe. Raises ConfigError, which names the wrong key and `origin`."""
+    if len(text.encode("utf-8", "replace")) > MAX_RECIPE_BYTES:
+        raise ConfigError(f"{origin} is too large for a recipe: over {MAX_RECIPE_BYTES} bytes")
+    try:
+        data = tomllib.loads(text)
+    except (ValueError, RecursionError) as error:  # ValueError: a number of thousands of digits
+        raise ConfigError(f"{origin} is not valid TOML: {error}") from None
+    if too_old_for(data.get("needs")):  # before its keys are checked: they may be newer than this release
+        raise ConfigError(f"{origin} needs p2prl {data['needs']} or newer, and this is {__version__}: {UPDATE}")
+    if isinstance(data.get("schema"), int) and data["schema"] > SCHEMA:
+        raise ConfigError(
+            f"{origin} is for a newer p2prl: it has schema {data['schema']}, this p2prl knows {SCHEMA}: {UPDATE}"
+        )
+    try:
+        return Recipe.model_validate(data)
+    except ValidationError as error:
+        raise ConfigError(f"{origin}: {explain(error, Recipe)}") from None
+
+
+def load(path: Path) -> Recipe:
+    return _load(path)[0]
+
+
+def _load(path: Path) -> tuple[Recipe, str]:
+    try:
+        text = path.read_text("utf-8")
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"can't read the recipe {path}: {getattr(error, 'strerror', error)}") from None
+    return parse(text, str(path)), text
+
+
+def find(name: str, folders: tuple[Path, ...] = ()) -> tuple[Recipe, str]:
+    """Return a recipe and its text with its schema: a file, else one by name from `folders` or from p2prl's own."""
+    if name.endswith(".toml") or os.path.isfile(name):  # unlike Path.is_file, takes any text
+        return _with_schema(*_load(Path(name)))
+    known = available(folders)
+    if name in known:
+        return _with_schema(parse(known[name][0], f"recipe {name}"), known[name][0])
+    near = difflib.get_close_matches(name, known, 1)
+    hint = f"; did you mean {near[0]!r}?" if near else "."
+    if os.path.isfile(f"{name}.toml"):
+        hint = f"; for the file in this folder, write {name}.toml."
+    raise ConfigError(f"there is no recipe {name!r}{hint} There are: {', '.join(sorted(known))}")
+
+
+def _with_schema(recipe: Recipe, text: str) -> tuple[Recipe, str]:
+    """Write the schema into the text, so that later releases know what it meant. The swarm id stays the same."""
+    with_it = f"schema = {recipe.schema_}\n{text}"
+    keep = "schema" in tomllib.loads(text) or len(with_it.encode()) > MAX_RECIPE_BYTES
+    return recipe, text if keep else with_it
+
+
+def available(folders: tuple[Path, ...] = ()) -> dict[str, tuple[str, ...]]:
+    """Return the texts of each recipe name, those in `folders` before p2prl's own."""
+    found: dict[str, tuple[str, ...]] = {}
+    for folder in (*folders, _shipped("recipes")):
+        for path in sorted(folder.glob("*.toml")):
+            try:
+                found[path.stem] = (*found.get(path.stem, ()), path.read_text("utf-8"))
+            except (OSError, UnicodeDecodeError):
+                continue  # a broken file must not hide the others
+    return found
+
+
+def data_folders(folders: tuple[Path, ...] = ()) -> tuple[Path, ...]:
+    """Return the folders in which environments find data files: the user's, then p2prl's own."""
+    return (*folders, _shipped("datasets"))
+
+
+def _shipped(kind: str) -> Path:
+    """A folder of the installed package, or of the checkout."""
+    inside = Path(__file__).parents[1] / kind
+    return inside if inside.is_dir() else Path(__file__).parents[2] / "configs" / kind

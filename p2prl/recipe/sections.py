@@ -1,0 +1,258 @@
+"""The sections of a recipe and their keys. The text below a key is its documentation.
+
+In: values from TOML. Out: checked sections, which `recipe.Recipe` holds.
+
+A new key needs a default that changes nothing, since recipes of schema 5 leave out keys at their default.
+"""
+
+from typing import Annotated, Literal
+
+from pydantic import BeforeValidator, Field, field_validator, model_validator
+
+from p2prl.recipe.values import Params
+from p2prl.records import Sampling
+from p2prl.runtime.identity import is_peer_id
+from p2prl.runtime.toml_model import Section
+
+MIXTURE = "mixture"
+MAX_FILLED = 8  # times as many groups as `groups_per_step`
+CONSOLATION = 0.25  # the most that tasks are taken to pay for a wrong answer
+LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
+Name = Annotated[str, Field(max_length=64)]
+
+
+class ModelSection(Section):
+    source: Annotated[str, Field(max_length=256)]
+    """The source of version 0: hf:OWNER/NAME@COMMIT, gguf:PACKAGE==VERSION, folder:PATH or builtin:addition.
+    With #nf4 at its end the matrices are rounded to 4 bits, which LoRA learners on small GPUs then keep so."""
+    hash: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+    """blake3 of version 0's bf16 state in canonical order, in hex. `p2prl recipe new --model` fills it in."""
+    files: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
+    """Hash of the model's files with those of its config and tokenizer. With it, peers pass the model on to newcomers."""
+
+    @field_validator("source")
+    @classmethod
+    def _printable(cls, source: str) -> str:
+        if not source.isprintable():
+            raise ValueError("it holds control characters")
+        return source
+
+
+class MixMember(Section):
+    name: Annotated[str, Field(min_length=1, max_length=128)]
+    version: Annotated[str, Field(max_length=128)] = ""
+    params: Params = {}
+    weight: Annotated[float, Field(gt=0, le=1e6)] = 1.0
+    """This environment's share of the prompts is its weight over the sum of all weights."""
+
+    @property
+    def title(self) -> str:
+        """The name, with the parameters that tell it from others of that name."""
+        return " ".join([self.name, *(f"{key}={value}" for key, value in self.params.items() if key != "hash")])[:80]
+
+
+class EnvironmentSection(Section):
+    name: Annotated[str, Field(max_length=128)] = MIXTURE
+    """SOURCE:NAME as `p2prl env list` shows it; left out where there is a mix."""
+    version: Annotated[str, Field(max_length=128)] = ""
+    """The package==version that every node must have; empty: any (for the built-in environment)."""
+    params: Params = {}
+    """The environment's own parameters."""
+    mix: Annotated[tuple[MixMember, ...], Field(max_length=64)] = ()
+    """Several environments, drawn by weight, instead of one."""
+    same_python: Annotated[str, Field(pattern=r"^(3\.[0-9]{1,2})?$")] = ""
+    """The Python that every node must run, like 3.11: for environments whose prompts depend on it."""
+    max_turns: Annotated[int, Field(ge=1, le=64)] = 1
+    """The most turns of an answer, for environments that answer back. Each has up to `sampling.max_new_tokens`."""
+    max_given_tokens: Annotated[int, Field(ge=1, le=65536)] = 1024
+    """The most tokens that the environment may say between the turns of one answer, all together."""
+
+    @model_validator(mode="after")
+    def _one_or_a_mix(self) -> "EnvironmentSection":
+        if self.mix and (self.name != MIXTURE or self.version or self.params):
+            raise ValueError("name, version and params belong to each member of mix, not beside it")
+        if not self.mix and self.name == MIXTURE:
+            raise ValueError("it has neither a name nor a mix; `p2prl env list` shows all environments")
+        return self
+
+    @property
+    def members(self) -> tuple[MixMember, ...]:
+        """The mix, or the one environment as a mix of one."""
+        return self.mix or (MixMember(name=self.name, version=self.version, params=self.params),)
+
+
+class SamplingSection(Section):
+    group_size: Annotated[int, Field(ge=2, le=256)] = 8
+    """How many answers are drawn for each prompt."""
+    max_new_tokens: Annotated[int, Field(ge=1, le=65536)] = 32
+    """The most tokens of an answer."""
+    temperature: Annotated[float, Field(gt=0, le=10)] = 1.0
+    top_p: Annotated[float, Field(ge=1, le=1)] = 1.0
+    """Only 1.0 (off): the learner doesn't apply this filter, so that filtered answers would be off-policy."""
+    top_k: Annotated[int, Field(ge=0, le=0)] = 0
+    """Only 0 (off), for the same reason."""
+    stop: Annotated[tuple[Annotated[str, Field(min_length=1, max_length=64)], ...], Field(max_length=8)] = ()
+    """An answer ends with the token that completes one of these texts. Rewards see its text up to there."""
+    precisions: Annotated[tuple[Literal["float32", "bfloat16", "int8", "nf4"], ...], Field(min_length=1)] = (
+        "float32",
+        "bfloat16",
+        "int8",
+    )
+    """The precisions in which answers may be drawn. nf4 has 4 bits: most of its answers teach a small model nothing."""
+    draws: Literal["free", "dictated"] = "free"
+    """dictated: the random number of each token follows from the swarm, its maker and the group, so that learners find out
+    who types, copies or picks answers instead of drawing them."""
+    by_difficulty: bool = False
+    """Draw solved prompts a quarter as often as others, and hard ones twice as often; in a mix, solved and hard members.
+    This has no effect on a single environment that generates its prompts."""
+    hard_group_size: Annotated[int, Field(ge=0, le=256)] = 0
+    """How many answers are drawn for a hard prompt, with `by_difficulty`; 0: as many as for others."""
+
+    @property
+    def max_group_size(self) -> int:
+        return self.hard_group_size or self.group_size
+
+    @model_validator(mode="after")
+    def _hard_groups_are_larger(self) -> "SamplingSection":
+        if self.hard_group_size and (not self.by_difficulty or self.hard_group_size < self.group_size):
+            raise ValueError("hard_group_size needs by_difficulty = true, and must be at least group_size")
+        return self
+
+    @property
+    def is_dictated(self) -> bool:
+        return self.draws == "dictated"
+
+    @field_validator("stop")
+    @classmethod
+    def _readable(cls, stop: tuple[str, ...]) -> tuple[str, ...]:
+        if any("\ufffd" in string for string in stop):
+            raise ValueError("a stop string holds U+FFFD, which stands for bytes that are not text; leave it out")
+        return stop
+
+    def record(self) -> Sampling:
+        return Sampling(self.temperature, self.top_p, self.top_k, self.max_new_tokens, self.stop)
+
+
+class ObjectiveSection(Section):
+    """The objective checks its options itself, before a node runs and in its learner."""
+
+    name: Name = "gepo_vcpo"
+    clip: Annotated[float | None, BeforeValidator(lambda value: None if value == "none" else value)] = 0.2
+    """Write "none" for no clip. Objectives without this option ignore it, and `baseline` too."""
+    baseline: Literal["mean", "min_variance"] = "mean"
+    step_size: Literal["sequence", "segments", "weights", "none"] = "sequence"
+    """The factor of the learning rate: the effective sample size of whole answers' ratios, of the ratios of segments of
+    16 tokens, of the final weights, or nothing. With long answers take segments, which mean the same at every length."""
+    step_power: Annotated[float, Field(gt=0, le=4)] = 1.0
+    """The learning rate is scaled by (effective sample size / that of fresh data) to this power. VCPO: 0.5."""
+    step_unsolved: bool = True
+    """Scale the learning rate by the share of groups not yet solved, too."""
+    solved: Literal["one", "best"] = "one"
+    """A group is solved when all its answers have reward 1, or the best reward of their step: for tasks that never give 1.
+    A best reward of .25 or less counts as a consolation for wrong answers, which solves nothing."""
+    reward_noise: Annotated[float, Field(ge=0, le=0.5)] = 0.0
+    """A reward that is lower by up to this much counts as solved, too."""
+    kl_base: Annotated[float, Field(ge=0, le=100)] = 0.0
+    """The weight of a penalty on the KL divergence from version 0, per token. It costs one more forward pass."""
+    entropy_floor: Annotated[float, Field(ge=0, le=20)] = 0.0
+    """A penalty raises the entropy of tokens that have less than this, in nats, so that the policy goes on exploring."""
+    entropy_weight: Annotated[float, Field(gt=0, le=100)] = 0.05
+    """The weight of that penalty."""
+    prox: Literal["none", "a3po", "recompute"] = "none"
+    """The proximal policy that decoupled_ppo and m2po need: interpolated by age, or a forward pass before the step."""
+    options: Annotated[
+        dict[Name, Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool], Field(max_length=32)
+    ] = {}
+    """All other options of the objective, like { cap = 5.0, dual_clip = "none" }. They override `clip`, `baseline`."""
+
+    def solved_from(self, best_reward: float) -> float:
+        """Return the lowest reward of a solved group, in a step with this best reward. Noise around 0 solves nothing."""
+        is_top = self.solved == "best" and best_reward > max(CONSOLATION, 2 * self.reward_noise)
+        return (best_reward if is_top else 1.0) - self.reward_noise
+
+
+class LoraSection(Section):
+    """Only used with `training = "lora"`."""
+
+    rank: Annotated[int, Field(ge=1, le=1024)] = 16
+    alpha: Annotated[float, Field(gt=0, le=65536)] = 32.0
+    """The update is alpha / rank times B A."""
+    targets: Annotated[tuple[Name, ...], Field(min_length=1, max_length=32)] = LINEAR_LAYERS
+    """Names of linear layers, as in the model's code."""
+
+
+class LearnerSection(Section):
+    groups_per_step: Annotated[int, Field(ge=1, le=1024)] = 32
+    fill_step: bool = False
+    """Groups whose answers all have the same reward have no gradient. With true they don't count in `groups_per_step`,
+    so that a step waits for others, and only their forward pass is computed."""
+    longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
+    """After this time a step is made with fewer groups, at least one."""
+    max_age: Annotated[int, Field(ge=1, le=100000)] = 64
+    """Tokens older than this many versions are masked. A group with older tokens only is refused."""
+    max_in_flight: Annotated[int, Field(ge=1, le=100000)] = 64
+    """A node pauses when this many of its groups wait for the learner."""
+    learning_rate: Annotated[float, Field(gt=0, lt=1)] = 1e-6
+    optimiser: Literal["adamw", "schedule_free"] = "adamw"
+    """schedule_free: a version lies near the average of all steps so far, which calms it as a falling rate would, without a
+    known end. The tiny model wants four times the rate of adamw. The first of `betas` is the average's share in a version."""
+    betas: tuple[float, float] = (0.9, 0.99)
+    weight_decay: Annotated[float, Field(ge=0, lt=1)] = 0.0
+    versions: Annotated[int, Field(ge=0, le=10**9)] = 0
+    """The learning rate falls linearly to 0 over this many versions, after which training stands still; 0: it stays."""
+    max_grad_norm: Annotated[float, Field(gt=0)] = 1.0
+    relative_grad_norm: Annotated[float, Field(ge=0)] = 1.0
+    """Clip gradients to this many times their usual norm too, which follows from Adam's second moments; 0: don't."""
+    compute: Literal["float32", "bfloat16"] = "float32"
+    """Arithmetic of the forward pass. Published weights are rounded to bf16 from float32 masters either way."""
+    training: Literal["full", "lora"] = "full"
+    """full: all weights. lora: low-rank updates of some layers; a version is then these updates alone."""
+    lora: LoraSection = LoraSection()
+    micro_batch_tokens: Annotated[int, Field(ge=64)] = 8192
+    """The most tokens in one forward pass, padding included."""
+    gradient_checkpointing: bool = False
+    """Compute layers again in the backward pass instead of storing activations: a third slower, far less memory."""
+    committee: Annotated[int, Field(ge=1, le=16)] = 1
+    """How many learners compute gradients for each version. The leader alone has the optimiser."""
+    members: Literal["roster", "any"] = "roster"
+    """roster: only peers that may lead compute gradients. any: other peers get the committee's remaining seats."""
+    part_share: Annotated[float, Field(gt=0, le=1)] = 0.01
+    """The share of a gradient, its largest entries, that a learner of a committee sends. Not used with committee = 1.
+    With LoRA write 1.0: adapters are small, and learn less from thinned gradients."""
+    part_bits: Annotated[int, Field(ge=3, le=8)] = 4
+    """The bits for the value of each entry that is sent."""
+    learners: tuple[Name, ...] = ()
+    """Peer ids that may lead; empty: every peer may."""
+    founder: Annotated[str, Field(max_length=64)] = ""
+    """Peer id of the founder's key, which says who may lead: `p2prl swarm create`. Empty: a swarm among friends."""
+    checkpoint_every: Annotated[int, Field(ge=1)] = 20
+
+    @property
+    def max_groups(self) -> int:
+        """The most groups of one version. With `fill_step`, those without a gradient come on top of the others."""
+        return min(MAX_FILLED * self.groups_per_step, 1024) if self.fill_step else self.groups_per_step
+
+    @model_validator(mode="after")
+    def _one_says_who_learns(self) -> "LearnerSection":
+        if self.founder and not is_peer_id(self.founder):
+            raise ValueError(f"founder = {self.founder!r} is no peer id; `p2prl swarm create` fills it in")
+        if self.founder and self.learners:
+            raise ValueError("the founder says who learns: leave learners out, and name them with `p2prl swarm roster`")
+        return self
+
+
+class EvalSection(Section):
+    prompts: Annotated[int, Field(ge=0, le=4096)] = 64
+    """How many held-out prompts, the same each time; 0: no evaluation."""
+    every: Annotated[int, Field(ge=1)] = 20
+    """Versions between evaluations."""
+    nodes: Annotated[int, Field(ge=0, le=15)] = 2
+    """How many nodes try such a version beside the leader."""
+    average: Annotated[int, Field(ge=1, le=16)] = 1
+    """Above 1, the leader also evaluates the mean weights of the last so many versions, which it keeps on disk until then."""
+    sets: Annotated[tuple[MixMember, ...], Field(max_length=4)] = ()
+    """More tasks to try it on, such as { name = "reasoning_gym:chain_sum", version = "..." }; the weight is not used."""
+
+
+class WeightsSection(Section):
+    codec: Literal["anchor"] = "anchor"

@@ -1,0 +1,293 @@
+"""Draw answers to prompts and judge them, for groups, evaluations and `p2prl generate`.
+
+In: the prompt of each counter, an engine, an environment. Out: batches of judged groups.
+
+Invariants: a group's first turns begin under the version for which its prompt was chosen, later turns under the version that
+is loaded then. Drawn tokens are never encoded again. The environment's tokens have log-prob 0 and the version of the token
+before them. A group with more versions than a record can name is left out.
+"""
+
+import itertools
+import math
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from statistics import fmean, stdev
+from typing import NamedTuple
+
+import msgspec
+from blake3 import blake3
+
+from p2prl.core.ports import EnvironmentPort
+from p2prl.environments.conversation import runs_of
+from p2prl.environments.messages import Judgement, TurnItem, judge_item
+from p2prl.errors import EngineError
+from p2prl.groups.difficulty import Difficulty
+from p2prl.groups.lottery import Numbers, draw_key, prompt_index
+from p2prl.recipe import Recipe
+from p2prl.records import Completion, Group, Prompt, Sampling, Segment, Tokens, Trajectory, Version
+from p2prl.rollout.engine import MAX_VERSIONS
+from p2prl.rollout.engine_client import EngineClient
+from p2prl.rollout.messages import Outdated, Ready
+
+# Choose the size, prompts and seeds of batches, and make the records of groups.
+#
+# Invariants: a prompt's index follows from maker, version and counter. A group names exactly the versions that drew its
+# answers; all answers began under the first one.
+
+SHORT_BATCH_S = 0.5
+GROUPS_PER_BATCH = 8
+BATCHES = 8  # for an engine that works on many requests at once: small ones, so that none waits for the longest answer
+
+
+class Draw(msgspec.Struct, frozen=True):
+    """A group to make: our counter and the prompt that the lottery gives for it. `key`: of `Numbers`; empty: free draws."""
+
+    counter: int
+    prompt_index: int
+    key: bytes = b""
+    num_answers: int = 0  # 0: as many as the caller asks for
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """Fields that all groups of one node share."""
+
+    maker: str
+    environment: str
+    environment_version: str
+    tokenizer_hash: bytes
+    sampling: Sampling
+    engine: str
+
+
+def draws_at_once(batch_s: float) -> int:
+    """Return how many batches to have in work when one takes the engine `batch_s`.
+
+    With two, the engine never waits for judging, signing and the pipe between batches. Beside a slow batch that wait is
+    nothing, and a second one in the queue would only grow old.
+    """
+    return 2 if batch_s < SHORT_BATCH_S else 1
+
+
+def in_work(ready: Ready, group_size: int, batch_s: float) -> tuple[int, int]:
+    """Return (groups of a batch, batches in work) for such engines."""
+    if ready.num_answers == 0:
+        return GROUPS_PER_BATCH, ready.num_engines * draws_at_once(batch_s)
+    num_groups = max(1, ready.num_answers // group_size)
+    size = -(-num_groups // BATCHES)
+    return size, ready.num_engines * (-(-num_groups // size) + 1)  # one more waits at the door
+
+
+def next_batch(
+    maker: str, version: Version, counters: Sequence[int], num_prompts: int | None, swarm: bytes = b"",
+    difficulty: Difficulty | None = None,
+) -> tuple[Draw, ...]:  # fmt: skip
+    """Return the draws of these counters; `swarm`: its id, where draws are dictated."""
+
+    def draw(counter: int) -> Draw:
+        key = draw_key(swarm, maker, version, counter) if swarm else b""
+        if difficulty is None:
+            return Draw(counter, prompt_index(maker, version, counter, num_prompts), key)
+        index = prompt_index(maker, version, counter, num_prompts, difficulty.tickets)
+        return Draw(counter, index, key, difficulty.group_size(index))
+
+    return tuple(map(draw, counters))
+
+
+def call_seed(maker: str, counter: int) -> int:
+    """Return the seed for the batch that begins with `counter`. A maker uses no counter twice, so no seed comes twice."""
+    return int.from_bytes(blake3(f"p2prl seed {maker} {counter}".encode()).digest(length=8), "little") >> 1
+
+
+def make_group(
+    origin: Origin,
+    draw: Draw,
+    prompt: Prompt,
+    completions: Sequence[Completion],
+    versions: Sequence[Version],
+    judgement: Judgement,
+    made_at: float,
+) -> Group:
+    """Return the record of a prompt's answers, whose segments index `versions`. Raises EngineError when parts don't fit."""
+    if not judgement.prompt_ok or prompt.index != draw.prompt_index:
+        raise EngineError(f"prompt {draw.prompt_index} is not what the environment makes of it; restart the node")
+    if not len(completions) == len(judgement.rewards) == len(judgement.details):
+        raise EngineError(f"{len(completions)} answers but {len(judgement.rewards)} rewards; restart the node")
+    used = sorted({part.version for each in completions for part in each.segments})
+    trajectories = tuple(
+        Trajectory(_renumbered(completion, used), reward, detail)
+        for completion, reward, detail in zip(completions, judgement.rewards, judgement.details, strict=True)
+    )
+    return Group(
+        **msgspec.structs.asdict(origin),
+        counter=draw.counter,
+        prompt_index=draw.prompt_index,
+        prompt_ids=prompt.token_ids,
+        versions=tuple(versions[place] for place in used),
+        trajectories=trajectories,
+        made_at=made_at,
+    )
+
+
+def _renumbered(completion: Completion, used: Sequence[int]) -> Completion:
+    """Return the completion with segments that index the versions at the places `used`."""
+    segments = tuple(msgspec.structs.replace(part, version=used.index(part.version)) for part in completion.segments)
+    return msgspec.structs.replace(completion, segments=segments)
+
+
+def mean_and_error(rewards: Sequence[Sequence[float]]) -> tuple[float, float]:
+    """Return the mean reward over prompts and its standard error, from `rewards[p][a]` of answer `a` to prompt `p`."""
+    means = [fmean(of_prompt) for of_prompt in rewards]
+    return fmean(means), stdev(means) / math.sqrt(len(means)) if len(means) > 1 else 0.0
+
+
+SEED_STRIDE = 0xD1B54A32D192ED03
+Choose = Callable[[Version, Sequence[int]], Sequence[Draw]]  # prompts for these counters, under this version
+
+
+class Answer:
+    """One answer, turn by turn. Its segments index `versions`, which all answers to the prompt share.
+
+    `numbers` are those of its first token; None: draws are free.
+    """
+
+    def __init__(
+        self, prompt: Prompt, first: Completion, versions: list[Version], numbers: Numbers | None = None
+    ) -> None:
+        self.prompt, self.completion, self._versions, self._numbers = prompt, first, versions, numbers
+
+    @property
+    def so_far(self) -> TurnItem:
+        return TurnItem(self.prompt.index, self.completion.token_ids, runs_of(self.completion.segments))
+
+    @property
+    def next_numbers(self) -> tuple[Numbers, ...]:
+        """The numbers of the next turn, if draws are dictated."""
+        if self._numbers is None:
+            return ()
+        num_drawn = sum(part.num_tokens for part in self.completion.segments if part.drawn)
+        return (msgspec.structs.replace(self._numbers, first=num_drawn),)
+
+    def give(self, token_ids: Tokens) -> None:
+        """Append the environment's reply."""
+        segments = (Segment(self.completion.segments[-1].version, len(token_ids), drawn=False),)
+        self._append(Completion(token_ids, bytes(4 * len(token_ids)), segments, ""))
+
+    def go_on(self, turn: Completion, versions: Sequence[Version]) -> None:
+        """Append a further turn, whose segments index `versions`."""
+        self._versions += [version for version in versions if version not in self._versions]
+        places = [self._versions.index(version) for version in versions]
+        segments = tuple(Segment(places[part.version], part.num_tokens) for part in turn.segments)
+        self._append(msgspec.structs.replace(turn, segments=segments))
+
+    def _append(self, more: Completion) -> None:
+        before = self.completion
+        logprobs, segments = before.logprobs + more.logprobs, before.segments + more.segments
+        self.completion = Completion(before.token_ids + more.token_ids, logprobs, segments, more.finish_reason)
+
+
+class Answered(NamedTuple):
+    """A prompt with its answers."""
+
+    draw: Draw
+    prompt: Prompt
+    answers: list[Answer]
+    versions: list[Version]
+
+    @property
+    def completions(self) -> list[Completion]:
+        return [answer.completion for answer in self.answers]
+
+    @property
+    def segments(self) -> list[Segment]:
+        return [segment for answer in self.answers for segment in answer.completion.segments]
+
+
+class Batch(NamedTuple):
+    """Judged groups that were drawn together; the engine worked on them for `wall_s`."""
+
+    groups: list[tuple[Answered, Judgement]]
+    wall_s: float
+
+    @property
+    def num_tokens(self) -> int:
+        """Number of tokens that the policy drew."""
+        return sum(part.num_tokens for group, _ in self.groups for part in group.segments if part.drawn)
+
+
+class Drawer:
+    def __init__(self, engine: EngineClient, environment: EnvironmentPort, recipe: Recipe) -> None:
+        self._engine, self._environment, self._recipe = engine, environment, recipe
+
+    async def draw(self, counters: Sequence[int], choose: Choose, num_answers: int, seed: int) -> AsyncIterator[Batch]:
+        """Answer the prompt of each counter, as `choose` names it for the loaded version.
+
+        Prompts that were not begun before another version was loaded are chosen again and come in a further batch, as do
+        groups of another size. Raises P2prlError when the engine or the environment fails.
+        """
+        version = self._engine.version
+        seeds = ((seed + number * SEED_STRIDE) % 2**63 for number in itertools.count())  # none comes twice
+        while counters:
+            assert version is not None, "load comes before draw"
+            chosen = choose(version, counters)
+            draws = [draw for draw in chosen if draw.num_answers == chosen[0].num_answers]
+            prompts = await self._environment.prompts([draw.prompt_index for draw in draws])
+            self._check_room(prompts)
+            ids = [prompt.token_ids for prompt in prompts]
+            numbers = [Numbers(draw.key) for draw in draws if draw.key]
+            drawn = await self._engine.generate(version, ids, draws[0].num_answers or num_answers, next(seeds), numbers)
+            if isinstance(drawn, Outdated):
+                version = drawn.version
+                continue
+            groups = list[Answered]()
+            for draw, prompt, completions in zip(draws, prompts, drawn.completions, strict=True):
+                versions = list(drawn.versions)
+                answers = [
+                    Answer(prompt, completion, versions, Numbers(draw.key, number) if draw.key else None)
+                    for number, completion in enumerate(completions)
+                ]
+                groups.append(Answered(draw, prompt, answers, versions))
+            counters = [group.draw.counter for group in groups if not group.answers]
+            counters += [draw.counter for draw in chosen if draw.num_answers != chosen[0].num_answers]
+            version = drawn.versions[-1]
+            wall_s = drawn.wall_s + await self._converse(
+                [each for group in groups for each in group.answers], version, seeds
+            )
+            groups = [group for group in groups if 0 < len({part.version for part in group.segments}) <= MAX_VERSIONS]
+            items = tuple(judge_item(group.prompt, group.completions) for group in groups)
+            judged = await self._environment.judge_items(items)
+            yield Batch(list(zip(groups, judged, strict=True)), wall_s)
+
+    def _check_room(self, prompts: Sequence[Prompt]) -> None:
+        """Raise EngineError if the last turn may exceed the engine's context."""
+        context = self._engine.ready.context
+        longest = max(len(prompt.token_ids) for prompt in prompts) + self._recipe.longest_answer
+        if self._recipe.environment.max_turns > 1 and longest > context:
+            raise EngineError(
+                f"a prompt with all its turns may have {longest} tokens, over the engine's context of {context}; run "
+                "a recipe with fewer or shorter turns, or with a lower environment.max_given_tokens"
+            )
+
+    async def _converse(self, going: Sequence[Answer], version: Version, seeds: Iterator[int]) -> float:
+        """Draw further turns as long as the environment replies; return the engine's seconds."""
+        wall_s = 0.0
+        for _ in range(1, self._recipe.environment.max_turns):
+            ended = [answer for answer in going if answer.completion.finish_reason == "stop"]
+            if not ended:
+                break
+            said = await self._environment.turns([answer.so_far for answer in ended])
+            for answer, token_ids in zip(ended, said, strict=True):
+                if token_ids:
+                    answer.give(token_ids)
+            going = left = [answer for answer, token_ids in zip(ended, said, strict=True) if token_ids]
+            while left:  # again for those that were not begun before another version was loaded
+                ids = [answer.prompt.token_ids + answer.completion.token_ids for answer in left]
+                numbers = [each for answer in left for each in answer.next_numbers]
+                drawn = await self._engine.generate(version, ids, 1, next(seeds), numbers)
+                if isinstance(drawn, Outdated):
+                    version = drawn.version
+                    continue
+                for answer, turns in zip(left, drawn.completions, strict=True):
+                    for turn in turns:
+                        answer.go_on(turn, drawn.versions)
+                left = [answer for answer, turns in zip(left, drawn.completions, strict=True) if not turns]
+                version, wall_s = drawn.versions[-1], wall_s + drawn.wall_s
+        return wall_s

@@ -1,0 +1,143 @@
+"""The engine process with vLLM, which works on any number of requests at once.
+
+In: the daemon's socket, `Setup`, the plan. Out: `Ready`, then replies as each comes, and `Beat`s while tokens are drawn.
+
+A `Load` is done at once, in mid-answer. The process ends when the daemon closes the pipe, and vLLM's processes with it.
+"""
+
+import asyncio
+import os
+import socket
+import sys
+import time
+import traceback
+from pathlib import Path
+from typing import Any, NoReturn
+
+from p2prl.errors import EngineError
+from p2prl.models.load import ModelFiles
+from p2prl.models.stop_strings import load_stop_strings
+from p2prl.pipes import AsyncPipe, PipeClosed
+from p2prl.planning.engine import Plan
+from p2prl.rollout import messages
+from p2prl.rollout.messages import Generate, Load, Request, Setup, Sleep
+from p2prl.rollout.vllm.engine import EngineDead, VllmEngine
+from p2prl.rollout.vllm.settings import set_environment
+from p2prl.rollout.vllm.weights import Adapters, Folders, scratch_folder
+
+BEAT_S = 5.0
+RELOAD_S = 100.0  # a large model from a slow disk; after that the engine counts as hung, and gives no more beats
+
+
+def run(
+    sock: socket.socket,
+    setup: Setup,
+    plan: Plan,
+    files: ModelFiles,
+    server: "type[Server] | None" = None,
+    requests: Any = Request,
+) -> NoReturn:
+    """Serve until the daemon closes the pipe, then end this process. Raises what keeps vLLM from starting."""
+    set_environment(setup.threads, Path(setup.models_cache), plan.device)
+    with scratch_folder(Path(setup.models_cache)) as scratch:
+        code = asyncio.run(_run(sock, setup, plan, weights_of(setup, files, scratch), server or Server, requests))
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)  # nothing is left to clear up, and Python takes seconds to unload vLLM's modules
+
+
+def weights_of(setup: Setup, files: ModelFiles, scratch: Path) -> Folders:
+    if setup.lora is not None and setup.adapters == "name":
+        return Adapters(files, scratch, setup.lora)
+    return Folders(files, scratch, setup.lora)
+
+
+async def _run(
+    sock: socket.socket, setup: Setup, plan: Plan, weights: Folders, server: "type[Server]", requests: Any
+) -> int:
+    stops = load_stop_strings(setup.stop, setup.source, Path(setup.models_cache), setup.stop_ids)
+    engine = VllmEngine.start(plan, setup.group_size, setup.stop_ids, stops, weights, setup.sleeps, setup.dictated)
+    try:
+        num_answers = engine.max_answers(setup.max_new_tokens)
+        return await server(engine, await AsyncPipe.open(sock, requests), num_answers).serve()
+    finally:
+        engine.stop()
+
+
+class Server:
+    def __init__(self, engine: VllmEngine, pipe: AsyncPipe[Request], num_answers: int) -> None:
+        self.engine, self._pipe, self._num_answers = engine, pipe, num_answers
+        self._working: set[asyncio.Task] = set()
+        self._dead = asyncio.Event()
+
+    async def serve(self) -> int:
+        """Return 0 when the daemon has closed the pipe, 1 when vLLM is dead."""
+        engine = self.engine
+        await self._pipe.send(messages.Ready(engine.name, engine.vocab_size, self._num_answers, engine.context))
+        helpers = [asyncio.create_task(self._beat()), asyncio.create_task(self._dead.wait())]
+        reading = asyncio.create_task(self._read())
+        try:
+            await asyncio.wait([reading, helpers[1]], return_when=asyncio.FIRST_COMPLETED)
+            return 1 if self._dead.is_set() else 0
+        finally:
+            for task in (*helpers, reading, *self._working):
+                task.cancel()
+            await asyncio.gather(*helpers, reading, *self._working, return_exceptions=True)
+
+    async def _read(self) -> None:
+        try:
+            while True:
+                task = asyncio.create_task(self._answer(await self._pipe.receive()))
+                self._working.add(task)
+                task.add_done_callback(self._answered)
+        except PipeClosed:
+            return
+
+    def _answered(self, task: asyncio.Task) -> None:
+        """End the process after an unexpected error, as of a reload that fails halfway and leaves vLLM paused."""
+        self._working.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, PipeClosed):
+            traceback.print_exception(error)
+            self._dead.set()
+
+    async def _answer(self, request: Request) -> None:
+        try:
+            reply = await self.reply(request)
+        except EngineError as error:
+            await self._pipe.send(messages.Failed(str(error), getattr(request, "id", -1)))
+            if isinstance(error, EngineDead):
+                self._dead.set()
+        else:
+            await self._pipe.send(reply)
+
+    async def reply(self, request: Request) -> Any:
+        engine = self.engine
+        match request:
+            case Load(id, path, version):
+                await engine.load(Path(path), version)
+                return messages.Loaded(id, version)
+            case Sleep(id):
+                await engine.sleep()
+                return messages.Asleep(id)
+            case Generate(id, version, prompts, num_answers, sampling, seed, numbers):
+                if engine.version is None:
+                    raise EngineError("no weights are loaded yet; send Load first")
+                if engine.version != version:
+                    return messages.Outdated(id, engine.version)
+                started = time.monotonic()
+                drawn = await engine.generate(version, prompts, num_answers, sampling, seed, numbers)
+                return messages.generated(id, drawn, time.monotonic() - started)
+            case _:
+                raise EngineError(f"a {type(request).__name__} is out of place here")
+
+    async def _beat(self) -> None:
+        """Give signs of life for as long as tokens come, new weights are read, or the learner has its turn."""
+        before = 0
+        while True:
+            await asyncio.sleep(BEAT_S)
+            paused_at = self.engine.paused_at
+            is_reading = paused_at is not None and time.monotonic() - paused_at < RELOAD_S
+            if self.engine.is_asleep or (self._working and (self.engine.num_tokens != before or is_reading)):
+                before = self.engine.num_tokens
+                await self._pipe.send(messages.Beat())

@@ -1,0 +1,89 @@
+"""Settings of vLLM: its environment, and the arguments of its engine and of requests.
+
+In: the plan of memory, the folder of the weights. Out: environment variables; `AsyncEngineArgs`; `SamplingParams`.
+"""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from p2prl.groups.lottery import Numbers
+from p2prl.planning.engine import Plan
+from p2prl.records import Sampling
+from p2prl.rollout.vllm.weights import OVERRIDES, Folders
+
+ONE_PROCESS = "p2prl.rollout.vllm.executor.OneProcess"
+DRAWS = "p2prl.rollout.vllm.sampling:Draws"
+Chance = int | Numbers  # a seed for vLLM's own draws, or the numbers for `vllm_draws`
+
+
+def set_environment(threads: int, cache: Path, device: str) -> None:
+    """Call before vllm is imported: loopback only, no telemetry, files in our cache, our number of threads."""
+    if device == "cpu":  # vLLM compiles a small function at the first token, also with enforce_eager: minutes when busy
+        os.environ["TORCH_COMPILE_DISABLE"] = "1"
+    os.environ.update(
+        VLLM_HOST_IP="127.0.0.1",
+        VLLM_NO_USAGE_STATS="1",
+        DO_NOT_TRACK="1",
+        VLLM_LOGGING_LEVEL=os.environ.get("VLLM_LOGGING_LEVEL", "WARNING"),
+        VLLM_WORKER_MULTIPROC_METHOD="spawn",
+        VLLM_CPU_OMP_THREADS_BIND="nobind",
+        VLLM_CACHE_ROOT=str(cache / ".vllm"),
+        VLLM_CONFIG_ROOT=str(cache / ".vllm"),
+        HF_HUB_OFFLINE="1",
+        OMP_NUM_THREADS=str(threads),
+    )
+
+
+def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated: bool) -> Any:
+    """`most`: answers in work at once. `sleeps`: the engine will leave the GPU for the learner's steps.
+
+    `dictated`: all tokens are drawn by `vllm_draws`.
+    """
+    from vllm.engine.arg_utils import AsyncEngineArgs  # pyright: ignore[reportMissingImports]
+
+    return AsyncEngineArgs(
+        model=str(weights.first()),
+        hf_overrides=OVERRIDES,
+        dtype=plan.dtype,  # pyright: ignore[reportArgumentType]
+        enforce_eager=plan.device == "cpu",
+        distributed_executor_backend=ONE_PROCESS if plan.device == "cpu" else None,
+        # The first part of a prompt cut in two draws a token in vain. Rewinding its generator for that fails on a CPU
+        # ("CPU Generator does not use offset"), and vLLM ends.
+        enable_chunked_prefill=False if plan.device == "cpu" else None,
+        max_model_len=plan.context,
+        max_num_seqs=most,
+        tensor_parallel_size=plan.num_gpus,
+        kv_cache_memory_bytes=plan.cache_bytes,
+        **({"gpu_memory_utilization": plan.device_share} if plan.device_share else {}),  # else it wants 92 % free
+        logprobs_mode="processed_logits" if dictated else "processed_logprobs",
+        logits_processors=[DRAWS] if dictated else None,
+        generation_config="vllm",  # a model folder's defaults are not the recipe's
+        skip_tokenizer_init=True,
+        enable_sleep_mode=sleeps and plan.device == "cuda",
+        disable_log_stats=True,
+        **weights.engine_args(),
+    )
+
+
+def sampling_params(sampling: Sampling, chance: Chance, num_prompt: int, stop_ids: Sequence[int]) -> Any:
+    """Return the arguments of one answer to a prompt of `num_prompt` tokens."""
+    from vllm import SamplingParams  # pyright: ignore[reportMissingImports]
+    from vllm.sampling_params import RequestOutputKind  # pyright: ignore[reportMissingImports]
+
+    if isinstance(chance, Numbers):
+        from p2prl.rollout.vllm.sampling import Order
+
+        drawn = Order(chance, sampling, num_prompt).params()
+    else:
+        filters = {"top_p": sampling.top_p, "top_k": sampling.top_k}
+        drawn = {"temperature": sampling.temperature, "seed": chance, **filters}
+    return SamplingParams(
+        max_tokens=sampling.max_new_tokens,
+        stop_token_ids=list(stop_ids),
+        logprobs=0,  # of the drawn token alone
+        detokenize=False,
+        output_kind=RequestOutputKind.DELTA,
+        **drawn,
+    )

@@ -1,0 +1,288 @@
+"""The daemon's child processes: start them, send them requests, end them; and the main loop of a child.
+
+In: a module to run, its request and reply types. Out: replies by request id. A child is spawned (never forked) with one end
+of a socket pair, and ends when the pair closes, so that no child survives its daemon. Children start with -P, so that
+modules in the current folder can't replace installed ones.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import os
+import signal
+import socket
+import sys
+from asyncio.subprocess import Process
+from collections.abc import Callable, Mapping, Sequence
+from typing import IO, Any
+
+import psutil
+
+from p2prl.errors import P2prlError
+from p2prl.pipes import AsyncPipe, BlockingPipe, PipeClosed
+from p2prl.runtime import fork_server
+from p2prl.runtime.fork_server import Forked
+from p2prl.runtime.paths import Home
+
+# Say in words how a process ended.
+
+KILLED = "killed: another program sent SIGKILL, or the machine ran out of memory"
+MEANINGS = {
+    "SIGXCPU": "it used more of the processor than allowed",
+    "SIGPROF": "it used more of the processor than allowed, in code that can't be interrupted",
+    "SIGALRM": "it ran longer than allowed and did not stop when asked",
+    "SIGXFSZ": "it wrote a larger file than allowed",
+    "SIGSEGV": "compiled code in it crashed",
+    "SIGBUS": "compiled code in it crashed, or a file that it had mapped was cut short",
+    "SIGILL": "compiled code in it is built for another processor",
+    "SIGABRT": "compiled code in it gave up",
+    "SIGSYS": "it made a system call that is not allowed",
+    "SIGTERM": "it was told to stop",
+    "SIGINT": "it was interrupted",
+}
+
+
+def describe_exit_code(code: int) -> str:
+    if code >= 0:
+        return f"exit code {code}"
+    if code == -signal.SIGKILL:
+        return KILLED
+    name = signal.Signals(-code).name if -code in set(signal.Signals) else f"signal {-code}"
+    return f"ended by {name}: {MEANINGS[name]}" if name in MEANINGS else f"ended by {name}"
+
+
+NO_MEMORY = "memory ran out; free some, or run a recipe with a smaller model"
+NOTICES = ("Beat", "Planned")  # names of records that answer no request
+MAX_LOG_BYTES = 8 * 2**20
+MAX_LATE = 10  # times its timeout, for a child that gets little of the processor
+STANDS = 0.01  # a child that uses less of a processor than this waits for something
+START = -1  # the id of the first reply
+START_PATIENCE_S = 0.5  # for a child that is stopped at its start: it has nothing to lose, and may not listen yet
+
+
+class ChildDied(P2prlError):
+    """The child ended or stopped answering; the message says how. `killed`: by the system or a person, not by us."""
+
+    def __init__(self, message: str, module: str = "", *, killed: bool = False) -> None:
+        super().__init__(message)
+        self.module, self.killed = module, killed
+
+
+class Child:
+    """One child process with numbered requests. `start` and `request` may be used again after it died."""
+
+    def __init__(
+        self,
+        module: str,
+        args: Sequence[str],
+        reply_type: Any,
+        *,
+        environ: Mapping[str, str],
+        stderr: IO[bytes] | int | None = None,
+        patience_s: float = 3.0,
+    ) -> None:
+        """`stderr` gets the child's output. The child has `patience_s` to end by itself before it is killed."""
+        self.module, self._args, self._reply_type = module, tuple(args), reply_type
+        self._name = "the " + module.rpartition(".")[2].replace("_", " ")  # for messages
+        self._environ, self._stderr, self._patience_s = dict(environ), stderr, patience_s
+        self._process: Process | Forked | None = None
+        self._pipe: AsyncPipe | None = None
+        self._reader: asyncio.Task | None = None
+        self._ending: asyncio.Task[ChildDied] | None = None  # of the last process
+        self._waiting: dict[int, asyncio.Future] = {}
+        self._ids = itertools.count()
+        self._heard = 0.0, 0.0  # event loop's time at the last record, and the processor time that the child had used
+        self.num_starts = 0
+        self.on_death: Callable[[str], None] = lambda why: None  # called when no request was waiting
+        self.on_notice: Callable[[Any], None] = lambda notice: None
+
+    @property
+    def alive(self) -> bool:
+        return self.pid is not None and self._pipe is not None
+
+    @property
+    def pid(self) -> int | None:
+        return self._process.pid if self._process is not None and self._process.returncode is None else None
+
+    async def start(self, setup: object | None, *, timeout_s: float = 120.0) -> Any:
+        """Spawn the child, send `setup`, return its first reply. Raises ChildDied."""
+        await self.stop()
+        self._ending = None
+        ours, theirs = socket.socketpair()
+        with theirs:
+            self._process = await self._spawn(theirs.fileno())
+        self.num_starts += 1
+        try:
+            self._pipe = await AsyncPipe.open(ours, self._reply_type)
+            self._reader = asyncio.create_task(self._read(), name=f"read {self.module}")
+            return await self._exchange(START, setup, timeout_s)
+        except BaseException:  # a cancellation too: a child whose replies are not read must not count as alive
+            await self._end("was stopped at its start", patience_s=START_PATIENCE_S)
+            raise
+
+    async def _spawn(self, pipe: int) -> Process | Forked:
+        environ = {**os.environ, **self._environ}
+        brings_modules = "PYTHONPATH" in self._environ
+        if fork_server.SOCKET in environ and self.module in fork_server.MODULES and not brings_modules:
+            output = self._stderr if isinstance(self._stderr, int) else (self._stderr or sys.stderr).fileno()
+            with contextlib.suppress(OSError):  # it may have ended
+                return await fork_server.fork(
+                    environ[fork_server.SOCKET], self.module, self._args, environ, (pipe, output)
+                )
+        return await asyncio.create_subprocess_exec(
+            sys.executable, "-P", "-m", self.module, str(pipe), *self._args, pass_fds=(pipe,), env=environ,
+            stdin=asyncio.subprocess.DEVNULL, stdout=self._stderr, stderr=self._stderr, start_new_session=True,
+        )  # fmt: skip
+
+    async def request(self, make: Callable[[int], object], *, timeout_s: float) -> Any:
+        """Send `make(id)`, return the reply with that id. Raises ChildDied, and P2prlError for a `Failed` reply.
+
+        The child is ended when it says nothing at all for `timeout_s`, or longer on a busy machine: see `hangs`. At long work
+        it sends `Beat`s.
+        """
+        if not self.alive:
+            if self._pipe is None and self._ending is None:
+                raise ChildDied(f"{self._name} is not running", self.module)
+            raise await self._end("ended")
+        number = next(self._ids)
+        reply = await self._exchange(number, make(number), timeout_s)
+        if type(reply).__name__ == "Failed":
+            raise P2prlError(f"{self._name}: {reply.message}")
+        return reply
+
+    async def stop(self, patience_s: float | None = None) -> None:
+        """Close the pipe, which ends the child; kill it if it does not end in `patience_s`, by default its own."""
+        if self._process is not None or self._ending is not None:
+            await self._end("was stopped", patience_s=patience_s)
+
+    async def _exchange(self, number: int, record: object | None, timeout_s: float) -> Any:
+        loop, pipe = asyncio.get_running_loop(), self._pipe
+        assert pipe is not None
+        future, begun = loop.create_future(), (loop.time(), self._cpu_s())
+        self._waiting[number] = future
+        try:
+            if record is not None:
+                await pipe.send(record)
+            while not future.done():
+                heard_at, heard_cpu_s = max(begun, self._heard)
+                silent_s = loop.time() - heard_at
+                if hangs(silent_s, self._cpu_s() - heard_cpu_s, timeout_s):
+                    raise PipeClosed(f"did not answer within {silent_s:.0f} s")
+                await asyncio.wait([future], timeout=max(timeout_s - silent_s, timeout_s / 10))
+            return future.result()
+        except PipeClosed as error:
+            future.cancel()  # the reply will not be read
+            raise await self._end(str(error)) from None
+        finally:
+            self._waiting.pop(number, None)
+
+    async def _read(self) -> None:
+        assert self._pipe is not None
+        try:
+            while True:
+                reply = await self._pipe.receive()
+                self._heard = asyncio.get_running_loop().time(), self._cpu_s()
+                kind, number = type(reply).__name__, getattr(reply, "id", START)
+                if kind in NOTICES:
+                    self.on_notice(reply)
+                elif kind == "Failed" and number == START:
+                    raise PipeClosed(f"can't start: {reply.message}")
+                elif (future := self._waiting.get(number)) and not future.done():
+                    future.set_result(reply)
+        except PipeClosed as error:
+            if self._process is not None:  # `stop` and a missed deadline take the process away first
+                await self._end(str(error), unasked=True)
+
+    def _cpu_s(self) -> float:
+        try:
+            return sum(psutil.Process(self.pid).cpu_times()[:2]) if self.pid else 0.0
+        except psutil.Error:  # it has just ended
+            return 0.0
+
+    async def _end(self, why: str, *, unasked: bool = False, patience_s: float | None = None) -> ChildDied:
+        """End the process, which did `why`; a second call gets the first one's reason."""
+        if self._process is not None:
+            process, self._process = self._process, None
+            patience_s = self._patience_s if patience_s is None else patience_s
+            self._ending = asyncio.create_task(self._bury(process, why, unasked, patience_s), name=f"end {self.module}")
+        assert self._ending is not None
+        return await asyncio.shield(self._ending)  # which goes on where the caller is cancelled
+
+    async def _bury(self, process: Process | Forked, why: str, unasked: bool, patience_s: float) -> ChildDied:
+        pipe, self._pipe = self._pipe, None
+        if pipe is not None:
+            pipe.close()
+        if self._reader is not None:
+            self._reader.cancel()
+        try:
+            code = await asyncio.wait_for(process.wait(), patience_s)
+        except TimeoutError:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+            code = None  # the signal was ours
+        if code != 0:  # else the child has ended its own processes
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)  # the child has a session of its own
+        log = "" if self._stderr is None or isinstance(self._stderr, int) else str(self._stderr.name)
+        died = ChildDied(
+            f"{self._name} {why} ({describe_exit(code, log)})", self.module, killed=code == -signal.SIGKILL
+        )
+        if unasked and not self._waiting:  # a request that waits raises it
+            self.on_death(str(died))
+        for future in self._waiting.values():
+            if not future.done():
+                future.set_exception(died)
+        return died
+
+
+def hangs(silent_s: float, cpu_s: float, timeout_s: float) -> bool:
+    """Whether a child that has said nothing for `silent_s`, and used so much processor time since then, is stuck.
+
+    One that works on a busy machine is late, and a new one would be later: only its own processor time counts.
+    """
+    is_late = timeout_s <= silent_s < MAX_LATE * timeout_s and silent_s * STANDS < cpu_s < timeout_s
+    return silent_s >= timeout_s and not is_late
+
+
+def open_log(home: Home) -> IO[bytes]:
+    """Open the file for the output of a home's child processes; only its owner can read it. A long one makes room first."""
+    if home.children_log.is_file() and home.children_log.stat().st_size > MAX_LOG_BYTES:
+        home.children_log.replace(home.children_log.with_suffix(".log.1"))
+    return open(home.children_log, "ab", buffering=0, opener=lambda path, flags: os.open(path, flags, 0o600))
+
+
+def describe_exit(code: int | None, log: str = "") -> str:
+    """Describe how a child ended; `code` None: we killed it."""
+    said = "killed, since it did not end by itself" if code is None else describe_exit_code(code)
+    return f"{said}; its last output is in {log}" if code and code > 0 and log else said
+
+
+# -- in the child -----------------------------------------------------------------------------------------------------
+
+Start = Callable[[BlockingPipe], tuple[object, Callable[[], None]]]
+
+
+def run_child(fd: int, messages: Any, start: Start, *, niceness: int = 0) -> int:
+    """Be a child of the daemon until it closes the pipe; returns the exit code.
+
+    `messages` has the types `Request` and `Failed`. `start(pipe)` returns the first reply and the function that serves
+    requests from then on. An exception in `start` is sent to the daemon as the reason, and the exit code is 1.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches children too; the daemon drains, then closes the pipe
+    os.nice(niceness)
+    pipe: BlockingPipe = BlockingPipe.inherited(fd, messages.Request)
+    try:
+        try:
+            ready, serve = start(pipe)
+        except (P2prlError, ImportError, OSError, RuntimeError, ValueError) as error:
+            pipe.send(messages.Failed(id=-1, message=str(error)))
+            return 1
+        except MemoryError:
+            pipe.send(messages.Failed(id=-1, message=NO_MEMORY))
+            return 1
+        pipe.send(ready)
+        serve()
+    except PipeClosed:
+        return 0
+    return 0

@@ -1,0 +1,192 @@
+"""Paths of a node's files: in the XDG folders, or in one folder with `--home` or P2PRL_HOME.
+
+`create` makes the folders, readable by their owner alone (0700). Each swarm has its own folder of weights (`Home.of`),
+so a node that changes its recipe never deletes the weights of the earlier swarm.
+"""
+
+import os
+import shlex
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import platformdirs
+
+from p2prl.runtime.program import program
+
+
+@dataclass(frozen=True)
+class Home:
+    """A node's folders. `cache` is always safe to delete; `state` holds the identity and needs a backup."""
+
+    config: Path
+    state: Path
+    cache: Path
+    swarm: str = ""  # whose weights `states`, `blobs` and `checkpoints` hold; "": the folder above all swarms
+
+    @classmethod
+    def locate(cls, home: str | os.PathLike | None = None) -> "Home":
+        """Return the home at `home`, else at P2PRL_HOME, else in the XDG folders."""
+        root = home or os.environ.get("P2PRL_HOME")
+        if root:
+            path = Path(root).expanduser().absolute()
+            return cls(path / "config", path / "state", path / "cache")
+        dirs = platformdirs.PlatformDirs("p2prl", appauthor=False)
+        return cls(dirs.user_config_path, dirs.user_state_path, dirs.user_cache_path)
+
+    def of(self, swarm: bytes) -> "Home":
+        """Return the same home for one swarm; b"" for all swarms."""
+        return replace(self, swarm=swarm.hex()[:16])
+
+    @property
+    def command(self) -> str:
+        """The start of a command for this home, as the user types it."""
+        return shlex.join([program(), *self.options])
+
+    @property
+    def options(self) -> tuple[str, ...]:
+        """The options that lead a command to this home; none for the user's own one."""
+        is_usual = self.state == platformdirs.PlatformDirs("p2prl", appauthor=False).user_state_path
+        return () if is_usual else ("--home", str(self.state.parent))
+
+    def create(self) -> None:
+        for folder in (self.config, self.state, self.cache):  # no other user may change the folder above either
+            folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        below = (self.logs, self.checkpoints, self.states, self.blobs, self.parts, self.models, self.scratch)
+        for folder in (self.config, self.state, self.cache, *below):
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    @property
+    def config_file(self) -> Path:
+        return self.config / "config.toml"
+
+    @property
+    def recipes(self) -> Path:
+        return self.config / "recipes"
+
+    @property
+    def datasets(self) -> Path:
+        """Data files that recipes name. The user puts them there."""
+        return self.config / "datasets"
+
+    @property
+    def data(self) -> Path:
+        """Data files of the swarm's recipe that came from peers."""
+        return self.cache / "data" / self.swarm
+
+    @property
+    def last_recipe(self) -> Path:
+        """The recipe that `p2prl run` used last."""
+        return self.state / "last-recipe.toml"
+
+    @property
+    def identity(self) -> Path:
+        return self.state / "identity.key"
+
+    @property
+    def swarm_identity(self) -> Path:
+        """The node's key in the swarm, where it has one of its own there."""
+        return self.state / "identities" / f"{self.swarm}.key"
+
+    @property
+    def founder(self) -> Path:
+        """The key that signs rosters, where this home founded a swarm."""
+        return self.state / "founder.key"
+
+    @property
+    def roster(self) -> Path:
+        """The newest roster of the swarm's learners."""
+        return self.state / "rosters" / self.swarm
+
+    @property
+    def limits_file(self) -> Path:
+        """The limits that `p2prl limits` and the page set."""
+        return self.state / "limits.json"
+
+    @property
+    def traffic_file(self) -> Path:
+        """Bytes that were sent and received on each day."""
+        return self.state / "traffic.json"
+
+    @property
+    def cards(self) -> Path:
+        """Cards of public swarms that the user added."""
+        return self.state / "cards"
+
+    @property
+    def passed_cards(self) -> Path:
+        """Cards that peers passed on, and those of swarms founded here. The node shows them to its peers."""
+        return self.state / "passed-cards"
+
+    @property
+    def token(self) -> Path:
+        return self.state / "api.token"
+
+    @property
+    def lock(self) -> Path:
+        return self.state / "lock"
+
+    @property
+    def node_file(self) -> Path:
+        """Written by the running daemon: {pid, url, started_at, version}."""
+        return self.state / "node.json"
+
+    @property
+    def database(self) -> Path:
+        return self.state / "node.db"
+
+    @property
+    def own_manifests(self) -> Path:
+        """Old manifests that name this node's work, as evidence of its credit."""
+        return self.state / f"credit-{self.swarm}.manifests"
+
+    @property
+    def checkpoints(self) -> Path:
+        return self.state / "checkpoints" / self.swarm
+
+    @property
+    def evaluated(self) -> Path:
+        """Answers of evaluated versions to the first held-out prompts, for people to compare."""
+        return self.state / "evaluated" / self.swarm
+
+    @property
+    def archive(self) -> Path:
+        """Groups that this node's learner trained on, where the user keeps them all."""
+        return self.state / "archive" / self.swarm
+
+    @property
+    def logs(self) -> Path:
+        return self.state / "logs"
+
+    @property
+    def log_file(self) -> Path:
+        """The daemon's log, one JSON object a line."""
+        return self.logs / "p2prl.jsonl"
+
+    @property
+    def children_log(self) -> Path:
+        """Output of the daemon's child processes."""
+        return self.logs / "children.log"
+
+    @property
+    def states(self) -> Path:
+        """State files of versions, named by state hash."""
+        return self.cache / "states" / self.swarm
+
+    @property
+    def blobs(self) -> Path:
+        """Deltas, and anchors in transfer, named by content hash."""
+        return self.cache / "blobs" / self.swarm
+
+    @property
+    def parts(self) -> Path:
+        """Gradients of the version under way, computed here or by other learners."""
+        return self.cache / "parts" / self.swarm
+
+    @property
+    def models(self) -> Path:
+        return self.cache / "models"
+
+    @property
+    def scratch(self) -> Path:
+        """The only folder that environments may write to. Data that their packages download stay there."""
+        return self.cache / "environments"

@@ -1,0 +1,39 @@
+"""Sections of TOML files as strict pydantic models, and their errors in words. Shared by recipes and config.toml."""
+
+import difflib
+from typing import get_args
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from p2prl.runtime.text import cut, escape
+
+MAX_KEY_CHARS = 100
+
+
+class Section(BaseModel):
+    """Refuses unknown keys, infinity and NaN. The text below a key is its documentation."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True, allow_inf_nan=False)
+
+
+def explain(error: ValidationError, model: type[BaseModel]) -> str:
+    """Describe the first three errors, and suggest the most similar key for an unknown one."""
+    parts = []
+    for mistake in error.errors()[:3]:
+        key = escape(cut(".".join(map(str, mistake["loc"])), MAX_KEY_CHARS))
+        if mistake["type"] == "extra_forbidden":
+            near = difflib.get_close_matches(str(mistake["loc"][-1]), _keys(model), 1)
+            parts.append(f"unknown key {key!r}" + (f" (did you mean {near[0]!r}?)" if near else ""))
+        else:
+            parts.append(f"{key}: {mistake['msg'].removeprefix('Value error, ')}")
+    return "; ".join(parts)
+
+
+def _keys(model: type[BaseModel]) -> list[str]:
+    names: list[str] = []
+    for name, field in model.model_fields.items():
+        names.append(field.alias or name)
+        for kind in (field.annotation, *get_args(field.annotation)):
+            if isinstance(kind, type) and issubclass(kind, BaseModel):
+                names += _keys(kind)
+    return names

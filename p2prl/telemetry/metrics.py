@@ -1,0 +1,246 @@
+"""The Prometheus metrics of one node, in a registry of their own.
+
+In: what `telemetry/metrics.py` counts. Out: `Metrics.text()` for GET /metrics.
+
+Invariants: each series exists from the start, at 0; label values come from this file, never from peers or prompts.
+"""
+
+import itertools
+import platform
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+
+from p2prl.config import limits
+from p2prl.network.transport import Traffic
+from p2prl.records import Group
+from p2prl.runtime.paths import Home
+from p2prl.step_records import StepReport
+from p2prl.telemetry import figures
+from p2prl.telemetry.status import Status
+
+STATES = ("starting", "joining", "working", "paused", "draining", "stopping", "degraded")
+PAUSE_REASONS = (
+    *limits.CODES,
+    "waiting_for_learner",
+    "resting_until_more_groups_are_needed",
+    "evaluating",
+    "engine_failed",
+    "no_peers",
+    "disk_full",
+    "clock_skew",
+    "stale_version",
+)
+LOOPS = tuple("admission disk election lag limits membership prune receive rollout status train weights".split())
+WEIGHTS_FAILURES = ("unreachable", "truncated", "too_large", "bad_record", "other")
+STAGES = ("wait", "batch", "gradient", "optim", "publish")
+DIRECTIONS = ("in", "out")
+FRACTIONS = tuple(step / 10 for step in range(11))
+SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
+MILLISECONDS = (0.001, 0.003, 0.01, 0.03, 0.05, 0.1, 0.3, 1.0, 3.0)
+AGES = (0.0, 1.0, 2.0, 3.0, 5.0, 8.0, 13.0, 21.0, 34.0, 55.0, 89.0)
+
+Metric = TypeVar("Metric", Counter, Gauge, Histogram)
+
+
+class Metrics:
+    """All metrics of a node. `refusals` are admission's reason codes, `environment` is the recipe's."""
+
+    def __init__(
+        self, version: str = "", *, torch: str = "", environment: str = "", refusals: tuple[str, ...] = ()
+    ) -> None:
+        self.registry = CollectorRegistry()
+        self.environment = environment
+        self._refusals = tuple(sorted({*refusals, "other"}))
+        build = {"version": version, "python": platform.python_version(), "torch": torch}
+        labels = {name: (value,) for name, value in build.items()}
+        self._add(Gauge, "build_info", "1, with what this node runs", **labels).labels(**build).set(1)
+        shown = [figure for figure in figures.FIGURES if figure.metric]
+        self.figures = {figure.name: self._add(Gauge, figure.metric, figure.text) for figure in shown}
+        self._add_work()
+        self._add_machine()
+
+    def text(self) -> bytes:
+        return generate_latest(self.registry)
+
+    def set_state(self, now: str, reasons: tuple[str, ...] = ()) -> None:
+        for name in STATES:
+            self.node_state.labels(name).set(name == now)
+        for name in PAUSE_REASONS:
+            self.pause_reason.labels(name).set(name in reasons)
+
+    def count_refusal(self, reason: str) -> None:
+        """Count a refused group; unknown reasons count as "other", so that no peer can make new series."""
+        known = reason if reason in self._refusals else "other"
+        self.admission_groups.labels("quarantined" if known == "quarantined" else "rejected", known).inc()
+
+    def _add(
+        self, kind: type[Metric], name: str, text: str, buckets: tuple[float, ...] = (), /, **labels: tuple[str, ...]
+    ) -> Metric:
+        options: dict[str, Any] = {"buckets": buckets} if buckets else {}
+        metric = kind(f"p2prl_{name}", text, tuple(labels), registry=self.registry, **options)
+        for values in itertools.product(*labels.values()) if labels else ():
+            metric.labels(*values)  # exists from now on, at 0
+        return metric
+
+    def _add_work(self) -> None:
+        """Add metrics of rollouts, groups and training."""
+        add, outcomes = self._add, ("ok", "error", "abandoned")
+        self.rollout_groups = add(Counter, "rollout_groups", "Groups made", task=(self.environment,), outcome=outcomes)
+        self.rollout_tokens = add(Counter, "rollout_tokens", "Tokens used", kind=("prompt", "completion"))
+        self.rollout_duration = add(Histogram, "rollout_duration_seconds", "Time to make a group", SECONDS)
+        self.rollout_reward = add(Histogram, "rollout_reward", "Reward of an answer", FRACTIONS)
+        self.last_rollout_timestamp = add(Gauge, "last_rollout_timestamp_seconds", "Last group made, unix time")
+        verdicts, reasons = ("admitted", "rejected", "quarantined"), ("", *self._refusals)
+        self.admission_groups = add(Counter, "admission_groups", "Groups judged", verdict=verdicts, reason=reasons)
+        self.gossip_lag = add(Histogram, "gossip_lag_seconds", "From a group's making to its admission here", SECONDS)
+        self.buffer_groups = add(Gauge, "buffer_groups", "Admitted groups waiting for a step")
+        self.buffer_capacity_groups = add(Gauge, "buffer_capacity_groups", "Groups that a step trains on")
+        self.buffer_age = add(Histogram, "buffer_age_versions", "Age of a group when trained on, versions", AGES)
+        self.train_steps = add(Counter, "train_steps", "Optimiser steps made here")
+        self.train_tokens = add(Counter, "train_tokens", "Tokens trained on")
+        self.train_step_duration = add(
+            Histogram, "train_step_duration_seconds", "Time of a stage", SECONDS, stage=STAGES
+        )
+        self.last_train_step_timestamp = add(Gauge, "last_train_step_timestamp_seconds", "Last step made, unix time")
+
+    def _add_machine(self) -> None:
+        """Add metrics of the node's state, traffic and resources."""
+        add = self._add
+        self.node_state = add(Gauge, "node_state", "1 for the state the node is in", state=STATES)
+        self.pause_reason = add(Gauge, "pause_reason", "1 for each reason not to work", reason=PAUSE_REASONS)
+        self.start_timestamp = add(Gauge, "start_timestamp_seconds", "When the node started, unix time")
+        self.loop_restarts = add(Counter, "loop_restarts", "Restarts of a loop", loop=LOOPS)
+        self.event_loop_lag = add(Gauge, "event_loop_lag_seconds", "How late the event loop runs")
+        self.clock_skew = add(Gauge, "clock_skew_seconds", "Our clock minus the swarm's median")
+        self.peers = add(Gauge, "peers", "Peers alive", path=("direct", "relay"))
+        kinds = tuple(dict.fromkeys(names[figures.IN_METRICS] for names in figures.KINDS.values()))
+        self.gossip_bytes = add(Counter, "gossip_bytes", "Bytes exchanged with peers", direction=DIRECTIONS, kind=kinds)
+        self.gossip_duplicates = add(Counter, "gossip_duplicates", "Messages heard again")
+        self.weights_bytes = add(Counter, "weights_bytes", "Bytes of weights exchanged", direction=DIRECTIONS)
+        self.weights_apply_duration = add(Histogram, "weights_apply_duration_seconds", "Time to apply deltas", SECONDS)
+        self.weights_failures = add(
+            Counter, "weights_failures", "Failed downloads of versions", reason=WEIGHTS_FAILURES
+        )
+        self.disk_bytes = add(Gauge, "disk_bytes", "Bytes on disk", kind=("db", "states", "blobs", "checkpoints"))
+        self.http_requests = add(Counter, "http_requests", "Requests to this API", route=("/healthz",), code=("200",))
+        # Dashboards were promised these names; no part of the node feeds them yet.
+        add(Gauge, "rollouts_running", "Groups being made now")
+        add(Counter, "gossip_messages", "Messages exchanged with peers", direction=DIRECTIONS, kind=kinds)
+        add(Histogram, "peer_rtt_seconds", "Round trip to a peer", MILLISECONDS)
+        add(Counter, "audits", "Groups scored again", result=("ok", "failed"))
+        dropped = ("stale", "full", "duplicate")
+        add(Counter, "buffer_dropped_groups", "Groups that were never trained on", reason=dropped)
+        add(Counter, "log_messages", "Log lines", level=("debug", "info", "warning", "error", "critical"))
+        add(Gauge, "gpu_memory_bytes", "GPU memory in use", gpu=())
+        add(Gauge, "gpu_utilization_ratio", "GPU use, 0 to 1", gpu=())
+
+
+# Updates the Prometheus metrics: once a second from the status, and at once for events that the status does not show.
+#
+# Invariants: no peer's text becomes a label; a counter never falls.
+
+
+class Measures:
+    def __init__(self, metrics: Metrics) -> None:
+        self.metrics = metrics
+        self._totals: dict[Counter, int] = {}
+        self.learn_speed = 0  # tokens a second, see `records.PeerInfo`
+        self.step_began_at: float | None = None  # while this node computes a training step
+
+    def refresh(self, status: Status, traffic: Traffic, buffered: int, capacity: int) -> None:
+        """Update the metrics from the status."""
+        metrics = self.metrics
+        metrics.set_state(status.state.now, status.state.reasons)
+        for name, value in figures.values(status).items():
+            if name in metrics.figures:
+                metrics.figures[name].set(value)
+        metrics.peers.labels("relay").set(status.swarm.peers_relayed)
+        metrics.peers.labels("direct").set(max(0, status.swarm.peers_alive - status.swarm.peers_relayed))
+        metrics.buffer_groups.set(buffered)
+        metrics.buffer_capacity_groups.set(capacity)
+        for name, loop in status.state.loops.items():
+            if name in LOOPS:
+                self._raise_to(loop.restarts, metrics.loop_restarts.labels(name))
+        for direction, counts in (("out", traffic.sent), ("in", traffic.received)):
+            totals = figures.bytes_by_kind(figures.IN_METRICS, counts)
+            for kind, total in totals.items():
+                self._raise_to(total, metrics.gossip_bytes.labels(direction, kind))
+            self._raise_to(totals.get("blob", 0), metrics.weights_bytes.labels(direction))
+
+    def _raise_to(self, total: int, counter: Counter) -> None:
+        counter.inc(max(0, total - self._totals.get(counter, 0)))
+        self._totals[counter] = total
+
+    def machine(self, lag_s: float, skew_s: float) -> None:
+        self.metrics.event_loop_lag.set(lag_s)
+        self.metrics.clock_skew.set(skew_s)
+
+    def disk(self, sizes: dict[str, int]) -> None:
+        """Update the bytes by kind, as `sizes_on_disk` returns them."""
+        for kind, num_bytes in sizes.items():
+            self.metrics.disk_bytes.labels(kind).set(num_bytes)
+
+    def drawn(self, groups: Sequence[Group], took_s: float, now: float) -> None:
+        """Count groups that this node made in one batch; `now` is unix seconds."""
+        metrics = self.metrics
+        metrics.rollout_groups.labels(metrics.environment, "ok").inc(len(groups))
+        metrics.last_rollout_timestamp.set(now)
+        for group in groups:
+            metrics.rollout_duration.observe(took_s)
+            metrics.rollout_tokens.labels("prompt").inc(len(group.prompt_ids))
+            for trajectory in group.trajectories:
+                drawn = sum(segment.num_tokens for segment in trajectory.completion.segments if segment.drawn)
+                metrics.rollout_tokens.labels("completion").inc(drawn)
+                metrics.rollout_reward.observe(trajectory.reward)
+
+    def judged(self, admitted: bool, reason: str, lag_s: float) -> None:
+        """Count admission's verdict on a group that was made `lag_s` seconds ago."""
+        if admitted:
+            self.metrics.admission_groups.labels("admitted", "").inc()
+            self.metrics.gossip_lag.observe(max(0.0, lag_s))
+        else:
+            self.metrics.count_refusal(reason)
+
+    def trained(self, report: StepReport, ages: Sequence[int], now: float) -> None:
+        """Count a step that this node made on groups of these ages."""
+        metrics = self.metrics
+        metrics.train_steps.inc()
+        metrics.train_tokens.inc(report.num_tokens)
+        metrics.last_train_step_timestamp.set(now)
+        for stage in STAGES:
+            if f"{stage}_s" in report.metrics:
+                metrics.train_step_duration.labels(stage).observe(report.metrics[f"{stage}_s"])
+        for age in ages:
+            metrics.buffer_age.observe(age)
+
+    def learned(self, num_tokens: int, took_s: float) -> None:
+        """Note how fast this node learns. Only a doubling or halving counts, so that the ranks of peers seldom change."""
+        speed = int(num_tokens / max(took_s, 1e-3))
+        if not self.learn_speed / 2 <= speed <= self.learn_speed * 2:
+            self.learn_speed = speed
+
+    def applied(self, took_s: float) -> None:
+        """Count a version that was made from deltas and verified."""
+        self.metrics.weights_apply_duration.observe(took_s)
+
+    def not_applied(self, code: str) -> None:
+        """Count a failed attempt to get a version; `code` is the error's."""
+        self.metrics.weights_failures.labels(code if code in WEIGHTS_FAILURES else "other").inc()
+
+
+def sizes_on_disk(home: Home) -> dict[str, int]:
+    """Return the bytes of the database, versions' states, deltas and checkpoints of all recipes. Run it in a thread."""
+    home = home.of(b"")
+    places = {"db": home.database.parent.glob(f"{home.database.name}*"), "blobs": home.blobs.rglob("*")}
+    places |= {"states": home.states.rglob("*"), "checkpoints": home.checkpoints.rglob("*")}
+    return {kind: sum(map(_size, paths)) for kind, paths in places.items()}
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size if path.is_file() else 0
+    except OSError:  # removed meanwhile
+        return 0

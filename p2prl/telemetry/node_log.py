@@ -1,0 +1,79 @@
+"""A node's reports: log lines, events for its page, notices of problems, faults of peers.
+
+In: calls from every part of the node. Out: the log, the ring of events that the page reads, notices for the status.
+
+Invariant: a peer's fault is counted each time and logged once a minute.
+"""
+
+from collections.abc import Callable
+
+import msgspec
+
+from p2prl.errors import PeerError
+from p2prl.network.faults import ORDINARY, Faults
+from p2prl.runtime.clock import Clock
+from p2prl.runtime.program import as_typed
+from p2prl.telemetry import logs
+from p2prl.telemetry.events import Ring
+
+Write = Callable[[str, str, dict[str, object]], None]  # level, event, values
+
+
+class Notice(msgspec.Struct, frozen=True):
+    """A problem on this machine, shown by the status until it is cleared. `since` is unix seconds."""
+
+    level: str
+    message: str
+    fix: str
+    since: float
+
+
+def write_line(level: str, event: str, values: dict[str, object]) -> None:
+    getattr(logs.get("node"), level)(event, **values)
+
+
+class NodeLog:
+    def __init__(self, clock: Clock, events: Ring, write: Write = write_line) -> None:
+        self._clock, self._write = clock, write
+        self.events, self.faults = events, Faults()
+        self.notices: dict[str, Notice] = {}
+
+    def debug(self, event: str, **values: object) -> None:
+        self._write("debug", event, values)
+
+    def info(self, event: str, **values: object) -> None:
+        self._write("info", event, values)
+
+    def warning(self, event: str, **values: object) -> None:
+        self._write("warning", event, values)
+
+    def error(self, event: str, **values: object) -> None:
+        self._write("error", event, values)
+
+    def blame(self, error: PeerError, peer: str = "") -> None:
+        """Count a peer's fault. `peer` is used when the error names none."""
+        peer = error.peer or peer
+        if self.faults.count(error.code, peer, self._clock.monotonic()):
+            level = "debug" if error.code in ORDINARY else "warning"
+            self._write(level, "peer's fault", {"peer": peer, "code": error.code, "why": str(error)[:200]})
+
+    def notice(self, code: str, message: str, fix: str, level: str = "warning") -> None:
+        """Show a problem in the status until `clear(code)`; log it the first time."""
+        message, fix = as_typed(message), as_typed(fix)
+        known = self.notices.get(code)
+        if known is None:
+            self.events.publish("health", {"code": code, "message": message, "fix": fix})
+            self._write(level, message, {"code": code, "fix": fix})
+        self.notices[code] = Notice(level, message, fix, known.since if known else self._clock.unix())
+
+    def found(self, code: str, message: str, fix: str) -> None:
+        """Keep a notice that comes before the log file is open; `tell_found` logs it later."""
+        self.notices[code] = Notice("warning", as_typed(message), as_typed(fix), self._clock.unix())
+
+    def tell_found(self) -> None:
+        for code, notice in self.notices.items():
+            self._write(notice.level, notice.message, {"code": code, "fix": notice.fix})
+
+    def clear(self, code: str) -> bool:
+        """Remove a notice; False when there was none."""
+        return self.notices.pop(code, None) is not None

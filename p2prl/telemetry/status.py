@@ -1,0 +1,300 @@
+"""Records of the control API: what a node tells the page, the command line and the demo about itself.
+
+In: `node/status.py` fills them. Out: JSON over HTTP and in events, which the command line decodes with these types.
+Invariants: every field has a default, unknown fields are ignored and no field is renamed within a schema number, so that
+different releases understand each other. Peers' text is not escaped. Times are RFC 3339 UTC unless a comment says unix.
+"""
+
+import math
+from collections.abc import Mapping
+from datetime import UTC, datetime
+
+import msgspec
+
+from p2prl.step_records import LearnerRow
+
+SCHEMA = 1
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    """Base of these records."""
+
+
+class NodeStatus(Record, frozen=True, kw_only=True):
+    peer_id: str = ""
+    name: str = ""
+    role: str = "full"
+    boot_id: str = ""
+    started_at: str = ""
+
+
+class SwarmStatus(Record, frozen=True, kw_only=True):
+    id: str = ""
+    recipe: str = ""
+    policy_version: str = ""  # the newest, TERM.STEP.HASH8
+    term: int = 0
+    leader: str = ""
+    role: str = "follower"  # of this node in this term; or "leader"
+    peers_alive: int = 0
+    peers_relayed: int = 0
+    reachability: str = "unknown"  # of this node's port from outside: yes or no
+    addresses: tuple[str, ...] = ()
+
+
+class LoopStatus(Record, frozen=True, kw_only=True):
+    ok: bool = True
+    restarts: int = 0
+    last_at: str | None = None
+    error: str = ""
+
+
+class StateStatus(Record, frozen=True, kw_only=True):
+    now: str = "starting"  # or one of `metrics.STATES`
+    reasons: tuple[str, ...] = ()  # codes
+    why: str = ""  # the node does no new work now, in words
+    until: str | None = None
+    loops: dict[str, LoopStatus] = {}
+
+
+class PolicyStatus(Record, frozen=True, kw_only=True):
+    version: str = ""  # that this node generates with
+    step: int = 0
+    behind: int = 0  # steps to the swarm's newest version
+    staleness_p50: float = 0.0  # age in versions of what the last step trained on
+    staleness_p95: float = 0.0
+
+
+class RateStatus(Record, frozen=True, kw_only=True):
+    rollout_tokens_per_s: float = 0.0  # over the last minute
+    up_bytes_per_s: float = 0.0
+    down_bytes_per_s: float = 0.0
+    up_cap_bytes_per_s: float | None = None  # None: no cap
+    down_cap_bytes_per_s: float | None = None
+
+
+class LagStatus(Record, frozen=True, kw_only=True):
+    p50_s: float = 0.0  # how late the daemon's event loop ran in the last half minute
+    p99_s: float = 0.0
+    max_s: float = 0.0
+    num_samples: int = 0
+
+
+class GivenStatus(Record, frozen=True, kw_only=True):
+    groups: int = 0  # made
+    admitted: int = 0  # by learners
+    refused: dict[str, int] = {}  # by reason
+    waiting: int = 0  # neither trained on nor too old yet
+    too_old: int = 0  # given up here: no step used them in time
+    tokens: int = 0
+    sent_bytes: int = 0
+
+
+class TrainingStatus(Record, frozen=True, kw_only=True):
+    step: int = 0
+    next_s: float | None = None  # since when this node computes the next step
+    reward_mean: float | None = None  # of the last step
+    reward_first: float | None = None  # of the oldest answers
+    reward_last: float | None = None  # of as many of the newest
+    eval_reward: float | None = None
+    eval_error: float | None = None  # standard error of eval_reward
+    eval_version: str = ""
+    eval_nodes: int = 0  # that measured it
+    eval_spread: float = 0.0  # between the highest and the lowest reward that they found
+    eval_base: float | None = None  # eval_reward before any training
+    eval_average: float | None = None  # eval_reward of the mean weights of the last versions
+    eval_sets: dict[str, tuple[float | None, float | None]] = {}  # rewards on the recipe's sets: now, before training
+    num_groups: int = 0
+    buffered: int = 0
+    refused: dict[str, int] = {}  # groups of all makers that this node refused, by reason
+    last: dict[str, float] = {}  # metrics of the last step
+    learners: dict[str, LearnerRow] = {}  # by peer
+
+
+class TrafficStatus(Record, frozen=True, kw_only=True):
+    sent: dict[str, int] = {}  # bytes since the start by kind: announce, group, weights, control
+    received: dict[str, int] = {}
+
+
+class TermChange(Record, frozen=True, kw_only=True):
+    term: int = 0
+    at: float = 0.0  # unix seconds of the first verified manifest of this term
+
+
+class FailoverStatus(Record, frozen=True, kw_only=True):
+    term_changed_at: tuple[TermChange, ...] = ()
+
+
+class FetchStatus(Record, frozen=True, kw_only=True):
+    version: str = ""
+    kind: str = ""
+    num_bytes: int = 0  # verified
+    of_bytes: int = 0
+    bytes_per_s: float = 0.0
+    num_peers: int = 0  # that are sending it
+
+
+class HealthItem(Record, frozen=True, kw_only=True):
+    code: str = ""
+    level: str = "warning"  # or "error"
+    message: str = ""
+    fix: str = ""
+    since: str = ""
+
+
+class Status(Record, frozen=True, kw_only=True):
+    schema: int = SCHEMA
+    version: str = ""
+    node: NodeStatus = NodeStatus()
+    swarm: SwarmStatus = SwarmStatus()
+    state: StateStatus = StateStatus()
+    policy: PolicyStatus = PolicyStatus()
+    rates: RateStatus = RateStatus()
+    lag: LagStatus = LagStatus()
+    given: GivenStatus = GivenStatus()
+    training: TrainingStatus = TrainingStatus()
+    traffic: TrafficStatus = TrafficStatus()
+    failover: FailoverStatus = FailoverStatus()
+    fetches: tuple[FetchStatus, ...] = ()
+    health: tuple[HealthItem, ...] = ()
+
+    @property
+    def ready(self) -> bool:
+        return self.state.now in ("working", "paused")
+
+
+class PeerRow(Record, frozen=True, kw_only=True):
+    """One peer as this node sees it. The peer itself chose `name`, `software` and `version`."""
+
+    peer_id: str = ""
+    name: str = ""
+    role: str = ""
+    path: str = "direct"
+    rtt_s: float | None = None
+    version: str = ""
+    step: int = 0
+    leader: bool = False
+    groups: int = 0  # of this peer that were admitted here since the start
+    refused: int = 0
+    faults: int = 0  # that an honest node doesn't make
+    trust: float = 0.0  # 0 to 1; a stranger starts at 0.8
+    quarantined: bool = False
+    sent_bytes: int = 0
+    received_bytes: int = 0
+    software: str = ""
+    seen_s: float = 0.0  # since its last sign of life
+
+
+class StepRow(Record, frozen=True, kw_only=True):
+    step: int = 0
+    version: str = ""
+    term: int = 0
+    learner: str = ""
+    reward_mean: float | None = None
+    num_groups: int = 0
+    at: float = 0.0  # unix seconds
+    wall_s: float = 0.0
+    metrics: dict[str, float] = {}
+    learners: dict[str, int] = {}  # groups by the peer that computed their gradient
+
+
+class WayRow(Record, frozen=True, kw_only=True):
+    kind: str = ""  # "anchor", a whole model, or "delta" from the version of step `base_step`
+    base_step: int | None = None
+    num_bytes: int = 0
+    held: bool = False  # its file is here
+
+
+class VersionRow(Record, frozen=True, kw_only=True):
+    step: int = 0
+    version: str = ""
+    published_at: float = 0.0  # unix seconds by the learner's clock
+    ways: tuple[WayRow, ...] = ()
+    state_bytes: int = 0  # 0: its state is not here
+    held_bytes: int = 0
+    kept: str = ""  # why something of it is here
+    reward: float | None = None  # on held-out tasks, if it was tried
+    holders: tuple[str, ...] = ()  # peers whose newest version it is
+
+
+class AwaitedRow(Record, frozen=True, kw_only=True):
+    """A better version than the head, and the files of the cheapest way to get it."""
+
+    version: str = ""
+    num_files: int = 0
+    whole_files: int = 0
+    num_bytes: int = 0
+    here_bytes: int = 0
+
+
+class WeightsReport(Record, frozen=True, kw_only=True):
+    schema: int = SCHEMA
+    head: str = ""
+    best: tuple[str, float] | None = None  # of the trained versions kept here, with its held-out reward
+    full_bytes: int = 0  # of the base model's weights
+    held_bytes: int = 0
+    budget_bytes: int = 0
+    newest: int = 0  # peers that have our head or a later version
+    num_peers: int = 0
+    awaited: AwaitedRow | None = None
+    versions: tuple[VersionRow, ...] = ()  # the newest first
+
+
+class Check(Record, frozen=True, kw_only=True):
+    level: str = "ok"  # or "warn" or "fail"
+    name: str = ""
+    message: str = ""
+    fix: str = ""
+
+
+class DoctorReport(Record, frozen=True, kw_only=True):
+    schema: int = SCHEMA
+    checks: tuple[Check, ...] = ()
+
+    @property
+    def worst(self) -> str:
+        return max((check.level for check in self.checks), key=("ok", "warn", "fail").index, default="ok")
+
+
+class SwarmRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A public swarm that this node could join."""
+
+    name: str
+    task: str
+
+
+class LimitRow(Record, frozen=True, kw_only=True):
+    """One of the user's limits: `value` is "" where there is none."""
+
+    name: str = ""
+    value: str = ""
+    text: str = ""
+    example: str = ""
+    note: str = ""  # where this machine does not tell enough for it
+
+
+class LimitsReport(Record, frozen=True, kw_only=True):
+    schema: int = SCHEMA
+    limits: tuple[LimitRow, ...] = ()
+    rests: str = ""  # why the node rests by them, in words; "": it works
+    until: str | None = None
+
+
+class ConfigValue(Record, frozen=True, kw_only=True):
+    key: str = ""
+    value: str | int | float | bool | list[str] | None = None
+    origin: str = "default"
+
+
+def rfc3339(unix: float) -> str:
+    """Unix seconds as RFC 3339 UTC with milliseconds."""
+    return datetime.fromtimestamp(unix, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def finite(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Drop NaN and infinity, which JSON cannot hold: a learner that diverged or lies must not break the status."""
+    return {name: value for name, value in metrics.items() if math.isfinite(value)}
+
+
+def encode(value: object) -> bytes:
+    """Encode a record, or a list or dict of them, as JSON. NaN and infinity become null."""
+    return msgspec.json.encode(value)

@@ -1,0 +1,126 @@
+"""Score answers again, to see whether they were drawn by the random numbers that the recipe dictates.
+
+In: the policy, groups, the weights of their versions. Out: for each answer, the log of how much likelier its tokens are if
+all or some have nothing to do with their numbers, as where they were typed, copied, or picked from several draws. Answers
+with false log-probs count against their maker too: raised ones would hide an answer from the learner.
+
+A number that chance alone gives lies beside its token's interval as often as the interval leaves room. An honest token's
+number does so where other arithmetic moved the interval: seldom, and hardly ever by far. Misses are measured in logits,
+since rounding moves a bound near 0 or 1 least: that shows typed answers of which the policy is nearly sure.
+
+Invariants: each token is scored under the version that drew it, so age changes no limit. The limits are those of the lowest
+precision that the recipe takes, whatever a group says of its own: a false stamp gains nothing.
+"""
+
+import math
+from contextlib import closing
+from dataclasses import replace
+from typing import NamedTuple
+
+import msgspec
+import numpy
+import torch
+from torch import Tensor
+
+from p2prl.groups.lottery import numbers_of
+from p2prl.models import inverse_draw
+from p2prl.recipe import Recipe
+from p2prl.records import Version
+from p2prl.step_records import StepInput
+from p2prl.trainer.collate import Rows, collate
+from p2prl.trainer.logprobs import OldWeights
+from p2prl.trainer.model.lm_head import Tokens
+from p2prl.trainer.model.policy import Policy
+
+
+class Limits(NamedTuple):
+    """How far rounding moves honest tokens; `tests.bench.draw_limits` measures it."""
+
+    misses: tuple[float, float, float]  # of a number from its token's interval, exceeded by the shares RARE of tokens
+    usual: float  # of a log-prob from the learner's, which most tokens of an answer keep
+    gross: float  # the same, exceeded by the share RARE[-1]
+
+
+RARE = (2e-2, 1e-3, 1e-4)  # at most
+WIDE = Limits((0.08, 0.4, 0.8), 0.1, 1.5)  # for float32 too: the learner may compute in bfloat16
+LIMITS = {
+    "float32": WIDE,
+    "bfloat16": WIDE,
+    "int8": Limits((0.12, 0.5, 1.0), 0.15, 2.0),
+    "nf4": Limits((1.8, 3.5, 5.0), 1.5, 10.0),
+}
+SHARES = (0.02, 0.2, 0.98)  # of an answer's tokens that are not drawn: the drawn ones must not hide a typed phrase
+LOG_ODDS_FALSE = math.log(100)
+LOG_ODDS_ABSURD = 100.0  # of an answer with log-probs so low that a step leaves it out
+EPS = 1e-4  # sums of probabilities are no more exact
+ANY_AGE = 2**62
+
+
+@torch.no_grad()
+def check_draws(
+    policy: Policy, step: StepInput, recipe: Recipe, swarm: bytes, old: OldWeights | None = None
+) -> tuple[tuple[float, ...], ...]:
+    """Return the evidence against each answer, by group. `recipe` may have smaller passes than that of `swarm`, an id."""
+    rows, old = collate(step, ANY_AGE, policy.vocab_size), old or OldWeights(policy)
+    assert not rows.num_dropped, "admission refuses answers whose parts contradict each other"
+    limits = max(LIMITS[precision] for precision in recipe.sampling.precisions)
+    numbers, masks = _draws(step, rows, swarm, old)
+    odds, errors = torch.ones(numbers.shape), torch.zeros(numbers.shape)
+    with closing(old.visit(masks)) as versions:
+        for version in versions:
+            drawn = replace(rows, batch=replace(rows.batch, mask=rows.batch.mask & masks[version]))
+            for picked in drawn.micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts):
+                row, offset = drawn.batch.mask[picked].nonzero(as_tuple=True)
+                at, (low, high, own) = (picked[row], offset), _score(policy, rows, picked, row, offset)
+                odds[at] = _odds(low, high, numbers[at], limits)
+                errors[at] = (own - rows.batch.behavior_logp[at]).abs()
+    found = iter(_evidence(odds, errors, rows.batch.mask.sum(1), limits).tolist())
+    return tuple(tuple(next(found) for _ in group.trajectories) for group in step.groups)
+
+
+def _draws(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) -> tuple[Tensor, dict[Version, Tensor]]:
+    """Return the random number of each drawn token [B, A], and the tokens [B, A] to score under each version."""
+    under, data, places = numpy.full(rows.batch.mask.shape, -1), list[bytes](), dict[Version, int]()
+    for group in step.groups:
+        first = numbers_of(swarm, group, 0)
+        versions = [places.setdefault(old.nearest(version), len(places)) for version in group.versions]
+        for answer, trajectory in enumerate(group.trajectories):
+            begin, row = 0, len(data)
+            for part in trajectory.completion.segments:
+                under[row, begin : begin + part.num_tokens] = versions[part.version] if part.drawn else -1
+                begin += part.num_tokens
+            data.append(msgspec.structs.replace(first, answer=answer).take(int((under[row] >= 0).sum())))
+    numbers = torch.zeros(under.shape)
+    numbers[torch.from_numpy(under >= 0)] = inverse_draw.uniform(b"".join(data))
+    return numbers, {version: torch.from_numpy(under == place) for version, place in places.items()}
+
+
+def _score(policy: Policy, rows: Rows, picked: Tensor, row: Tensor, offset: Tensor) -> Tensor:
+    """Return [3, N]: the bounds of the numbers that give each token, and its log-prob."""
+    device = policy.device
+    ids, position = rows.ids[picked].to(device), (rows.prompt_length[picked][row] + offset).to(device)
+    row, found = row.to(device), list[Tensor]()
+    tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
+    for part, logprobs in policy.head.distributions(policy.answer_states(ids, row, position), tokens):
+        own = logprobs.gather(1, tokens.ids[part, None])[:, 0]
+        found.append(torch.stack([*inverse_draw.interval(logprobs, tokens.ids[part]), own]))
+    return torch.cat(found, 1).cpu()
+
+
+def _odds(low: Tensor, high: Tensor, numbers: Tensor, limits: Limits) -> Tensor:
+    """Return how much likelier [N] chance makes each number miss its interval by so much than an honest engine does."""
+    edges = torch.tensor([*limits.misses, math.inf])
+    low, high, numbers = (each.logit(EPS) for each in (low, high, numbers))
+    within = (high[:, None] + edges).sigmoid() - (low[:, None] - edges).sigmoid()
+    by_chance = within.diff(prepend=torch.zeros(len(low), 1))
+    band = torch.bucketize(torch.maximum(low - numbers, numbers - high), edges[:-1])
+    return (by_chance / torch.tensor([1.0, *RARE])).gather(1, band[:, None])[:, 0]
+
+
+def _evidence(odds: Tensor, errors: Tensor, lengths: Tensor, limits: Limits) -> Tensor:
+    """Return the evidence against each answer [B], from its tokens' odds and the errors of their log-probs [B, A]."""
+    odds = (odds + (errors > limits.gross) / RARE[1]).double()
+    bets = torch.stack([(share * (odds - 1)).log1p().sum(1) for share in SHARES])
+    undrawn = bets.logsumexp(0) - math.log(len(SHARES))
+    is_false = 2 * (errors > limits.usual).sum(1) > lengths
+    return torch.where(is_false, undrawn.clamp(min=LOG_ODDS_FALSE), undrawn).masked_fill(lengths == 0, LOG_ODDS_ABSURD)

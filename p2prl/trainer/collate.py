@@ -1,0 +1,223 @@
+"""Convert groups to padded tensors, and split these into micro-batches.
+
+In: a `StepInput`. Out: `Rows` (prompts with answers, and the objective's batch) and lists of row numbers.
+
+Invariants: a group with a token id outside the vocabulary is named before anything is computed; a token's age is that of
+the version that drew it; tokens over the recipe's age are masked, and so are those that the environment gave between
+turns; an answer whose parts contradict each other is left out, never its group; every row is in one micro-batch.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy
+import torch
+from torch import Tensor
+
+from p2prl.errors import LearnerError
+from p2prl.objectives.batch import Batch
+from p2prl.records import Completion, Group
+from p2prl.step_records import StepInput
+
+# Run a prompt once for all of its answers, and equal answers once.
+#
+# Invariant: values and gradients are those of one plain pass over whole rows, up to rounding: under causal attention a
+# prompt's keys and values don't depend on what follows, and the gradients of all its answers add up in them.
+
+_MIN_COLUMNS = 16
+_MIN_SAVING = 0.25  # of all tokens; below it the second pass costs more than it saves
+_KEYS_AND_VALUES = 0.1  # of a token's memory in a pass: each answer has a copy of its prompt's
+
+
+def cheaper_passes(
+    given: list[list[int]], budget: int, group: Sequence[int], prompt: Sequence[int], length: Sequence[int]
+) -> list[list[int]]:
+    """Return passes that keep the rows of a group together, unless the `given` ones have fewer tokens."""
+
+    def tokens(rows: list[int]) -> float:
+        shared, whole = min(prompt[row] for row in rows) - 1, len(rows) * max(length[row] for row in rows)
+        saved = (len(rows) - len({group[row] for row in rows})) * shared
+        pays = shared >= _MIN_COLUMNS and saved >= _MIN_SAVING * whole
+        return whole - pays * (1 - _KEYS_AND_VALUES) * saved
+
+    if len(given) < 2 or max(prompt) <= _MIN_COLUMNS:
+        return given
+    passes: list[list[int]] = []
+    for row in sorted(range(len(group)), key=lambda row: (prompt[row], group[row], -length[row])):
+        if not passes or tokens([*passes[-1], row]) > budget:
+            passes.append([])
+        passes[-1].append(row)
+    return min(given, passes, key=lambda each: sum(map(tokens, each)))
+
+
+def distinct_rows(ids: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the distinct rows of ids [B, T], and for each of `rows` its number among them."""
+    distinct, number = torch.unique(ids, dim=0, return_inverse=True)
+    return distinct, number[rows]
+
+
+def distinct_prompts(ids: Tensor, num_columns: int) -> tuple[Tensor, Tensor] | None:
+    """Return the distinct prompts [U, num_columns] and each row's number among them; None where sharing doesn't pay."""
+    if num_columns < _MIN_COLUMNS:
+        return None
+    distinct, number = torch.unique(ids[:, :num_columns], dim=0, return_inverse=True)
+    saved = (len(ids) - len(distinct)) * num_columns
+    return (distinct, number) if saved >= _MIN_SAVING * ids.numel() else None
+
+
+def run_prompts(module: torch.nn.Module, distinct: Tensor, number: Tensor) -> tuple[Any, Tensor]:
+    """Return a cache with the keys and values of each row's prompt, and a 0 that depends on the pass's result.
+
+    With the 0 in a loss, the backward pass enters each layer by its output, which is where FSDP gathers its weights.
+    """
+    from transformers import DynamicCache  # only a learner process has transformers
+
+    model: Any = module
+    cache = DynamicCache(config=model.config)
+    result = model(input_ids=distinct, past_key_values=cache, use_cache=True, logits_to_keep=number[:1] * 0).logits
+    cache.batch_select_indices(number)
+    return cache, result[:0].sum()
+
+
+# A row shorter than this share of its micro-batch's longest starts a new one, once that has enough tokens for a pass.
+_MIN_FILL = 0.75
+_MIN_PASS_TOKENS = 2048
+
+
+class BadGroups(LearnerError):
+    """Groups that the model can't be trained on; `ids` names them."""
+
+    def __init__(self, ids: Sequence[bytes], vocab_size: int) -> None:
+        names = ", ".join(group_id.hex() for group_id in ids)
+        super().__init__(f"groups with token ids outside the model's vocabulary of {vocab_size}: {names}; refuse them")
+        self.ids = tuple(ids)
+
+
+@dataclass(frozen=True)
+class Rows:
+    """B answers: `ids` [B, T] prompt and answer padded on the right; the batch's tensors [B, A] start at the answer."""
+
+    ids: Tensor
+    prompt_length: Tensor  # long [B]
+    length: Tensor  # long [B], prompt and answer
+    temperature: Tensor  # float [B]
+    batch: Batch
+    num_dropped: int  # answers that contradict themselves
+    chances: dict[int, float] = field(default_factory=dict)  # `StepInput.chances`, by the group's number
+
+    def only(self, chosen: Tensor) -> "Rows":
+        """Return the rows without the answers that are not `chosen` (bool [B]); statistics are still those of all."""
+        return replace(self, batch=replace(self.batch, mask=self.batch.mask & chosen[:, None]))
+
+    def micro_batches(self, budget: int, shares_prompts: bool = False) -> list[Tensor]:
+        """Return the numbers of the live rows (long [N]), at most `budget` padded tokens at a time."""
+        live = self.batch.live.nonzero().flatten()
+        group, prompt, length = (each[live].tolist() for each in (self.batch.group, self.prompt_length, self.length))
+        passes = micro_batches(length, budget)
+        if shares_prompts:
+            passes = cheaper_passes(passes, budget, group, prompt, length)
+        return [live[numbers] for numbers in passes]
+
+    def group_batches(self, budget: int, enough: int) -> list[list[Tensor]]:
+        """Return micro-batches of whole groups: of one where it has `enough` tokens.
+
+        A group that is larger than the budget has several pieces, about equally large.
+        """
+        live = self.batch.live.nonzero().flatten()
+        length, group = self.length[live], self.batch.group[live]
+        members = [(group == name).nonzero().flatten() for name in group.unique()]
+        longest = [int(length[rows].max()) for rows in members]
+        batches = []
+        for numbers in micro_batches(longest, min(budget, enough), [len(rows) for rows in members]):
+            rows = torch.cat([members[number] for number in numbers])
+            pieces = [live[rows]]
+            if len(rows) * longest[numbers[0]] > budget:
+                cut = micro_batches(length[rows].tolist(), budget)
+                even = micro_batches(
+                    length[rows].tolist(), min(budget, -(-len(rows) // len(cut)) * longest[numbers[0]])
+                )
+                pieces = [live[rows[piece]] for piece in min(even, cut, key=len)]
+            batches.append(pieces)
+        return batches
+
+
+def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Rows:
+    """Return the rows of a step. Raises BadGroups for groups with token ids of `vocab_size` or more."""
+    if vocab_size is not None:
+        pairs = zip(step.groups, step.group_ids, strict=True)
+        if bad := [group_id for group, group_id in pairs if not is_in_vocabulary(group, vocab_size)]:
+            raise BadGroups(bad, vocab_size)
+    rows, ages = [], []
+    for number, (group, versions) in enumerate(zip(step.groups, step.ages, strict=True)):
+        for trajectory in group.trajectories:
+            completion = trajectory.completion
+            found = _token_ages(completion, versions)
+            if found is not None and len(completion.logprobs) == 4 * len(found) and group.prompt_ids:
+                rows.append((number, group, trajectory))
+                ages.append(found)
+    prompts = [len(group.prompt_ids) for _, group, _ in rows]
+    lengths = [len(group.prompt_ids) + len(one.completion.token_ids) for _, group, one in rows]
+    longest = max(map(len, ages), default=1)
+    ids = numpy.zeros((len(rows), max(lengths, default=1)), numpy.int64)  # faster than torch for many short rows
+    mask = numpy.zeros((len(rows), longest), numpy.bool_)
+    age = numpy.zeros((len(rows), longest), numpy.int64)
+    behavior = numpy.zeros((len(rows), longest), numpy.float32)
+    for row, (_, group, trajectory) in enumerate(rows):
+        completion, num = trajectory.completion, len(ages[row])
+        drawn = [part.drawn for part in completion.segments for _ in range(part.num_tokens)]
+        ids[row, : lengths[row]] = [*group.prompt_ids, *completion.token_ids]
+        age[row, :num] = ages[row]
+        mask[row, :num] = drawn
+        behavior[row, :num] = numpy.frombuffer(completion.logprobs, "<f4")
+    batch = Batch(
+        group=torch.tensor([number for number, _, _ in rows], dtype=torch.long),
+        mask=torch.from_numpy(mask & (age <= max_age)),
+        behavior_logp=torch.from_numpy(behavior),
+        reward=torch.tensor([trajectory.reward for _, _, trajectory in rows], dtype=torch.float32),
+        age=torch.from_numpy(age),
+        step=step.parent.step,
+    )
+    return Rows(
+        ids=torch.from_numpy(ids),
+        prompt_length=torch.tensor(prompts, dtype=torch.long),
+        length=torch.tensor(lengths, dtype=torch.long),
+        temperature=torch.tensor([group.sampling.temperature for _, group, _ in rows], dtype=torch.float32),
+        batch=batch.prepare(),
+        num_dropped=sum(len(group.trajectories) for group in step.groups) - len(rows),
+        chances={number: step.chances.get(name, 1.0) for number, name in enumerate(step.group_ids)},
+    )
+
+
+def is_in_vocabulary(group: Group, vocab_size: int) -> bool:
+    answers = (trajectory.completion.token_ids for trajectory in group.trajectories)
+    return all(0 <= token < vocab_size for tokens in (group.prompt_ids, *answers) for token in tokens)
+
+
+def micro_batches(length: Sequence[int], budget: int, size: Sequence[int] = ()) -> list[list[int]]:
+    """Return micro-batches of row numbers, sorted by length, with at most `budget` padded tokens each.
+
+    A longer row is alone in its batch. `size`: how many rows each number stands for, if they must stay together.
+    """
+    batches: list[list[int]] = []
+    longest = num_rows = 0
+    for row in sorted(range(len(length)), key=lambda row: (-length[row], row)):
+        added = size[row] if size else 1
+        full = (num_rows + added) * longest > budget
+        uneven = length[row] < _MIN_FILL * longest and num_rows * longest >= _MIN_PASS_TOKENS
+        if not batches or full or uneven:
+            longest, num_rows = max(length[row], 1), 0
+            batches.append([])
+        batches[-1].append(row)
+        num_rows += added
+    return batches
+
+
+def _token_ages(completion: Completion, versions: Sequence[int]) -> list[int] | None:
+    """Return the age of each token; None for segments that don't fit the tokens."""
+    segments = completion.segments
+    if sum(part.num_tokens for part in segments) != len(completion.token_ids):
+        return None
+    if any(part.version >= len(versions) for part in segments):
+        return None
+    return [versions[part.version] for part in segments for _ in range(part.num_tokens)]

@@ -1,0 +1,205 @@
+"""Log-probs from the hidden states before a model's output layer, without the logits of all tokens at once.
+
+In: a causal language model, its last hidden states, tokens. Out: log-probs and entropies in float32, whatever the model
+computes in, as engines have them too. Each slice of tokens has logits for a moment, and again in the backward pass.
+
+Invariants: log-probs are of logits / temperature. A model that changes its output layer's result, as by a soft cap, is run
+to its end, and then all logits are there at once.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2prl.trainer.model.layers import needs_weight
+
+MAX_LOGITS = 2**24  # at once
+
+
+@dataclass(frozen=True)
+class Tokens:
+    """N tokens whose log-probs are wanted, in the order of their answers. `row` is the answer among `num_rows`."""
+
+    ids: Tensor  # long [N]
+    temperature: Tensor  # [N]
+    row: Tensor  # long [N]
+    num_rows: int
+
+
+class Head:
+    """The output layer of a module, which `cut` takes out of it."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._output: Any = module.get_output_embeddings()  # pyright: ignore[reportCallIssue]
+        is_last = type(self._output) is nn.Linear and _is_last(module, self._output)
+        self.layer: nn.Linear | None = self._output if is_last else None
+        self.on_use: Callable[[HeadUse], None] | None = None  # for score norms
+
+    @contextmanager
+    def cut(self) -> Iterator[None]:
+        """Within, the module returns hidden states in place of logits, or float32 logits where it must run to its end."""
+        held, usual = vars(self._output), self._output.forward
+
+        def in_float32(hidden: Tensor) -> Tensor:
+            with torch.autocast(hidden.device.type, enabled=False):
+                return usual(hidden.float())
+
+        before = held.get("forward")
+        held["forward"] = in_float32 if self.layer is None else lambda hidden: hidden
+        try:
+            yield
+        finally:
+            del held["forward"]
+            if before is not None:
+                held["forward"] = before
+
+    def logprobs(self, hidden: Tensor, tokens: Tokens) -> tuple[Tensor, Tensor]:
+        """Return log-probs and entropies [N]; the latter have no gradient."""
+        if self.layer is None:
+            every = torch.log_softmax(hidden.float() / tokens.temperature[:, None], -1)
+            return every.gather(1, tokens.ids[:, None]).squeeze(1), _entropy(every.detach())
+        weight = self.layer.weight
+        logp, entropy, total = _Logprobs.apply(hidden, weight, tokens.ids, tokens.temperature)
+        if self.on_use is not None and weight.requires_grad:
+            self.on_use(HeadUse(weight, hidden.detach().float(), total, tokens))
+        return logp, entropy
+
+    @torch.no_grad()
+    def distributions(self, hidden: Tensor, tokens: Tokens) -> Iterator[tuple[slice, Tensor]]:
+        """Yield slices of the tokens, with the log-probs [n, V] that each was drawn by."""
+        wide = None if self.layer is None else self.layer.weight.float()
+        for part in _slices(len(tokens.ids), len(wide) if wide is not None else hidden.shape[1]):
+            states = hidden[part].float()
+            logits = states if wide is None else nn.functional.linear(states, wide)
+            yield part, torch.log_softmax(logits / tokens.temperature[part, None], -1)
+
+
+@dataclass(frozen=True)
+class HeadUse:
+    """A call of `Head.logprobs`, for the norms of each answer's gradient. `total` [N]: the log of the softmax's sum."""
+
+    weight: Tensor
+    hidden: Tensor
+    total: Tensor
+    tokens: Tokens
+
+    def blocks(self) -> Iterator[tuple[slice, Tensor, Tensor]]:
+        """Yield answers, their hidden states [B, T, d], and the gradients [B, T, v] of their log-probs at some logits.
+
+        The blocks of some answers together are all logits, so squares of products add up over them.
+        """
+        wide = self.weight.float()
+        hidden, ids, temperature, total, scale = self._padded()
+        longest = ids.shape[1]
+        height = max(1, MAX_LOGITS // (longest * len(wide)))
+        width = max(1, MAX_LOGITS // (longest * height))
+        for begin in range(0, len(ids), height):
+            rows = slice(begin, begin + height)
+            value = hidden[rows]
+            flat = [value.flatten(0, 1), *(each[rows].flatten() for each in (ids, temperature, total, scale))]
+            for first in range(0, len(wide), width):
+                change = _change(wide[first : first + width], first, *flat)
+                yield rows, value, change.view(-1, longest, change.shape[1])
+
+    def at(self, ids: Tensor) -> tuple[Tensor, Tensor]:
+        """Return hidden states [B, T, d], and the gradients [B, T, S] of the log-probs at the logits `ids` [B, S]."""
+        hidden, own, temperature, total, scale = self._padded()
+        logits = torch.bmm(hidden, self.weight[ids].float().mT) / temperature[..., None]
+        change = (own[..., None] == ids[:, None]).float() - (logits - total[..., None]).exp()
+        return hidden, change * (scale / temperature)[..., None]
+
+    def accumulate(self, weights: Tensor, gradient: Tensor) -> None:
+        """Add the sum of the answers' gradients, times weights [B]."""
+        tokens, wide = self.tokens, self.weight.float()
+        back = weights.to(gradient.dtype)[tokens.row]
+        for part in _slices(len(back), len(wide)):
+            given = [each[part] for each in (self.hidden, tokens.ids, tokens.temperature, self.total, back)]
+            gradient.addmm_(_change(wide, 0, *given).t(), self.hidden[part])
+
+    def _padded(self) -> tuple[Tensor, ...]:
+        """Return hidden states [B, T, d], ids, temperatures, totals [B, T], and 1 where there is a token, else 0."""
+        row, num_rows = self.tokens.row, self.tokens.num_rows
+        lengths = torch.bincount(row, minlength=num_rows)
+        offset = torch.arange(len(row), device=row.device) - (lengths.cumsum(0) - lengths)[row]
+        longest = max(1, int(lengths.max()))
+
+        def pad(value: Tensor, filling: int) -> Tensor:
+            return value.new_full((num_rows, longest, *value.shape[1:]), filling).index_put((row, offset), value)
+
+        each = (self.hidden, 0), (self.tokens.ids, 0), (self.tokens.temperature, 1), (self.total, 0)
+        return *(pad(*one) for one in each), pad(torch.ones_like(self.total), 0)
+
+
+class _Logprobs(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, hidden: Tensor, weight: Tensor, ids: Tensor, temperature: Tensor) -> tuple[Tensor, ...]:
+        wide = weight.float()
+        logp, entropy, total = (torch.empty(len(ids), device=hidden.device) for _ in range(3))
+        for part in _slices(len(ids), len(wide)):
+            logits = nn.functional.linear(hidden[part].float(), wide).div_(temperature[part, None])
+            every = logits.log_softmax(-1)  # the very bits that whole logits give
+            total[part] = logits.amax(-1) - every.amax(-1)
+            del logits
+            logp[part] = every.gather(1, ids[part, None]).squeeze(1)
+            entropy[part] = _entropy(every)
+            del every
+        ctx.save_for_backward(hidden, weight, ids, temperature, total)
+        ctx.mark_non_differentiable(entropy, total)
+        return logp, entropy, total
+
+    @staticmethod
+    def backward(ctx: Any, *returned: Tensor) -> tuple[Tensor | None, ...]:
+        hidden, weight, ids, temperature, total = ctx.saved_tensors
+        wide = weight.float()
+        for_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
+        for_weight = torch.zeros_like(wide) if needs_weight(ctx, 1) else None
+        for part in _slices(len(ids), len(wide)):
+            value = hidden[part].float()
+            change = _change(wide, 0, value, ids[part], temperature[part], total[part], returned[0][part])
+            if for_hidden is not None:
+                for_hidden[part] = (change @ wide).to(hidden.dtype)
+            if for_weight is not None:
+                for_weight.addmm_(change.t(), value)
+        return for_hidden, for_weight, None, None
+
+
+def _change(
+    wide: Tensor, first: int, hidden: Tensor, ids: Tensor, temperature: Tensor, total: Tensor, back: Tensor
+) -> Tensor:
+    """Return `back` [n] times the gradient of the log-probs at the logits from `first` on, made by `wide` [v, d]."""
+    logits = nn.functional.linear(hidden, wide).div_(temperature[:, None])
+    change = logits.sub_(total[:, None]).exp_().neg_()
+    place = ids - first
+    is_here = (place >= 0) & (place < len(wide))
+    change.scatter_add_(1, place.clamp(0, len(wide) - 1)[:, None], is_here[:, None].to(change.dtype))
+    return change.mul_((back / temperature)[:, None])
+
+
+def _slices(num_tokens: int, vocab_size: int) -> list[slice]:
+    size = max(1, MAX_LOGITS // vocab_size)
+    return [slice(begin, begin + size) for begin in range(0, num_tokens, size)]
+
+
+@torch.no_grad()
+def _entropy(every: Tensor) -> Tensor:
+    """[n, V] log-probs to [n]."""
+    return -torch.bmm(every.exp()[:, None], every[..., None]).flatten()
+
+
+@torch.no_grad()
+def _is_last(module: nn.Module, layer: nn.Linear) -> bool:
+    """Return whether the layer's result is the module's, by trying."""
+    if layer.bias is not None:
+        return False
+    results = []
+    hook = layer.register_forward_hook(lambda _layer, _given, result: results.append(result))
+    try:
+        ids = torch.arange(1, 9, device=layer.weight.device)[None] % len(layer.weight)
+        logits = module(input_ids=ids, use_cache=False).logits
+    finally:
+        hook.remove()
+    return len(results) == 1 and torch.equal(results[0], logits)

@@ -1,0 +1,294 @@
+"""The policy in training: a module that runs on bf16 weights, and the optimiser with their float32 masters.
+
+In: the recipe, weights of a version, a gradient. Out: hidden states and log-probs, the next weights.
+
+With LoRA the masters are the A and B of each adapter, a version's file holds their roundings, and the module runs on the
+base model plus those (`adapters`).
+
+Invariants: the module always runs on exactly the weights of the version's file, so the policy that is trained is the one
+that was sampled from; gradients go straight through the rounding to the masters; the learning rate of one step never
+outlives that step.
+"""
+
+import contextlib
+import inspect
+import math
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2prl.models.load import ROUNDED, prepare
+from p2prl.models.lora_rule import lora_of
+from p2prl.models.state import Payload, write_payloads
+from p2prl.models.tensors import checked_tensors, map_state, payload_of
+from p2prl.planning.trainer import OPTIMISER_BYTES, may_share_prompts
+from p2prl.recipe import Recipe
+from p2prl.recipe.sections import LearnerSection
+from p2prl.records import Version
+from p2prl.trainer.collate import distinct_prompts, distinct_rows, run_prompts
+from p2prl.trainer.model.layers import Adapter, adapt, checkpoint_layers, load_adapters, load_narrow, read_adapters
+from p2prl.trainer.model.lm_head import Head
+from p2prl.trainer.optimiser import EPS, HalfStep, Moments, Optimiser, Rate
+from p2prl.trainer.parallel.fsdp import Shards
+from p2prl.trainer.parallel.ranks import Ranks, SharedOptimiser, put
+
+Gradient = list[Tensor]
+MIN_REMEMBERED_STEPS = 9
+BYTES = 10  # a parameter in full training on a GPU: 6 for weight and gradient, and some for activations
+
+
+class Policy:
+    """Module and optimiser, in the order of `named_parameters`."""
+
+    def __init__(
+        self,
+        module: torch.nn.Module,
+        learner: LearnerSection,
+        version: Version,
+        *,
+        bases: Mapping[str, Tensor] | None = None,
+        device: str = "",
+        home: str = "cpu",
+        ranks: Ranks | None = None,
+        packs: bool = False,
+    ) -> None:
+        """`bases`: the module's weights, where another copy lies. `device`: see `at_work`. `packs`: see `adapt`.
+
+        With several `ranks` the module comes in the CPU's memory, and this process's share of it goes to `home`.
+        """
+        self.module, self.version, self._learner = module, version, learner
+        self.ranks, self.bases = ranks or Ranks(), bases or {}
+        embeddings: Any = module.get_input_embeddings()  # pyright: ignore[reportCallIssue]
+        self.vocab_size: int = embeddings.num_embeddings
+        self._takes_positions = "logits_to_keep" in inspect.signature(module.forward).parameters
+        if learner.gradient_checkpointing:
+            checkpoint_layers(module)
+        self.adapters: dict[str, Adapter] = {}
+        lora = lora_of(learner)
+        with torch.no_grad():
+            for value in module.parameters():
+                value.copy_(value.bfloat16())
+        if lora is not None:
+            self.adapters = adapt(module, lora, self.bases, packs)
+        self.head, self.shards = Head(module), Shards(self.ranks)
+        self.work_device = torch.device(device or next(module.parameters()).device)
+        if self.ranks.count > 1 and not packs:
+            self.shards.divide(module, self.work_device, torch.device(home))
+        # The roundings of the masters, under their names in the version's file; backward passes leave gradients there.
+        halves = {name + half: value for name, each in self.adapters.items() for half, value in each.halves}
+        self._trained: dict[str, torch.nn.Parameter] = halves or dict(module.named_parameters())
+        self._halves = torch.nn.ParameterList(halves.values())  # no part of the module
+        self.shards.train(self._trained)
+        # A step with score norms turns it off: each row must be one whole answer there.
+        self.shares_prompts = self._takes_positions and may_share_prompts(learner, self._num_trained)
+        if self.ranks.count > 1:
+            self._move(torch.device(home))
+        self.optimiser = self._new_optimiser()
+        if lora is not None:
+            self._reset_adapters()
+            self.merge_adapters()
+        self._next: tuple[Gradient, Rate] | None = None  # a step that waits for the end of `all_or_nothing`
+        self._waits = False
+
+    @classmethod
+    def load(
+        cls, recipe: Recipe, cache: Path, device: str = "cpu", *, rests: bool = False, ranks: Ranks | None = None
+    ) -> "Policy":
+        """Load version 0. `rests`: it lies in the CPU's memory but for `at_work`, as it must where a GPU is too small."""
+        source, version = recipe.model.source, Version(0, 0, bytes.fromhex(recipe.model.hash))
+        module = load_narrow(source, cache)
+        packs = device == "cuda" and source.endswith(ROUNDED) and find_spec("bitsandbytes") is not None
+        bases = map_state(prepare(source, cache, lambda _: None).weights) if recipe.needs_base else None
+        count = ranks.count if ranks else 1
+        if device == "cuda" and not lora_of(recipe.learner):
+            num_values = sum(value.numel() for value in module.parameters())
+            rests |= torch.cuda.mem_get_info()[0] < (BYTES + OPTIMISER_BYTES) * num_values / count
+        home = "cpu" if rests else device
+        module = module if count > 1 else module.to(home)
+        return cls(module, recipe.learner, version, bases=bases, device=device, home=home, ranks=ranks, packs=packs)
+
+    @property
+    def device(self) -> torch.device:
+        return next(iter(self._trained.values())).device
+
+    @property
+    def shapes(self) -> dict[str, torch.Size]:
+        return {name: value.shape for name, value in self._trained.items()}
+
+    @property
+    def _num_trained(self) -> int:
+        return sum(map(math.prod, self.shapes.values()))
+
+    @property
+    def trained(self) -> tuple[Tensor, ...]:
+        return tuple(self._trained.values())
+
+    @property
+    def masters(self) -> dict[str, Tensor]:
+        """Return copies of the float32 masters."""
+        return {name: self.ranks.at_first(self.optimiser.master(name)) for name in self._trained}
+
+    def follow(self, weights: Path, version: Version, *, keeps_optimiser: bool = False) -> None:
+        """Set the masters to a version's bf16 values and reset the optimiser. Changes nothing when it fails.
+
+        `keeps_optimiser`: the masters already lie near these values, and keep what rounding left out.
+        With LoRA version 0 is the model itself, with new adapters.
+        """
+        if not self.adapters:
+            for name, value in checked_tensors(weights, self.shapes):
+                put(self._trained[name], value)
+            self.optimiser = self.optimiser if keeps_optimiser else self._new_optimiser()
+        else:
+            pairs = read_adapters(self.adapters, weights) if version.step else None
+            self.optimiser = self.optimiser if keeps_optimiser else self._new_optimiser()
+            self._reset_adapters() if pairs is None else load_adapters(self.adapters, pairs)
+            self.merge_adapters()
+        self.version = version
+
+    def restore(self, masters: Mapping[str, Tensor], moments: Moments, version: Version) -> None:
+        """Set the masters and the optimiser's moments, as a checkpoint has them."""
+        for name in self._trained:
+            self.optimiser.set_master(name, masters[name])
+        self.optimiser.set_moments(moments)
+        self.version = version
+        self.merge_adapters()
+
+    def usual_gradient_norm(self) -> float:
+        """Return the root mean square of recent gradients' norms, from Adam's second moments; 0.0 when it is unknown.
+
+        It is in the first steps, and when there was no gradient for so long that Adam's eps outweighs the moments: a clip
+        to a norm near 0 would keep them there for good.
+        """
+        if self.optimiser.num_steps < MIN_REMEMBERED_STEPS:
+            return 0.0
+        norm = math.sqrt(self.optimiser.usual_square())
+        return norm if norm > EPS * math.sqrt(self._num_trained) else 0.0
+
+    @contextlib.contextmanager
+    def at_work(self) -> Iterator[None]:
+        """Within, the weights are on the device where the policy works; the optimiser's state stays where it is."""
+        home = self.device
+        try:
+            self._move(self.work_device)
+            yield
+        finally:
+            self.shards.release()
+            self._move(home)
+
+    def _move(self, device: torch.device) -> None:
+        if device.type == self.device.type:
+            return
+        self.module.to(device)
+        self._halves.to(device)
+        self.shards.train(self._trained)
+        if device.type == "cpu" and torch.cuda.is_available():
+            torch.cuda.empty_cache()
+
+    @contextlib.contextmanager
+    def all_or_nothing(self) -> Iterator[None]:
+        """Make the step that `apply` asks for only at the end of the `with` block, and not at all when the block fails.
+
+        Until then `write_weights` writes what the step will give.
+        """
+        self._waits = True
+        try:
+            yield
+            step, self._next = self._next, None
+        finally:
+            self._waits, self._next = False, None
+        if step is not None:
+            self._step(*step)
+
+    def write_weights(self, path: Path, look: Callable[[Tensor, Tensor], None] = lambda before, after: None) -> bytes:
+        """Write the version's file, all weights or the adapters; return its state hash. `look` sees each value change."""
+        gradients, rate = self._next or ([], Rate(0.0))
+        given = dict(zip(self._trained, gradients, strict=False))
+        ranks = self.ranks
+
+        def changes() -> Iterator[tuple[Tensor, Tensor]]:
+            for name, value in sorted(self._trained.items()):  # in the order of the file
+                with ranks.in_step():
+                    before = ranks.whole(ranks.own(value), value.shape)
+                    after = (
+                        ranks.whole(self.optimiser.preview(name, given[name], rate), value.shape) if given else before
+                    )
+                yield before, after
+
+        def read(name: str) -> memoryview:
+            before, after = next(waiting)
+            look(before, after)
+            return payload_of(name, after).read()
+
+        waiting = changes()
+        try:
+            payloads = [Payload(name, shape, partial(read, name)) for name, shape in self.shapes.items()]
+            return write_payloads(path, payloads) if ranks.number == 0 else b""
+        finally:
+            if ranks.count > 1:  # the other processes wait for our part of each value, whatever becomes of the file
+                deque(waiting, maxlen=0)
+
+    def answer_states(self, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
+        """Return what `head` makes log-probs of for the tokens at (rows[n], positions[n]) of ids [B, T].
+
+        Rows are padded on the right, where causal attention never looks, so no attention mask is needed. Equal rows are
+        run once, and so is the part of the prompt that rows share, where that pays.
+        """
+        ids, rows = distinct_rows(ids, rows) if self.shares_prompts else (ids, rows)
+        first, last, low = int(positions.min()), int(positions.max()), self._learner.compute == "bfloat16"
+        with self.head.cut(), torch.autocast(ids.device.type, torch.bfloat16) if low else contextlib.nullcontext():
+            if not self._takes_positions:
+                return self.module(input_ids=ids[:, :last], use_cache=False).logits[rows, positions - 1]
+            shared = distinct_prompts(ids[:, :last], first - 1) if self.shares_prompts else None
+            cache, zero, begin = None, 0, first - 1 if shared else 0
+            if self.shares_prompts and any(self.ranks.tell(bool(shared))):  # all processes run equally many passes
+                cache, zero = run_prompts(self.module, *(shared or (ids[:1, :1], rows[:1] * 0)))
+            past = {"past_key_values": cache, "use_cache": True} if shared else {"use_cache": False}
+            wanted = torch.arange(first - 1, last, device=ids.device) - begin
+            states = self.module(input_ids=ids[:, begin:last], logits_to_keep=wanted, **past).logits
+        return (states + zero if self.ranks.count > 1 else states)[rows, positions - first]
+
+    def zero_gradient(self) -> None:
+        self.shards.zero_gradient()
+
+    def take_gradient(self) -> Gradient:
+        """Return the float32 gradient since `zero_gradient`, or this process's part of it, and keep none."""
+        return self.shards.take_gradient()
+
+    def apply(self, gradient: Gradient, learning_rate: float) -> None:
+        """Make one optimiser step of the masters with this learning rate, and round them."""
+        rate = Rate(learning_rate, self.version.step)
+        if self._waits:
+            self._next = gradient, rate
+        else:
+            self._step(gradient, rate)
+
+    def _step(self, gradient: Gradient, rate: Rate) -> None:
+        gradients = dict(zip(self._trained, gradient, strict=True))
+        try:
+            self.optimiser.step(gradients, rate)
+            self.merge_adapters()
+        except Exception as error:
+            raise HalfStep(f"an optimiser step failed half-way: {error}") from error
+
+    def _reset_adapters(self) -> None:
+        source = torch.Generator().manual_seed(0)
+        for name, adapter in self.adapters.items():
+            adapter.reset(source)
+            for half, value in adapter.halves:
+                self.optimiser.set_master(name + half, value.detach().clone())
+
+    def merge_adapters(self) -> None:
+        """Make the module run on the trained parameters, after these have changed."""
+        self.shards.release()
+        for adapter in self.adapters.values():
+            adapter.update()
+
+    def _new_optimiser(self) -> Optimiser:
+        given = self._trained, self._learner, self.device
+        return SharedOptimiser(self.ranks, *given) if self.ranks.count > 1 else Optimiser(*given)

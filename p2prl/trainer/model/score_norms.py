@@ -1,0 +1,458 @@
+"""Exact norms of every answer's score, and any weighted sum of scores, from one forward and one backward pass.
+
+In: a module and its head, a function that runs them and returns log-probs [B, T]. Out: a `ScorePass`: norms [B] of s_i =
+the gradient of answer i's summed log-prob; then, once the weights of the answers are known, sum_i c_i s_i in `.grad`.
+
+The backward pass stops at the activations. The inputs and output gradients of each layer give the norms
+(`score_layers`); the same pairs, weighted, give the gradient in one product a layer, as an ordinary backward pass would.
+So an objective that needs norms before it knows its weights (VCPO's baseline) pays for neither a second pass nor one for
+each answer.
+
+Invariants: layers are hooked only while the pass runs; an unknown layer, or an unknown use of a parameter, makes the
+whole pass fall back to one backward pass for each answer, with a warning, never to an approximation.
+"""
+
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import GradientEdge, get_gradient_edge
+from torch.func import functional_call, vjp, vmap
+
+from p2prl.models.lora import is_conv1d
+from p2prl.trainer.model.layers import AdaptedLayer, activations_only
+from p2prl.trainer.model.lm_head import Head, HeadUse
+from p2prl.trainer.parallel.fsdp import Shards
+
+# Per-answer gradient norms of one parameter, from the inputs and output gradients of the layers that use it.
+#
+# For a matrix used as y = W a the answer's gradient is sum_t g_t a_t^T, whose squared norm is the sum over t, t' of
+# <a_t, a_t'> <g_t, g_t'>: two Gram matrices, T^2 (d_in + d_out) operations, against T d_in d_out for the product itself;
+# each layer takes the cheaper. A parameter used several times (tied embeddings) needs the cross terms, which are exact
+# here too. Known from private training as ghost norms and book-keeping (arXiv 2110.05679, 2210.00038).
+#
+# Invariants: exact up to rounding; temporary memory is bounded by `_BUDGET` elements or one answer, whichever is more.
+
+_BUDGET = 2**24  # elements of a temporary
+
+
+@dataclass
+class ParameterUse:
+    """All uses of one parameter in one forward pass. The lists have one entry for each use; T differs between them."""
+
+    parameter: Tensor
+    transposed: bool = False  # the matrix is [d_in, d_out]
+    inputs: list[Tensor] = field(default_factory=list)  # [B, T, d_in]
+    returned: list[Tensor] = field(default_factory=list)  # [B, T, d_out]
+    ids: list[Tensor] = field(default_factory=list)  # long [B, T], rows of an embedding that were looked up
+    row_returned: list[Tensor] = field(default_factory=list)  # [B, T, d]
+    vector: Tensor | None = None  # [B, d], the gradient itself: biases and scales are small
+    head: HeadUse | None = None  # the output layer, which has its output gradients made in parts
+
+    def add_vector(self, value: Tensor) -> None:
+        self.vector = value if self.vector is None else self.vector + value
+
+    def square(self, grams: "Grams") -> Tensor | float:
+        """[B], the squared norm of each answer's gradient."""
+        if self.vector is not None:
+            return _wide(self.vector).square().sum(1)
+        total: Tensor | float = 0.0
+        if self.inputs:
+            total = grams.square(_join(self.inputs), _join(self.returned))
+        if self.ids:
+            ids, back = _join(self.ids), _join(self.row_returned)
+            total = total + _rows_square(ids, back)
+            if self.inputs:
+                total = total + 2 * _cross(_join(self.inputs), _join(self.returned), ids, back)
+            if self.head is not None:
+                value, change = self.head.at(ids)
+                total = total + 2 * (change * torch.bmm(value, _wide(back).mT)).sum((1, 2))
+        return total if self.head is None else total + _head_square(self.head)
+
+    def accumulate(self, weights: Tensor) -> None:
+        """Add the sum of the answers' gradients, times weights [B], to `.grad`."""
+        before = total = self.parameter.grad
+        if total is None or self.head is not None or self.ids:  # else many small additions, whose order matters
+            total = torch.zeros_like(self.parameter, dtype=self.parameter.grad_dtype)
+        if self.head is not None:
+            self.head.accumulate(weights, total)
+        for value, back in zip(self.inputs, self.returned, strict=True):
+            total += _weighted_product(value, back, weights, self.transposed)
+        if self.vector is not None:
+            total += weights.to(self.vector.dtype) @ self.vector
+        for ids, back in zip(self.ids, self.row_returned, strict=True):
+            scaled = back * weights[:, None, None].to(back.dtype)
+            total.index_add_(0, ids.flatten(), scaled.flatten(0, 1).to(total.dtype))
+        self.parameter.grad = total if before is None or total is before else before.add_(total)
+
+
+class Grams:
+    """Squared norms of sum_t g_t a_t^T. Layers with the same input (query, key, value) share its Gram matrix."""
+
+    def __init__(self) -> None:
+        self._input: Tensor | None = None
+        self._gram: Tensor | None = None
+
+    def square(self, value: Tensor, back: Tensor) -> Tensor:
+        """value a [B, T, d_in], back g [B, T, d_out] to [B]."""
+        length, wide, high = value.shape[1], value.shape[2], back.shape[2]
+        if length * (wide + high) > wide * high:
+            parts = _bounded(value, back, wide * high)
+            return torch.cat([torch.bmm(_wide(g).mT, _wide(a)).square().sum((1, 2)) for a, g in parts])
+        if length * length * len(value) > _BUDGET:
+            return torch.cat([(_gram(a) * _gram(g)).sum(1) for a, g in _bounded(value, back, length * length)])
+        if self._input is not value or self._gram is None:
+            self._input, self._gram = value, _gram(value)
+        return torch.linalg.vecdot(self._gram, _gram(back)).clamp(min=0.0)
+
+
+def _head_square(head: HeadUse) -> Tensor:
+    square, grams = torch.zeros(head.tokens.num_rows, device=head.hidden.device), Grams()
+    for rows, value, change in head.blocks():
+        square[rows] += grams.square(value, change)
+    return square
+
+
+def _weighted_product(value: Tensor, back: Tensor, weights: Tensor, transposed: bool) -> Tensor:
+    """Sum over answers of weights [B] times sum_t g_t a_t^T: one product, as in an ordinary backward pass."""
+    weights, value = weights[:, None, None].to(back.dtype), value.to(back.dtype)
+    if value.shape[2] > back.shape[2]:
+        back = back * weights
+    else:
+        value = value * weights
+    value, back = value.flatten(0, 1), back.flatten(0, 1)
+    return value.t() @ back if transposed else back.t() @ value
+
+
+def _bounded(value: Tensor, back: Tensor, elements: int) -> list[tuple[Tensor, Tensor]]:
+    """Split the answers so that temporaries of `elements` for each stay within the budget."""
+    rows = max(1, _BUDGET // elements)
+    return list(zip(value.split(rows), back.split(rows), strict=True))
+
+
+def _gram(value: Tensor) -> Tensor:
+    """[B, T, d] to [B, T * T]."""
+    value = _wide(value)
+    return torch.bmm(value, value.mT).flatten(1)
+
+
+def _rows_square(ids: Tensor, back: Tensor) -> Tensor:
+    """[B]: equal ids [B, T] of an answer add up their gradients [B, T, d] before they are squared."""
+    number, span = len(back), int(ids.max()) + 1 if ids.numel() else 1
+    keys = (ids + torch.arange(number, device=ids.device)[:, None] * span).flatten()
+    distinct, place = torch.unique(keys, return_inverse=True)
+    back = _wide(back).flatten(0, 1)
+    sums = back.new_zeros(len(distinct), back.shape[1]).index_add_(0, place, back)
+    return back.new_zeros(number).index_add_(0, distinct // span, sums.square().sum(1))
+
+
+def _cross(value: Tensor, back: Tensor, ids: Tensor, row_back: Tensor) -> Tensor:
+    """[B]: inner product of a matrix use's gradient, sum_t g_t a_t^T, with an embedding use's of the same matrix.
+
+    The latter has row_back_s in row ids_s, so it is sum over t, s of g_t[ids_s] <a_t, row_back_s>.
+    """
+    picked = torch.gather(back, 2, ids[:, None, :].expand(-1, back.shape[1], -1))
+    return (_wide(picked) * torch.bmm(_wide(value), _wide(row_back).mT)).sum((1, 2))
+
+
+def _join(values: list[Tensor]) -> Tensor:
+    return values[0] if len(values) == 1 else torch.cat(values, 1)
+
+
+def _wide(value: Tensor) -> Tensor:
+    """Widen to float32 at least, for sums of many products."""
+    return value.float() if value.dtype in (torch.bfloat16, torch.float16) else value
+
+
+# The layers that `score_norms` knows: how the gradients of their parameters follow from a call.
+#
+# Layers are recognised by what they compute, in any model: linear layers (torch's, GPT-2's transposed ones, adapted ones),
+# embeddings (scaled ones too), and any layer whose parameters are all vectors, such as norms.
+#
+# Invariant: a layer is known only if its own forward is the one the rule describes.
+
+Uses = dict[int, ParameterUse]
+Rule = Callable[[nn.Module, Uses, Tensor, Tensor], None]
+"""Adds a call to the uses of the layer's parameters: its input and the gradient of its output, both [B, ...]."""
+
+
+def find_rule(layer: nn.Module) -> Rule | None:
+    if isinstance(layer, AdaptedLayer):
+        return _adapted if len(trained(layer)) == 2 else None
+    if type(layer).forward is nn.Linear.forward or is_conv1d(layer):
+        return _dense
+    if isinstance(layer, nn.Embedding):
+        scale = _embedding_scale(layer)
+        return None if scale is None else partial(_embedding, scale)
+    mixes_rows = isinstance(layer, nn.modules.batchnorm._BatchNorm)
+    is_small = all(item.ndim == 1 for item in layer.parameters()) and not list(layer.children())
+    return _vectors if is_small and not mixes_rows else None
+
+
+def trained(layer: nn.Module) -> list[nn.Parameter]:
+    """Return the layer's own trained parameters, and those of its adapter, which the module doesn't list."""
+    own = [item for item in layer.parameters(recurse=False) if item.requires_grad]
+    return [*own, layer.adapter.a, layer.adapter.b] if isinstance(layer, AdaptedLayer) else own
+
+
+def _dense(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
+    """y = a W^T + b, or a W + b in GPT-2."""
+    back, own = _sequence(back), dict(layer.named_parameters(recurse=False))
+    if own["weight"].requires_grad:
+        use = _use(uses, own["weight"])
+        use.transposed = is_conv1d(layer)
+        use.inputs.append(_sequence(value))
+        use.returned.append(back)
+    if "bias" in own and own["bias"].requires_grad:
+        _use(uses, own["bias"]).add_vector(back.sum(1))
+
+
+def _adapted(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
+    """y = a W^T + b with W frozen; the low-rank A and B of its adapter are trained."""
+    assert isinstance(layer, AdaptedLayer)
+    value, back, adapter = _sequence(value), _sequence(back), layer.adapter
+    down, up = _use(uses, adapter.a), _use(uses, adapter.b)
+    down.inputs.append(value)
+    down.returned.append(adapter.scale * (back @ adapter.b.to(back.dtype)))
+    up.inputs.append(adapter.scale * (value @ adapter.a.to(value.dtype).t()))
+    up.returned.append(back)
+
+
+def _embedding(scale: float, layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
+    """y = scale W[ids]; the row `padding_idx` gets no gradient from here."""
+    assert isinstance(layer, nn.Embedding)
+    ids, back = value.flatten(1), scale * _sequence(back)
+    if layer.padding_idx is not None:
+        back = back * (ids != layer.padding_idx)[:, :, None]
+    use = _use(uses, layer.get_parameter("weight"))
+    use.ids.append(ids)
+    use.row_returned.append(back)
+
+
+def _vectors(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
+    """Backpropagate through the layer once more, answer by answer: the gradients of vectors are small."""
+    own = {name: item for name, item in layer.named_parameters() if item.requires_grad}
+    held = {name: item.detach() for name, item in own.items()}
+    dtype = torch.promote_types(value.dtype, next(iter(held.values())).dtype)
+
+    def gradient(value: Tensor, back: Tensor) -> dict[str, Tensor]:
+        return vjp(lambda vectors: functional_call(layer, vectors, (value,)), held)[1](back)[0]
+
+    for name, found in vmap(gradient)(value.to(dtype), back.to(dtype)).items():
+        _use(uses, own[name]).add_vector(found)
+
+
+@torch.no_grad()
+def _embedding_scale(layer: nn.Embedding) -> float | None:
+    """Return the factor on each looked-up row; None when the layer does something else."""
+    if layer.sparse or layer.max_norm is not None or layer.scale_grad_by_freq:
+        return None
+    if type(layer).forward is nn.Embedding.forward:
+        return 1.0
+    rows = layer.weight[:4].double()
+    found = layer(torch.arange(len(rows), device=rows.device)).double()
+    size = rows.square().sum()
+    if found.shape != rows.shape or size == 0:
+        return None
+    scale = (found * rows).sum() / size
+    return float(scale) if torch.allclose(found, scale * rows, rtol=1e-4, atol=1e-8) else None
+
+
+def _sequence(value: Tensor) -> Tensor:
+    """[B, ..., d] to [B, T, d]."""
+    return value if value.ndim == 3 else value.reshape(len(value), -1, value.shape[-1])
+
+
+def _use(uses: Uses, parameter: nn.Parameter) -> ParameterUse:
+    return uses.setdefault(id(parameter), ParameterUse(parameter))
+
+
+class ScoreNormWarning(UserWarning):
+    """Norms take one backward pass for each answer: right, but slow."""
+
+
+@dataclass
+class ScorePass:
+    """`norms` [B] and `logp` [B, T], detached. `fallback`: why a backward pass for each answer was needed, else empty.
+
+    `gradient(weights)` adds sum_i weights_i s_i, weights [B], to the `.grad` of every trainable parameter.
+    """
+
+    norms: Tensor
+    logp: Tensor
+    fallback: str
+    gradient: Callable[[Tensor], None]
+
+
+@dataclass
+class _Call:
+    """One run of a layer. `edge` stands for its output in the graph, so that the output itself need not be held."""
+
+    layer: torch.nn.Module
+    value: Tensor
+    version: int
+    rows: int
+    edge: GradientEdge | None
+    num_inputs: int
+
+
+class ScoreNorms:
+    """The rules for a module's layers; make a new one when layers or trained parameters change."""
+
+    def __init__(self, module: torch.nn.Module, head: Head | None = None, shards: Shards | None = None) -> None:
+        """`head`: what makes log-probs of the module's result, if it is no part of the module."""
+        self._module, self._head, self.shards = module, head, shards or Shards()
+        # A tied parameter is listed once, wherever it is used.
+        self._trained = list({id(item): item for layer in module.modules() for item in trained(layer)}.values())
+        self._rules: dict[torch.nn.Module, Rule] = {}
+        self._rows = 1
+        self.unknown = ""  # why every pass falls back
+        for name, layer in module.named_modules():
+            if not trained(layer) or (head is not None and layer is head.layer):
+                continue
+            rule = find_rule(layer)
+            if rule is None:
+                self.unknown = self.unknown or f"the layer {name} ({type(layer).__name__}) is not known"
+            else:
+                self._rules[layer] = rule
+
+    def run(self, logprobs: Callable[[], Tensor]) -> ScorePass:
+        """`logprobs` runs the module: log-probs [B, T], 0 where they don't count. Rows must be independent."""
+        calls, heads = list[_Call](), list[HeadUse]()
+        with nullcontext() if self.unknown else self._hooked(calls, heads):
+            logp = logprobs()
+        reason = max(self.shards.ranks.tell(self.unknown or self._obstacle(logp, calls, heads)))
+        if reason:
+            warnings.warn(f"score norms take one backward pass an answer: {reason}", ScoreNormWarning, stacklevel=2)
+            return self._one_by_one(logp, reason)
+        return self._batched(logp, calls, heads)
+
+    @contextmanager
+    def _hooked(self, calls: list[_Call], heads: list[HeadUse]) -> Iterator[None]:
+        running = True
+
+        def note(layer: torch.nn.Module, args: tuple[Any, ...], named: dict[str, Any], result: Tensor) -> Tensor:
+            if not running:  # checkpointing runs layers again during the backward pass
+                return result
+            inputs = [item for item in (*args, *named.values()) if isinstance(item, Tensor)]
+            value = inputs[0]
+            if (
+                isinstance(layer, torch.nn.Embedding) and len(value) == 1 < self._rows
+            ):  # positions, the same for all rows
+                value, result = value.expand(self._rows, -1), result.expand(self._rows, -1, -1)
+            edge = get_gradient_edge(result) if result.requires_grad else None
+            calls.append(_Call(layer, value, value._version, len(result), edge, len(inputs)))
+            return result
+
+        def count_rows(_: torch.nn.Module, args: tuple[Any, ...], named: dict[str, Any]) -> None:
+            inputs = (*args, *named.values())
+            self._rows = next((len(item) for item in inputs if isinstance(item, Tensor) and item.ndim > 1), 1)
+
+        first = self._module.register_forward_pre_hook(count_rows, with_kwargs=True)
+        handles = [layer.register_forward_hook(note, with_kwargs=True) for layer in self._rules]
+        if self._head is not None:
+            self._head.on_use = heads.append
+        try:
+            yield
+        finally:
+            running = False
+            if self._head is not None:
+                self._head.on_use = None
+            for handle in (first, *handles):
+                handle.remove()
+
+    def _obstacle(self, logp: Tensor, calls: list[_Call], heads: list[HeadUse]) -> str:
+        """Return why the calls don't determine each answer's gradient, else an empty text."""
+        uses = Counter(id(head.weight) for head in heads)
+        found, nodes = _graph_uses(logp)
+        names = {id(self.shards.in_use(item)): name for name, item in self._module.named_parameters()}
+        if len(heads) > 1:
+            return "the output layer ran more than once"
+        of_head = [head.weight for head in heads]
+        if any(
+            item is weight
+            for call in calls
+            if type(call.layer) is torch.nn.Linear
+            for item in trained(call.layer)
+            for weight in of_head
+        ):
+            return "another layer uses the output layer's weight"
+        for call in calls:
+            kind = type(call.layer).__name__
+            if call.num_inputs > 1:
+                return f"a {kind} has {call.num_inputs} inputs"
+            if call.edge is None:
+                return f"a {kind} ran without a graph"
+            if call.value._version != call.version:
+                return f"the input of a {kind} was changed in place"
+            if not len(call.value) == call.rows == len(logp):
+                return f"a {kind} ran on {len(call.value)} rows for {len(logp)} answers"
+            if call.edge.node in nodes:
+                uses.update(id(self.shards.in_use(item)) for item in trained(call.layer))
+        for parameter, number in found.items():
+            if number > uses[parameter] and parameter in names:
+                return f"the parameter {names[parameter]} is used outside of a layer that is known"
+        return ""
+
+    def _batched(self, logp: Tensor, calls: list[_Call], heads: list[HeadUse]) -> ScorePass:
+        edges = [call.edge for call in calls if call.edge is not None]
+        with activations_only():
+            returned = torch.autograd.grad(logp.sum(), edges, allow_unused=True)
+        uses = {id(head.weight): ParameterUse(head.weight, head=head) for head in heads}
+        square = _zeros(logp)
+        with torch.no_grad():
+            for call, back in zip(calls, returned, strict=True):
+                if back is not None:
+                    self._rules[call.layer](call.layer, uses, call.value, back)
+            grams = Grams()
+            for use in uses.values():
+                square = square + use.square(grams)
+
+        @torch.no_grad()
+        def gradient(weights: Tensor) -> None:
+            for use in uses.values():
+                use.parameter = self.shards.in_use(use.parameter)
+                use.accumulate(weights)
+                self.shards.collect(use.parameter)
+
+        return ScorePass(square.clamp(min=0.0).sqrt(), logp.detach(), "", gradient)
+
+    def _one_by_one(self, logp: Tensor, reason: str) -> ScorePass:
+        square, wanted = _zeros(logp), [self.shards.in_use(item) for item in self._trained]
+        for turn in range(max(self.shards.ranks.tell(len(logp)))):  # all processes run equally many passes
+            row = turn % len(logp)
+            found = torch.autograd.grad(logp[row].sum(), wanted, retain_graph=True, allow_unused=True)
+            square[row] = sum(value.to(square.dtype).square().sum() for value in found if value is not None)
+
+        def gradient(weights: Tensor) -> None:
+            (logp.sum(1) * weights.to(logp.dtype)).sum().backward(retain_graph=True)
+
+        return ScorePass(square.sqrt(), logp.detach(), reason, gradient)
+
+
+def _zeros(logp: Tensor) -> Tensor:
+    """[B], in float32 at least."""
+    return torch.zeros(len(logp), dtype=torch.promote_types(logp.dtype, torch.float32), device=logp.device)
+
+
+def _graph_uses(logp: Tensor) -> tuple[Counter[int], set[Any]]:
+    """Return how often the graph behind logp uses each leaf, by the leaf's id, and the graph's nodes."""
+    uses: Counter[int] = Counter()
+    waiting: list[Any] = [logp.grad_fn] if logp.grad_fn is not None else []
+    seen: set[Any] = set(waiting)
+    while waiting:
+        for following, _ in waiting.pop().next_functions:
+            if following is None:
+                continue
+            if (leaf := getattr(following, "variable", None)) is not None:
+                uses[id(leaf)] += 1
+            elif following not in seen:
+                seen.add(following)
+                waiting.append(following)
+    return uses, seen

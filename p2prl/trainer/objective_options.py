@@ -1,0 +1,67 @@
+"""Make an `Objective` from the recipe's [objective] section, and try it before any step.
+
+In: a recipe. Out: the objective with its options; ConfigError for a section with which no step could be made.
+
+Options of the section's table come before `clip` and `baseline`, which every objective that has them gets; "none" stands
+for None, which TOML can't express. An objective checks its values when it is called, so `check_objective` calls it on a
+small batch in two parts, as a step does.
+"""
+
+import torch
+
+from p2prl.errors import BatchError, ConfigError
+from p2prl.objectives.batch import Batch, segment_log_ratio
+from p2prl.objectives.objective import Objective
+from p2prl.objectives.registry import find_objective
+from p2prl.recipe import Recipe
+from p2prl.trainer.logprobs import interpolate_prox
+
+
+def recipe_objective(recipe: Recipe) -> Objective:
+    section = recipe.objective
+    found = find_objective(section.name)
+    if section.step_size == "segments":
+        found = found.with_log_weights(lambda batch, logp, _: segment_log_ratio(batch, logp))
+    own = {"clip": section.clip, "baseline": section.baseline, "max_length": recipe.most_drawn}
+    given = {name: None if value == "none" else value for name, value in section.options.items()}
+    return found.with_options({name: value for name, value in own.items() if name in found.options} | given)
+
+
+def check_objective(recipe: Recipe) -> None:
+    """Raise ConfigError when no step could be made with the recipe's objective, options and proximal policy."""
+    objective, prox = recipe_objective(recipe), recipe.objective.prox
+    if objective.name == "m2po" and prox == "a3po":
+        raise ConfigError(
+            "m2po ranks all tokens of a step by their proximal policy, and 'a3po' gives that one micro-batch at a time; "
+            "set objective.prox = 'recompute'"
+        )
+    try:
+        for loss in _trial(objective, prox):
+            if not loss.isfinite():
+                raise ConfigError(f"the loss is {loss.item()} with the options {objective.options}")
+    except BatchError as error:
+        raise ConfigError(f"{error}; set objective.prox = 'recompute' in the recipe") from error
+    except ConfigError as error:
+        raise ConfigError(f"objective {objective.name}: {error}") from None
+    except (TypeError, ValueError, ArithmeticError) as error:
+        raise ConfigError(
+            f"the objective {objective.name} can't use the options {objective.options}: {error}"
+        ) from error
+
+
+def _trial(objective: Objective, prox: str) -> list[torch.Tensor]:
+    """Return the losses of two groups of two answers of two tokens."""
+    logp = torch.tensor([[-0.9, -1.2], [-1.1, -0.7], [-1.0, -1.4], [-0.8, -1.3]])
+    batch = Batch(
+        group=torch.tensor([0, 0, 1, 1]),
+        mask=torch.ones(4, 2, dtype=torch.bool),
+        behavior_logp=torch.full((4, 2), -1.0),
+        reward=torch.tensor([0.0, 1.0, 1.0, 0.0]),
+        age=torch.tensor([[0, 1], [0, 2], [3, 3], [4, 4]]),
+        prox_logp=logp.clone() if prox == "recompute" else None,
+    ).prepare()
+    losses = []
+    for rows in ([0, 1], [2, 3]):
+        part, leaf = batch.split(rows), logp[rows].clone().requires_grad_()
+        losses.append(objective(interpolate_prox(part, leaf) if prox == "a3po" else part, leaf)[0].detach())
+    return losses

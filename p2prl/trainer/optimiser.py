@@ -1,0 +1,235 @@
+"""AdamW, plain or schedule-free, on float32 masters, each kept as the model's bf16 weight and the rest of its rounding.
+
+In: the trained parameters, gradients. Out: their next values: first a preview to publish, then the step itself.
+Its warm-up and the checks of a restored state are here, too.
+
+A parameter costs 2 bytes here for the rest and 8 for Adam's moments. They lie on `device`, which may be the CPU while the
+model is on a GPU; then slices travel there and back in each step.
+
+Invariants: the parameters have bf16 values; `preview` gives the very bits that `step` leaves; a master is exact but where it
+lies halfway between two bf16 numbers: there it may be off by one unit in the last place.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property, partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim.adamw import adamw
+
+from p2prl.errors import LearnerError
+from p2prl.recipe.sections import LearnerSection
+
+# Factors on the length of an optimiser step. Pure functions.
+#
+# Adam divides by its memory of gradients, so steps stay as long as ever when gradients shrink near the goal, and a batch
+# with an unusually large gradient makes an unusually long step. `unsolved_share` ends the one, `gradient_factor` the other.
+# `objectives.ess.lr_multiplier` has the factor for stale answers.
+
+
+def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
+    """Return the share of prompts that are not solved, from each group's lowest reward and its prompt's chance.
+
+    A group weighs 1 / chance, so the share stays the same when solved prompts are drawn less.
+    """
+    total = sum(1 / chance for _, chance in lowest)
+    return 1.0 - sum(1 / chance for reward, chance in lowest if reward >= solved_from) / total if total else 1.0
+
+
+def remaining_share(step: int, versions: int) -> float:
+    """Return how much is left of a recipe's planned versions, never below 0; 1.0 without a plan."""
+    return max(0.0, 1.0 - step / versions) if versions else 1.0
+
+
+def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: float) -> float:
+    """Return the factor that clips a gradient to `max_norm`, and to `times` the usual norm where both are above 0."""
+    limit = min(max_norm, times * usual_norm or max_norm)
+    return min(1.0, limit / (norm + 1e-6))
+
+
+def thinned_factor(share: float) -> float:
+    """Return the factor on the rate of a step whose parts have this share of a gradient: 1 for all of it, 2 from 1 % down.
+
+    Adam moves only the values that got a gradient, so a thinned step is shorter. docs/several-learners.md has the runs.
+    """
+    return min(2.0, 1.0 - math.log10(share) / 2)
+
+
+Moments = dict[int, dict[str, Any]]
+"""Adam's state by parameter number: step, exp_avg, exp_avg_sq, as torch names them. Schedule-free, exp_avg is the lead."""
+
+EPS = 1e-8
+WARM_STEPS = 5
+SLACK = 1.01  # for rounding
+_SLICE = 2**22  # values of a parameter that are worked on at once
+
+
+class Rate(NamedTuple):
+    """The learning rate of a step, and the number of versions before that step."""
+
+    learning_rate: float
+    num_versions: int = 0
+
+
+class HalfStep(LearnerError):
+    """The policy is neither what it was nor what it was to become: the process must end."""
+
+
+class Optimiser:
+    def __init__(self, trained: Mapping[str, Tensor], learner: LearnerSection, device: torch.device) -> None:
+        self._trained, self._learner, self._device = trained, learner, device
+        self._averages: dict[str, tuple[Tensor, Tensor]] = {}  # none before the first step
+        self._is_schedule_free = learner.optimiser == "schedule_free"
+        self.num_steps = 0
+
+    @property
+    def warm_share(self) -> float:
+        """Return the factor on the next step's rate: below 1 in the first schedule-free steps, which no average calms yet."""
+        return min(1.0, (self.num_steps + 1) / WARM_STEPS) if self._is_schedule_free else 1.0
+
+    @cached_property
+    def _rest(self) -> dict[str, Tensor]:
+        """Allocated at its first use: a member of a committee makes no steps."""
+        zeros = partial(torch.zeros, dtype=torch.int16, device=self._device)
+        return {name: zeros(value.shape) for name, value in self._trained.items()}
+
+    def master(self, name: str) -> Tensor:
+        """Return a copy of a float32 master, on the parameter's device."""
+        value = self._trained[name].detach()
+        return _join(value, self._rest[name].to(value.device))
+
+    @torch.no_grad()
+    def set_master(self, name: str, master: Tensor) -> None:
+        value = self._trained[name]
+        rounded, rest = _split(master.to(value.device, torch.float32))
+        value.copy_(rounded)
+        self._rest[name].copy_(rest)
+
+    @property
+    def moments(self) -> Moments:
+        """Return Adam's moments, without copies; {} before the first step."""
+        return {
+            number: {"step": torch.tensor(float(self.num_steps)), "exp_avg": mean, "exp_avg_sq": square}
+            for number, (mean, square) in enumerate(self._averages.values())
+        }
+
+    def set_moments(self, moments: Moments) -> None:
+        """Take the tensors over, without copies where they lie on the right device."""
+        self.num_steps = int(moments[0]["step"]) if moments else 0
+        self._averages = {
+            name: (self._own(moments[number]["exp_avg"]), self._own(moments[number]["exp_avg_sq"]))
+            for number, name in enumerate(self._trained)
+            if moments
+        }
+
+    def skip_versions(self, before: int, after: int) -> None:
+        """Shrink the lead by the share that another learner's steps used up between these numbers of versions."""
+        if self._is_schedule_free and before < after:
+            for lead, _ in self._averages.values():
+                lead.mul_(before / after)
+
+    def fault_of(self, state: Mapping[str, Tensor], master: Tensor, num_versions: int) -> str:
+        """Return why no steps can have left a parameter with this state, or "". The state may come from another peer."""
+        learner, wanted = self._learner, {"step": (), "exp_avg": master.shape, "exp_avg_sq": master.shape}
+        if {key: value.shape for key, value in state.items()} != wanted:
+            return "its moments don't fit the model"
+        are_finite = all(value.dtype == torch.float32 and value.isfinite().all() for value in (master, *state.values()))
+        if not are_finite or state["step"] < 1 or (state["exp_avg_sq"] < 0).any():
+            return "it has impossible values"
+        (first, second), squares = learner.betas, state["exp_avg_sq"]
+        if squares.sum() > (SLACK * learner.max_grad_norm) ** 2:  # steps would stand still
+            return "its moments are impossible with clipped gradients"
+        if self._is_schedule_free:  # the lead is less than the sum of all steps, each of which is bounded
+            longest = 1 / math.sqrt(1 - second) + learner.weight_decay * master.abs().max().item()
+            longest *= learner.learning_rate * thinned_factor(EPS)
+            if state["exp_avg"].abs().max() > SLACK * num_versions * longest:
+                return "its lead is impossible after so few versions"
+        elif first**2 < second:  # then Cauchy-Schwarz bounds the length of a step
+            most = SLACK * (1 - first) / math.sqrt((1 - second) * (1 - first**2 / second))
+            if (state["exp_avg"].abs() > most * squares.sqrt() + EPS).any():
+                return "its momentum is impossible with its second moments"
+        return ""
+
+    def usual_square(self) -> float:
+        """Return the mean square of recent gradients, summed over all values."""
+        total = sum(square.sum(dtype=torch.float64).item() for _, square in self._averages.values())
+        return total / (1 - self._learner.betas[1] ** self.num_steps) if self.num_steps else 0.0
+
+    @torch.no_grad()
+    def preview(self, name: str, gradient: Tensor, rate: Rate) -> Tensor:
+        """Return the parameter's bf16 value after a step, which is not made."""
+        result = torch.empty(gradient.shape, dtype=torch.bfloat16, device=gradient.device)
+        for part, master, _, _ in self._advance(name, gradient, rate):
+            result.view(-1)[part] = master.bfloat16()
+        return result
+
+    @torch.no_grad()
+    def step(self, gradients: Mapping[str, Tensor], rate: Rate) -> None:
+        """Make a step of all parameters. Where it fails half-way, the state is lost."""
+        for name, gradient in gradients.items():
+            value, rest = self._trained[name].view(-1), self._rest[name].view(-1)
+            if name not in self._averages:
+                self._averages[name] = (self._zeros(name), self._zeros(name))
+            for part, master, *moved in self._advance(name, gradient, rate):
+                value[part], rest[part] = _split(master)
+                for average, new in zip(self._averages[name], moved, strict=True):
+                    average.view(-1)[part] = new
+        self.num_steps += 1
+
+    def _advance(self, name: str, gradient: Tensor, rate: Rate) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
+        """Yield slices with the master and Adam's averages after the step, as copies on the gradient's device."""
+        learner, device = self._learner, gradient.device
+        value, rest, gradient = self._trained[name].detach().view(-1), self._rest[name].view(-1), gradient.flatten()
+        for begin in range(0, len(value), _SLICE):
+            part = slice(begin, begin + _SLICE)
+            master = _join(value[part], rest[part].to(device))
+            if name in self._averages:
+                mean, square = (average.view(-1)[part].to(device, copy=True) for average in self._averages[name])
+            else:
+                mean, square = torch.zeros_like(master), torch.zeros_like(master)
+            if self._is_schedule_free:
+                self._schedule_free(master, gradient[part], mean, square, rate)
+            else:
+                adamw(
+                    [master], [gradient[part]], [mean], [square], [], [torch.tensor(float(self.num_steps))],
+                    foreach=False, amsgrad=False, beta1=learner.betas[0], beta2=learner.betas[1], lr=rate.learning_rate,
+                    weight_decay=learner.weight_decay, eps=EPS, maximize=False,
+                )  # fmt: skip
+            yield part, master, mean, square
+
+    def _schedule_free(self, master: Tensor, gradient: Tensor, lead: Tensor, square: Tensor, rate: Rate) -> None:
+        """Make a step of Schedule-Free AdamW (Defazio et al., arXiv 2405.15682), in place.
+
+        Fast weights z take steps without momentum, x is their mean over all versions, and the master is
+        y = beta x + (1 - beta) z. Only `lead` = z - x is kept, in the place of Adam's momentum. So a learner that has lost
+        its state goes on from y with a lead of 0, and its steps stay as calm as the number of versions says.
+        """
+        beta, second = self._learner.betas
+        square.mul_(second).addcmul_(gradient, gradient, value=1 - second)
+        if not rate.learning_rate:  # the mean would go on following z
+            return
+        move = gradient / (square / (1 - second ** (self.num_steps + 1))).sqrt_().add_(EPS)
+        move.add_(master, alpha=self._learner.weight_decay).mul_(-rate.learning_rate)
+        share = 1 / (rate.num_versions + 1)
+        lead.add_(move)
+        master.add_(move, alpha=1 - beta).add_(lead, alpha=beta * share)
+        lead.mul_(1 - share)
+
+    def _own(self, average: Tensor) -> Tensor:
+        return average.to(self._device, torch.float32)
+
+    def _zeros(self, name: str) -> Tensor:
+        return torch.zeros(self._trained[name].shape, device=self._device)
+
+
+def _split(master: Tensor) -> tuple[Tensor, Tensor]:
+    """Return a float32's bf16 rounding, and the distance between the two in units in the last place."""
+    rounded = master.bfloat16()
+    rest = master.view(torch.int32) - rounded.float().view(torch.int32)
+    return rounded, rest.clamp_(max=2**15 - 1).short()
+
+
+def _join(rounded: Tensor, rest: Tensor) -> Tensor:
+    return (rounded.float().view(torch.int32) + rest).view(torch.float32)

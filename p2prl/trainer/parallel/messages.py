@@ -1,0 +1,89 @@
+"""The records that the leader and the other learners exchange about one step's gradient. No torch, no I/O.
+
+A lot is some whole groups of the step; a part is the gradient of a lot, with all that the leader needs besides. A learner
+calls `lot` for work, `busy` while it computes, and `part` when it is done; the leader pulls the part's file by the stream
+`gradient`. A new leader calls `held`. The standby calls `checkpoint`, and pulls its file by the stream `optimiser`.
+"""
+
+import struct
+from typing import Annotated
+
+from msgspec import Meta
+
+from p2prl.errors import BadRecord
+from p2prl.records import Count, Hash, Name, Version, Wire
+from p2prl.runtime import codec
+from p2prl.trainer.protocol import HEADER_BYTES
+
+LOT, BUSY, PART, HELD, CHECKPOINT = "lot", "busy", "part", "held", "checkpoint"
+GRADIENT, OPTIMISER = "gradient", "optimiser"
+WAIT_S = 2.0  # that the leader keeps an idle learner waiting for work
+MAX_LOT = 256  # groups
+MAX_LOTS = 64  # that a member brings to a new leader
+_LENGTH = struct.Struct("<I")
+MAX_HEAD_BYTES = _LENGTH.size + HEADER_BYTES
+GroupIds = Annotated[tuple[Hash, ...], Meta(max_length=MAX_LOT)]
+
+
+class LotRequest(Wire, frozen=True):
+    """Asks for work on the version whose manifest is `parent_id`, which the caller has loaded."""
+
+    parent_id: Hash
+    stops_drawing: bool = False  # for a lot: the caller's engine and learner take turns on one GPU
+
+
+class HeldLots(Wire, frozen=True):
+    """The lots on the requested version that a member has computed, or is computing."""
+
+    lots: Annotated[tuple[GroupIds, ...], Meta(max_length=MAX_LOTS)]
+
+
+class Lot(Wire, frozen=True):
+    """Names the groups to compute, none while there is no work. `ages[g][v]`: see `StepInput`."""
+
+    number: Count = 0
+    group_ids: GroupIds = ()
+    ages: Annotated[tuple[Annotated[tuple[Count, ...], Meta(max_length=64)], ...], Meta(max_length=MAX_LOT)] = ()
+
+
+class PartOffer(Wire, frozen=True):
+    """Says that the caller has computed a lot, and names the file. Without a file the lot failed."""
+
+    parent_id: Hash
+    number: Count
+    part_hash: Hash = bytes(32)
+    num_bytes: Count = 0
+
+
+class PartRequest(Wire, frozen=True):
+    part_hash: Hash
+
+
+class PartHead(Wire, frozen=True):
+    """Precedes the gradient in a part's file.
+
+    `log_ratios[g]` belongs to the lot's group `g`, as in a `StepReport`. `ess_weights` are the fields of the `EssState` of
+    the weights that the objective used. `sums` are metrics that only the forward pass gives. `weights_sample` shows
+    which weights the learner had: see `part_check.weights_sample`.
+    """
+
+    parent: Version
+    group_ids: GroupIds
+    log_ratios: Annotated[tuple[Annotated[tuple[float, ...], Meta(max_length=256)], ...], Meta(max_length=MAX_LOT)]
+    ess_weights: tuple[float, float, float, Count]
+    sums: Annotated[dict[Name, float], Meta(max_length=48)]
+    weights_sample: Hash = bytes(32)
+
+
+def head_bytes(head: PartHead) -> bytes:
+    """Return the beginning of a part's file."""
+    data = codec.encode(head)
+    return _LENGTH.pack(len(data)) + data
+
+
+def split_part(data: memoryview) -> tuple[PartHead, memoryview]:
+    """Return the head of a part's file, and what follows it. Raises BadRecord."""
+    end = _LENGTH.size + (_LENGTH.unpack_from(data)[0] if len(data) >= _LENGTH.size else 0)
+    if end > min(len(data), MAX_HEAD_BYTES):
+        raise BadRecord("the file is cut off")
+    return codec.decode(bytes(data[_LENGTH.size : end]), PartHead, limit=HEADER_BYTES), data[end:]

@@ -1,0 +1,264 @@
+"""Parts as files: written by the learner that computed a lot, read by the leader's.
+
+In: a lot and its `Part`; files from any peer. Out: a file; the merged `Part` of a step.
+
+A part follows from the parent version, the lot's groups and the recipe alone, so any learner can compute it again.
+
+Invariants: parts are merged in the order in which the step lists them. What follows from the groups (rewards, ages, numbers
+of answers) is counted here, never taken from a file; the effective sample size follows from the log ratios. A file that
+contradicts them is named, and then nothing is trained.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import torch
+from blake3 import blake3
+from torch import Tensor
+
+from p2prl.errors import BadRecord, LearnerError
+from p2prl.objectives.batch import log_ratio, num_segments
+from p2prl.objectives.ess import EssState
+from p2prl.recipe.sections import LearnerSection
+from p2prl.step_records import Ratios, StepInput
+from p2prl.trainer.collate import Rows, collate
+from p2prl.trainer.logprobs import all_logprobs
+from p2prl.trainer.metrics import Part, by_group, merge, summary, with_log_ratios
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.parallel import compression
+from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_part
+
+# Compare the part of another learner with the same part computed here.
+#
+# Machines and precisions round differently, so the parts of honest learners are alike, not equal. In bfloat16 a step may move
+# the log ratios by less than the limits allow. A learner that lacks the version shows in `weights_sample`, which is
+# exact. One that has the version and still computes on the one before shows in `looks_old`, if the step was above rounding.
+
+MIN_COSINE = 0.9
+MAX_NORMS = 1.15  # times as long, or as short
+MAX_LOG_RATIO = 0.3  # mean difference of an answer's log ratio
+TOKEN_LOG_RATIO = 0.05  # the same for long answers, times the root of their tokens
+WIDE_LOG_RATIO = 0.002  # instead of both, in float32: one step moves the ratios more, so an old parent shows
+WORST = 6  # times the mean, for one answer: a single false ratio can bring down the effective sample size
+MAX_RHO = 0.1
+MAX_ROUNDING = 0.02  # of an answer's mean log-prob: so far a check follows the other learner across a clip
+PROBED = 2  # groups of a lot that are scored under the version before, too
+NEARER = 2.0  # times
+SAMPLED = 2**20  # weights; a step changes thousands of them
+
+
+def is_wide(learner: LearnerSection) -> bool:
+    """Whether all learners compute in float32, from the same bits."""
+    return learner.compute == "float32" and learner.training == "full"
+
+
+def weights_sample(policy: Policy, lot: StepInput) -> bytes:
+    """Return a hash over a lot and some of the trained weights. No manifest or other part gives it away.
+
+    Every process of a learner must call it.
+    """
+    if policy.adapters and not lot.parent.step:  # no file has these adapters: each machine draws and rounds its own
+        return bytes(32)
+    ranks, digest = policy.ranks, blake3(b"p2prl weights sample 1\0" + b"".join(lot.group_ids))
+    *begins, length = ranks.begins(policy.trained)
+    stride = length // SAMPLED | 1
+    first = int.from_bytes(digest.digest(8))
+    picked = [
+        ranks.own(value)[(first - begin) % stride :: stride].bfloat16().cpu().view(torch.int16).numpy().tobytes()
+        for value, begin in zip(policy.trained, begins, strict=True)
+    ]
+    return digest.update(b"".join(map(b"".join, zip(*ranks.tell(picked), strict=True)))).digest()
+
+
+def probe(policy: Policy, lot: StepInput, learner: LearnerSection) -> Ratios:
+    """Return the log ratios of a lot's first groups under the weights that the policy has now."""
+    first = {name: getattr(lot, name)[:PROBED] for name in ("groups", "group_ids", "ages")}
+    rows = collate(msgspec.structs.replace(lot, **first), learner.max_age)
+    batch = rows.batch
+    ratios = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens))
+    return [ratios[batch.group[batch.live] == group].tolist() for group in range(len(first["groups"]))]
+
+
+def as_rounded(policy: Policy, rows: Rows, theirs: Ratios, learner: LearnerSection) -> tuple[Rows, Ratios]:
+    """Return rows whose weights are rounded as another learner's were, and the true log ratios.
+
+    A clip is a jump: without this, an honest answer just across its edge would change the whole gradient of a small lot.
+    A part names no rows, so the answers of a group are matched by the order of their log ratios.
+    """
+    batch = rows.batch
+    mine, group = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens)), batch.group[batch.live]
+    order = mine.argsort()
+    claimed = torch.empty_like(mine)
+    claimed[order[group[order].argsort(stable=True)]] = mine.new_tensor(
+        [each for one in theirs for each in sorted(one)]
+    )
+    shift = torch.zeros_like(batch.length)
+    shift[batch.live] = ((claimed - mine) / batch.length[batch.live]).clamp(-MAX_ROUNDING, MAX_ROUNDING).to(shift)
+    moved = replace(
+        batch, behavior_logp=batch.behavior_logp - shift[:, None], log_expectation=batch.log_expectation - shift
+    )
+    return replace(rows, batch=moved), [mine[group == number].tolist() for number in range(len(theirs))]
+
+
+def looks_old(theirs: Ratios, mine: Ratios, older: Ratios) -> bool:
+    """Whether log ratios are much nearer to those under the version before than to ours. Rounding can do that too."""
+    return NEARER * sum(_gaps(theirs[: len(older)], older)) < sum(_gaps(theirs[: len(older)], mine[: len(older)]))
+
+
+def _gaps(one: Ratios, other: Ratios) -> list[float]:
+    pairs = zip(one, other, strict=True)  # in order, whatever the passes
+    return [abs(left - right) for pair in pairs for left, right in zip(*map(sorted, pair), strict=True)]
+
+
+def difference(theirs: Part, mine: Part, is_wide: bool = False) -> str:
+    """Return what is wrong with their part, or "". Where `is_wide`, the limits are narrower."""
+    num_groups = 1 + max((group for group, _ in mine.log_ratios), default=-1)
+    gaps = _gaps(by_group(theirs, num_groups), by_group(mine, num_groups))
+    root = math.sqrt(mine.num_tokens / max(1, mine.num_answers))
+    limit = WIDE_LOG_RATIO * root if is_wide else max(MAX_LOG_RATIO, TOKEN_LOG_RATIO * root)
+    if sum(gaps) > limit * len(gaps) or max(gaps, default=0.0) > WORST * limit:
+        return "its log ratios are not those of the version"
+    if abs(theirs.ess_weights.rho - mine.ess_weights.rho) > MAX_RHO:
+        return "its effective sample size is another one"
+    one, other, product = (
+        sum(torch.sum(left.double() * right).item() for left, right in zip(first, second, strict=True))
+        for first, second in (
+            (theirs.gradient, theirs.gradient),
+            (mine.gradient, mine.gradient),
+            (theirs.gradient, mine.gradient),
+        )
+    )
+    if one == other == 0:
+        return ""
+    if not 1 / MAX_NORMS**2 < one / max(other, 1e-300) < MAX_NORMS**2 or product < MIN_COSINE * math.sqrt(one * other):
+        return "its gradient is another one"
+    return ""
+
+
+_ROUNDING = 1e-9
+
+
+class BadParts(LearnerError):
+    """Parts that can't be used: `found` has their numbers in the step, each with the reason."""
+
+    def __init__(self, found: dict[int, str]) -> None:
+        super().__init__("; ".join(f"part {number}: {why}" for number, why in found.items()))
+        self.found = found
+
+
+def write(path: Path, part: Part, lot: StepInput, learner: LearnerSection, sample: bytes) -> None:
+    """Write the part of a lot, with its `weights_sample`. Raises LearnerError for one that would spoil a step."""
+    if part.faults:
+        raise LearnerError(part.faults[0])
+    head = PartHead(
+        parent=lot.parent,
+        group_ids=lot.group_ids,
+        log_ratios=by_group(part, len(lot.groups)),
+        ess_weights=msgspec.structs.astuple(part.ess_weights),
+        sums=part.sums,
+        weights_sample=sample,
+    )
+    gradient = compression.encode(part.gradient, learner.part_share, learner.part_bits) if part.gradient else b""
+    path.write_bytes(head_bytes(head) + gradient)
+
+
+def merge_files(policy: Policy, step: StepInput, learner: LearnerSection, *, is_repeated: bool = False) -> Part:
+    """Return the merged part of `step.parts`. Raises BadParts.
+
+    `is_repeated`: the leader has accepted these parts, and the policy may differ from their parent by rounding.
+    """
+    gradient, begins = [policy.shards.zeros(value) for value in policy.trained], policy.ranks.begins(policy.trained)
+    parts, bad, first = [], dict[int, str](), 0
+    for number, file in enumerate(step.parts):
+        groups = slice(first, first + file.num_groups)
+        lot = msgspec.structs.replace(
+            step, groups=step.groups[groups], group_ids=step.group_ids[groups], ages=step.ages[groups]
+        )
+        try:
+            rows = collate(lot, learner.max_age, policy.vocab_size)
+            sample = b"" if is_repeated else weights_sample(policy, lot)
+            part = _read(Path(file.path), lot, rows, gradient, learner, begins, sample)
+            parts.append(replace(part, log_ratios=tuple((first + group, value) for group, value in part.log_ratios)))
+        except BadRecord as error:
+            bad[number] = str(error)
+        first += file.num_groups
+    if bad:
+        raise BadParts(bad)
+    merged = merge(parts)
+    return replace(merged, gradient=gradient if merged.num_answers else [], share=learner.part_share)
+
+
+def claimed_ratios(path: Path, lot: StepInput, rows: Rows) -> Ratios:
+    """Return the log ratios in a part's file. Raises BadParts, as number 0."""
+    try:
+        return _open(path, lot, rows)[0].log_ratios
+    except BadRecord as error:
+        raise BadParts({0: str(error)}) from None
+
+
+def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: LearnerSection) -> Part:
+    """Return a part without its gradient, if it is like the one that was computed here. Raises BadParts, as number 0."""
+    if mine.faults:
+        raise LearnerError(mine.faults[0])
+    gradient = [torch.zeros_like(value) for value in mine.gradient]
+    if mine.gradient:
+        compression.thin(mine.gradient, learner.part_share, learner.part_bits)
+    try:
+        theirs = _read(path, lot, collate(lot, learner.max_age, policy.vocab_size), gradient, learner)
+    except BadRecord as error:
+        raise BadParts({0: str(error)}) from None
+    if wrong := difference(replace(theirs, gradient=gradient), mine, is_wide(learner)):
+        raise BadParts({0: wrong})
+    return theirs
+
+
+def _read(
+    path: Path,
+    lot: StepInput,
+    rows: Rows,
+    gradient: list[Tensor],
+    learner: LearnerSection,
+    begins: Sequence[int] = (),
+    sample: bytes = b"",
+) -> Part:
+    """Return a part without its gradient, which is added to `gradient`."""
+    head, part, data = _open(path, lot, rows, sample)
+    if part.num_answers:
+        compression.add(data, gradient, learner.part_share, learner.part_bits, begins)
+    return replace(
+        with_log_ratios(part, head.log_ratios),
+        ess=EssState.of(torch.tensor([value for values in head.log_ratios for value in values], dtype=torch.float64)),
+        ess_weights=EssState(*head.ess_weights),
+        sums=head.sums | part.sums,
+    )
+
+
+def _open(path: Path, lot: StepInput, rows: Rows, sample: bytes = b"") -> tuple[PartHead, Part, memoryview]:
+    """Return a file's checked head, what is known of its part without the file, and the bytes of its gradient."""
+    head, data = split_part(memoryview(path.read_bytes()))
+    if head.parent != lot.parent or head.group_ids != lot.group_ids:
+        raise BadRecord("it is of another version or of other groups")
+    if sample and head.weights_sample != sample:
+        raise BadRecord("it was computed with other weights than the version's")
+    part = summary(rows)
+    _check(head, part, rows)
+    return head, part, data
+
+
+def _check(head: PartHead, part: Part, rows: Rows) -> None:
+    """Raise BadRecord where a head contradicts the groups or itself."""
+    live = rows.batch.group[rows.batch.live]
+    num_answers = torch.bincount(live, minlength=len(head.group_ids)).tolist()
+    if list(map(len, head.log_ratios)) != num_answers:
+        raise BadRecord("it has log ratios of other answers")
+    numbers = [*head.sums.values(), *(value for values in head.log_ratios for value in values)]
+    if not all(map(math.isfinite, numbers)):
+        raise BadRecord("it has numbers that are not finite")
+    top, total, squares, num = head.ess_weights
+    is_possible = math.isfinite(top) and 1 <= squares <= total + _ROUNDING <= num + 2 * _ROUNDING
+    counts = part.num_answers, int(num_segments(rows.batch).sum())
+    if num not in counts or not (is_possible or (top, total, squares) == (-math.inf, 0, 0)):
+        raise BadRecord("its effective sample size is impossible")

@@ -1,0 +1,114 @@
+"""The learner process: optimiser steps, outside the daemon's event loop and memory.
+
+In: an inherited socket; `Setup`, then requests. Out: `Ready` or `Failed`, then a reply each. It ends when the daemon
+closes the pipe. On several GPUs it starts one more process for each, or works with those that torchrun started.
+
+    python -m p2prl.trainer.process FD
+"""
+
+import os
+import signal
+import sys
+import tempfile
+from contextlib import nullcontext
+from pathlib import Path
+
+import msgspec
+import torch
+from filelock import FileLock
+from pydantic import ValidationError
+
+from p2prl.errors import LearnerError, P2prlError
+from p2prl.pipes import BlockingPipe, PipeClosed
+from p2prl.recipe import Recipe
+from p2prl.trainer import protocol
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.model.score_norms import ScoreNorms
+from p2prl.trainer.objective_options import check_objective, recipe_objective
+from p2prl.trainer.parallel import cluster
+from p2prl.trainer.parallel.other_ranks import OtherRanks
+from p2prl.trainer.parallel.ranks import Ranks
+from p2prl.trainer.trainer import NO_MEMORY, Learner, reply_to
+from p2prl.trainer.version_files import Folders
+
+_NICENESS = 5
+
+
+def start(setup: protocol.Setup) -> tuple[Learner, protocol.Ready]:
+    torch.set_num_threads(max(1, setup.threads))
+    ranks = Ranks(setup.rank, setup.num_ranks)
+    ranks.meet(setup.place)  # before anything can fail: the others would wait here
+    try:
+        recipe = Recipe.model_validate_json(setup.recipe_json)
+    except ValidationError as error:
+        raise LearnerError(f"the daemon sent a recipe that can't be read: {error}") from error
+    check_objective(recipe)  # now, not at the first step
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    team = cluster.find()
+    if device == "cuda":
+        torch.cuda.set_device(team.gpu if team else setup.rank)
+    # One after the other, since a model takes twice its memory while it is read.
+    with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
+        policy = Policy.load(recipe, Path(setup.models_cache), device, rests=setup.shares_gpu, ranks=ranks)
+    folders = Folders(Path(setup.states), Path(setup.blobs))
+    learner = Learner(recipe, policy, folders, Path(setup.checkpoints), max(1, setup.threads), setup.pass_tokens)
+    if setup.was_killed and not setup.rank:  # the others take its size
+        learner.pass_size.halve()
+    unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""
+    notes = (f"steps are slow: score norms take one backward pass an answer, since {unknown}",) if unknown else ()
+    return learner, protocol.Ready(policy.version, device, notes)
+
+
+def main(fd: int) -> int:
+    """Serve until the daemon closes the pipe or sends Stop; return 1 after a failed start."""
+    # Ctrl-C reaches the whole process group; the daemon drains, then closes the pipe.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    os.nice(_NICENESS)
+    pipe: BlockingPipe[protocol.Request] = BlockingPipe.inherited(fd, protocol.Request)
+    try:
+        setup = pipe.receive()
+        if isinstance(setup, protocol.Stop):
+            return cluster.OVER
+        if not isinstance(setup, protocol.Setup):
+            pipe.send(protocol.Failed(-1, "the first message to a learner is its Setup"))
+            return 1
+        team = cluster.find()
+        num_ranks = team.size if team else setup.num_ranks or max(1, torch.cuda.device_count())
+        if setup.rank and team:  # the first process may be gone in the middle of a step, and its machine with it
+            cluster.on_hangup(pipe.detach(), lambda: os._exit(1))
+        setup = msgspec.structs.replace(setup, num_ranks=num_ranks)
+        if setup.rank or num_ranks == 1:
+            return serve(pipe, setup, None)
+        others = OtherRanks(setup, team)
+        try:
+            return serve(pipe, msgspec.structs.replace(setup, place=others.place), others)
+        finally:
+            others.end()
+    except PipeClosed:
+        return 0
+
+
+def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: OtherRanks | None) -> int:
+    """Start, then answer until Stop; return 1 after a failed start."""
+    try:
+        learner, ready = start(setup)
+        if others is not None:
+            others.wait()
+    except (MemoryError, P2prlError, ImportError, OSError, RuntimeError) as error:
+        pipe.send(protocol.Failed(-1, NO_MEMORY if isinstance(error, MemoryError) else str(error)))
+        if setup.rank:
+            pipe.receive()  # until the first process has passed the reason on, and hangs up
+        return 1
+    pipe.send(ready)
+    while not isinstance(request := pipe.receive(), protocol.Stop):
+        if others is not None:
+            others.send(request)
+        reply = reply_to(learner, request)
+        if others is not None:
+            others.compare(reply)
+        pipe.send(reply)
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(int(sys.argv[1])))

@@ -1,0 +1,236 @@
+"""Messages between the daemon and its learner process.
+
+In: `Setup` first, then requests with an id. Out: `Ready` first, then one reply for each request, with its id.
+"""
+
+import math
+from pathlib import Path
+
+import msgspec
+from blake3 import blake3
+
+from p2prl.records import Hash, Name, Version
+from p2prl.step_records import DeltaBase, StepInput, StepReport
+
+# Of the learner process: glibc gives large tensors back at once, which takes a fifth less memory and little time.
+ENVIRON = {"MALLOC_MMAP_THRESHOLD_": str(2**20), "MALLOC_TRIM_THRESHOLD_": str(2**20)}
+
+
+class Setup(msgspec.Struct, frozen=True, tag=True):
+    """`recipe_json` is `Recipe.model_dump_json(by_alias=True)`; the folders are absolute paths.
+
+    `was_killed`: the process before this one ended by SIGKILL, perhaps for its memory. `shares_gpu`: the engine needs
+    the GPU's memory between two steps. `num_ranks`: processes that compute each step together; 0: one for each GPU. This is
+    number `rank` of them, and they meet at `place`.
+    """
+
+    recipe_json: str
+    models_cache: str
+    states: str
+    blobs: str
+    checkpoints: str
+    threads: int
+    was_killed: bool = False
+    shares_gpu: bool = False
+    pass_tokens: int = 0  # at most; 0: as the recipe says
+    num_ranks: int = 1
+    rank: int = 0
+    place: str = ""
+
+
+class Follow(msgspec.Struct, frozen=True, tag=True):
+    """Load the version whose weights are at `path`. With the `steps` that led to it, the optimiser goes on.
+
+    `copied` names a checkpoint of the leader to begin with.
+    """
+
+    id: int
+    path: str
+    version: Version
+    steps: tuple[StepInput, ...] = ()
+    copied: Version | None = None
+
+
+class Train(msgspec.Struct, frozen=True, tag=True):
+    """Make one optimiser step on the loaded version, which must be the step's parent."""
+
+    id: int
+    step: StepInput
+
+
+class Compute(msgspec.Struct, frozen=True, tag=True):
+    """Write the part of a lot, some groups of a step on the loaded version, to `path`."""
+
+    id: int
+    lot: StepInput
+    path: str
+
+
+class Check(msgspec.Struct, frozen=True, tag=True):
+    """Compute the part of a lot again. The reply is `Checked` if it is like the one at `path`, else `BadParts`.
+
+    `before`: the version before the lot's parent.
+    """
+
+    id: int
+    lot: StepInput
+    path: str
+    before: DeltaBase | None = None
+
+
+class Audit(msgspec.Struct, frozen=True, tag=True):
+    """Find out whether the answers of a step's groups were drawn as the recipe dictates. `states`: of older versions."""
+
+    id: int
+    step: StepInput
+    states: tuple[DeltaBase, ...] = ()
+
+
+class Checkpoint(msgspec.Struct, frozen=True, tag=True):
+    """Write masters and optimiser to disk."""
+
+    id: int
+
+
+class Stop(msgspec.Struct, frozen=True, tag=True):
+    """End the process; there is no reply."""
+
+
+class Ready(msgspec.Struct, frozen=True, tag=True):
+    """`version` is the base model's; `notes` are for the log."""
+
+    version: Version
+    device: str
+    notes: tuple[str, ...] = ()
+
+
+class Followed(msgspec.Struct, frozen=True, tag=True):
+    """`notes` tell whether the optimiser came from a checkpoint, and name corrupt ones."""
+
+    id: int
+    version: Version
+    notes: tuple[str, ...] = ()
+
+
+class Trained(msgspec.Struct, frozen=True, tag=True):
+    id: int
+    report: StepReport
+    notes: tuple[str, ...] = ()
+
+
+class Audited(msgspec.Struct, frozen=True, tag=True):
+    """The evidence against each answer, by group; see `draw_check`. Other weights stood in for the `missing` versions."""
+
+    id: int
+    evidence: tuple[tuple[float, ...], ...]
+    missing: tuple[Version, ...] = ()
+
+
+class Untrainable(msgspec.Struct, frozen=True, tag=True):
+    """The step's groups can't be trained on; the learner holds the step's parent as before, bit for bit.
+
+    `bad_groups`: ids of the groups at fault; empty when the learner can't tell which, then the batch must be given up.
+    """
+
+    id: int
+    message: str
+    bad_groups: tuple[Hash, ...] = ()
+
+
+class Computed(msgspec.Struct, frozen=True, tag=True):
+    id: int
+
+
+class Checked(msgspec.Struct, frozen=True, tag=True):
+    """`log_ratios` were computed here, as in a `StepReport`. `looks_old`: the part's are more like those of `before`."""
+
+    id: int
+    log_ratios: tuple[tuple[float, ...], ...]
+    looks_old: bool = False
+
+
+class BadParts(msgspec.Struct, frozen=True, tag=True):
+    """Some of the step's parts can't be used, and nothing was trained. `found`: their numbers, each with the reason."""
+
+    id: int
+    found: dict[int, str]
+
+
+class Checkpointed(msgspec.Struct, frozen=True, tag=True):
+    id: int
+    version: Version
+
+
+class Failed(msgspec.Struct, frozen=True, tag=True):
+    """The request with this id (-1: the start) failed and changed nothing; the process ends only after a failed start."""
+
+    id: int
+    message: str
+
+
+Request = Setup | Follow | Train | Compute | Check | Audit | Checkpoint | Stop
+Reply = Ready | Followed | Trained | Untrainable | Computed | Checked | BadParts | Audited | Checkpointed | Failed
+
+
+# How much of a gradient a learner sends, and how many bytes that takes at most. No torch: the daemon limits transfers.
+
+HEADER_BYTES = 2 * 2**20  # for all that a part says beside its gradient
+_SLACK = 1.1  # for tables, steps and what the code of gaps lacks to the ideal
+
+
+def num_sent(num_values: int, share: float) -> int:
+    """Return the number of entries that are sent of a gradient."""
+    return max(1, math.floor(share * num_values))
+
+
+def max_part_bytes(num_values: int, share: float, bits: int) -> int:
+    """Return the limit for the bytes of a part."""
+    return HEADER_BYTES + gradient_bytes(num_values, share, bits)
+
+
+def gradient_bytes(num_values: int, share: float, bits: int) -> int:
+    """Return the most bytes of a thinned gradient."""
+    num = num_sent(num_values, share)
+    density = min(1.0, num / max(1, num_values))
+    of_places = -math.log2(density) + 1.5  # bits an entry; 1.44 for places at random
+    return math.ceil(_SLACK * num * (of_places + bits + 0.2) / 8)
+
+
+# The files of a checkpoint, for the learner that writes them and the daemon that copies them. No torch.
+
+RULE = 1
+KEEP = 2
+
+
+class Manifest(msgspec.Struct, frozen=True):
+    rule: int
+    version: Version
+    data: Name  # of the file
+    data_hash: Name
+    saved_at: float
+
+
+def paths_of(folder: Path, version: Version) -> tuple[Path, Path]:
+    """Return the files of a version's checkpoint: its data and its manifest."""
+    stem = f"{version.step:010d}-{version.hash.hex()[:16]}"
+    return folder / f"{stem}.safetensors", folder / f"{stem}.json"
+
+
+def has_after(folder: Path, version: Version) -> bool:
+    """Whether the folder has a checkpoint of a later step."""
+    return any(path.name >= f"{version.step + 1:010d}" for path in folder.glob("*.json"))
+
+
+def prune(folder: Path, keep: int = KEEP) -> None:
+    """Delete manifests first: data without a manifest is never loaded."""
+    manifests = sorted(folder.glob("*.json"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
+    for path in manifests[keep:]:
+        path.unlink(missing_ok=True)
+    kept = {path.stem for path in manifests[:keep]}
+    for path in folder.glob("*.safetensors"):
+        if path.stem not in kept and ".corrupt-" not in path.name:
+            path.unlink(missing_ok=True)
+
+
+def hash_of(path: Path) -> str:
+    return blake3(max_threads=blake3.AUTO).update_mmap(path).hexdigest()

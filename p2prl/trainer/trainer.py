@@ -1,0 +1,295 @@
+"""Answers the daemon's requests with a policy: computes gradients, makes versions, follows those of others.
+
+In: messages of the daemon. Out: a reply each; new versions as files.
+
+Invariant: a request that fails gets a reply with the reason, and the policy is what it was before, bit for bit.
+"""
+
+import contextlib
+import itertools
+import math
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import torch
+
+from p2prl.errors import LearnerError, P2prlError
+from p2prl.planning.trainer import PassSize, long_enough_for
+from p2prl.recipe import Recipe
+from p2prl.records import Version
+from p2prl.runtime.accelerator import is_out_of_memory
+from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
+from p2prl.trainer import checkpoint, protocol
+from p2prl.trainer.audits import check_draws
+from p2prl.trainer.collate import BadGroups, Rows, collate
+from p2prl.trainer.logprobs import OldWeights
+from p2prl.trainer.metrics import Part, by_group, with_log_ratios
+from p2prl.trainer.model.policy import HalfStep, Policy
+from p2prl.trainer.objective_options import recipe_objective
+from p2prl.trainer.parallel import partials
+from p2prl.trainer.protocol import has_after
+from p2prl.trainer.step import Step, apply_part, compute_part, measure_rho_on
+from p2prl.trainer.version_files import ChangeFinder, Folders, StoredVersion, store_version
+
+T = TypeVar("T")
+NO_MEMORY = "the learner's memory ran out; free some, or run with --role rollout"
+MANY_CLIPPED = 0.5  # of the fresh answers
+CLIP_NOTE_STEPS = 100  # between two notes on it
+
+
+class Learner:
+    """A policy with its folders; answers one request at a time."""
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        policy: Policy,
+        folders: Folders,
+        checkpoints: Path,
+        threads: int = 1,
+        pass_tokens: int = 0,
+    ) -> None:
+        """`pass_tokens`: the most tokens of a pass, within the recipe's bound; 0: as many as make it faster."""
+        self._recipe, self._policy = recipe, policy
+        self._folders, self._checkpoints, self._threads = folders, checkpoints, threads
+        enough = long_enough_for(policy.module, policy.work_device.type, recipe_objective(recipe).needs_score_norms)
+        most = min(recipe.learner.micro_batch_tokens, pass_tokens or enough)
+        self.ranks = policy.ranks
+        self.pass_size = PassSize(checkpoints, policy.work_device.type, most)
+        self._repeated = -math.inf  # step of the last version at which the optimiser was the leader's
+        self._has_followed = False
+        self._clip_note_at = 0  # no note on clipping before this step
+
+    def handle(self, request: protocol.Request) -> protocol.Reply:
+        match request:
+            case protocol.Follow(id, path, version, steps, copied) if steps or copied:
+                return protocol.Followed(id, version, tuple(self._repeat(steps, copied, Path(path), version)))
+            case protocol.Follow(id, path, version):
+                return protocol.Followed(id, version, tuple(self._follow(Path(path), version)))
+            case protocol.Train(id, step):
+                return self._train(id, step)
+            case protocol.Compute(id, lot, path):
+                self._compute(lot, Path(path))
+                return protocol.Computed(id)
+            case protocol.Check(id, lot, path, before):
+                return self._check(id, lot, Path(path), before)
+            case protocol.Audit(id, step, states):
+                return self._audit(id, step, OldWeights(self._policy, states))
+            case protocol.Checkpoint(id):
+                checkpoint.save(self._policy, self._checkpoints, time.time())
+                return protocol.Checkpointed(id, self._policy.version)
+            case _:
+                raise LearnerError(f"the learner can't be asked for {type(request).__name__} now")
+
+    def _follow(self, path: Path, version: Version) -> list[str]:
+        """Load a version and return notes for the log."""
+        held = self._policy.version
+        if held == version:
+            return []
+        restored, notes = checkpoint.restore_newest(self._policy, self._checkpoints, version)
+        if restored is not None:
+            notes.append(f"{version}: optimiser taken from the checkpoint")
+        else:
+            is_near = 0 <= version.step - self._repeated <= checkpoint.MAX_BEHIND
+            self._policy.follow(path, version, keeps_optimiser=is_near)
+            self._policy.optimiser.skip_versions(held.step, version.step)
+            if not self._has_followed:  # after a restart an older checkpoint may still have useful moments
+                notes += self._restore_moments()
+        # A node that rebuilds its newest weights passes older versions on the way to its checkpoints.
+        self._has_followed |= not has_after(self._checkpoints, version)
+        return notes
+
+    def _restore_moments(self) -> list[str]:
+        older, notes = checkpoint.restore_moments(self._policy, self._checkpoints)
+        return notes + ([f"{self._policy.version}: optimiser taken from the checkpoint of {older}"] if older else [])
+
+    def _repeat(self, steps: Sequence[StepInput], copied: Version | None, path: Path, version: Version) -> list[str]:
+        """Make the leader's steps, to have its optimiser. Where machines round differently, the published version wins."""
+        policy, recipe = self._policy, self._recipe
+        notes = checkpoint.restore_newest(policy, self._checkpoints, copied)[1] if copied else []
+        reached = policy.version.step
+        try:
+            with policy.at_work():
+                for step in steps if steps and steps[0].parent == policy.version else ():
+                    policy.version = step.parent
+                    part = partials.merge_files(policy, step, recipe.learner, is_repeated=True)
+                    apply_part(policy, part, recipe, step.rho_on)
+                    reached = step.parent.step + 1
+                    del part  # its gradient, before the next one is made
+        except (partials.BadParts, BadGroups, OSError) as error:
+            notes.append(f"the step from {policy.version} can't be repeated: {error}")
+        finally:
+            policy.follow(path, version, keeps_optimiser=True)
+            policy.optimiser.skip_versions(reached, version.step)
+        self._repeated, self._has_followed = version.step, True
+        return notes
+
+    def _audit(self, number: int, step: StepInput, old: OldWeights) -> protocol.Audited:
+        self._check_parent(step)
+        with self._policy.at_work():
+            found = self._in_memory(lambda recipe: check_draws(self._policy, step, recipe, self._recipe.swarm_id, old))
+        versions = {version for group in step.groups for version in group.versions}
+        return protocol.Audited(number, found, tuple(each for each in versions if old.nearest(each).hash != each.hash))
+
+    def _check_parent(self, step: StepInput) -> None:
+        held = self._policy.version
+        if step.parent != held:
+            raise LearnerError(f"the learner holds {held}, not the step's parent {step.parent}; follow that first")
+
+    def _rows(self, step: StepInput) -> Rows:
+        self._check_parent(step)
+        return collate(step, self._recipe.learner.max_age, self._policy.vocab_size)
+
+    def _compute(self, lot: StepInput, path: Path) -> None:
+        """Write the part of a lot."""
+        rows = self._rows(lot)
+        with self._policy.at_work():
+            part, sample = self._whole_gradient(rows), partials.weights_sample(self._policy, lot)
+            if self.ranks.number == 0:
+                partials.write(path, part, lot, self._recipe.learner, sample)
+
+    def _check(self, number: int, lot: StepInput, path: Path, before: DeltaBase | None) -> protocol.Reply:
+        """Compare another learner's part of a lot with ours. Raises BadParts."""
+        rows, size = self._rows(lot), len(lot.groups)
+        with self._policy.at_work():
+            if partials.is_wide(self._recipe.learner):
+                older, part = (), self._whole_gradient(rows)
+            else:
+                older = self._probe(lot, before) if before else ()
+                part = self._as_rounded(rows, partials.claimed_ratios(path, lot, rows))
+            if self.ranks.number:
+                return protocol.Checked(number, ())
+            theirs = by_group(partials.check(self._policy, path, part, lot, self._recipe.learner), size)
+        return protocol.Checked(number, by_group(part, size), partials.looks_old(theirs, by_group(part, size), older))
+
+    def _as_rounded(self, rows: Rows, theirs: Ratios) -> Part:
+        moved, mine = self._in_memory(lambda recipe: partials.as_rounded(self._policy, rows, theirs, recipe.learner))
+        return with_log_ratios(self._whole_gradient(moved), mine)
+
+    def _probe(self, lot: StepInput, before: DeltaBase) -> Ratios:
+        old = OldWeights(self._policy, [before])
+        with contextlib.closing(old.visit([old.nearest(before.version)])) as visit:
+            next(visit)
+            return self._in_memory(lambda recipe: partials.probe(self._policy, lot, recipe.learner))
+
+    def _train(self, number: int, step: StepInput) -> protocol.Trained:
+        policy, marks = self._policy, [time.perf_counter()]
+        rows = self._rows(step)
+        restored = [] if policy.optimiser.num_steps else self._restore_moments()  # a copy from the last leader
+        marks.append(time.perf_counter())
+        with policy.at_work():
+            part, done, stored = self._step(rows, step, marks)
+        policy.version = Version(step.term, step.parent.step + 1, stored.hash)
+        marks.append(time.perf_counter())
+        stages = zip(("batch_s", "gradient_s", "optim_s", "publish_s"), itertools.pairwise(marks), strict=True)
+        report = StepReport(
+            version=policy.version,
+            path=str(stored.path),
+            contents=stored.contents,
+            rho_on=done.rho_on,
+            metrics=done.metrics | {name: until - since for name, (since, until) in stages} | stored.metrics,
+            num_answers=part.num_answers,
+            num_tokens=part.num_tokens,
+            wall_s=marks[-1] - marks[0],
+            log_ratios=by_group(part, len(step.groups)),
+            fresh_ess=done.fresh_ess,
+        )
+        notes = (*restored, done.skipped, self._clip_note(done.metrics, policy.version.step), *stored.notes)
+        return protocol.Trained(number, report, tuple(note for note in notes if note))
+
+    def _step(self, rows: Rows, step: StepInput, marks: list[float]) -> tuple[Part, Step, StoredVersion]:
+        """Compute a gradient, publish what it leads to, then take the step. Return the part without its gradient."""
+        if step.parts:
+            part = partials.merge_files(self._policy, step, self._recipe.learner)
+        else:
+            part = self._in_memory(partial(compute_part, self._policy, rows))
+        measure = partial(measure_rho_on, self._policy, step)
+        known = (step.rho_on, step.fresh_ess) if step.rho_on else self._in_memory(measure)
+        rho_on, fresh_ess = self.ranks.of_first(known)  # GPUs may round differently, and all must make the same step
+        marks.append(time.perf_counter())
+        with self._policy.all_or_nothing():
+            done = apply_part(self._policy, part, self._recipe, rho_on)
+            marks.append(time.perf_counter())
+            stored = self._store(step)
+        return replace(part, gradient=[]), replace(done, fresh_ess=fresh_ess), stored
+
+    def _store(self, step: StepInput) -> StoredVersion:
+        """Write the version's files; of several processes the first does it, with values from all."""
+        policy, stored = self._policy, None
+        if policy.ranks.count > 1:  # a failure before the first value would leave the others waiting
+            with policy.ranks.agreeing():
+                self._folders.states.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with policy.ranks.agreeing():
+            if policy.ranks.number:
+                policy.write_weights(Path())
+            else:
+                write, given = policy.write_weights, (self._folders, step.bases, step.anchor, self._threads)
+                has_parent = not policy.adapters or policy.version.step > 0  # whose tensors are those of the version
+                if has_parent and policy.device.type != "cpu":
+                    finder = ChangeFinder(policy.version.hash)
+                    stored = store_version(partial(write, look=finder.add), *given, finder.write)
+                else:
+                    stored = store_version(write, *given)
+        stored = policy.ranks.of_first(stored)
+        assert stored is not None
+        return stored
+
+    def _whole_gradient(self, rows: Rows) -> Part:
+        """Return the part of some rows; of several processes only the first gets its gradient."""
+        part = self._in_memory(partial(compute_part, self._policy, rows))
+        parts = zip(part.gradient, self._policy.shapes.values(), strict=False)
+        return replace(part, gradient=[self.ranks.at_first(self.ranks.whole(own, shape)) for own, shape in parts])
+
+    def _in_memory(self, run: Callable[[Recipe], T]) -> T:
+        """Run passes with a recipe whose `micro_batch_tokens` fit into memory.
+
+        Several processes can't go on after a pass failed on one: they begin anew, with the size that is remembered.
+        """
+        while True:
+            size = {"micro_batch_tokens": min(self.ranks.tell(self.pass_size.tokens))}
+            recipe = self._recipe.model_copy(update={"learner": self._recipe.learner.model_copy(update=size)})
+            with self.ranks.in_step():
+                try:
+                    return run(recipe)
+                except (RuntimeError, MemoryError) as error:
+                    is_full = is_out_of_memory(error) and not isinstance(error, torch.AcceleratorError)
+                    if not (is_full and self.pass_size.halve()) or self.ranks.count > 1:
+                        raise
+                finally:
+                    self._policy.shards.release()
+
+    def _clip_note(self, metrics: dict[str, float], step: int) -> str:
+        share = metrics.get("clip_fraction_fresh", 0.0)
+        if share <= MANY_CLIPPED or step < self._clip_note_at:
+            return ""
+        self._clip_note_at = step + CLIP_NOTE_STEPS
+        return (
+            f"{share:.0%} of the fresh answers were clipped, so nothing is learned from them; "
+            "if it goes on, a wider objective.clip in the recipe may learn more"
+        )
+
+
+def reply_to(learner: Learner, request: protocol.Request) -> protocol.Reply:
+    """Handle a request; a failure is a reply too."""
+    number = getattr(request, "id", -1)
+    try:
+        return learner.handle(request)
+    except BadGroups as error:
+        return protocol.Untrainable(number, str(error), error.ids)
+    except partials.BadParts as error:
+        return protocol.BadParts(number, error.found)
+    except (torch.AcceleratorError, HalfStep):
+        raise  # the GPU, or the policy, is unusable until this process ends; the daemon starts another
+    except Exception as error:  # noqa: BLE001  # any failure is a reply: a batch must not end the process
+        message = f"{type(error).__name__}: {error}"
+        if is_out_of_memory(error):
+            return protocol.Failed(number, NO_MEMORY)
+        if isinstance(request, protocol.Train | protocol.Compute | protocol.Check | protocol.Audit) and not isinstance(
+            error, (P2prlError, OSError)
+        ):
+            return protocol.Untrainable(number, message)
+        return protocol.Failed(number, message)

@@ -1,0 +1,1 @@
+"""The chain of signed manifests: their contents, order, storage and credit."""

@@ -1,0 +1,83 @@
+"""Describe the file of a content: its size, the hashes of its pieces, and a name that is the hash of both.
+
+In: files, contents that peers announce. Out: `Content`s, names; contents that contradict themselves are refused.
+
+Invariants: a name stands for one size and one list of pieces. So a piece from any peer is right when it matches the list,
+and a file can be checked by its name alone. Functions that read files block: call them in a thread.
+"""
+
+import json
+from collections.abc import Iterable, Sequence
+from math import prod
+from pathlib import Path
+
+from blake3 import blake3
+
+from p2prl.errors import BadRecord
+from p2prl.models.lora_rule import Lora
+from p2prl.models.state import TensorPlace, open_state
+from p2prl.records import PIECE_BYTES, Content, Hash, Version
+from p2prl.versions.transfer.messages import MAX_PIECES
+
+_DOMAIN = b"p2prl content 1\0"
+
+
+def content_name(content_bytes: int, pieces: Sequence[Hash]) -> Hash:
+    """Return the `content_hash` of a content."""
+    return blake3(_DOMAIN + content_bytes.to_bytes(8, "big") + b"".join(pieces)).digest()
+
+
+def content_of(path: Path, kind: str, base: Version | None) -> Content:
+    """Describe a file as a manifest lists it."""
+    num_bytes, pieces = _read(path)
+    return Content(kind, base, content_name(num_bytes, pieces), num_bytes, pieces)
+
+
+def name_of_file(path: Path) -> Hash:
+    """Return the `content_hash` of a file. Raises OSError."""
+    return content_name(*_read(path))
+
+
+def check_content(content: Content, max_bytes: int) -> None:
+    """Raise BadRecord for a content that contradicts itself or is too large."""
+    expected = -(-content.content_bytes // PIECE_BYTES)
+    if not 0 < content.content_bytes <= max_bytes or len(content.pieces) != expected or expected > MAX_PIECES:
+        raise BadRecord(f"a content of {content.content_bytes} bytes in {len(content.pieces)} pieces")
+    if content.content_hash != content_name(content.content_bytes, content.pieces):
+        raise BadRecord(f"a content whose name {content.content_hash.hex()[:16]} does not match its pieces")
+
+
+def _read(path: Path) -> tuple[int, tuple[Hash, ...]]:
+    num_bytes, pieces = 0, []
+    with path.open("rb") as file:
+        while piece := file.read(PIECE_BYTES):
+            pieces.append(blake3(piece).digest())
+            num_bytes += len(piece)
+    return num_bytes, tuple(pieces)
+
+
+# Compute how large a content of a version may be, so that larger ones are refused before they are downloaded.
+#
+# All versions have the base's tensors, or the recipe's adapters of them. A delta is only published when it is smaller than
+# its state.
+
+ENTRY_BYTES = 256  # for a tensor in a file's header, without its name
+SLACK_BYTES = 4 * 2**10
+BF16_BYTES = 2
+
+
+def max_content_bytes(base: Path, lora: Lora | None) -> int:
+    """Return the limit. Raises BadRecord or StoreError for a base that can't be read."""
+    with open_state(base) as (places, _):
+        shapes = [(place.name, place.shape) for place in places] if lora is None else list(_adapters(places, lora))
+    header = sum(ENTRY_BYTES + len(json.dumps(name)) for name, _ in shapes)
+    return SLACK_BYTES + header + sum(BF16_BYTES * prod(shape) for _, shape in shapes)
+
+
+def _adapters(places: Sequence[TensorPlace], lora: Lora) -> Iterable[tuple[str, tuple[int, ...]]]:
+    """Yield both halves of each target's adapter; of all matrices when no tensor has a target's name."""
+    matrices = [place for place in places if len(place.shape) == 2]
+    targets = [place for place in matrices if place.name.removesuffix(".weight").rpartition(".")[2] in lora.targets]
+    for place in targets or matrices:
+        for side, half in zip(place.shape, ("lora_a", "lora_b"), strict=True):
+            yield f"{place.name}.{half}", (side, lora.rank)

@@ -1,0 +1,147 @@
+"""Count whose groups of answers the model learned from, and sign a receipt for one's own.
+
+In: manifests of the head's chain. Out: `Credit` by day; a receipt, which any member of the swarm can check.
+
+Learners name the makers of the groups in each manifest that they sign. So nobody has to believe the receipt's owner: a
+receipt holds when the chain up to its version gives the same numbers.
+"""
+
+import base64
+import binascii
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from p2prl.errors import BadRecord
+from p2prl.peers.reputation import tag_of
+from p2prl.records import Count, Hash, Manifest, Wire
+from p2prl.runtime import codec
+from p2prl.runtime.identity import Identity
+from p2prl.step_records import LearnerRow
+from p2prl.telemetry.status import StepRow, finite
+from p2prl.versions.chain.table import Journal
+
+HEAD = "p2prl-receipt:"
+
+
+class Credit(msgspec.Struct, frozen=True):
+    """Groups of one peer that versions were trained on, of all groups; `versions` that used some of the peer's."""
+
+    groups: int = 0
+    of_groups: int = 0
+    versions: int = 0
+
+    def __add__(self, other: "Credit") -> "Credit":
+        return Credit(self.groups + other.groups, self.of_groups + other.of_groups, self.versions + other.versions)
+
+
+class Receipt(Wire, frozen=True):
+    """Says what its signer gave up to the version of a manifest."""
+
+    manifest_id: Hash
+    groups: Count
+    of_groups: Annotated[int, Meta(ge=1, le=2**53)]
+
+
+def credit_in(manifest: Manifest, peer: str) -> Credit:
+    """Count the groups of one version. Learners of older releases name no makers: their versions count for nobody."""
+    makers = manifest.makers if len(manifest.makers) == len(manifest.group_ids) else ()
+    groups = makers.count(tag_of(peer))
+    return Credit(groups, len(makers), int(groups > 0))
+
+
+def names(manifest: Manifest, peer: str) -> bool:
+    """Whether the peer made a group of this version, or computed a part of its gradient for the leader."""
+    helped = peer != manifest.learner and any(part.member == peer for part in manifest.parts)
+    return helped or tag_of(peer) in manifest.makers
+
+
+def stored(sealed: bytes) -> Manifest:
+    """Decode a manifest that this node verified before storing it."""
+    return codec.decode(codec.decode(sealed, codec.Envelope, limit=codec.limit_of(Manifest)).payload, Manifest)
+
+
+def kept_in(path: Path) -> Iterator[Manifest]:
+    """Yield the old manifests that `history` kept for this node."""
+    return (stored(row.sealed) for row in Journal(path).rows())
+
+
+def credit_of(manifests: Iterable[Manifest], peer: str, since: float = 0.0) -> Credit:
+    """Sum up the versions that were published `since`, in unix seconds. Of each step the first manifest counts.
+
+    The groups of missing versions between these count as other peers' work.
+    """
+    found, steps, first, last = Credit(), set[int](), 2**53, 0
+    for each in manifests:
+        if each.published_at >= since and each.version.step not in steps:
+            steps.add(each.version.step)
+            found += credit_in(each, peer)
+            first, last = min(first, each.num_groups - len(each.group_ids)), max(last, each.num_groups)
+    return Credit(found.groups, max(found.of_groups, last - first), found.versions)
+
+
+def midnight(unix: float) -> float:
+    """Return the start of the local day."""
+    return datetime.fromtimestamp(unix).replace(hour=0, minute=0, second=0, microsecond=0).timestamp()
+
+
+def write_receipt(manifest_id: Hash, credit: Credit, key: Identity, swarm: bytes) -> str:
+    sealed = codec.seal(Receipt(manifest_id, credit.groups, credit.of_groups), key, swarm)
+    return HEAD + base64.urlsafe_b64encode(sealed).decode()
+
+
+def read_receipt(text: str, swarm: bytes) -> codec.Sealed[Receipt]:
+    """Verify the signature. Raises PeerError, also for a receipt of another swarm."""
+    try:
+        sealed = base64.b64decode(text.strip().removeprefix(HEAD), altchars=b"-_", validate=True)
+    except (binascii.Error, ValueError):
+        raise BadRecord(f"this is no receipt: it must begin with {HEAD}") from None
+    return codec.unseal(sealed, Receipt, swarm)
+
+
+# Return the row of a version for the page's table of steps, and who computed its gradient.
+
+RECENT_VERSIONS = 32  # that a learner's work is counted over
+MAX_LEARNERS = 32
+
+
+def step_row(manifest: Manifest) -> StepRow:
+    answers, metrics = sum(manifest.group_answers), finite(manifest.metrics)
+    total = sum(r * n for r, n in zip(manifest.group_rewards, manifest.group_answers, strict=True))
+    return StepRow(
+        step=manifest.version.step,
+        version=str(manifest.version),
+        term=manifest.version.term,
+        learner=manifest.learner,
+        reward_mean=total / answers if answers else None,
+        num_groups=len(manifest.group_ids),
+        at=manifest.published_at,
+        wall_s=metrics.get("wall_s", 0.0),
+        metrics=metrics,
+        learners=groups_by_learner(manifest),
+    )
+
+
+def learner_rows(history: Iterable[tuple[Hash, Manifest]]) -> dict[str, LearnerRow]:
+    """Return the work of each learner in the last versions, the largest share first."""
+    recent = [manifest for _, manifest in itertools.islice(history, RECENT_VERSIONS)]
+    groups, rows = sum(map(groups_by_learner, recent), Counter[str]()), {}
+    for peer, num in groups.most_common(MAX_LEARNERS):
+        parts = [part for manifest in recent for part in manifest.parts if part.member == peer]
+        speed = next((part.speed for part in parts if part.speed), 0)
+        rows[peer] = LearnerRow(num, num / groups.total(), speed, len(parts), sum(part.checked for part in parts))
+    return rows
+
+
+def groups_by_learner(manifest: Manifest) -> Counter[str]:
+    """Return how many of a version's groups each learner computed the gradient of."""
+    found = Counter({manifest.learner: 0 if manifest.parts else len(manifest.group_ids)})
+    for part in manifest.parts:
+        found[part.member] += part.num_groups
+    return found

@@ -1,0 +1,144 @@
+"""Make the manifest of a new version.
+
+In: the learner's StepReport, the parent version, the groups trained on. Out: a Manifest, not sealed yet.
+"""
+
+import math
+import zlib
+from collections.abc import Sequence
+
+import msgspec
+
+from p2prl.errors import BadRecord, PeerError, TooLarge
+from p2prl.peers.reputation import tag_of
+from p2prl.records import Hash, Manifest, PartReceipt, Version, Vote
+from p2prl.runtime import codec
+from p2prl.step_records import StepReport
+
+# Make manifests small on the line, since every node gets each one and passes it on. Pure.
+#
+# Ids are most of a manifest's bytes. Where versions follow each other quickly, manifests list short ids: the first
+# PREFIX_BYTES, and zeros for the rest, which compression takes out.
+#
+# Invariant: of groups with one short id a node admits only the first, so a maker that finds two gains nothing.
+
+PREFIX_BYTES = 8  # two of a million ids collide with a chance of 3e-8
+QUICK_S = 3.0  # between two versions
+PACKED = zlib.compress(b"")[:1]  # of each compressed manifest
+_REST = bytes(32 - PREFIX_BYTES)
+
+
+def short_id(group_id: Hash) -> Hash:
+    return group_id[:PREFIX_BYTES] + _REST
+
+
+def span_of(group_id: Hash) -> tuple[Hash, Hash]:
+    """Return the lowest and the highest id with the same prefix."""
+    return short_id(group_id), group_id[:PREFIX_BYTES] + b"\xff" * len(_REST)
+
+
+def is_short(group_id: Hash) -> bool:
+    return group_id.endswith(_REST)
+
+
+def is_quick(manifest: Manifest | None) -> bool:
+    """Whether a version came within QUICK_S of its parent, so that more will come before the next lease for everybody."""
+    return manifest is not None and any(map(is_short, manifest.group_ids[:1]))
+
+
+def packed(sealed: bytes, before: bytes) -> bytes:
+    """Return a manifest without what the one `before` it has said already: keys, the names of metrics, most makers."""
+    writer = zlib.compressobj(zdict=before)
+    return writer.compress(sealed) + writer.flush()
+
+
+def unpacked(data: bytes, before: bytes = b"") -> bytes:
+    """Return a manifest as it was sealed. Releases before 0.2 send it like that."""
+    if data[:1] != PACKED:
+        return data
+    reader = zlib.decompressobj(zdict=before)
+    try:
+        sealed = reader.decompress(data, codec.limit_of(Manifest) + 1)
+    except zlib.error as error:
+        raise BadRecord(f"sent a damaged manifest: {error}") from None
+    if len(sealed) > codec.limit_of(Manifest):
+        raise TooLarge("sent a manifest over the limit")
+    return sealed
+
+
+# Check that a learner won its term, by the votes in the first manifest of the term.
+
+
+def check_mandate(manifest: Manifest, swarm: bytes) -> None:
+    """Check that a majority of the electorate, which the votes name, granted this term to this learner."""
+    voters: set[str] = set()
+    electorate: tuple[str, ...] | None = None
+    for data in manifest.votes:
+        try:
+            vote = codec.unseal(data, Vote, swarm, owner=lambda vote: vote.voter).record
+        except PeerError as error:
+            raise BadRecord(f"the manifest has an invalid vote: {error}", peer=manifest.learner) from None
+        if (vote.term, vote.candidate) != (manifest.version.term, manifest.learner):
+            raise BadRecord("a vote in the manifest is for another term or candidate", peer=manifest.learner)
+        if electorate is not None and vote.electorate != electorate:
+            raise BadRecord("the votes of the manifest name different electorates", peer=manifest.learner)
+        electorate = vote.electorate
+        voters.add(vote.voter)
+    if electorate is None or len(voters & set(electorate)) <= len(electorate) // 2:
+        raise BadRecord(
+            f"term {manifest.version.term} of {manifest.learner} has no majority of votes", peer=manifest.learner
+        )
+
+
+class Trained(msgspec.Struct, frozen=True):
+    """A group that the step trained on."""
+
+    id: Hash
+    reward_mean: float
+    num_answers: int
+    maker: str
+
+
+class Parent(msgspec.Struct, frozen=True):
+    """The parent version. Its chain was trained on `num_groups` groups."""
+
+    version: Version
+    id: Hash
+    num_groups: int
+
+
+def make_manifest(
+    report: StepReport,
+    parent: Parent,
+    learner: str,
+    groups: Sequence[Trained],
+    votes: tuple[bytes, ...],
+    now: float,
+    roster: int = 0,
+    parts: tuple[PartReceipt, ...] = (),
+    difficulty: bytes = b"",
+) -> Manifest:
+    metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
+    # Releases that know no founder need whole ids, and so does a standby that repeats a step from its parts.
+    took_s = report.wall_s + report.metrics.get("wait_s", math.inf)
+    listed = short_id if roster and not parts and took_s < QUICK_S else bytes
+    return Manifest(
+        version=report.version,
+        parent=parent.version,
+        parent_id=parent.id,
+        learner=learner,
+        contents=report.contents,
+        group_ids=tuple(listed(group.id) for group in groups),
+        group_rewards=tuple(group.reward_mean for group in groups),
+        group_answers=tuple(group.num_answers for group in groups),
+        num_groups=parent.num_groups + len(groups),
+        rho_on=report.rho_on,
+        votes=votes,
+        metrics={name[:128]: float(value) for name, value in metrics[:64]},
+        published_at=now,
+        roster=roster,
+        makers=tuple(tag_of(group.maker) for group in groups),
+        parts=parts,
+        fresh_ess=report.fresh_ess,
+        difficulty=difficulty,
+    )

@@ -1,0 +1,293 @@
+"""Choose the cheapest way to get a version, the contents to publish with the next one, and the files to delete.
+
+In: manifests, files on the disk, files in use. Out: a `Path`, `NextContents`, `Garbage`. Pure: no file, no clock.
+
+A version has one source or more: an anchor (its whole state file), or a delta from another version. A state is named by
+its hash, so two versions with the same weights share it.
+
+Invariants: a path begins at a state on the disk or at an anchor, and each source begins where the one before ended. The
+head's state and files in use are never garbage; everything else that is kept fits the budget. A manifest is checked before
+its contents are downloaded.
+"""
+
+import heapq
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+
+import msgspec
+
+from p2prl.errors import BadRecord
+from p2prl.records import Content, Hash, Manifest, Version
+from p2prl.versions.chain.contents import check_content
+
+ANCHOR, DELTA = "anchor", "delta"
+MAX_VERSION_BYTES = 2**40
+ANCHOR_SHARE = 0.25  # of a state's bytes: when the deltas since the last anchor are larger, the next anchor is due
+ANCHOR_EVERY = 256  # versions at most, however small their deltas
+CUMULATIVE_EVERY = 16  # versions after an anchor
+KEEP_ANCHORS = 2
+KEEP_PULLED = 4  # more anchors that are kept because peers are downloading them
+
+SourceId = tuple[Hash, Hash, bytes]
+
+
+class WeightSource(msgspec.Struct, frozen=True):
+    """A content, the version that it gives, and who published it."""
+
+    version: Version
+    content: Content
+    learner: str
+
+    @property
+    def id(self) -> SourceId:
+        """Identify the source. One content is several sources if it serves several versions or bases."""
+        base = self.content.base
+        return self.content.content_hash, self.version.hash, b"" if base is None else base.hash
+
+
+class Path(msgspec.Struct, frozen=True):
+    """Sources that lead from `base`, a state on the disk, to a version; without `base` the first one is an anchor.
+
+    `num_bytes` are to be downloaded.
+    """
+
+    base: Version | None
+    sources: tuple[WeightSource, ...]
+    num_bytes: int
+
+
+class NextContents(msgspec.Struct, frozen=True):
+    """Contents that the learner publishes with a version: deltas from `bases`, the parent first, and maybe an anchor."""
+
+    bases: tuple[Version, ...]
+    anchor: bool
+
+
+class Held(msgspec.Struct, frozen=True):
+    """Bytes on the disk by name: states, contents, and `parts` of contents whose download has not ended."""
+
+    states: Mapping[Hash, int]
+    contents: Mapping[Hash, int]
+    parts: Mapping[Hash, int] = {}
+
+
+class Garbage(msgspec.Struct, frozen=True):
+    states: frozenset[Hash]
+    contents: frozenset[Hash]
+    parts: frozenset[Hash] = frozenset()
+
+    def without(self, spared: AbstractSet[Hash]) -> "Garbage":
+        return Garbage(self.states - spared, self.contents - spared, self.parts - spared)
+
+
+def check(manifest: Manifest, max_bytes: int = MAX_VERSION_BYTES) -> None:
+    """Raise BadRecord for contents that contradict themselves, or have more than `max_bytes` each."""
+    learner, name = manifest.learner, f"the manifest of version {manifest.version}"
+    for content in manifest.contents:
+        if content.kind not in (ANCHOR, DELTA) or (content.base is None) != (content.kind == ANCHOR):
+            raise BadRecord(f"{name} has a content that is neither an anchor nor a delta from a version", peer=learner)
+        if content.base is not None and content.base.step >= manifest.version.step:
+            raise BadRecord(f"{name} has a delta from {content.base}, which is not before it", peer=learner)
+        try:
+            check_content(content, max_bytes)
+        except BadRecord as error:
+            raise BadRecord(f"{name} announces {error}", peer=learner) from None
+    if len({content.content_hash for content in manifest.contents}) != len(manifest.contents):
+        raise BadRecord(f"{name} lists one content twice", peer=learner)
+
+
+def has_anchor(manifest: Manifest) -> bool:
+    return any(content.kind == ANCHOR for content in manifest.contents)
+
+
+# -- the cheapest path ----------------------------------------------------------------------------------------------
+
+
+def sources_of(manifests: Iterable[Manifest]) -> dict[Version, tuple[WeightSource, ...]]:
+    """Return all sources by the version that they give."""
+    found: dict[Version, tuple[WeightSource, ...]] = {}
+    for manifest in manifests:
+        sources = (WeightSource(manifest.version, content, manifest.learner) for content in manifest.contents)
+        found[manifest.version] = (*found.get(manifest.version, ()), *sources)
+    return found
+
+
+def cheapest(
+    target: Version,
+    sources: Mapping[Version, Sequence[WeightSource]],
+    states: AbstractSet[Hash],
+    contents: AbstractSet[Hash] = frozenset(),
+    without: AbstractSet[Hash] = frozenset(),
+    wrong: AbstractSet[SourceId] = frozenset(),
+    parts: Mapping[Hash, int] = {},
+) -> Path | None:
+    """Return the path with the fewest bytes, then the fewest sources; None when there is none.
+
+    `states`, `contents` and so many bytes of `parts` are on the disk. Contents in `without` (no peer served them lately)
+    and sources in `wrong` are not used. Dijkstra's algorithm, from the target back.
+
+    A node that has only the base model takes an anchor when two anchors are newer, since other nodes have deleted the old
+    deltas (see `to_collect`). They keep the deltas since a state that it downloaded lately.
+    """
+    numbers = itertools.count()  # versions need no order among equals
+    queue: list[tuple] = [(0, 0, next(numbers), target, (), 0, False)]
+    done, last_resort = set[Version](), None
+    while queue:
+        num_bytes, num_sources, _, version, linked, num_anchors, is_deleted = heapq.heappop(queue)
+        if version is None or version.hash in states:
+            path = Path(version, tuple(_unlinked(linked)), num_bytes)
+            if version is None or version.step > 0 or not is_deleted:
+                return path
+            last_resort = last_resort or path
+        if version in done:
+            continue
+        done.add(version)
+        found = sources.get(version, ())
+        num_newer = num_anchors + any(source.content.kind == ANCHOR for source in found)
+        for source in found:
+            content, name = source.content, source.content.content_hash
+            if name in without or source.id in wrong:
+                continue
+            is_here = name in contents or name in parts
+            cost = 0 if name in contents else max(1, content.content_bytes - parts.get(name, 0))
+            is_gone = is_deleted or (num_anchors >= KEEP_ANCHORS and not is_here)
+            entry = (
+                num_bytes + cost,
+                num_sources + 1,
+                next(numbers),
+                content.base,
+                (source, linked),
+                num_newer,
+                is_gone,
+            )
+            heapq.heappush(queue, entry)
+    return last_resort
+
+
+def _unlinked(linked: tuple) -> Iterable[WeightSource]:
+    while linked:
+        source, linked = linked
+        yield source
+
+
+# -- what to publish ------------------------------------------------------------------------------------------------
+
+
+def to_publish(chain: Iterable[Manifest], base: Version, state_bytes: int) -> NextContents:
+    """Return the contents of the version after `chain`, which has the newest manifest first, down to version 0, the `base`.
+
+    Version 0 counts as an anchor, since every node has it. An anchor is due when `chain` ends before the last one.
+    """
+    parent, anchor, since_bytes, num_since = base, base, 0, 0
+    for manifest in chain:
+        parent = manifest.version if num_since == 0 else parent
+        anchor = manifest.version
+        if has_anchor(manifest):
+            break
+        since_bytes += manifest.contents[0].content_bytes
+        num_since += 1
+    else:
+        if anchor.step > base.step + 1:
+            return NextContents((parent,), anchor=True)
+        anchor = base
+    if since_bytes > ANCHOR_SHARE * state_bytes or num_since >= ANCHOR_EVERY:
+        return NextContents((parent,), anchor=True)
+    is_cumulative = (num_since + 1) % CUMULATIVE_EVERY == 0
+    return NextContents((parent, anchor) if is_cumulative else (parent,), anchor=False)
+
+
+# -- what to delete -------------------------------------------------------------------------------------------------
+
+
+class Needs(msgspec.Struct, frozen=True):
+    """`max_age` in versions is the recipe's, `budget` in bytes the owner's.
+
+    `states` are being read, `contents` downloaded or applied; peers are downloading `pulled` from us.
+    `audits`: this node checks draws, or may have to at any moment.
+    """
+
+    max_age: int
+    budget: int
+    states: frozenset[Hash] = frozenset()
+    contents: frozenset[Hash] = frozenset()
+    pulled: frozenset[Hash] = frozenset()
+    audits: bool = False
+
+
+Rank = tuple[int, int]  # importance and step: the lowest goes first when the budget is too small
+AUDITED, OLD, PULLED, PART, ALWAYS = range(5)
+
+
+def to_collect(chain: Iterable[Manifest], held: Held, needs: Needs, beside: Sequence[Manifest] = ()) -> Garbage:
+    """Return the files to delete. `chain` is the head's, the newest first; `beside` are other manifests.
+
+    These are kept, the most important first:
+
+    * the head's state, and files in use;
+    * downloads for versions beside the chain, as one may be the next head;
+    * an anchor that peers are downloading from us, or else the newest one, and all deltas since then;
+    * the newest KEEP_ANCHORS anchors and the deltas since, unless these are larger than a state; deltas of the last
+      `max_age` versions; contents and anchors beside the chain;
+    * for audits, the states of the last `max_age` versions.
+
+    When the budget is too small, the oldest of the least important files go first. A peer that never finishes an old anchor
+    does not displace the newest one: its anchor is kept only while there is room for it and the deltas since.
+    """
+    ranks: dict[tuple[str, Hash], Rank] = {}
+    for kind, name, rank in (*_used(needs), *_beside(beside), *_on_chain(list(chain), held, needs)):
+        ranks[kind, name] = max(rank, ranks.get((kind, name), rank))
+    tables: dict[str, Mapping[Hash, int]] = {"state": held.states, "content": held.contents, "part": held.parts}
+    kept = {(kind, name): tables[kind][name] for kind, name in ranks if name in tables[kind]}
+    total = sum(kept.values())
+    for key in sorted(kept, key=lambda key: (ranks[key], key)):
+        if total <= needs.budget or ranks[key][0] == ALWAYS:
+            break
+        total -= kept.pop(key)
+    return Garbage(*(frozenset(name for name in table if (kind, name) not in kept) for kind, table in tables.items()))
+
+
+def _used(needs: Needs) -> Iterator[tuple[str, Hash, Rank]]:
+    for name in needs.states:
+        yield "state", name, (ALWAYS, 0)
+    for name in needs.contents:
+        yield "content", name, (ALWAYS, 0)
+        yield "part", name, (ALWAYS, 0)
+
+
+def _beside(manifests: Iterable[Manifest]) -> Iterator[tuple[str, Hash, Rank]]:
+    for manifest in manifests:
+        step = manifest.version.step
+        for content in manifest.contents:
+            yield "content", content.content_hash, (OLD, step)
+            yield "part", content.content_hash, (PART, step)
+        if has_anchor(manifest):
+            yield "state", manifest.version.hash, (OLD, step)
+
+
+def _on_chain(chain: Sequence[Manifest], held: Held, needs: Needs) -> Iterator[tuple[str, Hash, Rank]]:
+    if not chain:
+        return
+    yield "state", chain[0].version.hash, (ALWAYS, 0)
+    for manifest in chain[: needs.max_age + 1] if needs.audits else ():
+        yield "state", manifest.version.hash, (AUDITED, manifest.version.step)
+    state_bytes = max(held.states.values(), default=0)
+    since = list(itertools.accumulate((manifest.contents[0].content_bytes for manifest in chain), initial=0))
+    pulled = [{each.kind for each in manifest.contents if each.content_hash in needs.pulled} for manifest in chain]
+    last_pulled = max((number for number, kinds in enumerate(pulled) if kinds), default=-1)
+    anchors = [number for number, each in enumerate(chain) if has_anchor(each) and each.version.hash in held.states]
+    taken = [number for number in anchors if ANCHOR in pulled[number]]
+    taken = [n for n in taken if n == anchors[0] or 2.5 * state_bytes + since[n] <= needs.budget][:KEEP_PULLED]
+    for number in {*anchors[:KEEP_ANCHORS], *taken}:
+        version = chain[number].version
+        if since[number] <= state_bytes or number in taken:
+            yield "state", version.hash, (PULLED if number in (taken or anchors[:1]) else OLD, version.step)
+    oldest = anchors[KEEP_ANCHORS - 1] if len(anchors) >= KEEP_ANCHORS else len(chain)
+    for number, manifest in enumerate(chain):
+        step = manifest.version.step
+        is_linked = number <= oldest and since[number] <= state_bytes
+        if not is_linked and chain[0].version.step - step > needs.max_age and number > last_pulled:
+            return
+        rank = (PULLED if number <= last_pulled else OLD) if number else ALWAYS, step
+        for content in manifest.contents:
+            yield "content", content.content_hash, rank

@@ -1,0 +1,213 @@
+"""Manifests and the head on disk: a table in the node's database, and a journal that survives the loss of the database.
+
+In: sealed manifests. Out: the same by id.
+
+Invariants: a manifest is in the journal before it is in the table, so a node alone keeps its chain if its database is
+corrupt. A manifest that a full disk refused is written before any later one and before the head: the chain has no holes.
+"""
+
+import asyncio
+import os
+import shutil
+import struct
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from p2prl.errors import StoreError
+from p2prl.runtime.database import MEMORY, Database, mark
+
+# A second copy of the manifests in an append-only file, so that a node alone keeps its chain if its database is corrupt.
+#
+# Invariants: a row counts only if its checksum matches, and reading never raises, whatever the file holds. The next write
+# overwrites a half-written row, so that later rows can be read. Manifests are signed, and are verified when they are used.
+
+MAX_ROW_BYTES = 2 * 2**20
+_HEADER = struct.Struct("<II")  # length, crc32
+
+
+class Row(msgspec.Struct, frozen=True, array_like=True):
+    """A row of the table `manifests`."""
+
+    id: bytes
+    sealed: bytes
+    term: int
+    step: int
+    parent: bytes
+
+
+class Journal:
+    def __init__(self, path: Path, is_only_copy: bool = False) -> None:
+        self._path, self._is_only_copy = path, is_only_copy
+        self._end: int | None = None  # end of the last whole row; unknown before the first append
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of the file; 0 before the first append."""
+        return self._end or 0
+
+    def append(self, row: Row) -> None:
+        frame = _frame(row)
+        with self._failures(), self._path.open("r+b" if self._path.exists() else "x+b") as file:
+            if self._end is None or self._end > os.fstat(file.fileno()).st_size:  # or the user deleted the file
+                self._end = max((end for _, end in _read(file)), default=0)
+                if self._is_only_copy and self._end < os.fstat(file.fileno()).st_size:
+                    self._keep_damaged(file, self._end)
+            file.seek(self._end)
+            file.write(frame)
+            file.truncate()
+        self._end += len(frame)
+
+    def _keep_damaged(self, file: BinaryIO, offset: int) -> None:
+        """Copy the unreadable end of the file aside, since whole rows may follow a damaged one."""
+        file.seek(offset)
+        with self._path.with_suffix(".damaged").open("ab") as aside:
+            shutil.copyfileobj(file, aside)
+
+    def sync(self) -> None:
+        """Wait until the appended rows are on the disk."""
+        if self._end and self._path.exists():
+            with self._failures(), self._path.open("r+b") as file:
+                os.fsync(file.fileno())
+
+    def write(self, rows: Iterable[Row]) -> None:
+        """Write the file anew."""
+        with self._failures(), self._path.open("wb") as file:
+            self._end = sum(file.write(_frame(row)) for row in rows)
+        self.sync()
+
+    def replace(self, old: "Journal", since: int) -> None:
+        """Take the place of `old`, with the rows that were appended to `old` after the offset `since`."""
+        with self._failures():
+            with old._path.open("rb") as file:
+                file.seek(since)
+                for row, _ in _read(file):
+                    self.append(row)
+            self._path = self._path.replace(old._path)
+
+    @contextmanager
+    def _failures(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise StoreError(f"can't write {self._path}: {error}; free some disk space") from error
+
+    def rows(self) -> Iterator[Row]:
+        """Yield the rows, oldest first; none when there is no file."""
+        try:
+            with self._path.open("rb") as file:
+                for row, _ in _read(file):
+                    yield row
+        except OSError:
+            return
+
+
+def _frame(row: Row) -> bytes:
+    data = msgspec.msgpack.encode(row)
+    return _HEADER.pack(len(data), zlib.crc32(data)) + data
+
+
+def _read(file: BinaryIO) -> Iterator[tuple[Row, int]]:
+    """Yield the whole rows, each with the offset of its end."""
+    while len(header := file.read(_HEADER.size)) == _HEADER.size:
+        length, checksum = _HEADER.unpack(header)
+        data = file.read(min(length, MAX_ROW_BYTES))
+        if len(data) != length or zlib.crc32(data) != checksum:
+            return
+        try:
+            row = msgspec.msgpack.decode(data, type=Row)
+        except msgspec.DecodeError:
+            return
+        yield row, file.tell()
+
+
+# Older releases had one head for all recipes. It counts when the swarm has none of its own.
+GOOD_STEP = "good_step"  # mark of the version that is preferred while newer ones are doubtful
+HEAD = "SELECT value FROM marks WHERE name IN (?, 'head') ORDER BY name = 'head' LIMIT 1"
+SLACK_BYTES = 6 * 2**20  # by which the journal grows before it is written anew
+INSERT = "INSERT OR IGNORE INTO manifests VALUES (?, ?, ?, ?, ?)"
+
+
+class ManifestTable:
+    def __init__(self, database: Database, swarm: bytes) -> None:
+        self._database, self._swarm, self._journal = database, swarm, None
+        self._compacted_bytes = 0
+        self._unsaved: dict[bytes, Row] = {}
+        if database.path != MEMORY:
+            self._journal = Journal(database.path.with_name(f"{database.path.stem}.manifests"))
+            if database.notice:
+                rows = [msgspec.structs.astuple(row) for row in self._journal.rows()]
+                database.run_each(INSERT, rows)
+                database.notice += f" {len(rows)} versions were restored from the journal."
+
+    def save(self, manifest_id: bytes, sealed: bytes, term: int, step: int, after: bytes = b"") -> None:
+        """Save a manifest. `after` is the next older one that is here, unless that is its parent."""
+        if self.get(manifest_id) is None:
+            self._unsaved[manifest_id] = Row(manifest_id, sealed, term, step, after)
+        self._flush()
+
+    def _flush(self) -> None:
+        for row in list(self._unsaved.values()):
+            if self._journal is not None:
+                self._journal.append(row)
+            self._database.run(INSERT, msgspec.structs.astuple(row))
+            del self._unsaved[row.id]
+
+    def get(self, manifest_id: bytes) -> bytes | None:
+        """Return the sealed manifest."""
+        rows = self._database.run("SELECT sealed FROM manifests WHERE id = ?", (manifest_id,))
+        return rows[0][0] if rows else None
+
+    def all(self) -> list[tuple[bytes, bytes]]:
+        """Return (id, sealed) of all recipes' manifests, parents before children."""
+        return [
+            (row[0], row[1]) for row in self._database.run("SELECT id, sealed FROM manifests ORDER BY step, term, id")
+        ]
+
+    def after(self) -> dict[bytes, bytes]:
+        """Return `after` by id, of the manifests that were saved with it."""
+        return dict(self._database.run("SELECT id, parent FROM manifests WHERE parent != x''"))
+
+    def forget(self, manifest_ids: Iterable[bytes], after: Mapping[bytes, bytes] = {}) -> None:
+        """Delete manifests. `after` has the next older manifest for each one that loses its parent."""
+        gone = set(manifest_ids)
+        self._unsaved = {name: row for name, row in self._unsaved.items() if name not in gone}
+        if after:
+            self._flush()
+        with self._database.transaction():
+            self._database.run_each("DELETE FROM manifests WHERE id = ?", [(each,) for each in gone])
+            self._database.run_each("UPDATE manifests SET parent = ?2 WHERE id = ?1", list(after.items()))
+
+    async def compact(self) -> None:
+        """Rid a grown journal of the deleted manifests. Others may be saved meanwhile. Raises StoreError."""
+        old = self._journal
+        if old is not None and (since := old.num_bytes) > self._compacted_bytes + SLACK_BYTES:
+            new = Journal(staged := self._database.path.with_suffix(".manifests.part"))
+            try:
+                await asyncio.to_thread(new.write, self._rows())
+                new.replace(old, since)
+            finally:
+                staged.unlink(missing_ok=True)
+            self._journal, self._compacted_bytes = new, new.num_bytes
+
+    def _rows(self) -> Iterator[Row]:
+        """Yield all rows. Each is read by itself, so that the event loop never waits long for the database."""
+        for manifest_id in self._database.run("SELECT id FROM manifests"):
+            yield from (Row(*row) for row in self._database.run("SELECT * FROM manifests WHERE id = ?", manifest_id))
+
+    def save_head(self, manifest_id: bytes) -> None:
+        self._flush()
+        self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (mark("head", self._swarm), manifest_id))
+
+    def checkpoints(self) -> dict[str, bytes]:
+        """Return the sealed checkpoints of the chain, by signer."""
+        rows = self._database.run("SELECT value FROM marks WHERE name = ?", (mark("signed_chain", self._swarm),))
+        return msgspec.msgpack.decode(rows[0][0], type=dict[str, bytes]) if rows else {}
+
+    def save_checkpoints(self, signed: Mapping[str, bytes]) -> None:
+        row = mark("signed_chain", self._swarm), msgspec.msgpack.encode(signed)
+        self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", row)

@@ -1,0 +1,375 @@
+"""All versions that this node knows: their manifests, the head, the weights on disk.
+
+In: manifests (our own, and those that `manifest_exchange` fetched), the head that `follow` adopts. Out: answers about
+versions for all other parts.
+
+Invariants: this object alone knows the state of versions, in memory and on disk. A manifest is kept only when it is signed
+by a peer that may learn, has the votes for a new term, and has plausible sizes. A head is adopted only when its weights are
+here and verified. The part of the chain that plans and the page need is in memory; older manifests are on disk.
+"""
+
+import asyncio
+import heapq
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from p2prl.core.context import Here
+from p2prl.errors import BadRecord
+from p2prl.models.lora_rule import lora_of
+from p2prl.records import Hash, Manifest, PartReceipt, Version
+from p2prl.runtime import codec
+from p2prl.runtime.codec import ZERO_HASH
+from p2prl.runtime.database import Database
+from p2prl.step_records import StepReport
+from p2prl.versions.chain import routes
+from p2prl.versions.chain.contents import max_content_bytes
+from p2prl.versions.chain.credit import step_row
+from p2prl.versions.chain.manifest import Parent, Trained, check_mandate, make_manifest
+from p2prl.versions.chain.table import ManifestTable
+from p2prl.versions.chain.tree import OrderKey, VersionTree, order_key
+from p2prl.versions.evaluation import Evaluations
+from p2prl.versions.scores import Evaluation, Head, Scores
+from p2prl.versions.sync.candidates import HeadCandidates
+from p2prl.versions.transfer.recent_uploads import RecentUploads
+from p2prl.versions.transfer.transfer import Progress
+from p2prl.versions.weight_files import WeightStore
+
+# Choose the manifests to keep: enough of the head's chain for plans and the page, and the best side branches.
+#
+# Pure.
+
+SETTLED = 64  # newest versions that are saved again at the start
+MILESTONE_EVERY = 1024  # versions
+MAX_CHAIN_BYTES = 64 * 2**20  # for the head's chain
+MAX_BESIDE, MAX_BESIDE_BYTES = 4096, 16 * 2**20  # for all side branches except the followed one
+
+
+class Beside(msgspec.Struct, frozen=True):
+    """A manifest that is not on the head's chain."""
+
+    parent_id: bytes
+    key: OrderKey
+    num_bytes: int
+
+
+def is_milestone(step: int) -> bool:
+    """Whether every node keeps the manifest of this step for ever. All releases must agree on this."""
+    return step % MILESTONE_EVERY == 0 or step & (step - 1) == 0
+
+
+def milestone_before(step: int) -> int:
+    last = max(0, step - 1)
+    return max(last - last % MILESTONE_EVERY, 1 << last.bit_length() >> 1)
+
+
+def surplus(beside: Mapping[bytes, Beside], spared: AbstractSet[bytes]) -> list[bytes]:
+    """Return the worst manifests over the limits, leaf by leaf, so that the other branches stay connected.
+
+    `spared` are always kept. This set must include the ancestors of its members.
+    """
+    loose = {name: each for name, each in beside.items() if name not in spared}
+    num_bytes = sum(each.num_bytes for each in loose.values())
+    num_children = Counter(each.parent_id for each in beside.values())
+    leaves = [(each.key, name) for name, each in loose.items() if not num_children[name]]
+    heapq.heapify(leaves)
+    gone: list[bytes] = []
+    while leaves and (num_bytes > MAX_BESIDE_BYTES or len(loose) - len(gone) > MAX_BESIDE):
+        _, name = heapq.heappop(leaves)
+        parent_id = loose[name].parent_id
+        gone.append(name)
+        num_bytes -= loose[name].num_bytes
+        num_children[parent_id] -= 1
+        if parent_id in loose and not num_children[parent_id]:
+            heapq.heappush(leaves, (loose[parent_id].key, parent_id))
+    return gone
+
+
+def newest(
+    history: Sequence[tuple[bytes, Manifest]], sizes: Mapping[bytes, int], max_age: int, uploaded: AbstractSet[bytes]
+) -> set[bytes]:
+    """Return the manifests to keep of the head's chain, which `history` has with the newest first.
+
+    They reach back to the second newest anchor and to the files that peers download now, at least as far as ages and
+    settling need them, and have at most MAX_CHAIN_BYTES: a peer that downloads older files starts again with another
+    anchor.
+    """
+    since_uploaded = max(
+        (n for n, (_, m) in enumerate(history) if any(c.content_hash in uploaded for c in m.contents)), default=-1
+    )
+    kept: set[bytes] = set()
+    num_anchors = num_bytes = 0
+    for number, (manifest_id, manifest) in enumerate(history):
+        num_bytes += sizes.get(manifest_id, 0)
+        is_enough = number > max(since_uploaded, max_age + SETTLED) and num_anchors >= routes.KEEP_ANCHORS
+        if is_enough or (kept and num_bytes > MAX_CHAIN_BYTES):
+            break
+        kept.add(manifest_id)
+        num_anchors += routes.has_anchor(manifest)
+    return kept
+
+
+MAX_BRANCH_BYTES = 256 * 2**20  # for the manifests of one followed branch
+
+
+class Known(NamedTuple):
+    """A manifest in memory, decoded and sealed."""
+
+    manifest: Manifest
+    sealed: bytes
+
+
+class Versions:
+    def __init__(self, here: Here, database: Database, base_path: Path) -> None:
+        recipe = here.recipe
+        self._here, self.table = here, ManifestTable(database, here.swarm)
+        self.base, self._base_path = Version(0, 0, bytes.fromhex(recipe.model.hash)), base_path
+        self.tree = VersionTree(self.base, max_batch=recipe.learner.max_groups)
+        self.known: dict[bytes, Known] = {}  # the newest manifests of the chain, and side branches
+        self.head_id = ZERO_HASH
+        self.following: set[bytes] = set()  # heads being followed: their branches are not dropped
+        self.max_bytes = routes.MAX_VERSION_BYTES
+        if base_path.exists():
+            self.max_bytes = max_content_bytes(base_path, lora_of(recipe.learner))
+        self.files = WeightStore(here.home.states, here.home.blobs)
+        self.in_use: Counter[Hash] = Counter()  # states that are being read
+        self.unread: frozenset[Hash] = frozenset()  # files of versions that another release made
+        self.uploads = RecentUploads()
+        self.transfers: dict[Hash, Progress] = {}
+        self.is_applying = False  # whether a version that was fetched is being built
+        self.scores = Scores(recipe.eval.every if recipe.eval.prompts else 0, recipe.eval.prompts, recipe.eval.average)
+        self.scores.moved(Head(ZERO_HASH, self.base, ""))
+        self.evaluations = Evaluations(len(recipe.eval.sets))
+        self.term_changes: list[tuple[int, float]] = []
+        self.leader = ""  # this peer's heads are followed first
+        self.candidates = HeadCandidates()
+        self.news = asyncio.Event()  # set when there may be a head to follow or a file to fetch again
+        self.adopted = asyncio.Event()  # set with each new head
+        self.on_move: Callable[[Sequence[Hash], Sequence[Hash]], None] = lambda returned, trained: None
+        self.on_trained: Callable[[Sequence[bytes], bool], None] = lambda makers, anew: None
+        here.rosters.on_change = self.obey_roster
+        self.obey_roster()
+
+    @property
+    def head(self) -> Version:
+        """The newest version in use: the best one whose weights are here."""
+        return self.tree.link(self.head_id).version
+
+    @property
+    def head_counts(self) -> bool:
+        """Whether the founder's roster lets the head count; always true in a swarm without a founder."""
+        return self.tree.counts(self.head_id)
+
+    @property
+    def num_groups(self) -> int:
+        """Number of groups that the head's chain was trained on."""
+        return self.tree.link(self.head_id).num_groups
+
+    def age_of(self, version: Version) -> int | None:
+        """Return the number of versions from `version` to the head, or fewer for a forgotten one; None if it is unknown."""
+        age, at_least = self.tree.age(self.head_id, version), self.head.step - version.step
+        return at_least if age is None and at_least > self._here.recipe.learner.max_age else age
+
+    def history(self) -> Iterator[tuple[bytes, Manifest]]:
+        """Yield the head's chain from the newest manifest back, as far as it is whole and in memory."""
+        manifest_id = self.head_id
+        while (found := self.known.get(manifest_id)) is not None:
+            yield manifest_id, found.manifest
+            manifest_id = found.manifest.parent_id
+
+    def beside(self) -> list[Manifest]:
+        """Return the manifests in memory that are not on the head's chain."""
+        return [known.manifest for name, known in self.known.items() if not self.tree.is_on_chain(self.head_id, name)]
+
+    def is_better(self, manifest_id: bytes) -> bool:
+        """Whether a known version is better than the head, by the order of chains."""
+        return manifest_id != self.head_id and self.tree.best((manifest_id, self.head_id)) == manifest_id
+
+    def may_be_better(self, manifest_id: bytes, num_groups: int, version: Version) -> bool:
+        """Whether to follow a head of which a peer says this."""
+        if manifest_id in self.tree:
+            return self.is_better(manifest_id)
+        return order_key(num_groups, version) > self.tree.key(self.head_id)
+
+    def obey_roster(self) -> None:
+        """Judge all versions by the newest roster, and go back to the version that it goes on from, where it says so."""
+        roster = self._here.rosters.newest
+        if roster is None:
+            return
+        self.tree.obey(roster)
+        if not self.head_counts:
+            text = "this node is getting the older version from which the training goes on"
+            self._here.log.notice("going_back", text, "wait; if it lasts, no peer has that version: tell the founder")
+            self.candidates.told(roster.go_on_from, "", self.leader)
+            self.news.set()
+
+    def heard_of(self, manifest_id: bytes, holder: str) -> None:
+        """Note that a peer has this head; it is followed if it is better than ours."""
+        if holder != self._here.me and manifest_id not in (ZERO_HASH, self.head_id):
+            self.candidates.told(manifest_id, holder, self.leader)
+            self.news.set()
+
+    def prefer(self, leader: str) -> None:
+        """Follow the heads of this peer first."""
+        self.leader = leader
+
+    def adopt(self, manifest_id: bytes) -> None:
+        """Make a version whose weights are here the head, and pass the groups whose state changes to `on_move`."""
+        before, self.head_id = self.head_id, manifest_id
+        returned = self.tree.rollback(before, manifest_id)
+        branch = self.tree.branch(self.tree.common_ancestor(before, manifest_id), manifest_id)
+        self.on_move(returned, [group for link in branch for group in self.tree.link(link).group_ids])
+        manifest = self.manifest(manifest_id)  # None for version 0
+        if manifest is not None and manifest.learner != self._here.me:
+            self._read_scores(manifest)
+        for link in branch:
+            self.scores.moved(self._head(link), self._head(self.tree.link(link).parent_id))
+        self.table.save_head(manifest_id)
+        if self.head_counts:
+            self._here.log.clear("going_back")
+        for link in branch[-16:]:
+            self._here.log.events.publish("step", step_row(self.known[link].manifest))
+        self.adopted.set()
+        self.news.set()
+        counted = [name for name, _ in self.history()] if (anew := not self.tree.counts(before)) else branch
+        self.on_trained([tag for each in filter(None, map(self.manifest, counted)) for tag in each.makers], anew)
+
+    def _read_scores(self, manifest: Manifest) -> None:
+        self.evaluations.read(manifest.metrics)
+        if (told := self.evaluations.newest) is not None:
+            own = manifest.metrics.get("eval_own", math.nan)
+            reward, learner = (own, manifest.learner) if math.isfinite(own) else (told.score.reward, "")
+            self.scores.published(Evaluation(reward, told.score.error, told.step), learner)
+
+    def _head(self, manifest_id: bytes) -> Head:
+        link = self.tree.link(manifest_id)
+        return Head(manifest_id, link.version, link.learner)
+
+    # -- manifests --------------------------------------------------------------------------------------------------
+
+    def manifest(self, manifest_id: bytes) -> Manifest | None:
+        """Return the manifest, if it is in memory."""
+        found = self.known.get(manifest_id)
+        return None if found is None else found.manifest
+
+    def manifests(self) -> tuple[Manifest, ...]:
+        """Return all manifests in memory. May be called from a thread."""
+        return tuple(known.manifest for known in tuple(self.known.values()))
+
+    def sealed(self, manifest_id: bytes) -> bytes | None:
+        """Return the sealed manifest, from memory or disk."""
+        found = self.known.get(manifest_id)
+        return self.table.get(manifest_id) if found is None else found.sealed
+
+    def is_of(self, manifest_id: bytes, term: int, learner: str) -> bool:
+        """Whether this manifest is known (and so verified), and has this term and learner."""
+        manifest = self.manifest(manifest_id)
+        return manifest is not None and (manifest.version.term, manifest.learner) == (term, learner)
+
+    def check(self, manifest: Manifest) -> None:
+        """Make the checks that don't need the parent. Raises BadRecord."""
+        routes.check(manifest, self.max_bytes)
+        if not math.isfinite(manifest.published_at):
+            raise BadRecord("the time of a manifest is not a finite number", peer=manifest.learner)
+
+    def keep(self, manifest_id: bytes, manifest: Manifest, sealed: bytes, after: bytes = b"") -> None:
+        """Check a manifest and keep it. Raises BadRecord, or MissingParent.
+
+        `after` is an older version of the chain, when learners have confirmed the chain without those in between.
+        """
+        self.check(manifest)
+        parent = self.tree.link(manifest.parent_id) if manifest.parent_id in self.tree else None
+        is_same_term = parent and (parent.version.term, parent.learner) == (manifest.version.term, manifest.learner)
+        if not is_same_term and not after:
+            check_mandate(manifest, self._here.swarm)
+        if self.tree.add(manifest_id, manifest, after):
+            self.known[manifest_id] = Known(manifest, sealed)
+            term = manifest.version.term
+            if term > max((known for known, _ in self.term_changes), default=0):
+                self.term_changes = [*self.term_changes[-99:], (term, self._here.unix())]
+            self.table.save(manifest_id, sealed, term, manifest.version.step, after)
+
+    def publish(
+        self,
+        report: StepReport,
+        groups: Sequence[Trained],
+        votes: tuple[bytes, ...],
+        parts: tuple[PartReceipt, ...] = (),
+        difficulty: bytes = b"",
+    ) -> None:
+        """Make a manifest for our own step, whose files are in place, and adopt it as the head."""
+        parent = self.manifest(self.head_id)
+        if parent is not None and (parent.version.term, parent.learner) == (report.version.term, self._here.me):
+            votes = ()  # the first manifest of the term has them
+        report.metrics.update(self.evaluations.metrics(self._here.me))
+        grown_on = Parent(self.head, self.head_id, self.num_groups)
+        here, roster = self._here, self._here.rosters.number
+        manifest = make_manifest(report, grown_on, here.me, groups, votes, here.unix(), roster, parts, difficulty)
+        sealed = here.seal(manifest)
+        manifest_id = codec.sealed_id(sealed)
+        self.keep(manifest_id, manifest, sealed)
+        self.adopt(manifest_id)
+
+    def settle(self) -> None:
+        """Save the newest versions again, in case a crash or a full disk left their records incomplete."""
+        for manifest_id, manifest in islice(self.history(), SETTLED):
+            version, before = manifest.version, self.tree.link(manifest_id).parent_id
+            after = b"" if before == manifest.parent_id else before
+            self.table.save(manifest_id, self.known[manifest_id].sealed, version.term, version.step, after)
+            self.on_move((), manifest.group_ids)
+        self.table.save_head(self.head_id)
+
+    def prune(self) -> None:
+        """Forget old side branches, and drop manifests from memory. Not for use while a branch is followed."""
+        max_age = self._here.recipe.learner.max_age
+        self.table.forget(self.tree.prune(self.head_id, max_age + SETTLED))
+        sizes = {name: len(known.sealed) for name, known in self.known.items()}
+        kept = newest(list(self.history()), sizes, max_age, self.uploads.now(self._here.now()))
+        for name in list(self.known):
+            if name not in self.tree or (name not in kept and self.tree.is_on_chain(self.head_id, name)):
+                del self.known[name]
+        self.limit_branches()
+
+    def limit_branches(self) -> None:
+        """Drop the weakest side branches over the memory limit."""
+        beside: dict[bytes, Beside] = {}
+        for name, known in self.known.items():
+            if name in self.tree and not self.tree.is_on_chain(self.head_id, name):
+                beside[name] = Beside(self.tree.link(name).parent_id, self.tree.key(name), len(known.sealed))
+        spared: set[bytes] = set()
+        for head in self.following & beside.keys():
+            branch = {name for name in self.tree.ancestors(head) if name in beside}
+            if sum(beside[name].num_bytes for name in branch) <= MAX_BRANCH_BYTES:
+                spared |= branch
+        gone = surplus(beside, spared)
+        self.tree.drop(gone)
+        self.table.forget(gone)
+        for name in gone:
+            del self.known[name]
+
+    # -- weights ----------------------------------------------------------------------------------------------------
+
+    def state_path(self, version: Version) -> Path:
+        """Return the path of the version's weights, whether they are here or not."""
+        return self._base_path if version.hash == self.base.hash else self.files.state_path(version.hash)
+
+    def has_state(self, version: Version) -> bool:
+        return version.hash == self.base.hash or self.files.has_state(version.hash)
+
+    @contextmanager
+    def reading(self, *versions: Version) -> Iterator[None]:
+        """Keep the weights of these versions on disk during the block."""
+        names = [version.hash for version in versions]
+        self.in_use.update(names)
+        try:
+            yield
+        finally:
+            self.in_use.subtract(names)
+            self.in_use += Counter()  # drops states with a count of 0

@@ -1,0 +1,1 @@
+"""Follow the swarm's head: fetch and serve manifests and weights."""

@@ -1,0 +1,162 @@
+"""Checks that a chain that came without most of its old versions is the learners', and signs and passes on such proof.
+
+In: ids of the newest manifests and of milestones; checkpoints by gossip. Out: nothing, or BadRecord.
+
+Leader and standby each sign a checkpoint of their chain now and then. All nodes keep the newest ones, so that a newcomer can
+join while no learner answers. A learner that answers is believed before its checkpoint.
+
+Invariants: two learners must confirm the chain, and more must confirm than deny it; one is enough only where it answers and
+no other does, or where the roster has no other. A learner confirms what it has on its own head's chain: one of the newest
+manifests, and all older ones: no signer is checked before the version that the roster goes on from.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence, Set
+from typing import Annotated
+
+from msgspec import Meta
+
+from p2prl.core.context import Here
+from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
+from p2prl.records import Count, Hash, Wire
+from p2prl.runtime import codec
+from p2prl.versions.store import SETTLED, Versions, is_milestone
+
+METHOD, SIGNED = "chain", "signed_chain"  # the second is a call and a topic
+SIGN_EVERY = 3 * SETTLED // 4  # versions: all nodes have the last SETTLED without a gap
+MAX_SIGNED, MAX_SIGNED_BYTES = 4, 512
+MAX_ASKED = 8
+MAX_MILESTONES, MAX_NEWEST = 1900, 64  # together less than a call may have
+ASK_S = 3.0
+
+
+class ChainRequest(Wire, frozen=True):
+    """Asks whether these manifests are on the chain of the peer's head."""
+
+    newest: Annotated[tuple[Hash, ...], Meta(min_length=1, max_length=MAX_NEWEST)]
+    milestones: Annotated[tuple[Hash, ...], Meta(max_length=MAX_MILESTONES)]
+
+
+class ChainReply(Wire, frozen=True):
+    is_ours: bool
+
+
+class ChainCheckpoint(Wire, frozen=True):
+    """Says that the signer's chain has this manifest, after the milestones whose ids have this hash."""
+
+    manifest_id: Hash
+    step: Count
+    milestones: Hash
+
+
+class Signed(Wire, frozen=True):
+    checkpoints: Annotated[tuple[Annotated[bytes, Meta(max_length=MAX_SIGNED_BYTES)], ...], Meta(max_length=MAX_SIGNED)]
+
+
+def checkpoint_of(chain: Mapping[int, Hash], step: int) -> ChainCheckpoint:
+    """Return the checkpoint at a step, from a chain's ids by step."""
+    milestones = b"".join(chain[each] for each in sorted(chain) if 0 < each < step and is_milestone(each))
+    return ChainCheckpoint(chain.get(step, codec.ZERO_HASH), step, codec.content_hash(milestones))
+
+
+class ChainCheck:
+    def __init__(self, here: Here, versions: Versions) -> None:
+        self._here, self._versions = here, versions
+        self.judges: Callable[[], Set[str]] = frozenset  # the leader and the standby
+        self._signed, self._signed_step = versions.table.checkpoints(), 0  # sealed, by signer
+        here.transport.serve(METHOD, self._answer)
+        here.transport.serve(SIGNED, self._serve_signed)
+        here.transport.subscribe(SIGNED, self._on_signed)
+
+    async def confirm(self, ids: Sequence[Hash], steps: Sequence[int], num_whole: int, peers: Sequence[str]) -> None:
+        """Raise BadRecord, or Unreachable for want of proof, unless learners have this `Branch` too."""
+        leader, rosters = self._versions.leader, self._here.rosters
+        learners = [peer for peer in dict.fromkeys((leader, *peers)) if peer and rosters.may_learn(peer)][:MAX_ASKED]
+        spaced = tuple(ids[: num_whole : -(-num_whole // MAX_NEWEST)])
+        starts = range(num_whole, len(ids), MAX_MILESTONES)
+        bodies = [codec.encode(ChainRequest(spaced, tuple(ids[start : start + MAX_MILESTONES]))) for start in starts]
+        chain = self._chain() | dict(zip(steps, ids, strict=True))
+        replies, found = await asyncio.gather(
+            asyncio.gather(*(self._ask(peer, bodies) for peer in learners)),
+            asyncio.gather(*(self._fetch(peer, chain, steps[:num_whole]) for peer in peers[:MAX_SIGNED])),
+        )
+        answers = {peer: reply for peer, reply in zip(learners, replies, strict=True) if reply is not None}
+        signed = {signer: data for each in found for signer, data in each.items()}
+        if not answers and len(signed) < (1 if len(rosters.learners()) == 1 else 2):
+            raise Unreachable("no learner answers whether a long chain is the swarm's, and too few have signed it")
+        answers = dict.fromkeys(signed, True) | answers
+        num_ours = sum(answers.values())
+        if num_ours < min(2, len(answers)) or 2 * num_ours <= len(answers):
+            raise BadRecord(f"{num_ours} of {len(answers)} learners have the chain that a peer sent")
+        self._keep(signed)
+
+    async def sign_when_due(self) -> None:
+        """Gossip a checkpoint of the head, as leader or standby."""
+        here, step = self._here, self._versions.head.step
+        if step - self._signed_step in range(SIGN_EVERY) or here.me not in self.judges():
+            return
+        self._signed_step, sealed = step, here.seal(checkpoint_of(self._chain(), step))
+        self._keep({here.me: sealed})
+        try:
+            await here.transport.publish(SIGNED, sealed)
+        except PeerError as error:
+            here.log.blame(error)
+
+    def _chain(self) -> dict[int, Hash]:
+        return {link.version.step: link.id for link in self._versions.tree.chain(self._versions.head_id)}
+
+    def _may_sign(self, peer: str) -> bool:
+        rosters = self._here.rosters
+        return rosters.may_learn(peer) and (bool(rosters.founder) or peer in self.judges())
+
+    def _on_signed(self, publisher: str, data: bytes) -> None:
+        if len(data) > MAX_SIGNED_BYTES or codec.unseal(data, ChainCheckpoint, self._here.swarm).signer != publisher:
+            raise BadRecord("sent a checkpoint that is too long, or another peer's", peer=publisher)
+        if self._may_sign(publisher):
+            self._keep({publisher: data})
+
+    def _keep(self, signed: Mapping[str, bytes]) -> None:
+        older = [each for each in self._signed.items() if each[0] not in signed]
+        self._signed = dict([*older, *signed.items()][-MAX_SIGNED:])
+        try:
+            self._versions.table.save_checkpoints(self._signed)
+        except StoreError as error:  # they are saved with the next one
+            self._here.log.debug("checkpoints of the chain not saved", why=str(error)[:200])
+
+    async def _serve_signed(self, peer: str, body: bytes) -> bytes:
+        return codec.encode(Signed(tuple(self._signed.values())))
+
+    async def _fetch(self, peer: str, chain: Mapping[int, Hash], newest: Sequence[int]) -> dict[str, bytes]:
+        """Return a peer's checkpoints of this chain at one of its `newest` steps, by signer."""
+        here, found = self._here, dict[str, bytes]()
+        try:
+            for data in codec.decode(await here.transport.call(peer, SIGNED, b"", timeout_s=ASK_S), Signed).checkpoints:
+                sealed = codec.unseal(data, ChainCheckpoint, here.swarm)
+                fits = sealed.record.step in newest and sealed.record == checkpoint_of(chain, sealed.record.step)
+                if fits and self._may_sign(sealed.signer):
+                    found[sealed.signer] = data
+        except PeerError as error:
+            here.log.debug("a peer sends no checkpoints of the chain", peer=peer, why=str(error)[:200])
+        return found
+
+    async def _ask(self, peer: str, bodies: Sequence[bytes]) -> bool | None:
+        """Return whether a learner confirms all parts of a chain; None without its answer."""
+        try:
+            for body in bodies:
+                reply = await self._here.transport.call(peer, METHOD, body, timeout_s=ASK_S)
+                if not codec.decode(reply, ChainReply).is_ours:
+                    return False
+            return True
+        except PeerError as error:  # it is gone, or of an older release, or has not joined yet
+            self._here.log.debug("a learner does not confirm a chain", peer=peer, why=str(error)[:200])
+            return None
+
+    async def _answer(self, peer: str, body: bytes) -> bytes:
+        request, versions = codec.decode(body, ChainRequest), self._versions
+        if versions.head_id == codec.ZERO_HASH:
+            raise Unreachable("this node has only version 0")
+        newest, milestones = (
+            [versions.tree.is_on_chain(versions.head_id, each) for each in ids]
+            for ids in (request.newest, request.milestones)
+        )
+        return codec.encode(ChainReply(any(newest) and all(milestones)))

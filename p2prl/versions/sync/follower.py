@@ -1,0 +1,345 @@
+"""Follows the best head: fetches its manifests, then its weights by the cheapest path, and adopts it.
+
+In: heads that leases and peers name (`Versions.heard_of`). Out: `Versions.adopt`.
+
+Invariants: a head is adopted only when its whole chain was checked and its weights verified; the old head stays in use until
+then. Every wait has a timeout, and a new head of the leader interrupts a slow download from another peer.
+"""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice, takewhile
+from statistics import fmean
+
+from blake3 import blake3
+
+from p2prl.core.context import Here
+from p2prl.core.supervisor import end_tasks
+from p2prl.errors import PeerError, StoreError, Unreachable
+from p2prl.peers.store import Peers
+from p2prl.records import Version
+from p2prl.versions.chain.credit import names, stored, tag_of
+from p2prl.versions.chain.manifest import is_quick
+from p2prl.versions.chain.table import Journal, Row
+from p2prl.versions.chain.tree import Link
+from p2prl.versions.store import SETTLED, Versions, is_milestone
+from p2prl.versions.sync.candidates import NEWEST, NUM_ASKS, REPEAT_S, Candidate
+from p2prl.versions.sync.manifests import FAILED_S, MAX_NEAR, ManifestExchange
+from p2prl.versions.sync.weights import Holders, WeightsFetcher
+
+# Bounds the history of a node that stays: of old versions it keeps the milestones, like a node that joins late.
+#
+# Invariants: a manifest that names this node's work is in that file before it leaves the chain. The version that the roster
+# goes on from stays. The event loop drops at most MAX_DROPPED versions at a time.
+
+WHOLE_BYTES, MAX_WHOLE = 6 * 2**20, 2048  # of the newest manifests, which have no gap
+MAX_DROPPED = 32
+
+
+class History:
+    def __init__(self, here: Here, versions: Versions) -> None:
+        self._here, self._versions = here, versions
+        self._own = Journal(here.home.own_manifests, is_only_copy=True)
+
+    async def thin(self) -> None:
+        """Drop old versions and old side branches. Not for use while a head is followed. Raises StoreError."""
+        versions, tree = self._versions, self._versions.tree
+        await self._keep_own(tree.in_gaps(versions.head_id))
+        versions.prune()
+        await asyncio.sleep(0)
+        while old := list(islice(self._old(), MAX_DROPPED)):
+            await self._keep_own(old)
+            gone = {link.id for link in old} & {
+                link.id for link in islice(self._old(), MAX_DROPPED)
+            }  # after a new roster
+            parents = tree.parents_without(gone)
+            versions.table.forget(gone, parents)
+            tree.skip(versions.head_id, gone, parents)
+        await versions.table.compact()
+
+    def _old(self) -> Iterator[Link]:
+        """Yield the versions of the chain that may go, the oldest first."""
+        versions, rosters = self._versions, self._here.rosters
+        mean_bytes = fmean([len(known.sealed) for known in versions.known.values()] or [1])
+        num_whole = max(min(MAX_WHOLE, WHOLE_BYTES / mean_bytes), self._here.recipe.learner.max_age + SETTLED + 1)
+        good = versions.scores.agreed and versions.scores.agreed.head.manifest_id  # learners may go back to this one
+        for link in versions.tree.chain(versions.head_id) if versions.head_counts else ():
+            if link.version.step >= versions.head.step - num_whole or link.id in versions.known:
+                return
+            if not is_milestone(link.version.step) and not rosters.needs(link.id) and link.id != good:
+                yield link
+
+    async def _keep_own(self, links: Sequence[Link]) -> None:
+        here, table = self._here, self._versions.table
+
+        def keep() -> None:
+            for link in links:
+                sealed = table.get(link.id)
+                if sealed and (here.config.learner.keep == "all" or names(stored(sealed), here.me)):
+                    self._own.append(Row(link.id, sealed, link.version.term, link.version.step, b""))
+            self._own.sync()
+
+        if links:
+            await asyncio.to_thread(keep)
+
+
+GRACE_S = 10.0  # before a new head of the leader interrupts the download of another peer's head
+STANDS_S = 5.0  # without a byte, before any new head interrupts a download
+LOOK_S = 1.0
+PRUNE_EVERY = 16  # versions
+TURN, MAX_TURN_S = 1.1, 5.0  # a turn takes so many times as long as the leader needs to send a delta
+FAN_OUT = 8  # nodes that get a new manifest from the same peer
+FIRST_FAN_OUT = 4  # the same for the leader of a large swarm, which also serves the learners
+LARGE = 2 * FAN_OUT  # nodes
+SPREAD_S = 5.0  # after which nodes below an upstream peer ask learners for weights too
+WITHHELD_S = 2 * REPEAT_S / (1 + NUM_ASKS)  # of versions that a lease brings: twice as many as when all pass them on
+
+
+class Follower:
+    def __init__(self, here: Here, peers: Peers, versions: Versions) -> None:
+        self._here, self._peers, self._versions = here, peers, versions
+        self.manifests = ManifestExchange(here, versions)
+        self.weights = WeightsFetcher(here, versions)
+        self.history = History(here, versions)
+        self.committee: Callable[[], Sequence[bytes]] = tuple  # tags of its members, the ablest first
+        self._turn_at = -math.inf
+        self._named = b""  # the last head that the leader named, which orders the tree of `upstream`
+        self._asked_up_to, self._shuns_until = b"", -math.inf  # the newest version that asking has brought since
+        self._tidied = b""  # the head at which old files were deleted last; b"" after an attempt to follow another one
+        self._pruned_at = self._joined_at = 0  # steps of the head
+
+    async def run(self) -> None:
+        versions, now = self._versions, self._here.now
+        versions.settle()
+        await self._remake()
+        while True:
+            await self.manifests.chain_check.sign_when_due()
+            await self._tidy()
+            with contextlib.suppress(TimeoutError):  # a failed candidate may be tried again
+                await asyncio.wait_for(versions.news.wait(), versions.candidates.wait_s(now()))
+            versions.news.clear()
+            if self._here.pause.saves_traffic:
+                await asyncio.sleep(LOOK_S)
+                continue
+            candidate = versions.candidates.next(versions.leader, now())
+            if candidate is None:
+                await self._mend()
+                continue
+            versions.news.set()  # there may be more
+            if candidate.manifest_id != versions.head_id:
+                await self._try(candidate)
+
+    async def _try(self, candidate: Candidate) -> None:
+        here, versions = self._here, self._versions
+        following = asyncio.create_task(self._follow(candidate), name=f"follow a head of {candidate.holder}")
+        try:
+            await self._wait_for(following, candidate)
+            if following.done():
+                await following
+                versions.candidates.done(candidate)
+            else:  # the node rests: try the same head again later
+                versions.candidates.failed(candidate, versions.leader, here.now())
+        except PeerError as error:
+            here.log.blame(error)
+            here.log.debug("can't follow a new head", why=str(error)[:200])
+            versions.candidates.failed(candidate, versions.leader, here.now())
+        finally:
+            await end_tasks([following])
+            self._tidied = b""
+
+    async def _follow(self, candidate: Candidate) -> None:
+        versions, holder = self._versions, candidate.holder
+        fetch = self._fetch_newest if candidate.manifest_id == NEWEST else self._fetch
+        manifest_id, upstream = await fetch(candidate)
+        served, began = self.manifests.reliable({upstream} - {""}), self._here.now()
+        giver, only_until = await self._wait_for_turn(manifest_id)
+
+        def holders() -> tuple[str, ...]:
+            if self._here.now() < only_until:
+                return (giver,)
+            is_late = self._here.now() - began >= SPREAD_S
+            return self._below(upstream, holder) if served and not is_late else self._holders(holder)
+
+        if versions.is_better(manifest_id):
+            is_large = self._peers.num_members() > FAN_OUT + 1  # else a search for holders spares the leader
+            first = next(iter(holders()), "") if is_large else ""
+            await self.weights.obtain(versions.tree.link(manifest_id).version, holders, first)
+        if versions.is_better(manifest_id):
+            if not versions.head.step:
+                self._joined_at = versions.tree.link(manifest_id).version.step
+            versions.adopt(manifest_id)
+
+    async def _fetch(self, candidate: Candidate) -> tuple[bytes, str]:
+        """Fetch the manifests of a head that a peer named; return the head and the upstream peer."""
+        here, versions, head, holder = self._here, self._versions, candidate.manifest_id, candidate.holder
+        above, began = self._above(head, holder), here.now()
+        await self.manifests.fetch(head, self._holders(holder), above)
+        if holder == versions.leader and not here.rosters.may_learn(here.me):  # learners hear every lease
+            if self._asked_up_to and self._seconds_since(self._asked_up_to, head) > WITHHELD_S:
+                self._shuns_until = here.now() + FAILED_S
+            self._named, self._asked_up_to = head, b""
+            if is_quick(versions.manifest(head)):
+                versions.candidates.expect_more(began)
+        return head, next((peer for peer in above if self.manifests.reliable({peer})), "")
+
+    async def _fetch_newest(self, candidate: Candidate) -> tuple[bytes, str]:
+        """Do the same for the upstream peer's head. After such peers withheld versions, a learner takes their place."""
+        here, upstream = self._here, next(iter(self._above(self._named, candidate.holder)), "")
+        if here.now() < self._shuns_until:
+            learners = self.manifests.reliable({*here.rosters.learners()} - {candidate.holder})
+            upstream = min(learners, key=lambda peer: blake3((here.me + peer).encode()).digest(), default="")
+        self._asked_up_to = await self.manifests.fetch_newest(upstream or candidate.holder)
+        return self._asked_up_to, upstream
+
+    def _seconds_since(self, older: bytes, head: bytes) -> float:
+        """Return the time from the version after `older` to `head`, by the leader's clock."""
+        since = takewhile(older.__ne__, islice(self._versions.tree.ancestors(head), MAX_NEAR))
+        times = [each.published_at for each in map(self._versions.manifest, since) if each is not None]
+        is_ancestor = older in self._versions.tree and self._versions.tree.common_ancestor(older, head) == older
+        return times[0] - times[-1] if times and is_ancestor else 0.0
+
+    async def _wait_for_turn(self, manifest_id: bytes) -> tuple[str, float]:
+        """Wait until a member of the committee may ask for a delta of one piece; return the peer to ask, and until when.
+
+        A peer passes on whole pieces only, and a step waits for the members. So on slow lines each holder serves one member
+        at a time, the ablest first: the holders double with each turn.
+        """
+        here, versions, tags = self._here, self._versions, self.committee()
+        manifest = versions.manifest(manifest_id)
+        if tag_of(here.me) not in tags or manifest is None or manifest.parent_id != versions.head_id:
+            return "", -math.inf
+        leader, delta = self._peers.infos().get(manifest.learner), manifest.contents[0]
+        turn_s = TURN * delta.content_bytes / leader.uplink if leader and leader.uplink else 0.0
+        place = tags.index(tag_of(here.me)) + 1
+        turn = place.bit_length() - 1
+        wanted = (tag_of(manifest.learner), *tags)[place - 2**turn]
+        giver = next((peer for peer in self._peers.probable() if tag_of(peer) == wanted), "")
+        if not giver or len(delta.pieces) > 1 or not 0 < turn_s < MAX_TURN_S:
+            return "", -math.inf
+        self._turn_at = here.now() + turn * turn_s
+        await asyncio.sleep(turn * turn_s)
+        return giver, here.now() + LOOK_S + min(turn_s, LOOK_S)
+
+    def _above(self, manifest_id: bytes, holder: str) -> tuple[str, ...]:
+        """Return the peers to ask for the manifest before its holder, the upstream peer first.
+
+        In a large swarm a second peer and a learner follow: so many upstream peers are late that the leader can't step in.
+        """
+        peers, me, size = self._peers, self._here.me, self._peers.num_members()
+        learners = frozenset(self._here.rosters.learners())
+        if me in learners:
+            return ()  # learners are few, and one of them leads next: all must be up to date
+        known, others = self.manifests.reliable(peers.probable()), self.manifests.reliable(learners - {holder})
+        found = [upstream(manifest_id, holder, me, known - learners, size, others)]
+        for rest in (known - learners - {*found}, ()) if size > LARGE and holder == self._versions.leader else ():
+            found.append(upstream(manifest_id, holder, me, rest, size, others))
+        return tuple(dict.fromkeys(takewhile(bool, found)))
+
+    async def _wait_for(self, following: asyncio.Task, candidate: Candidate) -> None:
+        """Wait for `following`, or until the node rests. Raises Unreachable when it is slow and there is another head."""
+        here, versions, began = self._here, self._versions, self._here.now()
+        moved, moved_at = self._num_moved(), began
+        while not following.done() and (versions.is_applying or not here.pause.saves_traffic):
+            await asyncio.wait({following}, timeout=LOOK_S)
+            before, moved, now = moved, self._num_moved(), here.now()
+            reads_disk = any(transfer.reads_disk for transfer in versions.transfers.values())
+            if moved != before or versions.is_applying or reads_disk or now < self._turn_at:
+                moved_at = now
+            leader = versions.leader
+            leader_waits = leader != candidate.holder and versions.candidates.is_ready(leader, now)
+            stands = now - moved_at >= STANDS_S and versions.candidates.any_ready(now)
+            if not following.done() and (stands or (leader_waits and now - began >= GRACE_S)):
+                raise Unreachable("sends its head slowly, and another head can be followed", peer=candidate.holder)
+
+    def _num_moved(self) -> int:
+        received = self._here.transport.traffic().received
+        return received.get("weights", 0) + received.get("manifests", 0) + self.manifests.num_passed_over
+
+    def _holders(self, first: str) -> tuple[str, ...]:
+        """Return all live peers. `first` is "" for the version that the founder's roster goes on from."""
+        return tuple(peer for peer in dict.fromkeys((first, *self._peers.others())) if peer)
+
+    def _below(self, upstream: str, holder: str) -> tuple[str, ...]:
+        """Return the peers that get the weights from learners, as the whole swarm can't."""
+        asked = {holder, *self._here.rosters.learners()} - {upstream}
+        return tuple(peer for peer in self._holders(upstream) if peer not in asked)
+
+    async def _mend(self) -> None:
+        """Fetch damaged files again, or the preferred version, unless there is a new head."""
+        good, holders = self._versions.scores.preferred, lambda: self._holders(self._versions.leader)
+        if good is not None and good.step < self._joined_at:
+            mending = asyncio.create_task(self._obtain_preferred(good, holders))
+        elif self.weights.served.lost:
+            mending = asyncio.create_task(self.weights.mend(holders))
+        else:
+            return
+        news = asyncio.create_task(self._versions.news.wait())
+        try:
+            await asyncio.wait({mending, news}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await end_tasks([mending, news])
+
+    async def _obtain_preferred(self, good: Version, holders: Holders) -> None:
+        """Get the last good version too, after joining under a doubtful one: `export` and `chat` take the good one."""
+        try:
+            await self.weights.obtain(good, holders)
+        except PeerError as error:
+            self._here.log.warning("no peer has the last version on which two learners agree", why=str(error)[:200])
+        self._joined_at = 0
+
+    async def _remake(self) -> None:
+        """Build a better version than the head from deltas that are here, where its weights were lost."""
+        versions = self._versions
+        best = versions.tree.best((*versions.known, versions.head_id))
+        version = versions.tree.link(best).version
+        path = self.weights.plan(version)
+        if best == versions.head_id or path is None or path.num_bytes > 0:
+            return
+        try:
+            await self.weights.obtain(version, tuple)
+            versions.adopt(best)
+        except PeerError as error:
+            text = "can't rebuild the newest version from the deltas on this disk; it will be downloaded"
+            self._here.log.warning(text, why=str(error)[:200])
+
+    async def _tidy(self) -> None:
+        """Delete files that the new head made useless. Not for use while a head is followed."""
+        head = self._versions.head
+        if self._tidied == self._versions.head_id:
+            return
+        self._tidied = self._versions.head_id
+        try:
+            await self.weights.collect()
+            self._here.log.clear("weights_kept")
+        except StoreError as error:  # old files on the disk don't stop a node from following the next head
+            fix = "allow this user to delete files there; the node tries again with each version"
+            self._here.log.notice("weights_kept", str(error), fix)
+        if abs(head.step - self._pruned_at) >= PRUNE_EVERY:  # last, since a full disk makes this fail
+            self._pruned_at = head.step
+            await self.history.thin()
+
+
+def upstream(
+    manifest_id: bytes, holder: str, me: str, peers: Iterable[str], num_members: int = 0, learners: Iterable[str] = ()
+) -> str:
+    """Return the peer to ask for a new manifest before its holder, which can't send it to a whole swarm; or "".
+
+    The nodes form a tree below the holder, in the order of a hash that changes with each manifest. In a large swarm a node
+    knows some of its `num_members`: it estimates its place among all, and takes the nearest peer that it knows. A node that
+    knows none before it asks one of the `learners` that get each manifest from the holder.
+    """
+
+    def place(peer: str) -> bytes:
+        return blake3(manifest_id + peer.encode()).digest()
+
+    below = sorted({me, *peers} - {holder}, key=place)
+    index, unknown = below.index(me), max(1.0, (num_members - 1) / len(below))  # members for each one that we know
+    rank = index if unknown == 1 else int.from_bytes(place(me)[:8]) * (num_members - 1) >> 64
+    position = (rank + (FAN_OUT - FIRST_FAN_OUT) * (num_members > LARGE)) // FAN_OUT
+    if not position:
+        return ""
+    if index:
+        return below[min(int((position - 1) / unknown), index - 1)]
+    return min(learners, key=lambda learner: blake3(place(me) + learner.encode()).digest(), default="")

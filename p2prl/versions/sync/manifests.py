@@ -1,0 +1,296 @@
+"""Fetches manifests from peers, from a head back to a known one, and serves ours.
+
+In: the head that a peer named, or a version that a group was drawn under. Out: manifests in `Versions`.
+
+Invariants: each manifest is checked when it arrives, and kept as bytes until the branch is complete. Each is by a learner, or
+before the version that the founder's roster goes on from. Their number, size and time are bounded, so that no slow or lying
+peer blocks this node.
+
+A node that is far behind gets the newest manifests and of the older ones only milestones, so that it joins a long chain as
+fast as a short one. Learners must confirm such a chain: see `chain_check`. It must have every milestone, and
+agree with those that this node has verified: only a chain without gaps can displace these.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Sequence, Set
+from itertools import islice
+from typing import NamedTuple
+
+import msgspec
+
+from p2prl.core.context import Here
+from p2prl.errors import BadRecord, PeerError, Unreachable
+from p2prl.records import Count, Manifest, Version, Wire
+from p2prl.runtime import codec
+from p2prl.versions.chain.manifest import packed, unpacked
+from p2prl.versions.store import MAX_BRANCH_BYTES, Versions, is_milestone, milestone_before
+from p2prl.versions.sync.attestation import ChainCheck
+
+MAX_MANIFESTS = 4096  # in one stream; a longer chain takes several
+MANIFESTS_S = 300.0  # timeout for the manifests of one peer
+YIELD_EVERY = 32
+ITEM_S = 10.0  # timeout for one manifest
+NUM_NEAR, MAX_NEAR = 3, 64  # manifests of ours that the first question names, and those that may answer it
+FAILED_S = 60.0
+UPSTREAM_S = 2.0  # a peer that is asked for a head before it knows that head waits so long for it
+
+
+class ManifestsRequest(Wire, frozen=True):
+    """Asks for the manifests from `head` back to any of `known`, the newest first.
+
+    With `within`, nothing is sent if there are more of them: a short question is enough for a node that follows each head.
+    """
+
+    head: bytes
+    known: tuple[bytes, ...]
+    version: Version | None = None  # names the head when its manifest id is unknown
+    may_skip: bool = False  # milestones are enough where the chain is long
+    may_pack: bool = False  # the manifests may come compressed
+    within: Count = 0  # 0: any number
+    may_refer: bool = False  # each may be compressed against the one sent before it
+    after: Count = 0  # a step: asks for the peer's newest version in place of `head`, and to wait for one after this
+
+
+class Branch(NamedTuple):
+    """Manifests with their ids, the newest first. Each of the `num_whole` newest is the parent of the one before."""
+
+    sealed: list[bytes]
+    ids: list[bytes]
+    steps: list[int]
+    num_whole: int
+
+
+class ManifestExchange:
+    def __init__(self, here: Here, versions: Versions) -> None:
+        self._here, self._versions = here, versions
+        self._followed = codec.ZERO_HASH
+        self._failed: dict[str, float] = {}  # upstream peers that failed, and until when they get no questions
+        self.num_passed_over = 0  # upstream peers: going on to the next one is progress
+        self._arrived = asyncio.Event()  # set for an instant when manifests were kept
+        self.chain_check = ChainCheck(here, versions)
+        here.transport.serve_stream("manifests", self._serve)
+
+    def reliable(self, peers: Set[str]) -> Set[str]:
+        """Return those of `peers` that didn't fail lately."""
+        self._failed = {peer: until for peer, until in self._failed.items() if until > self._here.now()}
+        return peers - self._failed.keys()
+
+    async def fetch(self, head: bytes, peers: tuple[str, ...], upstream: tuple[str, ...] = ()) -> None:
+        """Fetch the manifests up to `head`, from one of `upstream` if it answers soon. Raises PeerError.
+
+        The first of `peers` named the head; if it is a learner, it vouches for the version. The manifests are kept until
+        another head is fetched.
+        """
+        tree = self._versions.tree
+        try:
+            if head not in tree:
+                request = ManifestsRequest(head, self._known(), None, True, True, may_refer=True)
+                await self._fetch(request, peers, lambda: head in tree, upstream)
+            self._followed = head
+            self._here.log.clear("other_history")
+            self._arrived.set()
+            self._arrived.clear()
+        finally:
+            self._versions.following = {self._followed}
+            self._versions.limit_branches()
+        if head not in tree:
+            raise BadRecord(f"the manifests up to the head have more than {MAX_BRANCH_BYTES} bytes")
+
+    async def fetch_newest(self, peer: str) -> bytes:
+        """Fetch the manifests that a peer has beyond our newest one, if it answers soon; return the newest one then."""
+        tree, newest = self._versions.tree, self._newest()
+        request = ManifestsRequest(codec.ZERO_HASH, (newest,), None, False, True, MAX_NEAR, True, self._step(newest))
+        try:
+            async with asyncio.timeout(2 * UPSTREAM_S):
+                found = await self._take(peer, request, False, True)
+            await self._keep(found, request)
+            await self.fetch(tree.best((newest, *found.ids[:1])), ())
+        except (PeerError, TimeoutError) as error:
+            self._here.log.debug("a peer sends no newer manifests", peer=peer, why=str(error)[:200])
+            self._failed[peer] = self._here.now() + FAILED_S
+            await self.fetch(self._newest(), ())
+        return self._followed
+
+    def _newest(self) -> bytes:
+        tree = self._versions.tree
+        return tree.best(each for each in (self._followed, self._versions.head_id) if each in tree)
+
+    def _step(self, manifest_id: bytes) -> int:
+        return self._versions.tree.link(manifest_id).version.step
+
+    async def learn(self, peers: tuple[str, ...], version: Version) -> None:
+        """Fetch the manifests up to a version that a group was drawn under. Raises PeerError."""
+        tree = self._versions.tree
+        if tree.find(version) is None:
+            request = ManifestsRequest(codec.ZERO_HASH, self._known(), version)
+            try:
+                await self._fetch(request, peers, lambda: tree.find(version) is not None)
+            finally:
+                self._versions.limit_branches()
+
+    def _known(self) -> tuple[bytes, ...]:
+        """Return the newest manifests here, and ancestors of the head at growing distances."""
+        chain = enumerate(self._versions.tree.ancestors(self._versions.head_id))
+        spaced = [
+            name for number, name in islice(chain, MAX_MANIFESTS) if not number & (number - 1) or self._stays(name)
+        ]
+        return tuple(dict.fromkeys([*spaced, *list(self._versions.known)[-8:]]))
+
+    def _stays(self, manifest_id: bytes) -> bool:
+        """Whether every node keeps this manifest."""
+        return is_milestone(self._step(manifest_id)) or self._here.rosters.goes_on_from(manifest_id)
+
+    async def _fetch(
+        self, request: ManifestsRequest, peers: tuple[str, ...], done: Callable[[], bool], upstream: Sequence[str] = ()
+    ) -> None:
+        failure: PeerError = Unreachable("no peer has the manifests of the head")
+        is_vouched = bool(peers) and self._here.rosters.may_learn(peers[0])
+        for peer in dict.fromkeys([*upstream, *peers]):
+            try:
+                near = msgspec.structs.replace(request, known=request.known[:NUM_NEAR], within=MAX_NEAR)
+                async with asyncio.timeout(MANIFESTS_S):
+                    found = await self._take(peer, near, is_vouched, peer in upstream)
+                    found = found if found.ids else await self._take(peer, request, is_vouched, peer in upstream)
+                if found.num_whole < len(found.ids):
+                    await self.chain_check.confirm(found.ids, found.steps, found.num_whole, peers)
+                    if self._contradicts(found):
+                        found = await self._take_whole(peer, request, is_vouched)
+                await self._keep(found, request)
+                if done():
+                    return
+            except TimeoutError:
+                failure = Unreachable(f"did not send its manifests within {MANIFESTS_S:.0f} s", peer=peer)
+            except PeerError as error:
+                failure = error
+            if peer in upstream:
+                self._failed[peer] = self._here.now() + FAILED_S
+                self.num_passed_over += 1
+        raise failure
+
+    def _contradicts(self, branch: Branch) -> bool:
+        """Whether the branch has another version at a step where our chain has a peer's version that counts."""
+        tree, theirs = self._versions.tree, dict(zip(branch.steps, branch.ids, strict=True))
+        return any(
+            theirs.get(link.version.step, link.id) != link.id and link.learner != self._here.me and tree.counts(link.id)
+            for link in tree.chain(self._versions.head_id)
+        )
+
+    async def _take_whole(self, peer: str, request: ManifestsRequest, is_vouched: bool) -> Branch:
+        """Return a branch without gaps, and tell the user when the peer has none."""
+        try:
+            async with asyncio.timeout(MANIFESTS_S):
+                return await self._take(peer, msgspec.structs.replace(request, may_skip=False), is_vouched, False)
+        except Unreachable:
+            text = "peers follow other versions than those that this node verified, and can't show all of theirs"
+            fix = (
+                f"if it lasts and you trust these peers, stop the node, move {self._here.home.database} away and join "
+                "again. The node keeps its key, and forgets the versions of all swarms of this home"
+            )
+            self._here.log.notice("other_history", text, fix)
+            raise
+
+    async def _keep(self, branch: Branch, request: ManifestsRequest) -> None:
+        before = b""  # the manifest kept last
+        for number, data in enumerate(reversed(branch.sealed)):
+            if number % YIELD_EVERY == 0:
+                await asyncio.sleep(0)  # a node that joins late gets thousands: let other tasks run
+            sealed = self._unsealed(data)
+            after = b"" if sealed.record.parent_id in self._versions.tree else before
+            self._versions.keep(sealed.id, sealed.record, data, after)
+            before = sealed.id
+            if request.version is None:
+                self._versions.following = {self._followed, sealed.id}
+
+    async def _take(self, peer: str, request: ManifestsRequest, is_vouched: bool, is_upstream: bool) -> Branch:
+        """Return the manifests of `peer`, back to one whose parent is known here, or to its oldest one.
+
+        They stay encoded, since a decoded manifest takes four times the memory, and they may be false.
+        """
+        left, parent_id, step = MAX_BRANCH_BYTES, codec.ZERO_HASH, 0
+        found, ids, steps, num_whole = list[bytes](), list[bytes](), list[int](), 0
+        item_s = 2 * UPSTREAM_S if is_upstream else ITEM_S
+        rosters, is_past = self._here.rosters, False  # whether the founder's roster goes on from a later version
+        while True:
+            num_before, body = len(found), codec.encode(request)
+            stream = self._here.transport.stream(peer, "manifests", body, item_timeout_s=item_s, max_bytes=left)
+            async for data in stream:
+                item = unpacked(data, found[-1] if len(found) > num_before else self._common(request))
+                sealed = self._unsealed(item)
+                version, is_past = sealed.record.version, is_past or rosters.goes_on_from(sealed.id)
+                if found and parent_id != sealed.id:
+                    stays = is_milestone(version.step) or rosters.goes_on_from(sealed.id)
+                    if not (request.may_skip and stays and milestone_before(step) <= version.step < step):
+                        raise BadRecord("sent a manifest that is not the parent of the one before", peer=peer)
+                    num_whole = num_whole or len(found)
+                if found and version.step >= step:
+                    raise BadRecord("sent a manifest that is not older than the one before", peer=peer)
+                if not found and request.version is None and not request.after and request.head != sealed.id:
+                    raise BadRecord("sent a manifest that was not requested", peer=peer)
+                self._versions.check(sealed.record)
+                if not is_past:
+                    rosters.check_version(sealed.record, is_vouched or bool(found))
+                found.append(item)
+                ids.append(sealed.id)
+                steps.append(version.step)
+                left, parent_id, step = left - len(item), sealed.record.parent_id, version.step
+                if len(found) - num_before > MAX_MANIFESTS:
+                    raise BadRecord("sent more manifests than the limit", peer=peer)
+            if len(found) - num_before < MAX_MANIFESTS or parent_id in self._versions.tree:
+                return Branch(found, ids, steps, num_whole or len(found))
+            request = ManifestsRequest(parent_id, request.known, may_pack=request.may_pack, may_refer=request.may_refer)
+
+    def _unsealed(self, data: bytes) -> codec.Sealed[Manifest]:
+        return codec.unseal(data, Manifest, self._here.swarm, owner=lambda manifest: manifest.learner)
+
+    async def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
+        request, tree = codec.decode(body, ManifestsRequest), self._versions.tree
+
+        def is_here() -> bool:
+            return self._step(self._newest()) > request.after if request.after else request.head in tree
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(UPSTREAM_S):
+                while request.version is None and not is_here():  # we may be fetching it: see `follow.upstream`
+                    await self._arrived.wait()
+        if request.after and not is_here():
+            return
+        head = tree.find(request.version) if request.version else self._newest() if request.after else request.head
+        if head is None or head not in tree:
+            raise Unreachable("this node does not know that head")
+        wanted, before = self._wanted(head, request), self._common(request)
+        for manifest_id in wanted if len(wanted) <= (request.within or len(wanted)) else ():
+            sealed = self._versions.sealed(manifest_id)
+            if sealed is None:
+                raise Unreachable("this node lost a manifest of that chain")
+            yield packed(sealed, before) if request.may_pack else sealed
+            before = sealed if request.may_refer else b""
+
+    def _common(self, request: ManifestsRequest) -> bytes:
+        """Return a manifest that both sides have, against which the first one is compressed; or b""."""
+        return (self._versions.sealed(request.known[0]) or b"") if request.after and request.known else b""
+
+    def _wanted(self, head: bytes, request: ManifestsRequest) -> list[bytes]:
+        """Return the manifests to send: all back to a known one, or the newest and milestones where that is far."""
+        tree, known, found = self._versions.tree, {*request.known}, list[bytes]()
+        for manifest_id in islice(tree.ancestors(head), MAX_MANIFESTS):
+            is_parent = not found or tree.link(found[-1]).version.step == tree.link(manifest_id).version.step + 1
+            if not is_parent and not request.may_skip:
+                raise Unreachable("this node has only the newest versions; update p2prl to join a chain of this length")
+            if not is_parent or (manifest_id == codec.ZERO_HASH and request.may_skip):
+                break
+            if manifest_id in known or manifest_id == codec.ZERO_HASH:
+                return found
+            found.append(manifest_id)
+        if not request.may_skip:
+            return found
+        found = []
+        for manifest_id in tree.ancestors(head):
+            if manifest_id == codec.ZERO_HASH:
+                break
+            is_new = manifest_id in self._versions.known and len(found) < MAX_MANIFESTS // 2
+            if manifest_id == head or is_new or self._stays(manifest_id):
+                found.append(manifest_id)
+            if manifest_id in known:
+                break
+        return found

@@ -1,0 +1,376 @@
+"""Fetches the weights of a version by the cheapest path, fetches damaged files again, deletes old files.
+
+In: manifests, contents from any holder. Out: state files, each verified before it has its name.
+
+Invariants: a state is used only when its hash is the version's. When a content has the right hash and gives a wrong state,
+its publisher is blamed and the content is never used again. When a path fails, the next cheapest is tried, also after an
+interruption; a partial file reduces the cost of its path. Applying deltas stops when the result is no longer wanted. Large
+files are read and written in threads, without torch.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from threading import Event
+from typing import NoReturn
+
+from blake3 import blake3
+
+from p2prl.core.context import Here
+from p2prl.core.supervisor import end_tasks
+from p2prl.errors import BadRecord, P2prlError, PeerError, StoreError, Unreachable
+from p2prl.records import Hash, Manifest, Version
+from p2prl.step_records import StepReport
+from p2prl.versions.chain import routes
+from p2prl.versions.chain.routes import WeightSource
+from p2prl.versions.deltas import delta
+from p2prl.versions.store import Versions
+from p2prl.versions.sync.serve import ServedFiles
+from p2prl.versions.transfer.piece_scheduler import PATIENCE_S
+from p2prl.versions.transfer.transfer import Options, Surroundings, fetch
+from p2prl.versions.weight_files import WeightStore, wrong_content, wrong_state
+
+# Apply deltas to a state, several in one pass, and find the cause when that fails.
+#
+# Invariants: a state gets its name only when its hash is the version's. Intermediate states are deleted. A damaged file of
+# ours is deleted and no peer is blamed; otherwise the first source that gives a wrong result is refused. Blocking: call it in
+# a thread.
+
+MAX_REWRITES = 4  # times that one pass may change all weights, which a small delta can do
+
+
+class Applier:
+    """`refuse` bars a source and raises BadRecord; `made` is called before a state gets a new file."""
+
+    def __init__(
+        self,
+        files: WeightStore,
+        base: Version,
+        base_path: Path,
+        refuse: Callable[[WeightSource, str], NoReturn],
+        made: Callable[[Hash], None],
+    ) -> None:
+        self._files, self._base, self._base_path = files, base, base_path
+        self._refuse, self._made = refuse, made
+
+    def apply(self, base: Version, sources: Sequence[WeightSource], is_wanted: Callable[[], bool]) -> None:
+        """Apply all deltas until the result is no longer wanted (`is_wanted`). Raises PeerError or StoreError."""
+
+        def merge(base: Version, sources: Sequence[WeightSource]) -> None:
+            try:
+                self._merge(base, sources, is_wanted)
+            except (BadRecord, StoreError) as error:
+                self._find_fault(base, sources, error, is_wanted)
+
+        self._walk(base, self._passes(sources), merge)
+
+    def _state_path(self, version: Version) -> Path:
+        return self._base_path if version.hash == self._base.hash else self._files.state_path(version.hash)
+
+    def _merge(self, base: Version, sources: Sequence[WeightSource], is_wanted: Callable[[], bool]) -> None:
+        """Apply all deltas in one pass."""
+        target, staged = sources[-1].version, self._files.staged_state()
+        paths = [self._files.content_path(source.content.content_hash) for source in sources]
+        try:
+            delta.apply(self._state_path(base), paths, staged, expected=target.hash, is_wanted=is_wanted)
+            self._made(target.hash)
+            self._files.add_state(staged, target.hash)
+        except OSError as error:
+            raise StoreError(f"can't write version {target}: {error.strerror or error}; free some space") from error
+        finally:
+            staged.unlink(missing_ok=True)
+
+    def _walk(self, base: Version, passes: Iterable[Sequence[WeightSource]], merge: Callable[..., None]) -> None:
+        """Make one pass after the other, and delete the states between them."""
+        is_between = False
+        for sources in passes:
+            target = sources[-1].version
+            was_here = self._files.has_state(target.hash)
+            merge(base, sources)
+            if base.hash != target.hash:
+                if is_between:
+                    self._files.drop_state(base.hash)
+                is_between = not was_here
+            base = target
+
+    def _passes(self, sources: Sequence[WeightSource]) -> Iterable[Sequence[WeightSource]]:
+        begin, rewrites = 0, 0.0
+        for end, source in enumerate(sources):
+            more = self._rewrites(source)
+            if end > begin and (rewrites + more > MAX_REWRITES or end - begin == delta.MAX_MERGED):
+                yield sources[begin:end]
+                begin, rewrites = end, 0.0
+            rewrites += more
+        yield sources[begin:]
+
+    def _rewrites(self, source: WeightSource) -> float:
+        """Share of the weights that a delta claims to change; `delta.apply` refuses one that changes more."""
+        try:
+            header = delta.read_header(self._files.content_path(source.content.content_hash))
+        except (BadRecord, StoreError):
+            return 1.0  # applying it will find the cause
+        return header.num_changed / max(1, header.num_parameters)
+
+    def _find_fault(
+        self, base: Version, sources: Sequence[WeightSource], error: P2prlError, is_wanted: Callable[[], bool]
+    ) -> NoReturn:
+        """Raise the cause: a lost or damaged file of ours, our disk, or the delta that gives a wrong result."""
+
+        def merge(base: Version, sources: Sequence[WeightSource]) -> None:
+            try:
+                self._merge(base, sources, is_wanted)
+            except BadRecord as why:
+                self._refuse(sources[0], str(why))
+
+        damaged = self._drop_damaged(base, sources)
+        if damaged:
+            raise Unreachable(f"{damaged} was lost or damaged on this disk and is downloaded again")
+        if isinstance(error, BadRecord):
+            self._walk(base, ([source] for source in sources), merge)
+        raise error
+
+    def _drop_damaged(self, base: Version, sources: Sequence[WeightSource]) -> str:
+        """Delete the first file whose contents don't match its name, and return a description of it."""
+        if wrong_state(self._state_path(base), base.hash):
+            if base.hash == self._base.hash:
+                raise StoreError(f"the model {self._base_path} was changed or damaged; delete it and start again")
+            self._files.drop_state(base.hash)
+            return f"the state of version {base}"
+        for source in sources:
+            name = source.content.content_hash
+            if wrong_content(self._files.content_path(name), name):
+                self._files.drop_content(name)
+                return f"a delta to version {source.version}"
+        return ""
+
+
+Holders = Callable[[], Sequence[str]]
+
+MAX_PATHS = 8  # paths tried for one version
+MAX_FETCHES = 4  # contents downloaded at once
+MAX_BAD = 4096
+UNSERVED_S = 60.0  # for which no path uses a content that no peer served
+OLD_S = 1.0  # until a content of an earlier version is given up, when all peers have said that they lack it
+MAX_STATES = 4  # size limit of a path, in states; an honest path is an anchor and at most as many bytes of deltas
+
+
+class WeightsFetcher:
+    def __init__(self, here: Here, versions: Versions) -> None:
+        self._here, self._versions, self._files = here, versions, versions.files
+        self._max_path_bytes = MAX_STATES * versions.max_bytes
+        self._bad: OrderedDict[routes.SourceId, None] = OrderedDict()  # sources that gave a wrong result
+        self._unserved: dict[Hash, float] = {}  # contents that no peer served lately, and until when they are avoided
+        self._in_work: frozenset[Hash] = frozenset()  # contents that are being downloaded or applied
+        self.served = ServedFiles(here, versions)
+        base_path = versions.state_path(versions.base)
+        self._applier = Applier(versions.files, versions.base, base_path, self._refuse, self.served.made)
+        self._surroundings = Surroundings(
+            clock=here.clock, blame=here.log.blame, partials=self.served.partials, running=versions.transfers
+        )
+
+    # -- fetching ---------------------------------------------------------------------------------------------------
+
+    def plan(self, target: Version, without: frozenset[Hash] = frozenset()) -> routes.Path | None:
+        """Return the cheapest path from the files here. Contents in `without` are not used."""
+        held = self._files.held
+        sources = routes.sources_of(self._versions.manifests())
+        states = {*held.states, self._versions.base.hash}
+        return routes.cheapest(target, sources, states, held.contents.keys(), without, self._bad.keys(), held.parts)
+
+    async def obtain(self, target: Version, holders: Holders, giver: str = "") -> None:
+        """Fetch and build the weights of a version, small files from `giver`. Raises the last PeerError of all paths."""
+        failures: list[PeerError] = []
+        if self._served_path(target) is None:
+            self._unserved.clear()  # perhaps it was our network that failed
+        while len(failures) < MAX_PATHS and (path := self._served_path(target)) is not None:
+            if failures:
+                self._here.log.blame(failures[-1])  # the caller handles the last failure
+            if path.num_bytes > self._max_path_bytes:  # all other paths are longer
+                what = f"the cheapest path to version {target} has {path.num_bytes} bytes"
+                failures.append(Unreachable(f"{what}, more than {MAX_STATES} times the size of a state"))
+                break
+            try:
+                await self._walk(path, holders, "" if failures else giver)
+                return
+            except PeerError as error:
+                self._here.measures.not_applied(error.code)
+                failures.append(error)
+        raise failures[-1] if failures else Unreachable(f"there is no path to version {target} from the files here")
+
+    def _served_path(self, target: Version) -> routes.Path | None:
+        """Return the cheapest path without the contents that no peer served lately.
+
+        Peers delete the oldest deltas first, so where one is gone, those of earlier versions are tried only as a last resort.
+        """
+        now = self._here.now()
+        self._unserved = {name: until for name, until in self._unserved.items() if now < until}
+        if not self._unserved:
+            return self.plan(target)
+        deltas = {c.content_hash: m.version.step for m in self._versions.manifests() for c in m.contents if c.base}
+        last = max((deltas.get(name, 0) for name in self._unserved), default=0)
+        older = {name for name, step in deltas.items() if step <= last and not self._files.has_content(name)}
+        unserved = frozenset(self._unserved)
+        return self.plan(target, unserved | older) or self.plan(target, unserved)
+
+    async def _walk(self, path: routes.Path, holders: Holders, giver: str) -> None:
+        sources, base = path.sources, path.base
+        self._in_work = frozenset(source.content.content_hash for source in sources)
+        try:
+            with self._versions.reading(*([base] if base else []), *(source.version for source in sources)):
+                await self._fetch(sources, holders, giver)
+                self._versions.is_applying = True
+                if sources and base is None:
+                    await asyncio.to_thread(self._take_anchor, sources[0])
+                    base, sources = sources[0].version, sources[1:]
+                if sources:
+                    assert base is not None, "a path begins at a state or an anchor"
+                    await self._apply(base, sources)
+        finally:
+            for name in self._in_work:  # also files that were completed during a cancellation
+                self._files.found_content(name)
+            self._in_work, self._versions.is_applying = frozenset(), False
+
+    async def _fetch(self, sources: Sequence[WeightSource], holders: Holders, giver: str = "") -> None:
+        here, gate = self._here, asyncio.Semaphore(MAX_FETCHES)
+
+        async def fetch_one(source: WeightSource) -> None:
+            name = source.content.content_hash
+            seed = int.from_bytes(blake3(here.me.encode() + name).digest(length=8))  # repeatable in simulations
+            try:
+                async with gate:
+                    options = Options(seed, PATIENCE_S if source.version == sources[-1].version else OLD_S, giver)
+                    await fetch(
+                        here.transport,
+                        source.content,
+                        holders,
+                        here.home.blobs,
+                        options=options,
+                        node=self._surroundings,
+                    )
+                self._files.found_content(name)
+            except PeerError:
+                self._unserved[name] = here.now() + UNSERVED_S
+                raise
+            finally:
+                self._files.found_part(name)
+
+        wanted = {
+            source.content.content_hash: source for source in sources
+        }  # steps that change nothing share a content
+        missing = [source for name, source in wanted.items() if not self._files.has_content(name)]
+        tasks = [asyncio.create_task(fetch_one(source), name=f"fetch {source.version}") for source in missing]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            await end_tasks(tasks)
+
+    async def mend(self, holders: Holders) -> None:
+        """Fetch damaged files again, from holders that have them."""
+        for name in tuple(self.served.lost):
+            sources = routes.sources_of(self._versions.manifests()).values()
+            source = next((source for each in sources for source in each if source.content.content_hash == name), None)
+            try:
+                if source is not None and source.content.kind == routes.ANCHOR:
+                    await self.obtain(source.version, holders)
+                elif source is not None:
+                    await self._fetch([source], holders)
+                self.served.lost.discard(name)
+            except PeerError as error:
+                self._here.log.debug("can't fetch a damaged file again yet", why=str(error)[:200])
+
+    # -- in threads -------------------------------------------------------------------------------------------------
+
+    def _take_anchor(self, source: WeightSource) -> None:
+        """Check an anchor and make it the state file."""
+        content, path = source.content, self._files.content_path(source.content.content_hash)
+        why = wrong_state(path, source.version.hash)
+        if why and wrong_content(path, content.content_hash):
+            self._files.drop_content(content.content_hash)
+            raise Unreachable(
+                f"the anchor of version {source.version} was lost or damaged here and is downloaded again"
+            )
+        if why:
+            self._refuse(source, why)
+        self._files.add_state(path, source.version.hash)
+        self._files.found_content(content.content_hash)  # gone from there
+        self.served.is_anchor(content.content_hash, source.version.hash)
+
+    async def _apply(self, base: Version, sources: Sequence[WeightSource]) -> None:
+        began, is_over = self._here.now(), Event()
+        try:
+            await asyncio.to_thread(self._applier.apply, base, sources, lambda: not is_over.is_set())
+        finally:
+            is_over.set()
+        self._here.measures.applied(self._here.now() - began)
+
+    def _refuse(self, source: WeightSource, why: str) -> NoReturn:
+        """Blame the publisher: the file has the right hash and gives the wrong weights. Raises BadRecord."""
+        self._bad[source.id] = None
+        if len(self._bad) > MAX_BAD:
+            self._bad.popitem(last=False)
+        if not self._leads_elsewhere(source.content.content_hash):
+            self._files.drop_content(source.content.content_hash)
+        text = f"the {source.content.kind} of version {source.version} is wrong ({why[:120]})"
+        raise BadRecord(text, peer=source.learner)
+
+    def _leads_elsewhere(self, content_hash: Hash) -> bool:
+        """Whether another version needs this file too. If so, a false manifest must not make us delete it."""
+        sources = routes.sources_of(self._versions.manifests()).values()
+        others = (source for each in sources for source in each if source.content.content_hash == content_hash)
+        is_state = routes.ANCHOR, True  # an anchor that is here already as the state
+        return any(
+            source.id not in self._bad and (source.content.kind, self._files.has_state(source.version.hash)) != is_state
+            for source in others
+        )
+
+    # -- our own files, and old files -------------------------------------------------------------------------------
+
+    def register(self, report: StepReport) -> None:
+        """Register the files that our learner wrote."""
+        self._files.found_state(report.version.hash)
+        for content in report.contents:
+            if content.kind == routes.ANCHOR:
+                self.served.is_anchor(content.content_hash, report.version.hash)
+            else:
+                self._files.found_content(content.content_hash)
+
+    def discard(self, report: StepReport) -> None:
+        """Delete the files of a step that did not become a version, except files that a known version needs."""
+        known = self._versions.manifests()
+        if all(manifest.version.hash != report.version.hash for manifest in known):
+            self._files.drop_state(report.version.hash)
+        named = {content.content_hash for manifest in known for content in manifest.contents}
+        for content in report.contents:
+            if content.content_hash not in named:
+                self._files.drop_content(content.content_hash)
+
+    async def collect(self) -> None:
+        """Delete files that neither this node nor slower peers need. Not for use while a version is fetched."""
+        here, versions = self._here, self._versions
+        history, floor = (
+            [manifest for _, manifest in versions.history()],
+            versions.head.step - here.recipe.learner.max_age,
+        )
+        beside = [m for m in versions.beside() if m.version.step >= floor]  # one may be the next head
+        if (good := versions.scores.preferred) and not versions.has_state(good) and (path := self.plan(good)):
+            wanted = {source.version for source in path.sources}  # its download goes on between new heads
+            beside += [manifest for manifest in history if manifest.version in wanted]
+        needs = routes.Needs(
+            here.recipe.learner.max_age,
+            here.config.storage.cache,
+            states=frozenset((*versions.in_use, *versions.scores.kept)),
+            contents=self._in_work,
+            pulled=versions.uploads.now(here.now()),
+            audits=here.recipe.sampling.is_dictated and here.can_learn,
+        )
+        garbage = routes.to_collect(history, self._files.held, needs, beside).without(versions.unread)
+        named = {content.content_hash for manifest in (*history, *beside) for content in manifest.contents}
+        self.served.forget_all_but(named)
+        await asyncio.to_thread(self._drop, garbage, beside)
+
+    def _drop(self, garbage: routes.Garbage, beside: Sequence[Manifest]) -> None:
+        """Delete garbage, and all partial files except those of versions beside the chain, which may become the head."""
+        self._files.collect(garbage)
+        named = {content.content_hash for manifest in beside for content in manifest.contents}
+        self._files.drop_parts((named | self._versions.unread) - garbage.parts)

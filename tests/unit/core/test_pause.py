@@ -1,0 +1,46 @@
+"""A full disk and its user's limits hold a node back, and it says so."""
+
+import pytest
+
+from p2prl.config.limits import Facts
+from p2prl.core.pause import Pause, read_limits
+from p2prl.errors import ConfigError
+from p2prl.node import disk
+from p2prl.node.parts import Parts
+
+
+def test_a_full_disk_is_told_once_and_until_there_is_room(parts: Parts, told) -> None:
+    pause, notices = parts.here.pause, parts.here.log.notices
+    full, free = disk.judge(0, 0), disk.judge(2**40, 0)
+    pause.disk(free.full, free.message, "free some space")
+    assert pause.reason == "" and told == []
+    for _ in range(3):
+        pause.disk(full.full, full.message, "free some space")
+    assert pause.reason == "disk_full" and [level for level, _, _ in told] == ["error"]
+    notice = notices["disk_full"]
+    assert notice.level == "error" and "the disk is full" in notice.message
+    pause.disk(free.full, free.message, "")
+    assert pause.reason == "" and "disk_full" not in notices
+    assert told[-1][:2] == ("info", "the disk has room again")
+    pause.disk(full.full, full.message, "free some space")
+    assert notices["disk_full"].since >= notice.since
+    pause.drain()
+    assert pause.reason == "draining"
+
+
+def test_a_pause_and_limits_are_kept_over_a_restart_and_damaged_ones_stop_it(parts: Parts) -> None:
+    pause, file = parts.here.pause, parts.here.home.limits_file
+    pause.limit({"idle": "10m"})
+    pause.pause("2h")
+    assert pause.reason == "user" and pause.saves_traffic
+    again = Pause(parts.here.log, parts.here.clock, file)
+    assert again.limits == pause.limits and again.reason == "user"
+    with pytest.raises(ConfigError, match="no duration"):
+        again.limit({"idle": "soon"})
+    again.resume()
+    assert again.reason == "" and read_limits(file).idle == "10m"
+    again.learn(Facts(unused_s=3.0, used_by="doom uses the GPU"))
+    assert again.reason == "in_use" and "doom" in again.report().rests
+    file.write_text('{"idle": "so')
+    with pytest.raises(ConfigError, match="Delete the file"):
+        Pause(parts.here.log, parts.here.clock, file)

@@ -1,0 +1,150 @@
+"""The allowance of each maker follows what the learner can use, and nothing is drawn in vain."""
+
+import math
+import random
+from statistics import fmean
+
+import async_solipsism
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2prl.leadership.quota import Allowance, Demand, Found, Places, after_step, first
+from p2prl.recipe.sections import LearnerSection
+from p2prl.records import Lease, Version
+from tests import factories
+from tests.bench.scale import LEARNING, NETWORK
+from tests.sim.memory_transport import Conditions
+from tests.sim.scenarios import Learning, Pace, Scenario
+from tests.sim.swarm import run
+
+LEARNER = LearnerSection(groups_per_step=32, max_age=16, max_in_flight=32)
+
+
+def lease(*allowed: int) -> Lease:
+    return Lease(1, "12D3KooWa", 0, Version(0, 0, bytes(32)), bytes(32), 0, 0, "", False, *allowed)
+
+
+@given(st.builds(Allowance, st.floats(1e-3, 1e5), st.floats(1e-3, 1e5)))
+def test_a_lease_carries_it(allowance: Allowance) -> None:
+    assert Allowance.of(lease(*allowance.in_lease())) == pytest.approx(allowance, abs=5e-4)
+
+
+def test_a_lease_of_the_last_release_sets_no_limit() -> None:
+    assert Allowance.of(lease()) == (math.inf, math.inf)
+    assert Allowance(math.inf, math.inf).in_lease() == (0, 0)
+
+
+def test_a_small_swarm_has_what_the_recipe_allows() -> None:
+    assert first(LEARNER, 2).proven == LEARNER.max_in_flight
+    assert first(LEARNER, 1000).proven == pytest.approx(0.096)
+
+
+@given(st.floats(-32, 5000), st.floats(-32, 5000), st.floats(0, 64), st.integers(1, 1000))
+def test_it_falls_only_where_groups_are_to_spare(spare: float, before: float, age: float, max_age: int) -> None:
+    after = after_step(1.0, Found(spare, before, 32, age), max_age)
+    assert 0.5 <= after <= 1.5
+    assert after >= 1.0 or spare > 0
+
+
+def test_it_falls_where_groups_come_in_bursts_and_never_run_out() -> None:
+    demand, allowance = Demand(LEARNER), Allowance(12.0, 1.0)
+    for num_usable in [190, 158, 126, 94, 62] * 10:
+        demand.free(num_usable, 0)
+        allowance = demand.after_step(allowance, [6] * 32, 0.0)
+    assert allowance.proven < 10.0
+
+
+def test_expired_groups_lower_it_unless_the_learner_lacks_groups() -> None:
+    assert after_step(1.0, Found(17, 17, 32, 3, expired=8), 16) < 0.95 < after_step(1.0, Found(17, 17, 32, 3), 16)
+    assert after_step(1.0, Found(-1, -1, 32, 3, expired=1000), 16) >= 1.0
+
+
+def test_it_rises_fast_while_the_learner_waits_unless_groups_grow_too_old() -> None:
+    waits = Found(-32, -32, 32, age=3, waited=2.0)
+    assert (
+        after_step(1.0, waits, max_age=64) > 1.4 > after_step(1.0, msgspec.structs.replace(waits, waited=0.0), 64) > 1
+    )
+    assert after_step(1.0, waits, max_age=4) == 1.0
+
+
+def test_it_does_not_rise_again_for_groups_that_were_drawn_before_its_last_rise() -> None:
+    demand, allowed = Demand(LEARNER), [Allowance(1.0, 1.0)]
+    for _ in range(4):
+        demand.free(0, 0)
+        allowed.append(demand.after_step(allowed[-1], [2] * 32, 5.0))
+    assert [each.proven for each in allowed] == [1.0, 1.5, 1.75, 1.75, 2.625]
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_read"),
+    [({}, True), ({"learner": 1}, False), ({"version": Version(0, 0, bytes(32))}, False), ({"metrics": {}}, False),
+     ({"metrics": {"allowance": math.nan, "new_allowance": 1.0}}, False)],
+)  # fmt: skip
+def test_a_manifest_of_the_leader_carries_it_until_the_next_lease(changes: dict, is_read: bool) -> None:
+    told = msgspec.structs.replace(lease(), leader=factories.identity(0).peer_id)
+    head = factories.manifest(**{"learner": 0, "metrics": Allowance(2.5, 0.125).in_metrics()} | changes)
+    assert Allowance.since(told, head) == ((2.5, 0.125) if is_read else None)
+
+
+def test_it_rises_while_no_group_comes_at_all() -> None:
+    demand, allowance, wait_s = Demand(LEARNER), Allowance(1e-9, 1e-9), LEARNER.longest_wait_s
+    for number in range(20):
+        allowance = demand.after_wait(allowance, wait_s, number * (wait_s + 1)) or allowance
+    assert allowance == (LEARNER.max_in_flight,) * 2
+    assert not any(demand.after_wait(allowance, wait_s / 2, 1e6 + number * wait_s) for number in range(9)), "some came"
+
+
+def test_new_keys_change_only_their_own_allowance() -> None:
+    def allowed(num_new: int) -> Allowance:
+        demand, allowance = Demand(LEARNER), Allowance(2.0, 1.0)
+        for _ in range(50):
+            demand.free(40, num_new)
+            allowance = demand.after_step(allowance, [2] * 32, 0.0)
+        return allowance
+
+    crowded, calm = allowed(num_new=4000), allowed(num_new=8)
+    assert crowded.proven == calm.proven
+    assert crowded.new < 0.01 < calm.new
+
+
+@pytest.mark.parametrize("allowed", [0.05, 0.5, 1.0, 2.4])
+def test_a_maker_has_as_many_in_flight_on_average_as_it_is_allowed(allowed: float) -> None:
+    draw = random.Random(7)
+
+    def mean_in_flight(places: Places) -> float:
+        ends: list[float] = []
+        seen = []
+        for tenths in range(20_000):
+            now = tenths / 10
+            ends = [end for end in ends if end > now]
+            ends += [now + draw.uniform(2, 8) for _ in range(places.now(allowed, len(ends), now) - len(ends))]
+            seen.append(len(ends))
+        return fmean(seen)
+
+    found = fmean(mean_in_flight(Places(draw.random())) for _ in range(10))
+    assert found == pytest.approx(allowed, rel=0.1)
+
+
+@pytest.mark.slow
+def test_ten_times_more_samplers_than_the_learner_can_take_draw_little_in_vain() -> None:
+    """10 nodes could draw 20 groups a second; a step takes 8 in 4 seconds."""
+    learning = Learning(groups_per_step=8, max_age=16, max_in_flight=32)
+    pace = Pace(generate_s=4.0, step_s=4.0)
+    trace = run(Scenario(10, 160.0, 1, Conditions(0.04, 0.03), (), pace, learning), async_solipsism.EventLoop)
+    assert trace.in_vain < 0.05
+    assert sum(len(end.waiting) for end in trace.ends) < 6 * learning.groups_per_step
+    assert len(trace.chain) > 0.9 * (160 - 10) / pace.step_s, "the learner never waits"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_100_samplers_draw_little_in_vain() -> None:
+    """100 nodes could draw 200 groups a second; a step takes 32 in 1.6 seconds. Groups grow too old within the run."""
+    scenario = Scenario(100, 120.0, 1, NETWORK, (), Pace(generate_s=4.0, step_s=1.6), LEARNING, num_learners=4)
+    trace = run(scenario, async_solipsism.EventLoop)
+    print(f"{trace.in_vain:.1%} of {trace.groups.made} groups were drawn in vain, in {len(trace.chain)} versions")
+    assert trace.in_vain < 0.05
+    assert sum(len(end.waiting) for end in trace.ends) < 6 * LEARNING.groups_per_step
+    assert sum(step.at > 40.0 for step in trace.chain) > 0.9 * 80.0 / 1.6, "the learner never waits"

@@ -1,0 +1,131 @@
+"""How a step's work is divided: each group counts once, whoever dies, and fast learners are not held up by slow ones."""
+
+import itertools
+import random
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from p2prl.learner.committee.leader import IDLE_S, REVIEW_S, Seats
+from p2prl.learner.committee.scheduler import LOT_S, MAX_HELD, Lots
+from tests.bench.learners import GROUPS, LEADER, MODELS, SPEEDS, Lines, modelled, race
+
+PEERS = st.sampled_from("bcdefgh")
+
+
+@settings(deadline=None, max_examples=25)
+@given(
+    st.dictionaries(PEERS, st.floats(2000, 50_000)), st.dictionaries(PEERS, st.floats(0, 30)), st.floats(2000, 50_000)
+)
+def test_each_group_is_in_one_lot_and_each_lot_is_done(
+    speeds: dict[str, float], dead: dict[str, float], mine: float
+) -> None:
+    lots = Lots(LEADER)
+    race(lots, speeds | {LEADER: mine}, 0.0, dead=dead)
+    assert sorted(group for lot in lots.lots for group in lot) == list(GROUPS)
+    assert all(work.done_by in work.begun for work in lots.lots.values())
+
+
+@pytest.mark.parametrize(
+    ("shares", "mbit", "gain"),
+    [
+        (SPEEDS, 100, 1.5),
+        (SPEEDS, 10, 1.4),
+        (SPEEDS * 4, 100, 2.9),
+        (SPEEDS * 4, 10, 2.7),
+        ((1, 0.01), 10, 0.97),
+        ((1, 1), 1, 0.97),
+    ],
+)
+def test_unequal_learners_against_the_fastest_alone(shares: tuple[float, ...], mbit: int, gain: float) -> None:
+    assert modelled(MODELS[0], shares, mbit, 8) >= gain * modelled(MODELS[0], (1,), mbit, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mbit", [10, 100])
+def test_no_added_member_makes_it_slower(mbit: int) -> None:
+    rates = [modelled(MODELS[0], (SPEEDS * 4)[:size], mbit) for size in range(1, 17)]
+    assert min(more / fewer for fewer, more in itertools.pairwise(rates)) >= 0.97, rates
+
+
+def test_no_groups_are_kept_for_a_learner_that_came_too_late_the_last_time() -> None:
+    lots, speeds = Lots(LEADER), {LEADER: 6400.0, "b": 6400.0}  # a second for each of the 32 groups
+    now = race(lots, speeds, race(lots, speeds, 0.0))
+    now = race(lots, speeds, now, Lines(joins_s=31.5))
+    lots.begin(GROUPS, {}, now)
+    first = lots.ask(LEADER, now)
+    assert 2 * len(first) == len(GROUPS), "the first of two lots, which have all groups"
+
+
+@pytest.mark.parametrize("after_s", [1.0, 20.0, 45.0])
+def test_a_learner_that_dies_costs_its_lot(after_s: float) -> None:
+    lots, speeds = Lots(LEADER), dict[str, float].fromkeys((LEADER, *"bcd"), 1000.0)
+    first = race(lots, speeds, 0.0)
+    second = race(lots, speeds, first)
+    assert race(lots, speeds, second, dead={"d": second + after_s}) - second <= second - first + LOT_S + 5
+
+
+def test_the_lot_of_a_learner_that_answers_and_never_delivers_is_given_twice() -> None:
+    lots = Lots(LEADER)
+    began = race(lots, {LEADER: 1000.0, "b": 1000.0}, 0.0)
+    assert race(lots, {LEADER: 1000.0, "b": 1e-3}, began) - began <= sum(GROUPS.values()) / 1000 + 5
+
+
+def test_a_learner_cannot_hoard_lots_or_offer_those_of_others() -> None:
+    lots = Lots(LEADER)
+    lots.begin(GROUPS, {}, 0.0)
+    for number in range(MAX_HELD):
+        lot = lots.ask("b", 10.0 * number)
+        assert lots.ask("b", 10.0 * number) == lot and not lots.offer("c", lot, 1.0)
+        assert lots.offer("b", lot, 10.0 * number + 10) and not lots.offer("b", lot, 50.0)
+    assert lots.ask("b", 50.0) == ()
+    lots.drop("b")
+    assert lots.ask("b", 50.0) == () and not lots.lots
+
+
+def test_seats_go_to_the_ablest_peers_that_deliver() -> None:
+    seats = Seats(2)
+
+    def members(ranked: str, now: float) -> str:
+        seats.fill(ranked, seats.members, now)
+        return "".join(seats.members)
+
+    assert [members("bcd", 0.0), members("abcd", 1.0), members("abcd", REVIEW_S)] == ["bc", "bc", "ab"]
+    seats.after_step("b", IDLE_S, 0.0)
+    assert members("abcd", 2 * REVIEW_S) == "bc"
+    assert members("acd", 2 * REVIEW_S) == "cd"
+
+
+@pytest.mark.parametrize(("fails", "least", "most"), [(0.9, 2, 40), (0.002, 10_000, 10**9)], ids=["liar", "honest"])
+def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most: int) -> None:
+    """`fails` of its checks do, as docs/several-learners.md has measured it."""
+    seats, source, num_parts = Seats(1), random.Random(0), 50_000
+    for _ in range(num_parts):
+        seats.num_parts[peer := str(len(seats.barred))] = 100
+        if seats.is_to_check(peer, True, source.random()) and source.random() < fails:
+            seats.sent_false_part(peer)
+    assert least <= num_parts / max(1, len(seats.barred)) <= most
+
+
+@pytest.mark.parametrize(
+    ("looks_old", "least", "most"), [(0.926, 33, 40), (0.161, 5000, 10**9)], ids=["liar", "honest"]
+)
+def test_parts_until_an_old_parent_is_found_in_bfloat16(looks_old: float, least: int, most: int) -> None:
+    """`looks_old` of its checks do, as docs/several-learners.md has measured it; the honest member's worst case."""
+    seats, source, num_parts, num_found = Seats(1), random.Random(0), 100_000, 0
+    for _ in range(num_parts):
+        seats.num_parts[peer := str(num_found)] = 100
+        if seats.is_to_check(peer, False, source.random()):
+            num_found += seats.is_behind(peer, source.random() < looks_old)
+    assert least <= num_parts / max(1, num_found) <= most
+
+
+def test_members_draw_while_the_leader_starves_and_learn_while_groups_wait() -> None:
+    seats, learning = Seats(2), []
+    seats.fill("ab", (), 0.0)
+    for waited_s in (5.0, 5.0, 5.0, 0.0, 1.0, 0.0):
+        seats.after_step("ab", 10.0, waited_s)
+        learning.append(sum(seats.gets_lots(peer, stops_drawing=True) for peer in "ab"))
+        assert seats.gets_lots("b", stops_drawing=False) and not seats.gets_lots("c", stops_drawing=False)
+    assert learning == [1, 0, 0, 1, 1, 2]

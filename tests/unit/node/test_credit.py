@@ -1,0 +1,42 @@
+"""A node's credit grows with the chain, and is counted anew when another branch wins."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from p2prl.node.credit import Credits
+from p2prl.runtime import codec
+from p2prl.versions.chain.credit import Credit, stored, tag_of
+from tests import factories
+
+DAY = 86400
+
+
+def test_credit_follows_the_chain_of_the_head(tmp_path: Path) -> None:
+    store: dict[bytes, bytes] = {}
+
+    def grow(parent_id: bytes, maker: str, at: float) -> bytes:
+        step = stored(store[parent_id]).version.step + 1 if parent_id in store else 1
+        made = factories.manifest(step, parent_id=parent_id, makers=(tag_of(maker),), published_at=at)
+        sealed = codec.seal(made, factories.identity(0), factories.SWARM)
+        store[codec.sealed_id(sealed)] = sealed
+        return codec.sealed_id(sealed)
+
+    reads: list[bytes] = []
+    versions: Any = SimpleNamespace(
+        head_id=codec.ZERO_HASH, sealed=lambda name: (reads.append(name), store.get(name))[1]
+    )
+    versions.table = SimpleNamespace(after=dict)
+    credits, now = Credits(versions, "me", tmp_path / "none"), factories.NOW
+    assert credits.read(now) == {"today": Credit(), "ever": Credit()}
+    first = grow(codec.ZERO_HASH, "me", now - 3 * DAY)
+    versions.head_id = second = grow(first, "you", now)
+    assert credits.read(now) == {"today": Credit(0, 1, 0), "ever": Credit(1, 2, 1)}
+    versions.head_id = third = grow(second, "me", now)
+    assert credits.read(now) == {"today": Credit(1, 2, 1), "ever": Credit(2, 3, 2)}
+    assert reads == [second, first, third], "each version is read once"
+    versions.head_id = grow(first, "you", now)
+    assert credits.read(now)["ever"] == Credit(1, 2, 1), "the other branch lost"
+    assert credits.read(now + DAY)["today"] == Credit()
+    del store[first]
+    assert Credits(versions, "me", tmp_path / "none").read(now)["ever"] == Credit(0, 1, 0)

@@ -1,0 +1,72 @@
+"""A newcomer takes the base model from peers, before its node starts."""
+
+from pathlib import Path
+
+import pytest
+
+from p2prl.errors import ConfigError
+from p2prl.models.load import prepare
+from p2prl.network.metered_transport import MeteredTransport
+from p2prl.node.peer_files import is_wanted, take_from_peers
+from p2prl.recipe import Recipe
+from p2prl.recipe.sections import ModelSection
+from p2prl.runtime.clock import SystemClock
+from p2prl.runtime.paths import Home
+from p2prl.versions.sync.model_files import list_files, serve_model
+from tests.sim.scripted_ports import write_version
+from tests.unit.version_nodes import Node, Swarm
+
+SOURCE = f"hf:people/model@{'0' * 40}"
+
+
+@pytest.fixture
+def swarm(tmp_path: Path):
+    swarm = Swarm(tmp_path / "swarm")
+    yield swarm
+    swarm.close()
+
+
+def model(folder: Path) -> tuple[bytes, bytes]:
+    """Write a model; return the hashes of its state and of its files."""
+    folder.mkdir()
+    digest = write_version(folder / "model.safetensors", bytes(range(256)) * 100)
+    (folder / "config.json").write_text("{}")
+    return digest, list_files(folder).hash
+
+
+def recipe_of(swarm: Swarm, digest: bytes, files: bytes) -> Recipe:
+    section = ModelSection(source=SOURCE, hash=digest.hex(), files=files.hex())
+    return swarm.recipe.model_copy(update={"model": section})
+
+
+async def take(swarm: Swarm, host: Node, recipe: Recipe, home: Home) -> tuple[bool, list[str]]:
+    said: list[str] = []
+    home.create()
+    guest = MeteredTransport(swarm.network.transport("guest"), SystemClock())
+    return await take_from_peers(recipe, home, guest, list(host.here.transport.addresses()), said.append), said
+
+
+async def test_the_model_is_where_a_download_from_the_hub_would_be(swarm: Swarm, tmp_path: Path) -> None:
+    digest, files = model(tmp_path / "model")
+    host, home, recipe = swarm.learner, Home.locate(tmp_path / "home"), recipe_of(swarm, digest, files)
+    await host.here.transport.start()
+    assert is_wanted(recipe, home)
+    taken, said = await take(swarm, host, recipe, home)
+    assert not taken and "trying its source" in said[-1], "it serves no model yet"
+    serve_model(host.here.transport, host.fetcher.served, tmp_path / "model", list_files(tmp_path / "model"))
+    taken, said = await take(swarm, host, recipe, home)
+    assert taken, said
+    assert not is_wanted(recipe, home)
+    found = prepare(SOURCE, home.models, said.append)
+    assert found.hash == digest and found.folder is not None and (found.folder / "config.json").read_text() == "{}"
+    assert not list(home.models.glob(".*.peers")), "nothing is left of the download"
+
+
+async def test_a_recipe_whose_hashes_contradict_each_other_is_refused(swarm: Swarm, tmp_path: Path) -> None:
+    _, files = model(tmp_path / "model")
+    host, home, recipe = swarm.learner, Home.locate(tmp_path / "home"), recipe_of(swarm, bytes(32), files)
+    await host.here.transport.start()
+    serve_model(host.here.transport, host.fetcher.served, tmp_path / "model", list_files(tmp_path / "model"))
+    with pytest.raises(ConfigError, match="contradicts itself"):
+        await take(swarm, host, recipe, home)
+    assert is_wanted(recipe, home)

@@ -1,0 +1,54 @@
+"""Children that are forked from a process that has torch: they serve, end and tell as those that start by themselves."""
+
+import asyncio
+import os
+import signal
+from pathlib import Path
+
+import psutil
+import pytest
+
+from p2prl.environments.messages import Reply
+from p2prl.models.char_tokenizer import END_ID, PAD_ID
+from p2prl.rollout.engine_client import engine_child
+from p2prl.rollout.messages import Setup
+from p2prl.runtime import fork_server as room
+from p2prl.runtime.children import KILLED, Child, ChildDied
+from p2prl.runtime.fork_server import Forked, WarmStart
+
+SETUP = Setup("builtin:addition", "", (END_ID,), PAD_ID)
+
+
+async def test_an_engine_starts_serves_and_ends(warm_start: WarmStart, tmp_path: Path) -> None:
+    with (tmp_path / "log").open("ab", buffering=0) as log:
+        first, second = engine_child(1, log), engine_child(1, log)
+        ready, _ = await asyncio.gather(first.start(SETUP), second.start(SETUP))
+        assert ready.vocab_size == 17
+        assert isinstance(first._process, Forked) and isinstance(second._process, Forked)
+        engine = psutil.Process(first.pid)
+        command = " ".join(engine.cmdline())
+        assert "p2prl.rollout.engine_process" in command and command.endswith(f" of {os.getpid()}")
+        await first.stop()
+        assert not engine.is_running() and second.alive, "each has a pipe of its own"
+        told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        second.on_death = told.set_result
+        os.kill(second.pid or 0, signal.SIGKILL)
+        assert KILLED in await asyncio.wait_for(told, 60)
+
+
+async def test_a_child_starts_by_itself_where_the_warm_start_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(room.SOCKET, str(tmp_path / "gone"))
+    monkeypatch.setattr(room, "MODULES", {"p2prl.no_such_module"})
+    with pytest.raises(ChildDied, match="exit code 1"):
+        await Child("p2prl.no_such_module", (), Reply, environ={}).start(None)
+
+
+def test_it_ends_with_its_owner(warm_start: WarmStart, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(room.SOCKET)
+    other = WarmStart()
+    folder, process = Path(os.environ[room.SOCKET]).parent, other._process
+    assert folder.stat().st_mode & 0o777 == 0o700, "nobody else may order processes"
+    other.close()
+    assert process.returncode is not None and not folder.exists() and room.SOCKET not in os.environ

@@ -1,0 +1,36 @@
+"""The folder of a killed process goes with the next start, that of a living one stays."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from p2prl.runtime import tempdir
+from p2prl.runtime.tempdir import OwnedFolder
+
+CHILD = """
+import sys, pathlib
+from p2prl import owned_folder
+owned_folder.PLACE = pathlib.Path(sys.argv[1])
+folder = owned_folder.OwnedFolder()
+print(folder.name, flush=True)
+sys.stdin.read()
+"""
+
+
+def test_a_killed_process_leaves_no_folder_for_long(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempdir, "PLACE", tmp_path)
+    command = [sys.executable, "-c", CHILD, str(tmp_path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
+        assert child.stdout is not None
+        theirs = Path(child.stdout.readline().strip())
+        (theirs / "socket").touch()
+        os.utime(theirs, (0, 0))
+        with OwnedFolder():
+            assert theirs.is_dir(), "its process lives"
+        child.kill()
+    with OwnedFolder() as ours:
+        assert list(tmp_path.iterdir()) == [Path(ours)]
+    assert list(tmp_path.iterdir()) == []

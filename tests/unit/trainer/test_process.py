@@ -1,0 +1,263 @@
+"""The learner as its daemon sees it: requests in, replies out, whatever a batch holds."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import torch
+
+from p2prl.errors import StoreError
+from p2prl.models.state import state_hash
+from p2prl.pipes import BlockingPipe
+from p2prl.records import Version
+from p2prl.step_records import DeltaBase, StepInput
+from p2prl.trainer import process as learner_process
+from p2prl.trainer import protocol
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.trainer import NO_MEMORY, Learner, reply_to
+from p2prl.trainer.version_files import Folders
+from p2prl.versions.chain.contents import content_of
+from p2prl.versions.deltas import delta
+from p2prl.versions.weight_files import path_of
+
+
+def setup_of(recipe, tmp_path: Path, text: str = "") -> protocol.Setup:
+    folders = [str(tmp_path / name) for name in ("models", "states", "blobs", "checkpoints")]
+    return protocol.Setup(text or recipe.model_dump_json(by_alias=True), *folders, 1)
+
+
+def test_a_child_trains_writes_versions_follows_and_checkpoints(policy, recipe, tools, tmp_path) -> None:
+    ours, theirs = socket.socketpair()
+    command = [sys.executable, "-m", "p2prl.trainer.process", str(theirs.fileno())]
+    process = subprocess.Popen(command, pass_fds=(theirs.fileno(),), stdin=subprocess.DEVNULL)
+    theirs.close()
+    ours.settimeout(150)
+    pipe: BlockingPipe[protocol.Reply] = BlockingPipe(ours, protocol.Reply)
+
+    def ask(request: protocol.Request):
+        pipe.send(request)
+        return pipe.receive()
+
+    try:
+        assert ask(setup_of(recipe, tmp_path)).version == policy.version
+        trained = ask(protocol.Train(1, tools.make_step(policy, 4, 1, rho_on=0.0)))
+        assert isinstance(trained, protocol.Trained) and trained.id == 1
+        first = trained.report
+        path = Path(first.path)
+        assert (first.version.term, first.version.step) == (1, 1)
+        assert state_hash(path) == first.version.hash
+        assert path == path_of(tmp_path / "states", first.version.hash)
+        assert first.contents == (content_of(path, "anchor", None),)
+        assert first.rho_on > 0.999
+
+        onward = msgspec.structs.replace(
+            tools.make_step(policy, 4, 2, rho_on=1.0),
+            parent=first.version,
+            bases=(DeltaBase(first.version, first.path), DeltaBase(policy.version, str(tmp_path / "gone"))),
+            anchor=True,
+        )
+        trained = ask(protocol.Train(7, onward))
+        assert isinstance(trained, protocol.Trained)
+        second = trained.report
+        assert [(one.kind, one.base) for one in second.contents] == [("delta", first.version), ("anchor", None)]
+        assert any("no delta from 0.0" in note for note in trained.notes)
+        made = path_of(tmp_path / "blobs", second.contents[0].content_hash)
+        delta.apply(path, [made], tmp_path / "x", expected=second.version.hash)
+        assert second.metrics["delta_bytes"] == second.contents[0].content_bytes
+        assert 0 < second.metrics["delta_fraction"] <= 1
+        assert second.metrics["encode_s"] > 0
+
+        refused = ask(protocol.Train(2, tools.make_step(policy, 1, 2)))
+        assert isinstance(refused, protocol.Failed) and "follow" in refused.message
+        assert ask(protocol.Checkpoint(3)) == protocol.Checkpointed(3, second.version)
+        elsewhere = Version(2, 1, second.version.hash)
+        assert ask(protocol.Follow(4, second.path, elsewhere)) == protocol.Followed(4, elsewhere)
+        assert "checkpoint" in ask(protocol.Follow(5, second.path, second.version)).notes[0]
+        assert isinstance(ask(protocol.Follow(6, str(tmp_path / "absent"), elsewhere)), protocol.Failed)
+        pipe.send(protocol.Stop())
+        assert process.wait(60) == 0
+    finally:
+        ours.close()  # it ends by itself
+        process.wait(60)
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "says"), [("{}", {}, "can't be read"), ("", {"cpa": 5.0}, "did you mean 'cap'")]
+)
+def test_a_recipe_that_no_step_could_be_made_with_fails_the_start(
+    recipe, tmp_path, monkeypatch: pytest.MonkeyPatch, text: str, options: dict, says: str
+) -> None:
+    monkeypatch.setattr(os, "nice", lambda _: 0)
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    objective = recipe.objective.model_copy(update={"name": "a3po", "options": options})
+    ours, theirs = socket.socketpair()
+    pipe: BlockingPipe[protocol.Reply] = BlockingPipe(ours, protocol.Reply)
+    pipe.send(setup_of(recipe.model_copy(update={"objective": objective}), tmp_path, text))
+    assert learner_process.main(theirs.detach()) == 1
+    failed = pipe.receive()
+    assert isinstance(failed, protocol.Failed) and says in failed.message
+
+
+def test_it_keeps_to_the_passes_of_its_nodes_plan(recipe, tmp_path) -> None:
+    learner, _ = learner_process.start(msgspec.structs.replace(setup_of(recipe, tmp_path), pass_tokens=100))
+    assert learner.pass_size.tokens == 100 < recipe.learner.micro_batch_tokens
+
+
+# -- steps that fail -----------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def learner(policy, recipe, tmp_path) -> Learner:
+    return Learner(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
+
+
+def snapshot(policy: Policy) -> list[torch.Tensor]:
+    """Copies of everything that a step changes."""
+    moments = [value for state in policy.optimiser.moments.values() for value in state.values()]
+    return [value.detach().clone() for value in (*policy.masters.values(), *policy.module.parameters(), *moments)]
+
+
+def same(one: list[torch.Tensor], other: list[torch.Tensor]) -> bool:
+    return len(one) == len(other) and all(map(torch.equal, one, other))
+
+
+def next_step(policy: Policy, tools, seed: int) -> StepInput:
+    return msgspec.structs.replace(tools.make_step(policy, 4, seed), parent=policy.version)
+
+
+def with_token(step: StepInput, number: int, token: int) -> StepInput:
+    """The step with an impossible token in the answers of one group."""
+    groups = list(step.groups)
+    trajectories = list(groups[number].trajectories)
+    old = trajectories[2].completion
+    changed = msgspec.structs.replace(old, token_ids=(token, *old.token_ids[1:]))
+    trajectories[2] = msgspec.structs.replace(trajectories[2], completion=changed)
+    groups[number] = msgspec.structs.replace(groups[number], trajectories=tuple(trajectories))
+    return msgspec.structs.replace(step, groups=tuple(groups))
+
+
+def test_a_group_outside_the_vocabulary_is_named_and_stops_nothing(learner, policy, tools) -> None:
+    assert isinstance(reply_to(learner, protocol.Train(0, next_step(policy, tools, 1))), protocol.Trained)
+    before, step = snapshot(policy), next_step(policy, tools, 2)
+    for token in (policy.vocab_size, 2**30):
+        reply = reply_to(learner, protocol.Train(1, with_token(step, 3, token)))
+        assert isinstance(reply, protocol.Untrainable) and reply.bad_groups == (step.group_ids[3],)
+        assert step.group_ids[3].hex() in reply.message and step.group_ids[2].hex() not in reply.message
+        assert same(snapshot(policy), before)
+    prompt = msgspec.structs.replace(step.groups[0], prompt_ids=(2**30,))
+    bad = msgspec.structs.replace(step, groups=(prompt, *step.groups[1:]))
+    assert reply_to(learner, protocol.Train(2, bad)).bad_groups == (step.group_ids[0],)
+    fresh = msgspec.structs.replace(step, rho_on=0.0, fresh=(prompt, step.groups[1]))
+    assert isinstance(reply_to(learner, protocol.Train(3, fresh)), protocol.Trained)
+
+
+def fail_in_forward(policy: Policy, error: Exception) -> None:
+    def broken(*_: object) -> None:
+        handle.remove()
+        raise error
+
+    handle = policy.module.register_forward_hook(broken)
+
+
+def fail_in_the_optimiser(policy: Policy, error: Exception) -> None:
+    usual = policy.optimiser.preview
+
+    def broken(*given: Any) -> None:
+        usual(*given)
+        policy.optimiser.preview = usual
+        raise error
+
+    policy.optimiser.preview = broken
+
+
+def fail_on_disk(policy: Policy, error: Exception) -> None:
+    usual = policy.write_weights
+
+    def broken(path: Path) -> bytes:
+        usual(path)
+        policy.write_weights = usual
+        raise error
+
+    policy.write_weights = broken
+
+
+@pytest.mark.parametrize(
+    ("fail", "error", "kind", "says"),
+    [
+        (fail_in_forward, IndexError("index out of range"), protocol.Untrainable, "IndexError: index out"),
+        (fail_in_forward, RuntimeError("shapes don't fit"), protocol.Untrainable, "RuntimeError: shapes"),
+        (fail_in_the_optimiser, torch.OutOfMemoryError("CUDA out of memory"), protocol.Failed, NO_MEMORY),
+        (fail_in_the_optimiser, ValueError("odd"), protocol.Untrainable, "ValueError: odd"),
+        (fail_on_disk, StoreError("the disk is full"), protocol.Failed, "StoreError: the disk is full"),
+        (fail_on_disk, OSError(28, "No space left"), protocol.Failed, "free some space"),
+    ],
+)
+@pytest.mark.parametrize("has_moments", [False, True])
+def test_a_step_that_fails_leaves_no_trace(
+    learner, policy, recipe, tools, tmp_path, fail: Callable, error: Exception, kind: type, says: str, has_moments: bool
+) -> None:
+    """Weights, moments and rate stay bit for bit, and the next step gives what it gives without the failure."""
+    other = Policy.load(recipe, tmp_path / "models")
+    twin = Learner(recipe, other, Folders(tmp_path / "others", tmp_path / "blobs"), tmp_path / "checkpoints")
+
+    def train_both(seed: int) -> None:
+        step = next_step(policy, tools, seed)
+        mine, theirs = (reply_to(each, protocol.Train(0, step)) for each in (learner, twin))
+        assert isinstance(mine, protocol.Trained) and mine.report.version == theirs.report.version
+
+    if has_moments:
+        train_both(1)
+    step, before, files = next_step(policy, tools, 2), snapshot(policy), set(tmp_path.rglob("*"))
+    fail(policy, error)
+    reply = reply_to(learner, protocol.Train(5, step))
+    assert isinstance(reply, kind) and reply.id == 5 and says in reply.message
+    assert same(snapshot(policy), before) and policy.version == step.parent
+    assert all(value.grad is None for value in policy.module.parameters())
+    assert not [path for path in tmp_path.rglob("*") if path.is_file() and path not in files]
+    train_both(3)
+
+
+def test_passes_that_need_too_much_memory_are_halved_and_that_is_remembered(learner, policy, recipe, tools) -> None:
+    sizes, before = [], learner.pass_size.tokens
+
+    def limited(_: object, args: object, named: dict[str, torch.Tensor]) -> None:
+        sizes.append(named["input_ids"].numel())
+        if sizes[-1] > 100:
+            raise RuntimeError("DefaultCPUAllocator: can't allocate memory")
+
+    step, other = (tools.make_step(policy, 4, seed) for seed in (2, 3))
+    policy.module.register_forward_pre_hook(limited, with_kwargs=True)
+    assert isinstance(reply_to(learner, protocol.Train(1, step)), protocol.Trained)
+    assert sizes[0] > 100 >= max(sizes[-2:])
+    again = Learner(recipe, policy, learner._folders, learner._checkpoints)
+    assert again.pass_size.tokens == learner.pass_size.tokens < before
+    sizes.clear()
+    other = msgspec.structs.replace(other, parent=policy.version)
+    assert isinstance(reply_to(again, protocol.Train(2, other)), protocol.Trained)
+    assert max(sizes) <= 100
+
+
+def test_a_broken_gpu_ends_the_process(learner, policy, tools) -> None:
+    """Else every batch would be given up, one after the other."""
+    fail_in_forward(policy, torch.AcceleratorError("device-side assert"))
+    with pytest.raises(torch.AcceleratorError):
+        reply_to(learner, protocol.Train(1, next_step(policy, tools, 1)))
+
+
+def test_many_clipped_fresh_answers_are_reported_from_time_to_time(policy, recipe, tools, tmp_path) -> None:
+    objective = recipe.objective.model_copy(update={"clip": 1e-3})
+    folders = Folders(tmp_path / "states", tmp_path / "blobs")
+    learner = Learner(recipe.model_copy(update={"objective": objective}), policy, folders, tmp_path)
+    said = []
+    for number in range(2):
+        reply = learner.handle(protocol.Train(number, next_step(policy, tools, number)))
+        assert isinstance(reply, protocol.Trained) and reply.report.metrics["clip_fraction_fresh"] > 0.25
+        said.append([note for note in reply.notes if "fresh answers were clipped" in note])
+    assert len(said[0]) == 1 and said[1] == []

@@ -1,0 +1,60 @@
+"""The recipe's penalties and its step by segments, in whole steps of the built-in policy."""
+
+import msgspec
+import pytest
+import torch
+
+from p2prl.recipe import find
+from p2prl.step_records import PartFile
+from p2prl.trainer.collate import collate
+from p2prl.trainer.logprobs import all_logprobs, with_base
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.parallel import partials
+from p2prl.trainer.parallel.partials import weights_sample
+from p2prl.trainer.step import apply_part, compute_part
+from tests.unit.trainer.test_partials import recipe_with, relative_error
+from tests.unit.trainer.test_step import train
+
+
+@pytest.mark.parametrize("name", ["addition", "addition-lora"])
+def test_the_kl_penalty_leads_back_to_version_0(tools, tmp_path, name: str) -> None:
+    recipe = recipe_with(find(name)[0], objective={"kl_base": 1.0}, learner={"betas": (0.0, 0.99)})
+    policy = Policy.load(recipe, tmp_path)
+    step = tools.make_step(policy, 8, 1)
+    rows = collate(step, 64)
+    base = all_logprobs(policy, rows, 4096)
+    assert train(policy, recipe, step).metrics["token_kl_base"] < 1e-9
+    moved = all_logprobs(policy, rows, 4096)
+    torch.testing.assert_close(with_base(policy, rows, 4096).batch.base_logp, base)
+    assert torch.equal(all_logprobs(policy, rows, 4096), moved) and not torch.allclose(moved, base, atol=0.01)
+
+    alone = tools.make_step(policy, 64, 2, group_size=1)  # no advantage: only the penalty has a gradient
+    found = [train(policy, recipe, alone).metrics["token_kl_base"] for _ in range(4)]
+    assert found[-1] < 0.7 * found[0]
+
+
+@pytest.mark.parametrize("baseline", ["mean", "min_variance"])
+def test_the_floor_raises_entropy_however_a_step_is_cut(policy, recipe, tools, baseline: str) -> None:
+    recipe = recipe_with(recipe, objective={"entropy_floor": 1.0, "baseline": baseline, "step_unsolved": False})
+    step = tools.make_step(policy, 64, 2, group_size=1)
+    small = recipe_with(recipe, learner={"micro_batch_tokens": 256})
+    assert relative_error(*(compute_part(policy, collate(step, 64), each).gradient for each in (recipe, small))) < 1e-4
+    found = [train(policy, recipe, step).metrics["entropy"] for _ in range(4)]
+    assert found[-1] > 1.1 * found[0]
+
+
+def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("p2prl.objectives.batch.SEGMENT_TOKENS", 2)
+    recipe, step = recipe_with(recipe, objective={"step_size": "segments"}), tools.make_step(policy, 8, 1)
+    train(policy, recipe, step)
+    partials.write(
+        tmp_path / "part",
+        compute_part(policy, collate(step, 64), recipe),
+        step,
+        recipe.learner,
+        weights_sample(policy, step),
+    )
+    shared = msgspec.structs.replace(step, parts=(PartFile(str(tmp_path / "part"), 8),))
+    part = partials.merge_files(policy, shared, recipe.learner)
+    assert part.ess_weights.n > part.num_answers
+    assert part.ess.rho < apply_part(policy, part, recipe, 1.0).metrics["lr_multiplier"] == part.ess_weights.rho < 1

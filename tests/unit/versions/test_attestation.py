@@ -1,0 +1,116 @@
+"""Chains that come without most of their old versions: who gets one, who confirms it, what is kept of it."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from p2prl.errors import Unreachable
+from p2prl.runtime.clock import LoopClock
+from p2prl.runtime.codec import ZERO_HASH
+from p2prl.versions.restore import restore
+from p2prl.versions.store import is_milestone
+from p2prl.versions.transfer.recent_uploads import RecentUploads
+from tests.unit.version_nodes import Node, Swarm
+from tests.unit.versions.long_chain import lengthen
+from tests.unit.versions.test_newcomer import until_it_follows
+from tests.unit.versions.transfer.transfers import virtual
+
+LENGTH = 300
+RECENT = 150  # more than a node keeps in memory
+
+
+def old_steps(node: Node) -> list[int]:
+    tree = node.versions.tree
+    steps = [tree.link(each).version.step for each in tree.ancestors(node.versions.head_id)]
+    return [step for step in reversed(steps) if 0 < step < LENGTH - RECENT]
+
+
+def test_a_newcomer_takes_milestones_and_has_them_after_a_restart(memory_path: Path) -> None:
+    async def program() -> None:
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        newcomer = swarm.node(1)
+        await swarm.connect(newcomer)
+        await lengthen(swarm.learner, LENGTH)
+        await until_it_follows(newcomer, swarm.learner)
+        milestones = [1, 2, 4, 8, 16, 32, 64, 128]
+        assert old_steps(newcomer) == milestones and all(map(is_milestone, milestones))
+        assert newcomer.versions.num_groups == swarm.learner.versions.num_groups
+        swarm.network.crash(newcomer.here.me)
+        again = swarm.node(1)
+        restore(again.here, again.versions)
+        assert again.versions.head == newcomer.versions.head and old_steps(again) == milestones
+        swarm.close()
+
+    virtual(program)
+
+
+def test_a_node_that_was_away_goes_on_from_its_newest_milestone(memory_path: Path) -> None:
+    """The only other node joined late and can't give it the versions between."""
+
+    async def program() -> None:
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        away, latecomer = swarm.node(1), swarm.node(2)
+        await swarm.connect(away, latecomer)
+        await lengthen(swarm.learner, 70)
+        await until_it_follows(away, swarm.learner)
+        verified = set(away.versions.tree.ancestors(away.versions.head_id))
+        swarm.learner.versions.uploads = RecentUploads()  # it no longer remembers what the node took
+        await lengthen(swarm.learner, LENGTH)
+        await until_it_follows(latecomer, swarm.learner)
+        swarm.network.crash(swarm.learner.here.me)
+        await until_it_follows(away, latecomer)
+        assert old_steps(away) == [*range(1, 65), 128]
+        assert len(verified & set(away.versions.tree.ancestors(away.versions.head_id)) - {ZERO_HASH}) == 64
+        swarm.close()
+
+    virtual(program)
+
+
+def test_a_chain_that_the_other_learners_do_not_have_is_refused(memory_path: Path) -> None:
+    async def program() -> None:
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        follower, liar, newcomer = swarm.node(1), swarm.node(2), swarm.node(3)
+        await swarm.connect(follower, liar, newcomer)
+        await lengthen(swarm.learner, LENGTH)
+        await lengthen(liar, LENGTH + 50)
+        await until_it_follows(follower, swarm.learner)
+        newcomer.versions.prefer(swarm.learner.here.me)
+        newcomer.versions.heard_of(liar.versions.head_id, liar.here.me)
+        await until_it_follows(newcomer, swarm.learner)
+        assert liar.versions.head_id not in newcomer.versions.tree
+        swarm.close()
+
+    virtual(program)
+
+
+@pytest.mark.parametrize("second", ["standby", "stranger", "standby on another chain"])
+def test_a_checkpoint_that_leader_and_standby_signed_stands_in_for_their_answers(
+    memory_path: Path, second: str
+) -> None:
+    async def program() -> None:
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        leader, signer, holder, newcomer = nodes = swarm.learner, *map(swarm.node, (1, 2, 3))
+        await swarm.connect(signer, holder)
+        await lengthen(leader, LENGTH)
+        await (lengthen(signer, LENGTH) if "another" in second else until_it_follows(signer, leader))
+        await until_it_follows(holder, leader)
+        for node in nodes:
+            node.follower.manifests.chain_check.judges = lambda: {leader.here.me, signer.here.me}
+        for node in (leader, signer):
+            await node.follower.manifests.chain_check.sign_when_due()
+        await asyncio.sleep(1)
+        assert len(holder.versions.table.checkpoints()) == 2
+        for node in (leader, signer):
+            swarm.network.crash(node.here.me)
+        await newcomer.here.transport.start()
+        await newcomer.here.transport.join(holder.here.transport.addresses())
+        newcomer.here.rosters.may_learn = lambda peer: peer in {leader.here.me, second != "stranger" and signer.here.me}
+        if second == "standby":
+            await until_it_follows(newcomer, holder)
+        else:
+            with pytest.raises(Unreachable, match="too few have signed"):
+                await newcomer.follower.manifests.fetch(holder.versions.head_id, (holder.here.me,))
+        swarm.close()
+
+    virtual(program)
