@@ -18,7 +18,7 @@ import hypothesis
 import pytest
 
 from p2prl.runtime import confine
-from p2prl.runtime.fork_server import WarmStart
+from p2prl.runtime.fork_server import ForkServer
 from tests import pythons
 
 # On a busy machine any example may be slow.
@@ -97,9 +97,9 @@ class SmallDisk:
 
 
 @pytest.fixture(scope="session")
-def warm_start() -> Iterator[WarmStart]:
+def warm_start() -> Iterator[ForkServer]:
     """Lets the nodes of all tests start their engines and learners from one process, as those of a demo do."""
-    with closing(WarmStart()) as warm_start:
+    with closing(ForkServer()) as warm_start:
         yield warm_start
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from p2prl.config import NodeConfig
-from p2prl.core.context import make_here
+from p2prl.core.context import make_context
 from p2prl.core.supervisor import Supervisor
 from p2prl.node.parts import Parts, open_parts
 from p2prl.node.status import Rates, make_status
@@ -40,7 +40,7 @@ def make_parts(
 ) -> Parts:
     """Open the home at `folder` as node `number` would."""
     key, network = factories.identity(number), network or MemoryNetwork(0)
-    here = make_here(
+    context = make_context(
         Home.locate(folder),
         config or NodeConfig(),
         recipe or find("addition")[0],
@@ -49,12 +49,12 @@ def make_parts(
         lambda log, pause: network.transport(key.peer_id),
         write=write,
     )
-    return open_parts(here, database, base_path or folder / "base", b"bootboot")
+    return open_parts(context, database, base_path or folder / "base", b"bootboot")
 
 
 def status_of(parts: Parts, last: dict[str, float] | None = None) -> Status:
     """The status of a node without loops; `last` are the metrics of its own last step."""
-    supervisor = Supervisor(parts.here.clock, parts.here.log)
+    supervisor = Supervisor(parts.context.clock, parts.context.log)
     learner = None if last is None else SimpleNamespace(last=last)
     loops: Any = SimpleNamespace(supervisor=supervisor, rollout=None, learner=learner)
     return make_status(parts, loops, Rates())

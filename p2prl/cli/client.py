@@ -35,8 +35,10 @@ class NodeFile(msgspec.Struct, frozen=True):
 
 class Daemon:
     def __init__(self, home: Home, node: NodeFile, token: str) -> None:
-        self._home, self._token = home, token
-        self.pid, self.url = node.pid, node.url
+        self._home = home
+        self._token = token
+        self.pid = node.pid
+        self.url = node.url
         self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
     @classmethod
@@ -68,7 +70,8 @@ class Daemon:
     def events(self, types: str) -> Iterator[tuple[str, bytes]]:
         """Yield (type, JSON) of each new event until the daemon ends the stream."""
         with self._open("GET", "/api/v1/events", {"types": types}, None, STREAM_TIMEOUT_S) as reply:
-            kind, data = "", b""
+            kind = ""
+            data = b""
             try:
                 for raw in reply:
                     line = raw.rstrip(b"\r\n")
@@ -78,7 +81,8 @@ class Daemon:
                         data += line[6:]
                     elif not line and kind:
                         yield kind, data
-                        kind, data = "", b""
+                        kind = ""
+                        data = b""
             except (OSError, http.client.HTTPException):
                 return
 

@@ -94,7 +94,9 @@ COMMANDS = {
     "version": "p2prl.cli.node.about:version",
 }
 MAX_LINE_CHARS = 2000
-REFUSED, PREFLIGHT, INTERRUPTED = 5, 6, 130
+REFUSED = 5
+PREFLIGHT = 6
+INTERRUPTED = 130
 
 
 @dataclass(frozen=True)

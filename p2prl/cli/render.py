@@ -93,8 +93,13 @@ def reward(value: float | None) -> str:
 
 def status_text(status: Status, now: datetime) -> str:
     """Return the screen of `p2prl status`."""
-    node, swarm, given, training, rates = status.node, status.swarm, status.given, status.training, status.rates
-    policy, codes = status.policy, ", ".join(reason.replace("_", " ") for reason in status.state.reasons)
+    node = status.node
+    swarm = status.swarm
+    given = status.given
+    training = status.training
+    rates = status.rates
+    policy = status.policy
+    codes = ", ".join(reason.replace("_", " ") for reason in status.state.reasons)
     faults = ", ".join(sorted({item.code.replace("_", " ") for item in status.health if item.level == "error"}))
     reasons = (faults if status.state.now == "degraded" else status.state.why) or codes
     next_step = f"; computing the next step, for {span(training.next_s)} so far" if training.next_s else ""
@@ -130,7 +135,8 @@ def status_text(status: Status, now: datetime) -> str:
         *(f"learner   {line}" for line in learner_lines(status)),
     ]
     for item in status.health:
-        mark, fix = "x" if item.level == "error" else "!", f"; {item.fix}" if item.fix else ""
+        mark = "x" if item.level == "error" else "!"
+        fix = f"; {item.fix}" if item.fix else ""
         lines.append(f"  {mark} {escape(item.message + fix)}")
     return "\n".join(lines)
 
@@ -170,7 +176,8 @@ DROPPED_FIRST = ("SENT", "RECEIVED", "REFUSED", "FAULTS", "SEEN")  # on a narrow
 
 def peers_text(peers: Sequence[PeerRow], width: int | None = None) -> str:
     """Return a table of peers. Less important columns are left out when it would be wider than `width`."""
-    columns, dropped = dict(PEER_COLUMNS), list(DROPPED_FIRST)
+    columns = dict(PEER_COLUMNS)
+    dropped = list(DROPPED_FIRST)
     while True:
         right = [place for place, name in enumerate(columns) if name in NUMBERS]
         text = table(list(columns), [[cell(peer) for cell in columns.values()] for peer in peers], right)

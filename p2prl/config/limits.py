@@ -218,7 +218,8 @@ def _span(text: str) -> Span:
     days = frozenset((begin + number) % 7 for number in range(length))
     if found["start"] is None:
         return Span(days, 0, 1440)
-    start, end = _minutes(found["start"]), _minutes(found["end"])
+    start = _minutes(found["start"])
+    end = _minutes(found["end"])
     if start == end:
         raise ConfigError(f"{text!r} has no length: the node would never work then. For whole days, leave the time out")
     return Span(days, start, end if end > start else end + 1440)
@@ -234,7 +235,9 @@ def _minutes(text: str) -> int:
 def is_open(spans: Sequence[Span], now: float, zone: tzinfo | None = None) -> bool:
     """Whether the clock on the wall is within a span."""
     wall = datetime.fromtimestamp(now, zone)
-    minute, today, yesterday = 60 * wall.hour + wall.minute, wall.weekday(), (wall.weekday() - 1) % 7
+    minute = 60 * wall.hour + wall.minute
+    today = wall.weekday()
+    yesterday = (wall.weekday() - 1) % 7
     return any(
         (today in span.days and span.start <= minute < span.end)
         or (yesterday in span.days and span.start <= minute + 1440 < span.end)

@@ -1,7 +1,7 @@
 """The context that all parts of a node share: identity, clock, transport, log, configuration, recipe and roster.
 
-In: a home, a configuration, a recipe, a transport. Out: one `Here`, made by `make_here` for the daemon, the simulator and
-the tests alike. State that changes has owners of its own: groups, versions, leadership, peers.
+`make_context` builds it for the daemon, the simulator and the tests alike.
+State that changes has owners of its own: groups, versions, leadership, peers.
 """
 
 from collections.abc import Callable
@@ -24,7 +24,7 @@ from p2prl.telemetry.node_log import NodeLog, Write, write_line
 
 
 @dataclass(frozen=True)
-class Here:
+class NodeContext:
     """`home` is the home of the recipe's swarm."""
 
     identity: Identity
@@ -84,7 +84,7 @@ class Here:
         return codec.seal(record, self.identity, self.swarm)
 
 
-def make_here(
+def make_context(
     home: Home,
     config: NodeConfig,
     recipe: Recipe,
@@ -96,7 +96,7 @@ def make_here(
     metrics: Metrics | None = None,
     write: Write = write_line,
     cpu: Callable[[], float] = lambda: 0.0,
-) -> Here:
+) -> NodeContext:
     log = NodeLog(clock, events or Ring(), write)
     pause = Pause(log, clock, home.limits_file)
     inner = make_transport(log, pause)
@@ -104,4 +104,6 @@ def make_here(
     transport.on_fault = lambda peer, error: log.blame(error, peer)
     home = home.of(recipe.swarm_id)
     rosters = Rosters(recipe, home.roster, clock)
-    return Here(identity, clock, transport, log, config, recipe, rosters, home, pause, Measures(metrics or Metrics()))
+    return NodeContext(
+        identity, clock, transport, log, config, recipe, rosters, home, pause, Measures(metrics or Metrics())
+    )

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 
-class Turns:
+class GpuLock:
     """`shared`: whether there is such a GPU; else nobody waits."""
 
     def __init__(self, shared: bool = False) -> None:

@@ -33,10 +33,13 @@ class Pause:
     """`file` keeps the limits."""
 
     def __init__(self, log: NodeLog, clock: Clock, file: Path) -> None:
-        self._log, self._clock, self._file = log, clock, file
+        self._log = log
+        self._clock = clock
+        self._file = file
         self.draining = False
         self.disk_full = False
-        self.limits, self.facts = read_limits(file), Facts()
+        self.limits = read_limits(file)
+        self.facts = Facts()
         self.rest: Rest | None = None  # by the limits
         self._rests_since = 0.0
         self._changed = asyncio.Event()
@@ -104,7 +107,8 @@ class Pause:
         self._decide()
 
     def _decide(self) -> None:
-        before, self.rest = self.rest, limits.decide(self.limits, self.facts, self._clock.unix())
+        before = self.rest
+        self.rest = limits.decide(self.limits, self.facts, self._clock.unix())
         if (before is None) == (self.rest is None):
             return
         if self.rest is not None:
@@ -112,7 +116,8 @@ class Pause:
             self._log.info("the node rests", why=self.rest.why)
         else:
             self._log.info("the node works again")
-        changed, self._changed = self._changed, asyncio.Event()
+        changed = self._changed
+        self._changed = asyncio.Event()
         changed.set()
 
 

@@ -34,8 +34,11 @@ class Rosters:
     """The newest roster is in the file `path`, where `p2prl swarm` puts those that it signs."""
 
     def __init__(self, recipe: Recipe, path: Path, clock: Clock) -> None:
-        self._recipe, self._path, self._clock = recipe, path, clock
-        self.founder, self.swarm = recipe.learner.founder, recipe.swarm_id
+        self._recipe = recipe
+        self._path = path
+        self._clock = clock
+        self.founder = recipe.learner.founder
+        self.swarm = recipe.swarm_id
         self.newest: Roster | None = None
         self.sealed = b""
         self.mark = b""  # see `mark_of`
@@ -76,7 +79,8 @@ class Rosters:
         A learner whose time is over can't add versions: they need a learner of today that vouches for them, by building on
         them or by naming them as its head.
         """
-        learner, newest = manifest.learner, self.newest
+        learner = manifest.learner
+        newest = self.newest
         if newest is None or not is_vouched or learner not in self._until:
             self.check(learner, "published a version")
         if newest is not None and manifest.roster < newest.since:
@@ -117,7 +121,8 @@ class Rosters:
         if learners:
             others = tuple(each for each in roster.learners if each.peer_id not in learners)
             roster = msgspec.structs.replace(roster, learners=others, go_on_from=start)
-        self.newest, self._until = roster, {learner.peer_id: learner.expires_at for learner in roster.learners}
+        self.newest = roster
+        self._until = {learner.peer_id: learner.expires_at for learner in roster.learners}
 
     # -- new rosters ------------------------------------------------------------------------------------------------
 
@@ -126,7 +131,8 @@ class Rosters:
         sealed = codec.unseal(data, Roster, self.swarm)
         if sealed.signer != self.founder:
             raise BadSignature(f"a roster that {sealed.signer} signed, not the founder")
-        roster, mark = sealed.record, mark_of(sealed.record, sealed.id)
+        roster = sealed.record
+        mark = mark_of(sealed.record, sealed.id)
         if mark == self.mark:
             return Taken.KNOWN
         is_twin = roster.number == self.number
@@ -135,7 +141,9 @@ class Rosters:
         write_roster(self._path, data)
         if self.newest is not None and self.newest.since != roster.since:  # the founder chose a version
             self._stopped = frozenset(), b""
-        self.sealed, self.mark, self._founders_start = data, mark, roster.go_on_from
+        self.sealed = data
+        self.mark = mark
+        self._founders_start = roster.go_on_from
         self._named = frozenset(learner.peer_id for learner in roster.learners)
         self._use(roster)
         self.on_change()

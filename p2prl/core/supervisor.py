@@ -14,7 +14,8 @@ from p2prl.errors import P2prlError
 from p2prl.runtime.clock import Clock
 from p2prl.telemetry.node_log import NodeLog
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
+FIRST_PAUSE_S = 1.0
+LONGEST_PAUSE_S = 60.0
 STEADY_S = 120.0  # a loop that ran so long starts its back-off anew
 RECOVERY_S = 2.0
 LAG_PERIOD_S = 0.1
@@ -31,7 +32,8 @@ class LoopHealth(msgspec.Struct):
 
 class Supervisor:
     def __init__(self, clock: Clock, log: NodeLog) -> None:
-        self._clock, self._log = clock, log
+        self._clock = clock
+        self._log = log
         self._tasks: dict[str, asyncio.Task] = {}
         self.health: dict[str, LoopHealth] = {}
         self.lag_s = 0.0
@@ -57,7 +59,8 @@ class Supervisor:
             report(lag_s)
 
     async def _keep(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
-        pause_s, recovery = FIRST_PAUSE_S, None
+        pause_s = FIRST_PAUSE_S
+        recovery = None
         while True:
             started = self._clock.monotonic()
             try:

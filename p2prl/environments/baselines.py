@@ -11,10 +11,15 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-EMPTY, COPY, EVERY, SAME, ALTERED = "empty", "the prompt", "every answer", "the same answer", "altered right answer"
+EMPTY = "empty"
+COPY = "the prompt"
+EVERY = "every answer"
+SAME = "the same answer"
+ALTERED = "altered right answer"
 MAX_LISTED = 26  # right answers that one answer names
 TOLERATED = 0.1  # how much more than always the same answer a copy may earn
-MAX_ALTERED, MAX_SAME = 0.5, 0.9
+MAX_ALTERED = 0.5
+MAX_SAME = 0.9
 _AFTER = {"9": "0", "z": "a", "Z": "A"}
 _FREE = {EMPTY: "an empty answer", COPY: "a copy of the prompt", EVERY: "a list of other prompts' right answers"}
 _ADVICE = "a model learns that instead of the task. Take a stricter grader, or a stricter option of this one"
@@ -36,7 +41,8 @@ def earned_for_nothing(
     places: dict[str, list[int]] = defaultdict(list)
     for place, task in enumerate(tasks):
         places[task.member].append(place)
-    rewards, problems = defaultdict[str, list[float]](list), []
+    rewards = defaultdict[str, list[float]](list)
+    problems = []
     for member, own in places.items():
         found = defaultdict[str, list[float]](list)
         for place, answers in zip(own, cheap_answers([tasks[place] for place in own]), strict=True):

@@ -118,7 +118,8 @@ class EnvironmentClient:
         if not prompt.prompt_ok:
             return worthless(count, "the prompt has other tokens", prompt_ok=False)
         judged: list[Judgement] = []
-        num_deadly, left_s = 0, group_s(count)
+        num_deadly = 0
+        left_s = group_s(count)
         for place in range(count):
             one = slice(place, place + 1)
             alone = JudgeItem(item.index, item.prompt_ids, item.answers[one], item.finishes[one], item.runs[one])

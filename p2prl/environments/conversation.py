@@ -32,7 +32,8 @@ def runs_of(segments: Sequence[Segment]) -> tuple[int, ...]:
     """Return the lengths of drawn and given parts, drawn ones first (0 if an answer begins with given tokens)."""
     if len(segments) == 1 and segments[0].drawn:
         return (segments[0].num_tokens,)  # nearly always
-    runs, drawn = [0], True
+    runs = [0]
+    drawn = True
     for segment in segments:
         if segment.drawn != drawn:
             drawn = segment.drawn
@@ -43,7 +44,8 @@ def runs_of(segments: Sequence[Segment]) -> tuple[int, ...]:
 
 def parts_of(token_ids: Sequence[int], runs: Sequence[int] = ()) -> Parts:
     """Split tokens by `runs`. Without `runs`, all tokens were drawn in one turn."""
-    parts, begin = Parts([], []), 0
+    parts = Parts([], [])
+    begin = 0
     for number, length in enumerate(runs or (len(token_ids),)):
         (parts.given if number % 2 else parts.drawn).append(tuple(token_ids[begin : begin + length]))
         begin += length

@@ -74,9 +74,13 @@ async def shown_answers(
 
 async def _in_pieces(environment: Texts, answer: Answer, trajectory: Trajectory, versions: Sequence[Version]) -> Answer:
     """Say which version drew which part of the answer."""
-    steps, parts, end, turn = list[tuple[int, int]](), list[tuple[int, ...]](), 0, 0
+    steps = list[tuple[int, int]]()
+    parts = list[tuple[int, ...]]()
+    end = 0
+    turn = 0
     for segment in trajectory.completion.segments:
-        begin, end = end, end + segment.num_tokens
+        begin = end
+        end = end + segment.num_tokens
         turn += segment.drawn != (turn % 2 == 0)
         if segment.drawn:
             steps.append((turn, versions[segment.version].step))

@@ -144,17 +144,22 @@ def repeated(task: Guarded, index: int, answer: str, max_turns: int) -> list[str
 
 
 def show(question: ShowQuestion) -> ShowAnswer:
-    task, (member, *_) = open_guarded(question.spec, strict=False), question.spec.members
+    task = open_guarded(question.spec, strict=False)
+    (member, *_) = question.spec.members
 
     def shown(index: int) -> Shown:
-        text, right = task.prompt(index), task.right_answers(index)
+        text = task.prompt(index)
+        right = task.right_answers(index)
         try:
-            reward, said = task.reward(index, right)[0] if right else None, replies(task, index, right)
+            reward = task.reward(index, right)[0] if right else None
+            said = replies(task, index, right)
         except (RewardFailed, ConfigError):
-            reward, said = None, ()
+            reward = None
+            said = ()
         return Shown(index, text, right[0] if right else None, reward, right, said)
 
-    environment, folders = task.environment, [Path(folder) for folder in question.spec.folders]
+    environment = task.environment
+    folders = [Path(folder) for folder in question.spec.folders]
     return ShowAnswer(
         environment.name, environment.version, environment.num_prompts,
         tuple(map(shown, range(question.count))), shown(HELD_OUT_FROM),
@@ -174,9 +179,12 @@ def score(question: ScoreQuestion) -> ScoreAnswer:
 
 def check(question: CheckQuestion) -> CheckAnswer:
     """Draw 100 prompts, twice, and score right and wrong answers."""
-    task, max_turns = open_guarded(question.spec, strict=True), question.spec.rules.max_turns
-    environment, problems = task.environment, dict[str, None]()
-    prompt_s, reward_s = [], []
+    task = open_guarded(question.spec, strict=True)
+    max_turns = question.spec.rules.max_turns
+    environment = task.environment
+    problems = dict[str, None]()
+    prompt_s = []
+    reward_s = []
 
     def tried(seconds: list[float], work: Callable[..., Any], *args: Any) -> Any:
         started = time.perf_counter()
@@ -228,7 +236,8 @@ def check(question: CheckQuestion) -> CheckAnswer:
 
 def changes(task: Guarded, indices: Sequence[int], max_turns: int) -> list[str]:
     """Return which replies and rewards change when the same answers are judged again."""
-    found, again = [], "when the same answers were judged again: receivers would refuse its groups"
+    found = []
+    again = "when the same answers were judged again: receivers would refuse its groups"
     for index in indices:
         try:
             answers = repeated(task, index, WRONG[0], max_turns)
@@ -261,7 +270,8 @@ def main() -> int:
                 answer = check(question)
         code = 0
     except P2prlError as error:
-        answer, code = Failed(str(error)), 2 if isinstance(error, ConfigError) else 1
+        answer = Failed(str(error))
+        code = 2 if isinstance(error, ConfigError) else 1
     # Texts of environments and names of files may hold what UTF-8 can't.
     answer_file.write(json.dumps(msgspec.to_builtins(answer), ensure_ascii=False).encode("utf-8", "replace"))
     answer_file.close()

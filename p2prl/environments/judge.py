@@ -75,10 +75,14 @@ class Judge:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`stops` is None if the recipe has no stop strings; then all of an answer's text counts."""
-        self._environment, self._guard = Guarded(environment, guard), guard
+        self._environment = Guarded(environment, guard)
+        self._guard = guard
         self._names_member = isinstance(environment, Mixture)
-        self._tokenizer, self._stops, self._rules = tokenizer, stops, rules
-        self._within, self._clock = within, clock
+        self._tokenizer = tokenizer
+        self._stops = stops
+        self._rules = rules
+        self._within = within
+        self._clock = clock
 
     def prompt(self, index: int) -> Prompt:
         """Raises RewardFailed if the environment can't make the prompt, ConfigError if the model can't read it."""
@@ -125,7 +129,10 @@ class Judge:
 
     def _judged(self, item: JudgeItem) -> Judgement:
         name = f"{self._environment.member(item.index).name}: " if self._names_member else ""
-        rewards, details, num_slow, known = [], [], 0, dict[Any, tuple[float, str]]()
+        rewards = []
+        details = []
+        num_slow = 0
+        known = dict[Any, tuple[float, str]]()
         for place in range(len(item.answers)):
             same = tuple(each[place : place + 1] for each in (item.answers, item.runs, item.finishes))
             try:
@@ -134,7 +141,8 @@ class Judge:
                         known[same] = self._answer(item, place, num_slow)
                 reward, detail = known[same]
             except RewardFailed as error:
-                reward, detail = 0.0, str(error)
+                reward = 0.0
+                detail = str(error)
                 num_slow += isinstance(error, RanTooLong)
             except OtherTurns as error:
                 return worthless(len(item.answers), f"answer {place}: {error}", bad_turns=place)

@@ -26,7 +26,8 @@ class Mixture:
         self, members: Sequence[Environment], weights: Sequence[float], sets: Sequence[Environment] = ()
     ) -> None:
         """`sets` are only evaluated on, at indices from `SETS_FROM` on."""
-        self.members, self.sets = tuple(members), tuple(sets)
+        self.members = tuple(members)
+        self.sets = tuple(sets)
         self._bounds = list(accumulate(weights))
         text = "+".join(sorted({member.version for member in members}))
         digest = blake2b(text.encode(), digest_size=16).hexdigest()

@@ -58,7 +58,8 @@ def _start(
         raise P2prlError(
             "the environment process was started without PYTHONHASHSEED=0: its rewards could differ; set it"
         )
-    spec, tokenizer = decode(spec_json), load_tokenizer(source, cache)
+    spec = decode(spec_json)
+    tokenizer = load_tokenizer(source, cache)
     confined(spec)
     environment = open_environment(spec)
     stop = msgspec.json.decode(stop_json, type=tuple[str, ...])
@@ -81,7 +82,8 @@ def _start(
 
 def answer(judge: Judge, request: Request) -> Result | Failed:
     try:
-        prompts, judgements = map(judge.prompt, request.indices), map(judge.check, request.groups)
+        prompts = map(judge.prompt, request.indices)
+        judgements = map(judge.check, request.groups)
         given = map(judge.turn, request.turns)
         return Result(request.id, tuple(prompts), tuple(judgements), tuple(given), judge.texts(request.parts))
     except (RewardFailed, ConfigError) as error:

@@ -18,7 +18,8 @@ from p2prl import __version__
 from p2prl.errors import ConfigError
 
 HELD_OUT_FROM = 2**40
-SETS_FROM, SET_SIZE = 2**44, 2**32  # held-out indices of the first set of [eval], and of each
+SETS_FROM = 2**44
+SET_SIZE = 2**32  # held-out indices of the first set of [eval], and of each
 
 
 class Environment(Protocol):

@@ -75,7 +75,8 @@ def open_environment(spec: Spec, python: str = "", *, strict: bool = True) -> En
         raise ConfigError(
             f"the recipe wants Python {spec.same_python} on every node (same_python), this is {python}; use that one"
         )
-    opened, weights = [_open(member, spec, strict) for member in spec.members], [each.weight for each in spec.members]
+    opened = [_open(member, spec, strict) for member in spec.members]
+    weights = [each.weight for each in spec.members]
     sets = [_open_set(member, spec, strict) for member in spec.sets]
     made = Mixture(opened, weights, sets) if spec.mixed or sets else opened[0]
     if spec.rules.max_turns > 1 and not converses(made):
@@ -107,10 +108,12 @@ def _open_set(member: Member, spec: Spec, strict: bool) -> Environment:
 class Gone:
     """Implements `protocol.Environment` for one that can't be opened."""
 
-    version, num_prompts = "", None
+    version = ""
+    num_prompts = None
 
     def __init__(self, name: str, why: ConfigError) -> None:
-        self.name, self._why = name, why
+        self.name = name
+        self._why = why
 
     def prompt(self, index: int) -> str:
         raise self._why

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from p2prl.records import Version
 
 if TYPE_CHECKING:
-    from p2prl.core.context import Here
+    from p2prl.core.context import NodeContext
     from p2prl.versions.store import Versions
 
 NAME = re.compile(r"best-(-?\d\.\d{4})-(\d+)\.(\d+)\.([0-9a-f]{64})")
@@ -30,22 +30,25 @@ class Best(NamedTuple):
 class BestKeeper:
     """Learners keep the best of all versions that they had, other nodes the best of those that they evaluated."""
 
-    def __init__(self, here: "Here", versions: "Versions") -> None:
-        self._here, self._versions = here, versions
+    def __init__(self, context: "NodeContext", versions: "Versions") -> None:
+        self._context = context
+        self._versions = versions
         self._seen: object = None
 
     def moved(self, version: Version) -> None:
         """Take a new version of the head's chain, and the score that came with it."""
-        seen = self._versions.evaluations.newest, self._here.rosters.number
+        seen = self._versions.evaluations.newest, self._context.rosters.number
         if seen != self._seen:
             self._seen = seen
             self.update()
-        if self._here.can_learn and not self._versions.scores.is_last(version):
+        if self._context.can_learn and not self._versions.scores.is_last(version):
             self.update(version)
 
     def update(self, candidate: Version | None = None) -> None:
         """Keep a candidate, give the newest median to its version, and drop versions that the founder took back."""
-        versions, states, newest = self._versions, self._here.home.states, self._versions.evaluations.newest
+        versions = self._versions
+        states = self._context.home.states
+        newest = self._versions.evaluations.newest
         try:
             kept = {each.version: each.path for each in _kept(states)}
             is_new = candidate is not None and candidate not in kept
@@ -56,12 +59,12 @@ class BestKeeper:
                     path.unlink()
             scored = max((each for each in kept if newest and each.step == newest.step), default=None)
             if newest and scored and 0.0 <= newest.score.reward <= 1.0:
-                is_final = newest.num_nodes > self._here.recipe.eval.nodes
+                is_final = newest.num_nodes > self._context.recipe.eval.nodes
                 keep_if_best(states, scored, kept[scored], newest.score.reward, is_final)
             if is_new and candidate in kept and candidate != scored:
                 keep_if_best(states, candidate, kept[candidate], UNSCORED, is_final=False)
         except OSError as error:
-            self._here.log.warning("the best version is not kept", why=str(error)[:200])
+            self._context.log.warning("the best version is not kept", why=str(error)[:200])
 
     def _is_revoked(self, version: Version) -> bool:
         found = self._versions.tree.find(version)

@@ -15,7 +15,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.records import Count, Hash, PeerId, Wire
 from p2prl.runtime import codec
@@ -29,7 +29,8 @@ SPEAK_S = 10.0
 EXPIRES_S = 600.0  # for opinions that are not sure
 DOUBTFUL = 3  # versions in a row that make sure
 JUDGES = 2
-NOTICE, STOPPED = "doubtful_versions", "stopped_learner"
+NOTICE = "doubtful_versions"
+STOPPED = "stopped_learner"
 
 
 class Opinion(Wire, frozen=True):
@@ -56,40 +57,46 @@ class Opinion(Wire, frozen=True):
         return not self.agreed_step, self.agreed_step, self.agreed
 
 
-class SecondOpinion:
-    def __init__(self, here: Here, database: Database, versions: Versions) -> None:
-        self._here, self._database, self._versions = here, database, versions
+class CrossCheck:
+    def __init__(self, context: NodeContext, database: Database, versions: Versions) -> None:
+        self._context = context
+        self._database = database
+        self._versions = versions
         self._newest: dict[str, tuple[Opinion, float]] = {}  # by judge, with the time at which it was heard
         self._sure: dict[tuple[str, str], tuple[Opinion, bytes]] = {}  # by judge and learner, as sealed
         self._good_step = -1  # as it was saved last
         self._scored_since = self._since
-        if here.rosters.founder:
-            here.transport.subscribe(TOPIC, self._on_opinion)
+        if context.rosters.founder:
+            context.transport.subscribe(TOPIC, self._on_opinion)
             for data in self._saved():
-                self._take(codec.unseal(data, Opinion, here.swarm).record, data)
+                self._take(codec.unseal(data, Opinion, context.swarm).record, data)
             self._conclude()
 
     async def run(self) -> None:
         """Tell all nodes what this one thinks, again and again for those that join."""
-        here = self._here
+        context = self._context
         while True:
             if (opinion := self._own()) is not None:
-                self._take(opinion, here.seal(opinion))
+                self._take(opinion, context.seal(opinion))
             self._conclude()
-            told = [sealed for _, sealed in self._sure.values()] if here.can_learn else []  # their judges may be gone
+            told = (
+                [sealed for _, sealed in self._sure.values()] if context.can_learn else []
+            )  # their judges may be gone
             if opinion is not None and not opinion.is_sure:
-                told.append(here.seal(opinion))
+                told.append(context.seal(opinion))
             for data in told:
                 try:
-                    await here.transport.publish(TOPIC, data)
+                    await context.transport.publish(TOPIC, data)
                 except PeerError as error:
-                    here.log.blame(error)
+                    context.log.blame(error)
             await asyncio.sleep(SPEAK_S)
 
     def _own(self) -> Opinion | None:
-        here, scores, roster = self._here, self._versions.scores, self._here.rosters.newest
+        context = self._context
+        scores = self._versions.scores
+        roster = self._context.rosters.newest
         last = scores.doubtful[-1] if scores.doubtful else scores.agreed
-        if roster is None or last is None or not here.can_learn:
+        if roster is None or last is None or not context.can_learn:
             return None
         learner = scores.doubtful[0].head.learner if scores.doubtful else ""
         good = scores.agreed and (scores.agreed.head.manifest_id, scores.agreed.head.version.step)
@@ -97,25 +104,25 @@ class SecondOpinion:
             others = (each for each, _ in self._newest.values() if each.judge != learner)
             best = max(others, key=lambda each: each.agreed_step, default=None)
             good = (best.agreed, best.agreed_step) if best else (roster.go_on_from, 0)
-        return Opinion(here.me, learner, len(scores.doubtful), last.reward, *good, roster.since)
+        return Opinion(context.me, learner, len(scores.doubtful), last.reward, *good, roster.since)
 
     def _on_opinion(self, publisher: str, data: bytes) -> None:
-        opinion = codec.unseal(data, Opinion, self._here.swarm, owner=lambda record: record.judge).record
-        self._here.rosters.check(publisher, "judges versions")
-        if publisher != opinion.judge and not (opinion.is_sure and self._here.rosters.names(opinion.judge)):
+        opinion = codec.unseal(data, Opinion, self._context.swarm, owner=lambda record: record.judge).record
+        self._context.rosters.check(publisher, "judges versions")
+        if publisher != opinion.judge and not (opinion.is_sure and self._context.rosters.names(opinion.judge)):
             raise BadRecord("sent an opinion of another learner", peer=publisher)  # a replay
         self._take(opinion, data)
         self._conclude()
 
     @property
     def _since(self) -> int:
-        roster = self._here.rosters.newest
+        roster = self._context.rosters.newest
         return -1 if roster is None else roster.since
 
     def _take(self, opinion: Opinion, data: bytes) -> None:
         if opinion.learner == opinion.judge or opinion.since != self._since:
             return
-        self._newest[opinion.judge] = opinion, self._here.now()
+        self._newest[opinion.judge] = opinion, self._context.now()
         if opinion.is_sure:
             name = opinion.judge, opinion.learner
             before = self._sure.get(name)
@@ -125,9 +132,12 @@ class SecondOpinion:
 
     def _conclude(self) -> None:
         """Stop learners that two others are sure of, and tell this node's owner of a doubt."""
-        rosters, log, now = self._here.rosters, self._here.log, self._here.now()
+        rosters = self._context.rosters
+        log = self._context.log
+        now = self._context.now()
         if self._scored_since != self._since:  # the founder chose a version
-            self._scored_since, self._versions.scores.agreed = self._since, None
+            self._scored_since = self._since
+            self._versions.scores.agreed = None
             self._versions.scores.forget()
         self._sure = {name: each for name, each in self._sure.items() if each[0].since == self._since}
         self._newest = {
@@ -159,20 +169,20 @@ class SecondOpinion:
             against.setdefault(opinion.learner, []).append(opinion)
         stopped = {learner: opinions for learner, opinions in against.items() if len(opinions) >= JUDGES}
         if not stopped:
-            self._here.log.clear(STOPPED)
+            self._context.log.clear(STOPPED)
             return
         good = min((opinion for opinions in stopped.values() for opinion in opinions), key=lambda each: each.good)
-        if self._here.rosters.stop(frozenset(stopped), good.agreed):
+        if self._context.rosters.stop(frozenset(stopped), good.agreed):
             self._versions.scores.forget()
         names = " and ".join(map(friendly_name, sorted(stopped)))
         text = f"two learners stopped {names} for bad versions; the training went on from version {good.agreed_step}"
         fix = f"the founder should decide: p2prl swarm revoke NAME --go-on-from {good.agreed_step}"
-        self._here.log.notice(STOPPED, text, fix)
+        self._context.log.notice(STOPPED, text, fix)
 
     # -- the database -----------------------------------------------------------------------------------------------
 
     def _saved(self) -> list[bytes]:
-        rows = self._database.run("SELECT value FROM marks WHERE name = ?", (mark("opinions", self._here.swarm),))
+        rows = self._database.run("SELECT value FROM marks WHERE name = ?", (mark("opinions", self._context.swarm),))
         return msgspec.msgpack.decode(rows[0][0], type=list[bytes]) if rows else []
 
     def _save(self) -> None:
@@ -186,4 +196,4 @@ class SecondOpinion:
             self._set_mark(GOOD_STEP, step)
 
     def _set_mark(self, name: str, value: object) -> None:
-        self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (mark(name, self._here.swarm), value))
+        self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (mark(name, self._context.swarm), value))

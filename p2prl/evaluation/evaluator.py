@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.evaluation.best import BestKeeper
 from p2prl.leadership.state import Leadership
@@ -52,15 +52,19 @@ class Trial(NamedTuple):
 
 
 class Evaluator:
-    def __init__(self, here: Here, peers: Peers, versions: Versions, leadership: Leadership) -> None:
-        self._here, self._peers, self._versions, self._leadership = here, peers, versions, leadership
-        self._best = BestKeeper(here, versions)
+    def __init__(self, context: NodeContext, peers: Peers, versions: Versions, leadership: Leadership) -> None:
+        self._context = context
+        self._peers = peers
+        self._versions = versions
+        self._leadership = leadership
+        self._best = BestKeeper(context, versions)
         versions.scores.on_move = self._best.moved
-        here.transport.serve(METHOD, self._on_score)
+        context.transport.serve(METHOD, self._on_score)
 
     def due(self) -> Trial | None:
         """Return the version that this node must try now; it is due no more."""
-        scores, leadership = self._versions.scores, self._leadership
+        scores = self._versions.scores
+        leadership = self._leadership
         judges = self._has_opinion and (leadership.stands_by() or scores.is_doubted)
         scores.is_scored_here = leadership.leads or judges
         if not (leadership.leads or leadership.leader) or (due := scores.take_due()) is None:
@@ -78,7 +82,8 @@ class Evaluator:
     @asynccontextmanager
     async def average(self, trial: Trial) -> AsyncIterator[tuple[Path, Version]]:
         """Give a file with the mean weights of the trial's versions, and a name for an engine to load it under."""
-        path, last = self._versions.files.staged_state(), trial.head.version
+        path = self._versions.files.staged_state()
+        last = trial.head.version
         try:
             name = await asyncio.to_thread(write_average, [*map(self._versions.state_path, trial.averaged)], path)
             yield path, Version(last.term, last.step, name)
@@ -88,33 +93,35 @@ class Evaluator:
     @property
     def _has_opinion(self) -> bool:
         """Whether this node is a learner that judges the leader's versions."""
-        return bool(self._here.rosters.founder) and self._here.can_learn and not self._leadership.leads
+        return bool(self._context.rosters.founder) and self._context.can_learn and not self._leadership.leads
 
     def _is_chosen(self, version: Version) -> bool:
         infos = self._peers.infos()
         others = [peer for peer, info in infos.items() if info.role in ("full", "rollout")]
-        able = {self._here.me, *others} - {self._leadership.leader}
+        able = {self._context.me, *others} - {self._leadership.leader}
         place = {peer: blake3(version.hash + peer.encode()).digest() for peer in able}
-        wanted, num_members = self._here.recipe.eval.nodes, self._peers.num_members()
+        wanted = self._context.recipe.eval.nodes
+        num_members = self._peers.num_members()
         if num_members > 2 * (len(infos) + 1):  # we know a small part of them: take our chance
-            return int.from_bytes(place[self._here.me][:8]) * num_members < wanted << 64
-        return self._here.me in sorted(able, key=place.__getitem__)[:wanted]
+            return int.from_bytes(place[self._context.me][:8]) * num_members < wanted << 64
+        return self._context.me in sorted(able, key=place.__getitem__)[:wanted]
 
     async def tried(self, trial: Trial, score: Score) -> None:
         """Count a score of ours, and bring it to the leader."""
-        (manifest_id, version, _), scores = trial.head, self._versions.scores
+        (manifest_id, version, _) = trial.head
+        scores = self._versions.scores
         if self._has_opinion and self._versions.tree.counts(manifest_id):
             scores.measured(trial.head, Evaluation(score.reward, score.error, version.step))
         if trial.is_opinion:
             return
-        self._take(self._here.me, version, score)
+        self._take(self._context.me, version, score)
         if not self._leadership.leads and (leader := self._leadership.leader):
             tried = (each for each in score.sets if each is not None)
             report = ScoreReport(version, (score.reward, *tried), score.error, score.sets)
             try:
-                await self._here.transport.call(leader, METHOD, codec.encode(report))
+                await self._context.transport.call(leader, METHOD, codec.encode(report))
             except PeerError as error:
-                self._here.log.blame(error, leader)
+                self._context.log.blame(error, leader)
 
     async def _on_score(self, peer: str, body: bytes) -> bytes:
         report = codec.decode(body, ScoreReport)

@@ -276,7 +276,8 @@ def _wrong_end(tokens: tuple[int, ...], reason: str, rules: AdmissionRules) -> s
 
 
 def _wrong_logprobs(completion: Completion, runs: tuple[int, ...]) -> str:
-    data, begin = completion.logprobs, 0
+    data = completion.logprobs
+    begin = 0
     if len(data) != 4 * len(completion.token_ids):
         return "bad_logprobs"
     for number, length in enumerate(runs):

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.messages import Judgement
@@ -29,7 +29,8 @@ from p2prl.versions.store import Versions
 # Invariant: the number of versions asked for at a time is bounded, so made-up versions cost little.
 
 MAX_VERSIONS = 16  # versions asked for at a time
-ATTEMPTS, RETRY_S = 3, 1.0
+ATTEMPTS = 3
+RETRY_S = 1.0
 
 Learn = Callable[[tuple[str, ...], Version], Awaitable[None]]
 
@@ -37,8 +38,9 @@ Learn = Callable[[tuple[str, ...], Version], Awaitable[None]]
 class UnknownVersions:
     """`learn(peers, version)` fetches the manifests up to a version from one of the peers; raises PeerError."""
 
-    def __init__(self, here: Here, learn: Learn) -> None:
-        self._here, self._learn = here, learn
+    def __init__(self, context: NodeContext, learn: Learn) -> None:
+        self._context = context
+        self._learn = learn
         self._asked: dict[Version, asyncio.Task] = {}
 
     async def learn(self, versions: Sequence[Version], peers: tuple[str, ...]) -> None:
@@ -59,11 +61,11 @@ class UnknownVersions:
                 try:
                     return await self._learn(peers, version)
                 except PeerError as error:
-                    self._here.log.blame(error)
+                    self._context.log.blame(error)
                     if attempt + 1 < ATTEMPTS:
                         await asyncio.sleep(RETRY_S)
         except StoreError as error:
-            self._here.log.error("can't fetch the versions that a group was drawn under", why=str(error)[:200])
+            self._context.log.error("can't fetch the versions that a group was drawn under", why=str(error)[:200])
         finally:
             del self._asked[version]
 
@@ -83,7 +85,7 @@ class AdmissionLoop:
 
     def __init__(
         self,
-        here: Here,
+        context: NodeContext,
         peers: Peers,
         versions: Versions,
         groups: Groups,
@@ -92,8 +94,13 @@ class AdmissionLoop:
         rules: admission.AdmissionRules,
         learn: Learn,
     ) -> None:
-        self._here, self._peers, self._versions, self._groups = here, peers, versions, groups
-        self._verdicts, self._environment, self._rules = verdicts, environment, rules
+        self._context = context
+        self._peers = peers
+        self._versions = versions
+        self._groups = groups
+        self._verdicts = verdicts
+        self._environment = environment
+        self._rules = rules
         self._known = admission.Knowledge(
             age_of=versions.age_of,
             seen=groups.was_judged,
@@ -102,7 +109,7 @@ class AdmissionLoop:
             group_size=self._group_size,
         )
         self.max_bytes = admission.max_bytes(rules)
-        self._unknown = UnknownVersions(here, learn)
+        self._unknown = UnknownVersions(context, learn)
         self._held: dict[asyncio.Task, None] = {}
         self._arrived: asyncio.Queue[Arrived] = asyncio.Queue(MAX_ARRIVED)
 
@@ -119,7 +126,7 @@ class AdmissionLoop:
         try:
             sealed = await self._groups.unseal(data)
         except PeerError as error:
-            self._here.log.blame(error, peer)
+            self._context.log.blame(error, peer)
             self._groups.count_refused(error.code)
             return
         self._groups.arrived(sealed.id)
@@ -172,14 +179,14 @@ class AdmissionLoop:
             self._groups.let_come_again([arrived.sealed.id for arrived in examined])
             if isinstance(error, StoreError):
                 raise
-            self._here.log.warning("groups could not be judged; they will be pulled again", why=str(error)[:200])
+            self._context.log.warning("groups could not be judged; they will be pulled again", why=str(error)[:200])
             return
         self._peers.save_reputations()
 
     def _is_behind(self, group: Group) -> bool:
         """Whether this node is yet to follow the group's versions: ages count from its own head, in both directions."""
         versions = self._versions
-        return versions.leader != self._here.me and max(each.step for each in group.versions) > versions.head.step
+        return versions.leader != self._context.me and max(each.step for each in group.versions) > versions.head.step
 
     async def _conclude(self, examined: Sequence[Arrived], judgements: Sequence[Judgement]) -> None:
         for arrived, judgement in zip(examined, judgements, strict=True):
@@ -201,6 +208,6 @@ class AdmissionLoop:
             self._tell(arrived, verdict)
 
     def _tell(self, arrived: Arrived, verdict: Verdict) -> None:
-        lag_s = self._here.unix() - arrived.sealed.record.made_at
-        self._here.measures.judged(verdict.admitted, verdict.reason, lag_s)
+        lag_s = self._context.unix() - arrived.sealed.record.made_at
+        self._context.measures.judged(verdict.admitted, verdict.reason, lag_s)
         self._verdicts.judged(arrived.sealed.signer, verdict)

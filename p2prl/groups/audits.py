@@ -39,7 +39,8 @@ class Audits:
     """`secret` decides at random, and is the same after a restart."""
 
     def __init__(self, secret: bytes) -> None:
-        self._key, self._makers = blake3(b"p2prl audits 1\0" + secret).digest(), LogprobCheck()
+        self._key = blake3(b"p2prl audits 1\0" + secret).digest()
+        self._makers = LogprobCheck()
         self._counts: dict[str, int] = {}
         self._passed: dict[Hash, None] = {}
         self._doubted: dict[str, None] = {}

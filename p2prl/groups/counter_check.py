@@ -38,7 +38,8 @@ class CounterCheck:
         if near != counter:
             goes_back = (counter - near) * (step - near_step) < 0
             odds = CHOSEN_BACK * CRASHES if goes_back else (1 - CHOSEN_BACK) / (1 - 1 / CRASHES)
-            bets, levels = (log_bet(abs(counter - near)), math.log(odds)), self._levels.get(maker, (-math.inf,) * 2)
+            bets = (log_bet(abs(counter - near)), math.log(odds))
+            levels = self._levels.get(maker, (-math.inf,) * 2)
             self._levels[maker] = tuple(  # bounded, so that a maker can be cleared
                 min(after(level, [bet]), 2 * LOG_LIMIT) for level, bet in zip(levels, bets, strict=True)
             )
@@ -53,6 +54,7 @@ class CounterCheck:
 
 def log_bet(gap: int) -> float:
     """Return the log of the bet on a counter that is so far from the nearest one seen."""
-    chosen, arrives = 1 / (gap * (gap + 1)), max(1 / gap, 1 / MAX_SKIPPED)
+    chosen = 1 / (gap * (gap + 1))
+    arrives = max(1 / gap, 1 / MAX_SKIPPED)
     by_chance = arrives * (1 - arrives) ** (gap - 1)  # the greatest under the hypothesis
     return math.log(chosen / ((1 - 1 / CRASHES) * by_chance + chosen / CRASHES))

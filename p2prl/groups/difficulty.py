@@ -20,8 +20,11 @@ from p2prl.groups.lottery import MAX_TICKETS
 from p2prl.recipe import Recipe
 from p2prl.records import MAX_DIFFICULTY_BYTES, Group
 
-SOLVED, USUAL, HARD = 1, MAX_TICKETS // 2, MAX_TICKETS  # tickets
-HARD_BELOW, SOLVED_FROM = 64, 243  # levels: a quarter of the reward, and 95 %
+SOLVED = 1
+USUAL = MAX_TICKETS // 2
+HARD = MAX_TICKETS  # tickets
+HARD_BELOW = 64
+SOLVED_FROM = 243  # levels: a quarter of the reward, and 95 %
 _TICKETS = bytes(HARD if 0 < level < HARD_BELOW else SOLVED if level >= SOLVED_FROM else USUAL for level in range(256))
 
 
@@ -29,7 +32,8 @@ class Difficulty:
     """One version's table; empty where the lottery is even. `period`: see `mixture.period_of`."""
 
     def __init__(self, recipe: Recipe, period: int | None = None, table: bytes = b"") -> None:
-        self._recipe, self._period = recipe, period
+        self._recipe = recipe
+        self._period = period
         self._weights = [member.weight for member in recipe.environment.mix]
         size = min(period, MAX_DIFFICULTY_BYTES) if period else len(self._weights)
         size = size if recipe.sampling.by_difficulty and size > 1 else 0
@@ -52,7 +56,8 @@ class Difficulty:
         if not self.table:
             return b""
         best = max(each.reward for group in groups for each in group.trajectories)
-        solved_from, table = self._recipe.objective.solved_from(best), bytearray(self.table)
+        solved_from = self._recipe.objective.solved_from(best)
+        table = bytearray(self.table)
         shares: dict[int, list[float]] = defaultdict(list)
         for group in groups:
             shares[self._place(group.prompt_index)] += (each.reward / solved_from for each in group.trajectories)

@@ -15,7 +15,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
 from p2prl.environments.display import Answer, Shown, Turn, Written, cut_middle, shown_answers
 from p2prl.errors import P2prlError, PeerError
@@ -23,7 +23,9 @@ from p2prl.network.transport import MAX_ITEM_BYTES
 from p2prl.records import Group, Name, PeerId, Version, Wire
 from p2prl.runtime import codec
 
-MAX_VERSIONS, MAX_PROMPTS, MAX_ANSWERS = 64, 8, 16
+MAX_VERSIONS = 64
+MAX_PROMPTS = 8
+MAX_ANSWERS = 16
 MAX_CHARACTERS = 4000  # of a prompt, or of all turns of an answer
 MAX_BYTES = MAX_ITEM_BYTES
 
@@ -45,13 +47,15 @@ class Evaluated(Wire, frozen=True):
         return [Written(*about, mean, each) for mean, each in means if math.isfinite(mean)]
 
 
-async def keep_evaluated(here: Here, environment: EnvironmentPort, version: Version, groups: Sequence[Group]) -> None:
+async def keep_evaluated(
+    context: NodeContext, environment: EnvironmentPort, version: Version, groups: Sequence[Group]
+) -> None:
     """Keep the texts of an evaluation's first groups. Raises OSError."""
     first = sorted(groups, key=lambda group: group.prompt_index)[:MAX_PROMPTS]
-    most = MAX_CHARACTERS // (2 * here.recipe.environment.max_turns - 1)
+    most = MAX_CHARACTERS // (2 * context.recipe.environment.max_turns - 1)
     shown = tuple([await shown_group(environment, group, most) for group in first])
     await asyncio.to_thread(
-        write_evaluated, here.home.evaluated, Evaluated(version, here.me, here.name, here.unix(), shown)
+        write_evaluated, context.home.evaluated, Evaluated(version, context.me, context.name, context.unix(), shown)
     )
 
 

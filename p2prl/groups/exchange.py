@@ -18,7 +18,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, TooLarge, Unreachable
 from p2prl.groups import pull_queue
@@ -33,7 +33,8 @@ from p2prl.versions.store import Versions
 
 # Finds groups whose announcement was missed: a judge sends a digest of those that it knows, and a peer offers the others.
 
-DIGEST_S, DIGEST_BYTES_PER_S = 3.0, 500  # a long digest is sent less often
+DIGEST_S = 3.0
+DIGEST_BYTES_PER_S = 500  # a long digest is sent less often
 MAX_ASKED = 64  # peers that a new leader asks for digests at once
 MAX_OFFERS = 256
 MAX_PREFIXES = 4096
@@ -60,29 +61,33 @@ class DigestReply(Wire, frozen=True):
 class Digests:
     def __init__(
         self,
-        here: Here,
+        context: NodeContext,
         peers: Peers,
         versions: Versions,
         leadership: Leadership,
         groups: Groups,
         source: random.Random,
     ) -> None:
-        self._here, self._peers, self._versions, self._leadership = here, peers, versions, leadership
-        self._groups, self._random = groups, source
+        self._context = context
+        self._peers = peers
+        self._versions = versions
+        self._leadership = leadership
+        self._groups = groups
+        self._random = source
         self._digest_at = 0.0
         self._asked_term = 0  # the last term that we led and in which we asked all peers for digests
-        here.transport.serve("digest", self._on_digest)
+        context.transport.serve("digest", self._on_digest)
 
     def due(self) -> list[tuple[str, bytes]]:
         """Return the peers that a judge asks now, with its digest: two random ones, or all for a new leader."""
-        if not self._leadership.stands_by() or (self._here.now() < self._digest_at and not self.is_new_leader()):
+        if not self._leadership.stands_by() or (self._context.now() < self._digest_at and not self.is_new_leader()):
             return []
         others = self._peers.others()
         chosen = others[:MAX_ASKED] if self.is_new_leader() else self._random.sample(others, min(2, len(others)))
         if self._leadership.leads:
             self._asked_term = self._leadership.term
         body = codec.encode(DigestRequest(self._groups.digest(MAX_PREFIXES)))
-        self._digest_at = self._here.now() + len(body) / DIGEST_BYTES_PER_S
+        self._digest_at = self._context.now() + len(body) / DIGEST_BYTES_PER_S
         return [(peer, body) for peer in chosen]
 
     def is_new_leader(self) -> bool:
@@ -91,9 +96,9 @@ class Digests:
     async def ask(self, peer: str, body: bytes, max_bytes: int) -> None:
         """Take the peer's offers of groups up to `max_bytes`, and its head."""
         try:
-            reply = codec.decode(await self._here.transport.call(peer, "digest", body, timeout_s=3.0), DigestReply)
+            reply = codec.decode(await self._context.transport.call(peer, "digest", body, timeout_s=3.0), DigestReply)
         except PeerError as error:
-            self._here.log.blame(error, peer)
+            self._context.log.blame(error, peer)
             return
         self._peers.heard(peer)
         for offer in reply.offers:
@@ -106,7 +111,8 @@ class Digests:
     async def _on_digest(self, peer: str, body: bytes) -> bytes:
         request = codec.decode(body, DigestRequest)
         self._peers.heard(peer)
-        versions, missing = self._versions, self._groups.missing(request.prefixes)
+        versions = self._versions
+        missing = self._groups.missing(request.prefixes)
         offers = tuple(Offer(maker, header) for maker, header in islice(missing, MAX_OFFERS))
         return codec.encode(DigestReply(offers, versions.head, versions.head_id, versions.num_groups))
 
@@ -115,8 +121,10 @@ ANNOUNCE = "announce"  # a call; a topic among releases before 0.2
 DELIVER = "announce/group"  # the same with bodies, whose bytes count as those of groups
 PULLS = b"pulls"  # the reply of a judge with a download cap, for which calls would not wait
 HEADERS_PER_ANNOUNCEMENT = 8
-SMALL_BYTES, MAX_DELIVERED = 4096, 512  # of a body that may be delivered; bodies that wait for their turn
-AGAIN_S, MAX_AGAIN_S = 15.0, 120.0  # between two announcements of the same waiting groups, doubled with each
+SMALL_BYTES = 4096
+MAX_DELIVERED = 512  # of a body that may be delivered; bodies that wait for their turn
+AGAIN_S = 15.0
+MAX_AGAIN_S = 120.0  # between two announcements of the same waiting groups, doubled with each
 RETRY_S = 2.0  # after an announcement that did not arrive
 TICK_S = 0.25
 PULL_LIMIT = 256
@@ -137,7 +145,7 @@ class GroupsRequest(Wire, frozen=True):
 class GroupExchange:
     def __init__(
         self,
-        here: Here,
+        context: NodeContext,
         peers: Peers,
         versions: Versions,
         leadership: Leadership,
@@ -145,32 +153,37 @@ class GroupExchange:
         admission: AdmissionLoop,
         verdicts: Verdicts,
     ) -> None:
-        self._here, self._peers, self._leadership = here, peers, leadership
-        self._groups, self._admission, self._verdicts = groups, admission, verdicts
+        self._context = context
+        self._peers = peers
+        self._leadership = leadership
+        self._groups = groups
+        self._admission = admission
+        self._verdicts = verdicts
         self._wake = asyncio.Event()
         self._tasks: dict[asyncio.Task, None] = {}
-        self._random = random.Random(here.me)
+        self._random = random.Random(context.me)
         self._again_s = AGAIN_S
-        self._digests = Digests(here, peers, versions, leadership, groups, self._random)
+        self._digests = Digests(context, peers, versions, leadership, groups, self._random)
         self._judges = frozenset[str]()  # peers that know of our groups
         self._pulling = set[str]()  # those of them that want no deliveries
         self._delivered = OrderedDict[tuple[str, Hash], bytes]()  # by maker and id; the oldest give way, and are pulled
-        if here.can_learn:
-            here.transport.subscribe(ANNOUNCE, self._on_gossip)
-        here.transport.serve(ANNOUNCE, self._on_announcement)
-        here.transport.serve(DELIVER, self._on_delivery)
-        here.transport.serve_stream("group", self._serve_groups)
+        if context.can_learn:
+            context.transport.subscribe(ANNOUNCE, self._on_gossip)
+        context.transport.serve(ANNOUNCE, self._on_announcement)
+        context.transport.serve(DELIVER, self._on_delivery)
+        context.transport.serve_stream("group", self._serve_groups)
 
     async def run(self) -> None:
         """Start pulls, announce waiting groups again, exchange digests, send verdicts."""
-        here, next_digest = self._here, self._here.now() + self._random.uniform(0, DIGEST_S)
+        context = self._context
+        next_digest = self._context.now() + self._random.uniform(0, DIGEST_S)
         while True:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wake.wait(), TICK_S)
             self._wake.clear()
             self._pull_some()
             self._announce_to_new_judges()
-            now = here.now()
+            now = context.now()
             if now >= self._groups.announce_at:
                 fresh_s = AGAIN_S / 2 if self._groups.announce_at else 0.0
                 self._again_s = min(2 * self._again_s, MAX_AGAIN_S)
@@ -199,7 +212,7 @@ class GroupExchange:
     def announce(self, headers: Sequence[GroupHeader], judges: AbstractSet[str] | None = None) -> None:
         """Announce groups of this node to the peers that judge them, the leader and the standby."""
         self._again_s = AGAIN_S
-        self._groups.announce_at = min(self._groups.announce_at, self._here.now() + AGAIN_S)
+        self._groups.announce_at = min(self._groups.announce_at, self._context.now() + AGAIN_S)
         self._tell(headers, self._judges if judges is None else judges, are_new=judges is None)
 
     def _tell(self, headers: Sequence[GroupHeader], judges: AbstractSet[str], are_new: bool = False) -> None:
@@ -207,17 +220,17 @@ class GroupExchange:
             self._start(self._announce(judge, headers, are_new), f"announce groups to {judge}")
 
     async def _announce(self, judge: str, headers: Sequence[GroupHeader], are_new: bool) -> None:
-        here = self._here
-        is_capped = here.transport.rates[0] is not None  # calls would not wait for the upload cap
+        context = self._context
+        is_capped = context.transport.rates[0] is not None  # calls would not wait for the upload cap
         delivers = are_new and not is_capped and all(header.content_bytes <= SMALL_BYTES for header in headers)
         for start in range(0, len(headers), HEADERS_PER_ANNOUNCEMENT):
-            record = Announcement(here.me, tuple(headers[start : start + HEADERS_PER_ANNOUNCEMENT]))
+            record = Announcement(context.me, tuple(headers[start : start + HEADERS_PER_ANNOUNCEMENT]))
             try:
                 is_told = delivers and judge not in self._pulling and await self._deliver(judge, record)
                 if not is_told and await self._call(judge, ANNOUNCE, record) is None:
-                    await here.transport.publish(ANNOUNCE, here.seal(record))
+                    await context.transport.publish(ANNOUNCE, context.seal(record))
             except PeerError as error:
-                here.log.blame(error, judge)
+                context.log.blame(error, judge)
                 await asyncio.sleep(RETRY_S)
                 self._judges -= {judge}  # so that all waiting groups are announced to this peer again
                 return
@@ -233,26 +246,27 @@ class GroupExchange:
     async def _call(self, judge: str, method: str, record: Wire) -> bytes | None:
         """Return the reply, or None where the judge's release lacks the method. Raises PeerError."""
         try:
-            return await self._here.transport.call(judge, method, codec.encode(record))
+            return await self._context.transport.call(judge, method, codec.encode(record))
         except PeerError as error:
             if error.code == "unknown_method":
                 return None
             raise
 
     def _announce_to_new_judges(self) -> None:
-        before, self._judges = self._judges, self._leadership.judges() - {self._here.me}
+        before = self._judges
+        self._judges = self._leadership.judges() - {self._context.me}
         self._pulling &= self._judges
         if new := self._judges - before:
             self.announce([row.header for row in self._groups.waiting()], new)
 
     def _announce_again(self, fresh_s: float) -> None:
         """Announce the waiting groups but those of the last `fresh_s` seconds, which were announced when they were made."""
-        now = self._here.unix()  # a group from the future means that the clock was set back
+        now = self._context.unix()  # a group from the future means that the clock was set back
         older = [row.header for row in self._groups.waiting() if not now - fresh_s < row.made_at <= now]
         self._tell(older, self._judges)
 
     def _on_gossip(self, publisher: str, data: bytes) -> None:
-        sealed = codec.unseal(data, Announcement, self._here.swarm, owner=lambda record: record.maker)
+        sealed = codec.unseal(data, Announcement, self._context.swarm, owner=lambda record: record.maker)
         self._take(sealed.record)
 
     async def _on_announcement(self, peer: str, body: bytes) -> bytes:
@@ -267,7 +281,7 @@ class GroupExchange:
                 self._delivered[peer, header.id] = data if len(data) == header.content_bytes else b""
             while len(self._delivered) > MAX_DELIVERED:
                 self._delivered.popitem(last=False)
-        return PULLS if self._here.transport.rates[1] else b""
+        return PULLS if self._context.transport.rates[1] else b""
 
     def _take_from(self, peer: str, record: Announcement) -> None:
         if record.maker != peer:
@@ -277,18 +291,19 @@ class GroupExchange:
     def _take(self, record: Announcement) -> None:
         self._peers.heard(record.maker)
         if not self._peers.is_quarantined(record.maker):
-            self._here.measures.metrics.gossip_duplicates.inc(self._groups.heard(record))
+            self._context.measures.metrics.gossip_duplicates.inc(self._groups.heard(record))
             self._wake.set()
 
     # -- bodies -----------------------------------------------------------------------------------------------------
 
     def _pull_some(self) -> None:
-        if self._leadership.stands_by() and not (self._here.pause.disk_full or self._leadership.is_far_ahead()):
+        if self._leadership.stands_by() and not (self._context.pause.disk_full or self._leadership.is_far_ahead()):
             for pull in self._groups.to_pull(PULL_LIMIT, self._peers.is_new, self._peers.limit_key):
                 self._start(self._pull(pull), f"pull from {pull.peer}")
 
     async def _pull(self, pull: pull_queue.Pull) -> None:
-        log, max_bytes = self._here.log, self._admission.max_bytes
+        log = self._context.log
+        max_bytes = self._admission.max_bytes
         wanted = tuple(header.id for header in pull.headers if header.content_bytes <= max_bytes)
         if len(wanted) < len(pull.headers):
             log.blame(TooLarge(f"announced groups of more than {max_bytes} bytes"), pull.peer)
@@ -313,9 +328,10 @@ class GroupExchange:
 
     async def bodies(self, peer: str, ids: tuple[Hash, ...]) -> AsyncIterator[bytes]:
         """Yield those of the sealed groups that `peer` has."""
-        max_bytes, parts = self._admission.max_bytes, bytearray()
+        max_bytes = self._admission.max_bytes
+        parts = bytearray()
         body = codec.encode(GroupsRequest(ids))
-        async for item in self._here.transport.stream(peer, "group", body, max_bytes=max_bytes * len(ids) + 1024):
+        async for item in self._context.transport.stream(peer, "group", body, max_bytes=max_bytes * len(ids) + 1024):
             parts += item[1:]
             if len(parts) > max_bytes:
                 raise TooLarge(f"sent a group of more than {max_bytes} bytes", peer=peer)

@@ -34,11 +34,12 @@ from p2prl.versions.chain.manifest import PREFIX_BYTES, is_short, short_id
 
 Judge = Callable[[str], bool]
 Owner = Callable[[str], str]
-RENEWED, MAX_JUDGED = 32, 128  # in one look
+RENEWED = 32
+MAX_JUDGED = 128  # in one look
 UNJUDGED = ("", True)
 
 
-class Tellers:
+class Announcers:
     def __init__(self) -> None:
         self._judged: dict[str, tuple[str, bool]] = {}  # the longest ago first
 
@@ -92,7 +93,8 @@ class Shares:
             self._by_size.setdefault(after, OrderedDict())[teller] = None
 
 
-MAX_SEEN, MAX_EXPIRED = 2048, 512  # groups in one call of `to_pull` and `expire`; the others follow in the next ones
+MAX_SEEN = 2048
+MAX_EXPIRED = 512  # groups in one call of `to_pull` and `expire`; the others follow in the next ones
 
 
 def never(peer: str) -> bool:
@@ -158,7 +160,8 @@ class PullQueue:
         self._entries: dict[bytes, _Entry] = {}  # the longest known first
         self._by_step: dict[int, dict[bytes, _Entry]] = {}  # the same, by the step of their first version
         self._start = 0  # of the groups that the last `to_pull` saw
-        self._shares, self._tellers = Shares(), Tellers()
+        self._shares = Shares()
+        self._tellers = Announcers()
         self._done: OrderedDict[bytes, None] = OrderedDict()
         self._asked: dict[bytes, None] = {}  # groups being pulled, and some that have arrived since
 
@@ -238,7 +241,8 @@ class PullQueue:
         It stops at the first entries of `room` tellers: there may be thousands.
         """
         judged = list(self._tellers.of(self._entries[group_id].teller for group_id in self._asked))
-        asked, new_room = Counter(owner for owner, _ in judged), max_new - sum(is_new for _, is_new in judged)
+        asked = Counter(owner for owner, _ in judged)
+        new_room = max_new - sum(is_new for _, is_new in judged)
         rounds: list[list[tuple[_Entry, bool]]] = [[] for _ in range(self._rules.max_asked)]
         num_first_new = 0
         for entry, (owner, is_new) in zip(ready, self._tellers.of(map(attrgetter("teller"), ready)), strict=True):
@@ -332,7 +336,8 @@ class PullQueue:
     def _another_source(self, entry: _Entry, header: GroupHeader, source: str, now: float) -> None:
         if source == entry.maker != entry.teller:  # the maker now announces a group that another peer told of
             self._uncharge(entry)
-            entry.teller, entry.header = source, header
+            entry.teller = source
+            entry.header = header
             self._charge(entry)
         if source in entry.sources or len(entry.sources) >= self._rules.max_sources:
             return

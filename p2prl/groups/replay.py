@@ -155,7 +155,8 @@ def age_quantiles(groups: Sequence[Group], ages: Sequence[Sequence[int]], shares
         for trajectory in group.trajectories:
             for segment in trajectory.completion.segments:
                 tokens[of_versions[segment.version]] += segment.num_tokens * segment.drawn
-    total, found = sum(tokens.values()), []
+    total = sum(tokens.values())
+    found = []
     for share in shares:
         below = 0
         for age in sorted(tokens):

@@ -16,7 +16,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
 from p2prl.environments.display import Reading, Written
 from p2prl.errors import PeerError
@@ -30,10 +30,13 @@ from p2prl.records import Count, Group, Hash, Name, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.identity import friendly_name
 
-METHOD, EVALUATED = "sample", "evaluated"
+METHOD = "sample"
+EVALUATED = "evaluated"
 ASK_S = 5.0  # for the leader's whole answer
-SEARCH_S, MAX_SEARCHED = 5.0, 1024  # for texts among groups that are here
-MAX_CHARACTERS, MAX_PAGE_CHARACTERS = 20_000, 2**21  # of a prompt or a turn; about as many of all that is shown at once
+SEARCH_S = 5.0
+MAX_SEARCHED = 1024  # for texts among groups that are here
+MAX_CHARACTERS = 20_000
+MAX_PAGE_CHARACTERS = 2**21  # of a prompt or a turn; about as many of all that is shown at once
 
 
 class SampleRequest(Wire, frozen=True):
@@ -62,17 +65,21 @@ def place(order: str, step: int, reward: float) -> tuple[float, int]:
 class Answers:
     def __init__(
         self,
-        here: Here,
+        context: NodeContext,
         peers: Peers,
         leadership: Leadership,
         groups: Groups,
         exchange: GroupExchange,
         environment: EnvironmentPort,
     ) -> None:
-        self._here, self._peers, self._leadership = here, peers, leadership
-        self._groups, self._exchange, self._environment = groups, exchange, environment
-        here.transport.serve(METHOD, self._on_request)
-        here.transport.serve_stream(EVALUATED, self._serve_evaluated)
+        self._context = context
+        self._peers = peers
+        self._leadership = leadership
+        self._groups = groups
+        self._exchange = exchange
+        self._environment = environment
+        context.transport.serve(METHOD, self._on_request)
+        context.transport.serve_stream(EVALUATED, self._serve_evaluated)
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         return codec.encode(SampleReply(tuple(row.id for row in self._own(codec.decode(body, SampleRequest), SAMPLE))))
@@ -87,12 +94,15 @@ class Answers:
         if peer and len(makers) != 1:
             return Reading(note=f"{len(makers) or 'no'} peers have a name or id that begins so. See: p2prl peers")
         request = SampleRequest(order, step, makers[0] if peer else "")
-        source, leader, note = self._here.me, self._leadership.leader, ""
+        source = self._context.me
+        leader = self._leadership.leader
+        note = ""
         fetched: dict[Hash, Group] = {}
         if leader not in ("", source):
             try:
                 async with asyncio.timeout(ASK_S):
-                    fetched, source = await self._ask(leader, request, SAMPLE if task else limit), leader
+                    fetched = await self._ask(leader, request, SAMPLE if task else limit)
+                    source = leader
             except (PeerError, TimeoutError):
                 note = "the leader did not answer, so these are groups of this node alone"
         own = self._own(request, MAX_SEARCHED if task else limit)
@@ -120,31 +130,34 @@ class Answers:
 
     async def _evaluated(self, step: int) -> Evaluated | None:
         """Return the answers of the version nearest to `step`, of those that this node and the leader have."""
-        here, leader = self._here, self._leadership.leader
-        found = [await asyncio.to_thread(read_evaluated, here.home.evaluated, step)]
-        if leader not in ("", here.me):
+        context = self._context
+        leader = self._leadership.leader
+        found = [await asyncio.to_thread(read_evaluated, context.home.evaluated, step)]
+        if leader not in ("", context.me):
             try:
                 async with asyncio.timeout(ASK_S / 2):
                     body = codec.encode(EvaluatedRequest(step))
-                    items = [item async for item in here.transport.stream(leader, EVALUATED, body, max_bytes=MAX_BYTES)]
+                    items = [
+                        item async for item in context.transport.stream(leader, EVALUATED, body, max_bytes=MAX_BYTES)
+                    ]
                 sent = (codec.decode(item, Evaluated, limit=MAX_BYTES) for item in items[:1])
                 found += [each for each in sent if each.maker == leader]
             except (PeerError, TimeoutError) as error:  # it may be of an older release
-                here.log.debug("the leader sent no evaluated answers", why=str(error)[:200])
+                context.log.debug("the leader sent no evaluated answers", why=str(error)[:200])
         return min(filter(None, found), key=lambda each: abs(each.version.step - step), default=None)
 
     async def _serve_evaluated(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         step = codec.decode(body, EvaluatedRequest).step
-        if found := await asyncio.to_thread(read_evaluated, self._here.home.evaluated, step):
+        if found := await asyncio.to_thread(read_evaluated, self._context.home.evaluated, step):
             yield codec.encode(found)
 
     def _names(self) -> dict[str, str]:
         """Return the names of this node and its peers, by id."""
-        return {self._here.me: self._here.name} | {peer: info.name for peer, info in self._peers.infos().items()}
+        return {self._context.me: self._context.name} | {peer: info.name for peer, info in self._peers.infos().items()}
 
     async def _ask(self, leader: str, request: SampleRequest, most: int) -> dict[Hash, Group]:
         """Return the leader's first `most` groups for a request, by id."""
-        reply = codec.decode(await self._here.transport.call(leader, METHOD, codec.encode(request)), SampleReply)
+        reply = codec.decode(await self._context.transport.call(leader, METHOD, codec.encode(request)), SampleReply)
         ids = reply.ids[:most]
         sealed = [self._unseal(body) async for body in self._exchange.bodies(leader, ids)] if ids else []
         return {each.id: each.record for each in sealed if each.record.versions and each.record.trajectories}
@@ -154,21 +167,24 @@ class Answers:
         return self._unseal(body).record if body else None
 
     def _unseal(self, body: bytes) -> codec.Sealed[Group]:
-        return codec.unseal(body, Group, self._here.swarm, owner=lambda group: group.maker)
+        return codec.unseal(body, Group, self._context.swarm, owner=lambda group: group.maker)
 
     async def _written(self, groups: Iterable[Group], task: str, limit: int) -> tuple[Written, ...]:
         """Return the first `limit` groups with these texts; an empty `task` fits all."""
-        names, found, until = self._names(), [], self._here.now() + SEARCH_S
-        most = min(MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * self._here.recipe.sampling.max_group_size))
+        names = self._names()
+        found = []
+        until = self._context.now() + SEARCH_S
+        most = min(MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * self._context.recipe.sampling.max_group_size))
         for group in groups:
-            if len(found) == limit or self._here.now() > until:
+            if len(found) == limit or self._context.now() > until:
                 break
             shown = await shown_group(self._environment, group, most)
             about = [group.environment, shown.prompt, *(answer.detail for answer in shown.answers)]
             about += [turn.text for answer in shown.answers for turn in answer.turns]
             if task and not any(task.casefold() in text.casefold() for text in about):
                 continue
-            version, name = group.versions[0], names.get(group.maker) or friendly_name(group.maker)
+            version = group.versions[0]
+            name = names.get(group.maker) or friendly_name(group.maker)
             at = group.made_at if math.isfinite(group.made_at) else 0.0
             found.append(Written(str(version), version.step, group.maker, name, at, reward_mean(group), shown))
         return tuple(found)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import TypeVar
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.pull_queue import Judge, Owner, Pull, PullQueue
@@ -27,8 +27,10 @@ MAX_REASONS = 64  # different reasons for refusals that the leader may name
 KNOWN_S = 3600.0  # an announced group that was not trained on by then is forgotten
 KEEP_BODIES_S = 600.0  # bodies of trained groups are kept so long: they are needed again if their branch loses
 MAX_BODIES_BYTES = 512 * 2**20
-LARGE_BYTES, LARGE_TOKENS = 2**17, 2**14  # of a group whose signature takes long enough to be worth a thread
-LOG_BYTES, ROW_BYTES = 2**21, 2**15  # of the database's log: half of what SQLite lets it grow to; for a group's row
+LARGE_BYTES = 2**17
+LARGE_TOKENS = 2**14  # of a group whose signature takes long enough to be worth a thread
+LOG_BYTES = 2**21
+ROW_BYTES = 2**15  # of the database's log: half of what SQLite lets it grow to; for a group's row
 T = TypeVar("T")
 
 
@@ -45,19 +47,23 @@ class Counts:
 
 
 class Groups:
-    def __init__(self, here: Here, database: Database, versions: Versions) -> None:
-        self._here, self._versions = here, versions
-        self._table, self._queue = GroupTable(database, here.swarm), PullQueue()
-        self.counts, self._database, self._logged_bytes = Counts(), database, 0
+    def __init__(self, context: NodeContext, database: Database, versions: Versions) -> None:
+        self._context = context
+        self._versions = versions
+        self._table = GroupTable(database, context.swarm)
+        self._queue = PullQueue()
+        self.counts = Counts()
+        self._database = database
+        self._logged_bytes = 0
         self.period: int | None = None  # of the prompts, once the environment has started
         # Whether we share the allowance of new makers, until the leader's verdicts say it.
-        self.is_new_maker = bool(here.rosters.founder) and not here.can_learn
+        self.is_new_maker = bool(context.rosters.founder) and not context.can_learn
         self.ready = asyncio.Event()  # set when there is more to train on
         self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
         versions.on_move = self._head_moved
         self._drop_unread()
         for row in self._table.own_waiting():
-            self._queue.own(row.maker, row.header, here.now())
+            self._queue.own(row.maker, row.header, context.now())
 
     def _drop_unread(self) -> None:
         """Drop waiting groups that another release made and this one can't read."""
@@ -68,11 +74,13 @@ class Groups:
 
     def knows_difficulty(self, version: Version) -> bool:
         """Whether this node can tell which prompts are drawn under a version."""
-        return not self._here.recipe.sampling.by_difficulty or not version.step or self._table_of(version) is not None
+        return (
+            not self._context.recipe.sampling.by_difficulty or not version.step or self._table_of(version) is not None
+        )
 
     def difficulty(self, version: Version) -> Difficulty:
         """Return a version's table; without its manifest, one in which no prompt was seen."""
-        return Difficulty(self._here.recipe, self.period, self._table_of(version) or b"")
+        return Difficulty(self._context.recipe, self.period, self._table_of(version) or b"")
 
     def chances(self, group_ids: Sequence[Hash], groups: Sequence[Group]) -> dict[Hash, float]:
         """Return `StepInput.chances`."""
@@ -95,15 +103,15 @@ class Groups:
         if sum(len(trajectory.completion.token_ids) for trajectory in group.trajectories) <= LARGE_TOKENS:
             return self.made(group)
         await self.make_room()
-        return self.made(group, await asyncio.to_thread(self._here.seal, group))
+        return self.made(group, await asyncio.to_thread(self._context.seal, group))
 
     def made(self, group: Group, sealed: bytes = b"") -> GroupHeader | None:
         """Keep a group of ours and return its header; None when it is too large for the swarm."""
-        sealed = sealed or self._here.seal(group)
+        sealed = sealed or self._context.seal(group)
         if len(sealed) > codec.limit_of(Group):
             why = f"it has {len(sealed)} bytes, over the limit of {codec.limit_of(Group)}"
             fix = "run a recipe with smaller groups or shorter answers"
-            self._here.log.warning("a group made here is too large for the swarm and was dropped", why=why, fix=fix)
+            self._context.log.warning("a group made here is too large for the swarm and was dropped", why=why, fix=fix)
             return None
         header = header_of(group, codec.sealed_id(sealed), len(sealed))
         self._save(group, header, sealed, "own")
@@ -112,8 +120,8 @@ class Groups:
         return header
 
     def _save(self, group: Group, header: GroupHeader, sealed: bytes, state: str) -> None:
-        self._table.save(group, header, sealed, state, self._here.unix())
-        self._queue.own(group.maker, header, self._here.now())
+        self._table.save(group, header, sealed, state, self._context.unix())
+        self._queue.own(group.maker, header, self._context.now())
         self._logged_bytes += ROW_BYTES + len(sealed)
         self.ready.set()
 
@@ -132,24 +140,26 @@ class Groups:
 
     def _is_young(self, row: StoredGroup) -> bool:
         age = self._versions.age_of(row.version)
-        return age is not None and age <= self._here.recipe.learner.max_age
+        return age is not None and age <= self._context.recipe.learner.max_age
 
     # -- groups of peers --------------------------------------------------------------------------------------------
 
     def heard(self, announcement: Announcement) -> int:
         """Take an announcement; return how many of its groups were known before."""
-        return len(announcement.headers) - len(self._queue.heard(announcement, self._here.now()))
+        return len(announcement.headers) - len(self._queue.heard(announcement, self._context.now()))
 
     def told(self, holder: str, maker: str, header: GroupHeader) -> None:
         """Take a group that a peer other than its maker offers."""
-        self._queue.told(holder, maker, (header,), self._here.now())
+        self._queue.told(holder, maker, (header,), self._context.now())
 
     def to_pull(self, limit: int, is_new: Judge, owner_of: Owner) -> tuple[Pull, ...]:
-        return self._queue.to_pull(self._here.now(), limit, is_new, owner_of)
+        return self._queue.to_pull(self._context.now(), limit, is_new, owner_of)
 
     async def unseal(self, data: bytes) -> codec.Sealed[Group]:
         """Verify and decode a group, while other tasks go on. Raises PeerError."""
-        return await _aside(lambda data: codec.unseal(data, Group, self._here.swarm, owner=attrgetter("maker")), data)
+        return await _aside(
+            lambda data: codec.unseal(data, Group, self._context.swarm, owner=attrgetter("maker")), data
+        )
 
     def arrived(self, group_id: Hash) -> None:
         self._queue.have(group_id)
@@ -157,7 +167,7 @@ class Groups:
     def not_sent(self, group_ids: Iterable[Hash], peer: str) -> None:
         """Note which of the groups asked of `peer` did not come; has no effect on those that did."""
         for group_id in group_ids:
-            self._queue.failed(group_id, peer, self._here.now())
+            self._queue.failed(group_id, peer, self._context.now())
 
     def ignore(self, group_ids: Iterable[Hash]) -> None:
         """Never pull these groups."""
@@ -222,7 +232,7 @@ class Groups:
 
     def _read(self, data: bytes | None) -> Group | None:
         try:
-            return codec.unseal(data or b"", Group, self._here.swarm).record
+            return codec.unseal(data or b"", Group, self._context.swarm).record
         except PeerError:
             return None
 
@@ -253,7 +263,7 @@ class Groups:
 
     def _give_up(self, group_ids: Sequence[Hash], state: str, reason: str) -> None:
         if group_ids:
-            self._table.set_state(group_ids, state, reason, self._here.unix())
+            self._table.set_state(group_ids, state, reason, self._context.unix())
             self._queue.forget(group_ids)
 
     def _head_moved(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
@@ -263,9 +273,9 @@ class Groups:
             self._queue.reopen(returned)
             for row in filter(None, map(self._table.get, returned)):
                 if row.state in ("own", "admitted"):
-                    self._queue.own(row.maker, row.header, self._here.now())
+                    self._queue.own(row.maker, row.header, self._context.now())
             self.announce_at = 0.0
-        self._table.mark_trained(trained := self._table.whole_ids(trained), self._here.unix())
+        self._table.mark_trained(trained := self._table.whole_ids(trained), self._context.unix())
         self._queue.trained(trained)
 
     def sample(self, order: str, step: int | None, maker: str, limit: int) -> list[StoredGroup]:
@@ -276,12 +286,13 @@ class Groups:
 
     def expire(self) -> None:
         """Forget announced groups that are too old to be trained on."""
-        horizon = self._versions.head.step - self._here.recipe.learner.max_age
-        self._queue.expire(self._here.now(), KNOWN_S, max(0, horizon))
+        horizon = self._versions.head.step - self._context.recipe.learner.max_age
+        self._queue.expire(self._context.now(), KNOWN_S, max(0, horizon))
 
     async def prune(self) -> None:
         """Delete bodies that are no longer needed."""
-        learner, older_than = self._here.recipe.learner, self._here.unix() - KEEP_BODIES_S
+        learner = self._context.recipe.learner
+        older_than = self._context.unix() - KEEP_BODIES_S
         num_young = 2 * (learner.max_age + 1) * learner.max_groups
         await asyncio.to_thread(self._table.prune, MAX_BODIES_BYTES, older_than, num_young)
 

@@ -21,7 +21,8 @@ from p2prl.versions.chain.manifest import is_short, short_id, span_of
 
 RESERVED = 64  # counters reserved by one write to the disk
 SAMPLE = 64
-MAX_SAMPLED, MAX_SAMPLE_BYTES = 4096, 128 * 2**20  # of all versions
+MAX_SAMPLED = 4096
+MAX_SAMPLE_BYTES = 128 * 2**20  # of all versions
 MAX_TRAINED = 50_000  # ids of trained groups that are remembered, unless younger groups can still be trained on
 STATES = ("own", "held", "admitted", "refused", "dropped")  # "trained" is a mark of its own; "held": older releases
 UNUSED = ("own", "admitted")  # states in which a step may use a group
@@ -72,7 +73,8 @@ class GroupTable:
     """`swarm` is the id of the recipe's swarm."""
 
     def __init__(self, database: Database, swarm: bytes) -> None:
-        self._db, self._swarm = database, swarm
+        self._db = database
+        self._swarm = swarm
         # A new file's counters start from the time, so that a node that lost its database but not its key repeats none.
         self._first_counter = int(database.opened_at) << 16
         self._next_counter = self._reserved = 0
@@ -81,7 +83,8 @@ class GroupTable:
 
     def save(self, group: Group, header: GroupHeader, sealed: bytes, state: str, now: float) -> None:
         """Save a group; does nothing when it is here already."""
-        version, own = group.versions[0], state == "own"
+        version = group.versions[0]
+        own = state == "own"
         with self._db.transaction():
             trained = len(self._db.run("SELECT 1 FROM trained WHERE id IN (?, ?)", (header.id, short_id(header.id))))
             values = (
@@ -133,7 +136,8 @@ class GroupTable:
 
     def whole_ids(self, listed: Iterable[bytes]) -> list[bytes]:
         """Return the ids that manifests list, with whole ids for the short ones of groups that are here."""
-        sql, found = "SELECT id FROM groups WHERE id BETWEEN ? AND ?", list[bytes]()
+        sql = "SELECT id FROM groups WHERE id BETWEEN ? AND ?"
+        found = list[bytes]()
         for group_id in listed:
             rows = self._db.run(sql, span_of(group_id)) if is_short(group_id) else []
             found += [name for (name,) in rows] or [group_id]
@@ -227,7 +231,8 @@ class GroupTable:
         """Return numbers that no group of this node has had. They rise by 1, with gaps after a restart."""
         while self._reserved - self._next_counter < num:
             self._reserve()
-        first, self._next_counter = self._next_counter, self._next_counter + num
+        first = self._next_counter
+        self._next_counter = self._next_counter + num
         return tuple(range(first, first + num))
 
     def _reserve(self) -> None:

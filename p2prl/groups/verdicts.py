@@ -10,7 +10,7 @@ more than the verdicts in it.
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError
 from p2prl.groups.admission import refusal
@@ -26,7 +26,8 @@ from p2prl.runtime import codec
 
 WARN_EVERY = 50  # groups that could not be audited
 BATCH = 160  # verdicts in one call: they fit, however long their reasons are
-CALLS_PER_S, BURST_S = 8.0, 2.0  # to makers with only admitted groups
+CALLS_PER_S = 8.0
+BURST_S = 2.0  # to makers with only admitted groups
 MAX_WAITING = 16_384  # makers; further ones are called at once
 
 
@@ -38,15 +39,19 @@ class VerdictBatch(Wire, frozen=True):
 
 
 class Verdicts:
-    def __init__(self, here: Here, peers: Peers, leadership: Leadership, groups: Groups) -> None:
-        self._here, self._peers, self._leadership, self._groups = here, peers, leadership, groups
-        self.logprobs, self.audits = LogprobCheck(), Audits(here.identity.sign(b"p2prl audits 1\0" + here.swarm))
+    def __init__(self, context: NodeContext, peers: Peers, leadership: Leadership, groups: Groups) -> None:
+        self._context = context
+        self._peers = peers
+        self._leadership = leadership
+        self._groups = groups
+        self.logprobs = LogprobCheck()
+        self.audits = Audits(context.identity.sign(b"p2prl audits 1\0" + context.swarm))
         self._counters = CounterCheck()
         self._waiting: dict[str, list[Verdict]] = {}  # the longest waiting first
         self._urgent: dict[str, None] = {}  # makers that don't wait for their turn
         self._turns = Bucket(CALLS_PER_S, BURST_S)
         self._calls: dict[str, asyncio.Task] = {}
-        here.transport.serve("verdicts", self._on_verdicts)
+        context.transport.serve("verdicts", self._on_verdicts)
 
     async def stop(self) -> None:
         await end_tasks([*self._calls.values()])
@@ -63,7 +68,7 @@ class Verdicts:
     def judged(self, maker: str, verdict: Verdict) -> None:
         """Count the verdict for the maker's reputation, and send it to the maker if we lead."""
         self._peers.judged(maker, verdict)
-        if self._leadership.leads and maker != self._here.me:
+        if self._leadership.leads and maker != self._context.me:
             batch = self._waiting.setdefault(maker, [])
             if len(batch) < BATCH:
                 batch.append(verdict)
@@ -80,9 +85,9 @@ class Verdicts:
         """Quarantine a maker whose answers contradict the log-probs that it reports, and refuse its pending groups."""
         if not self.logprobs.is_implausible(maker, log_ratios):
             return
-        if maker == self._here.me:
+        if maker == self._context.me:
             fix = "restart the node; if it happens again, start it with --engine transformers"
-            self._here.log.error("this node's engine reports wrong log-probs, which spoils the training", fix=fix)
+            self._context.log.error("this node's engine reports wrong log-probs, which spoils the training", fix=fix)
             return
         self.judged(maker, refusal(group_id, "unlikely_draws"))
         self._refuse_all(maker, "unlikely_draws")
@@ -91,12 +96,12 @@ class Verdicts:
         self, batch: Mapping[Hash, Group], parent: Hash, is_here: Callable[[Version], bool]
     ) -> dict[Hash, Group]:
         """Return the groups of a batch whose draws must be checked before a step from `parent` trains on it."""
-        if not self._here.recipe.sampling.is_dictated:
+        if not self._context.recipe.sampling.is_dictated:
             return {}
         return {
             group_id: group
             for group_id, group in batch.items()
-            if group.maker != self._here.me
+            if group.maker != self._context.me
             and self.audits.is_due(group.maker, group_id, parent, all(map(is_here, group.versions)))
         }
 
@@ -109,7 +114,7 @@ class Verdicts:
             self._refuse_all(maker, reason)
         if reason == "weights_gone" and self._groups.counts.refused_here[reason] % WARN_EVERY == 0:
             fix = "if this goes on, raise storage.cache: audits need the weights of the last max_age versions"
-            self._here.log.warning("groups are dropped: the weights that drew them are not here", fix=fix)
+            self._context.log.warning("groups are dropped: the weights that drew them are not here", fix=fix)
 
     def _refuse_all(self, maker: str, reason: str) -> None:
         """Refuse the maker's pending groups."""
@@ -123,7 +128,7 @@ class Verdicts:
         for maker in [maker for maker in self._urgent if maker not in self._calls]:
             self._call(maker)
         while maker := next((maker for maker in self._waiting if maker not in self._calls), ""):
-            if self._turns.take(1, now := self._here.now()):
+            if self._turns.take(1, now := self._context.now()):
                 self._turns.take(-1, now)
                 return
             self._call(maker)
@@ -136,9 +141,11 @@ class Verdicts:
 
     async def _send(self, maker: str, verdicts: tuple[Verdict, ...]) -> None:
         try:
-            await self._here.transport.call(maker, "verdicts", codec.encode(VerdictBatch(verdicts, self.is_new(maker))))
+            await self._context.transport.call(
+                maker, "verdicts", codec.encode(VerdictBatch(verdicts, self.is_new(maker)))
+            )
         except PeerError as error:
-            self._here.log.blame(error, maker)
+            self._context.log.blame(error, maker)
 
     async def _on_verdicts(self, peer: str, body: bytes) -> bytes:
         batch = codec.decode(body, VerdictBatch)

@@ -282,7 +282,8 @@ def _on_lease(state: ElectionState, lease: Lease, now: float, proven: bool = Fal
     actions: tuple[Action, ...] = ()
     if state.role is Role.LEADER:
         actions = (StepDown(f"{lease.leader} leads term {lease.term}, ours is {state.term}"),)
-    past, late_s = state.past, state.late_s
+    past = state.past
+    late_s = state.late_s
     if (lease.term, lease.leader) == (state.term, state.leader) and state.lease_at is not None:
         late_s = max(late_s, now - state.lease_at - 1.5 * state.rules.renew_s)
     elif state.leader:
@@ -375,7 +376,8 @@ def _refusal(state: ElectionState, request: VoteRequest, now: float) -> Refusal 
         return Refusal.LEASE_ALIVE
     if request.term <= max(state.voted_term, state.term):
         return Refusal.ALREADY_VOTED
-    own, theirs = state.facts, request
+    own = state.facts
+    theirs = request
     if (theirs.num_groups, theirs.head.term, theirs.head.step) < (
         own.num_groups,
         own.head.term,

@@ -41,7 +41,8 @@ def make_roster(
     times |= dict.fromkeys(add, int(until)) | dict.fromkeys(revoke, 0)  # whatever the time is on the founder's clock
     start, since = (bytes(32), 0) if before is None else (before.go_on_from, before.since)
     if go_on_from is not None:
-        start, since = go_on_from, number
+        start = go_on_from
+        since = number
         times = {peer: expires_at for peer, expires_at in times.items() if expires_at > now}
     if len(times) > MAX_LEARNERS:
         raise ConfigError(

@@ -148,15 +148,21 @@ class Demand:
     def after_step(self, before: Allowance, ages: Iterable[int], waited: float) -> Allowance:
         """Return the allowance after a step on groups of these ages, for which the learner waited so many steps' time."""
         self._waits_since = None
-        found, last, age = self._found or self._before, self._before, fmean(ages)
-        self._found, self._before = None, found
-        learner, wanted = self._learner, self._learner.groups_per_step
-        supply, self._expired = Found(found.proven, last.proven, wanted, age, waited, len(self._expired)), set()
+        found = self._found or self._before
+        last = self._before
+        age = fmean(ages)
+        self._found = None
+        self._before = found
+        learner = self._learner
+        wanted = self._learner.groups_per_step
+        supply = Found(found.proven, last.proven, wanted, age, waited, len(self._expired))
+        self._expired = set()
         proven = after_step(before.proven, supply, learner.max_age)
         new = after_step(before.new, Found(found.new, last.new, wanted / NEW_PARTS, age, waited), learner.max_age)
         # Groups are missing because of the allowance under which they were drawn: a rise since then is still on its way.
         self._told.appendleft(before)
-        then, least = self._told[min(round(age), len(self._told) - 1)], 1 / THOUSANDTHS
+        then = self._told[min(round(age), len(self._told) - 1)]
+        least = 1 / THOUSANDTHS
         proven = min(proven, max(before.proven, MAX_AHEAD * then.proven))
         proven = max(least, min(proven, learner.max_in_flight))
         return Allowance(proven, max(least, min(new, proven)))
@@ -169,16 +175,20 @@ class Places:
     """
 
     def __init__(self, chance: float) -> None:
-        self._chance, self._asked_at = chance, 0.0
+        self._chance = chance
+        self._asked_at = 0.0
         self._is_used = False  # whether the last place is, which the maker has at times only
         self._owed_s: float | None = None  # time of its use that is to be made up for by rest
 
     def now(self, allowed: float, num_in_flight: int, now: float) -> int:
         """Return how many groups may be in flight now. The caller then begins as many as are missing."""
-        whole, part = int(allowed), allowed % 1
+        whole = int(allowed)
+        part = allowed % 1
         if self._owed_s is None:  # as if the maker had always been here
-            self._owed_s, self._asked_at = FIRST_S * max(0.0, self._chance - part), now
-        passed_s, self._asked_at = now - self._asked_at, now
+            self._owed_s = FIRST_S * max(0.0, self._chance - part)
+            self._asked_at = now
+        passed_s = now - self._asked_at
+        self._asked_at = now
         if self._is_used:
             self._owed_s += passed_s
         elif self._owed_s > 0:

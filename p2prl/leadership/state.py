@@ -13,7 +13,7 @@ from collections.abc import Coroutine, Hashable
 
 import msgspec
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
 from p2prl.leadership import election
@@ -38,40 +38,45 @@ from p2prl.versions.sync.candidates import REPEAT_S
 # In a swarm without a founder each member may vote, so all hear each lease. Leases for everybody are most of an idle node's
 # traffic, so they are compressed against what the receiver knows: the swarm and the publisher.
 
-VOTERS, EVERYBODY = "lease", "news"
+VOTERS = "lease"
+EVERYBODY = "news"
 PAUSE_S = 4.0  # between two leases for everybody with new versions, unless these are quick
 
 
 class LeaseTopics:
-    def __init__(self, here: Here, handler: TopicHandler) -> None:
-        self._here, self._handler = here, handler
+    def __init__(self, context: NodeContext, handler: TopicHandler) -> None:
+        self._context = context
+        self._handler = handler
         self._hears_all = False
         self._told: tuple[Lease, float] | None = None  # the last lease for everybody, and when it was sent
         self._pause_s = PAUSE_S
-        if here.rosters.founder:
-            here.transport.subscribe(EVERYBODY, lambda peer, data: handler(peer, unpacked(data, here.swarm, peer)))
+        if context.rosters.founder:
+            context.transport.subscribe(
+                EVERYBODY, lambda peer, data: handler(peer, unpacked(data, context.swarm, peer))
+            )
         self.look()
 
     def look(self) -> None:
         """Subscribe to all leases once this node may vote."""
-        rosters = self._here.rosters
-        if not self._hears_all and (not rosters.founder or rosters.may_learn(self._here.me)):
+        rosters = self._context.rosters
+        if not self._hears_all and (not rosters.founder or rosters.may_learn(self._context.me)):
             self._hears_all = True
-            self._here.transport.subscribe(VOTERS, self._handler)
+            self._context.transport.subscribe(VOTERS, self._handler)
 
     async def publish(self, lease: Lease, sealed: bytes, head: Manifest | None) -> None:
         """Publish our lease. A failure is logged. After a head that `is_quick`, nodes ask each other for newer ones."""
-        topics, now = {VOTERS: sealed}, self._here.now()
-        if self._here.rosters.founder and (self._told is None or is_news(*self._told, lease, now, self._pause_s)):
+        topics = {VOTERS: sealed}
+        now = self._context.now()
+        if self._context.rosters.founder and (self._told is None or is_news(*self._told, lease, now, self._pause_s)):
             is_new = self._told is None or self._told[0].manifest_id != lease.manifest_id
             self._pause_s = REPEAT_S if is_quick(head) and is_new else PAUSE_S
             self._told = lease, now
-            topics[EVERYBODY] = packed(sealed, self._here.swarm, self._here.me)
+            topics[EVERYBODY] = packed(sealed, self._context.swarm, self._context.me)
         for topic, data in topics.items():
             try:
-                await self._here.transport.publish(topic, data)
+                await self._context.transport.publish(topic, data)
             except PeerError as error:
-                self._here.log.blame(error)
+                self._context.log.blame(error)
 
 
 def packed(sealed: bytes, swarm: bytes, publisher: str) -> bytes:
@@ -112,13 +117,15 @@ class Withheld:
     """Holds no clock."""
 
     def __init__(self) -> None:
-        self._seen, self._since = Seen("", False, None), 0.0
+        self._seen = Seen("", False, None)
+        self._since = 0.0
         self._until: dict[str, float] = {}
 
     def look(self, seen: Seen, now: float) -> bool:
         """Return whether the leader is barred from now on."""
         if not seen.lacks_head or seen != self._seen:
-            self._seen, self._since = seen, now
+            self._seen = seen
+            self._since = now
         if now - self._since < STARVED_S:
             return False
         self._until = {peer: until for peer, until in self._until.items() if until > now} | {
@@ -133,33 +140,39 @@ class Withheld:
 
 TICK_S = 0.25
 ALONE_S = 30.0  # without a lease, before this node's owner is told
-NO_LEARNER, NONE_IS_ABLE = "no_learner", "none_is_able"  # notices: none is heard; no member could be one
+NO_LEARNER = "no_learner"
+NONE_IS_ABLE = "none_is_able"  # notices: none is heard; no member could be one
 SILENT_S = 10.0  # a round of votes takes 2 s and a lease expires after 3.5 s: by then the current term is known
 
 
 class Leadership:
-    def __init__(self, here: Here, database: Database, peers: Peers, versions: Versions) -> None:
-        self._here, self._database, self._peers, self._versions = here, database, peers, versions
+    def __init__(self, context: NodeContext, database: Database, peers: Peers, versions: Versions) -> None:
+        self._context = context
+        self._database = database
+        self._peers = peers
+        self._versions = versions
         # When the database was lost, the votes of the earlier run are unknown.
-        silent_until = here.now() + SILENT_S if database.notice else 0.0
-        self._mark = mark("voted_term", here.swarm)
+        silent_until = context.now() + SILENT_S if database.notice else 0.0
+        self._mark = mark("voted_term", context.swarm)
         voted = database.run("SELECT MAX(value) FROM marks WHERE name IN (?, 'voted_term')", (self._mark,))[0][0]
-        self._election = ballot.ElectionState(here.me, here.swarm, voted_term=voted or 0, silent_until=silent_until)
+        self._election = ballot.ElectionState(
+            context.me, context.swarm, voted_term=voted or 0, silent_until=silent_until
+        )
         self._tasks: dict[asyncio.Task, None] = {}
         self._logged = (0, "")  # the term and leader that were logged last
         self._sealed_lease = b""  # the newest lease heard or sent
         self._lease: Lease | None = None  # the newest one of the leader that we follow
         self._withheld = Withheld()
         self._ranked: tuple[object, tuple[str, ...]] = None, ()  # the state of peers and roster, and its candidates
-        share = DELTA_SHARE[here.recipe.learner.training]
-        self._token_bytes = share * versions.max_bytes / here.recipe.step_tokens
+        share = DELTA_SHARE[context.recipe.learner.training]
+        self._token_bytes = share * versions.max_bytes / context.recipe.step_tokens
         self.votes: tuple[bytes, ...] = ()  # for the term that we lead or led last
         self.members: tuple[bytes, ...] = ()  # tags of the committee: of the newest lease, or for our own
         self._can_start = False  # whether our learner can start
         self._allowance: Allowance | None = None  # of the newest lease that we followed, or for our own
         self.lag_s = 0.0  # delay of our event loop; set by the supervisor
-        here.transport.serve("vote", self.on_vote_request)
-        self._topics = LeaseTopics(here, self.on_lease)
+        context.transport.serve("vote", self.on_vote_request)
+        self._topics = LeaseTopics(context, self.on_lease)
 
     # -- answers for others -----------------------------------------------------------------------------------------
 
@@ -183,19 +196,20 @@ class Leadership:
 
     def candidates(self) -> tuple[str, ...]:
         """Return the live peers that may lead, by rank."""
-        live, rosters = self._peers.live(), self._here.rosters
-        state = self._peers.num_changes, rosters.learners(), self._here.pause.rest is None
+        live = self._peers.live()
+        rosters = self._context.rosters
+        state = self._peers.num_changes, rosters.learners(), self._context.pause.rest is None
         if self._ranked[0] != state:  # asked many times a second, changes every few seconds
-            infos = self._peers.infos() | {self._here.me: self._peers.describe(self._versions.head)}
+            infos = self._peers.infos() | {self._context.me: self._peers.describe(self._versions.head)}
             allowed = {peer: info for peer, info in infos.items() if rosters.may_learn(peer)}
-            self._ranked = state, rank(allowed, self._here.swarm, self._token_bytes)
+            self._ranked = state, rank(allowed, self._context.swarm, self._token_bytes)
         return tuple(peer for peer in self._ranked[1] if peer in live)
 
     def stands_by(self) -> bool:
         """Whether this node keeps a warm learner and pulls groups: it leads, or is the next in rank."""
-        if not self._here.can_learn or self._here.pause.rest is not None:
+        if not self._context.can_learn or self._context.pause.rest is not None:
             return False
-        return self.leads or election.standby(self._election, self.candidates()) == self._here.me
+        return self.leads or election.standby(self._election, self.candidates()) == self._context.me
 
     def judges(self) -> frozenset[str]:
         """Return the peers that judge groups: the leader and the standby."""
@@ -213,16 +227,16 @@ class Leadership:
     def allowance(self) -> Allowance:
         """Return how many groups each maker may have in flight: as the leader says, or until it does by our own estimate."""
         newer = None if self.leads else Allowance.since(self._lease, self._versions.manifest(self._versions.head_id))
-        return newer or self._allowance or first(self._here.recipe.learner, self._peers.num_members())
+        return newer or self._allowance or first(self._context.recipe.learner, self._peers.num_members())
 
     def allow(self, allowance: Allowance) -> None:
         """Set what our next leases say."""
-        self._allowance = with_floor(allowance, self._here.recipe.learner, self._peers.num_members())
+        self._allowance = with_floor(allowance, self._context.recipe.learner, self._peers.num_members())
 
     def is_far_ahead(self) -> bool:
         """Whether the leader would refuse groups of this node's head as too old."""
         ahead = self._lease.head.step - self._versions.head.step if self._lease else 0
-        return self.leader not in ("", self._here.me) and ahead > self._here.recipe.learner.max_age
+        return self.leader not in ("", self._context.me) and ahead > self._context.recipe.learner.max_age
 
     def lags(self, lag_s: float) -> None:
         """Take note of how late our own event loop runs: missing renewals may then wait in our sockets."""
@@ -231,7 +245,7 @@ class Leadership:
     # -- the loop ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        began = self._here.now()
+        began = self._context.now()
         while True:
             self._decide(ballot.Tick(self._facts()))
             self._tell_of_silence(began)
@@ -241,20 +255,23 @@ class Leadership:
 
     def _tell_of_silence(self, began: float) -> None:
         """Say that no learner is heard. Peers that show a newcomer an old swarm can't sign its learners' leases."""
-        heard_at, rosters = self._election.lease_at, self._here.rosters
+        heard_at = self._election.lease_at
+        rosters = self._context.rosters
         is_over = rosters.newest is not None and not rosters.learners()  # which has a notice of its own
-        is_known = is_over or self._here.can_learn or NONE_IS_ABLE in self._here.log.notices
-        if is_known or self._here.now() - (began if heard_at is None else heard_at) < ALONE_S:
-            self._here.log.clear(NO_LEARNER)
+        is_known = is_over or self._context.can_learn or NONE_IS_ABLE in self._context.log.notices
+        if is_known or self._context.now() - (began if heard_at is None else heard_at) < ALONE_S:
+            self._context.log.clear(NO_LEARNER)
             return
         text = "no learner of this swarm is heard, so this node may have an old version of the model"
         fix = "it goes on by itself when one is heard; if it lasts, ask another member for an invite"
-        self._here.log.notice(NO_LEARNER, text, fix)
+        self._context.log.notice(NO_LEARNER, text, fix)
 
     def _look_for_versions(self) -> None:
         """Stop following a leader if nobody can get its versions. Another one is then elected."""
-        here, versions, lease = self._here, self._versions, self._lease
-        if lease is None or lease.leader != self.leader or here.pause.saves_traffic:
+        context = self._context
+        versions = self._versions
+        lease = self._lease
+        if lease is None or lease.leader != self.leader or context.pause.saves_traffic:
             return
         lacks_head = (
             not (self.leads or versions.is_applying)
@@ -265,9 +282,11 @@ class Leadership:
                 if peer != lease.leader
             )
         )
-        progress = versions.head_id, here.transport.traffic().received.get("weights", 0)
-        if self._withheld.look(Seen(lease.leader, lacks_head, progress), here.now()):
-            here.log.warning("nobody can get the leader's versions: this node follows another one", leader=lease.leader)
+        progress = versions.head_id, context.transport.traffic().received.get("weights", 0)
+        if self._withheld.look(Seen(lease.leader, lacks_head, progress), context.now()):
+            context.log.warning(
+                "nobody can get the leader's versions: this node follows another one", leader=lease.leader
+            )
 
     async def stop(self) -> None:
         """Cancel calls under way, before the database is closed."""
@@ -279,25 +298,27 @@ class Leadership:
         self._decide(ballot.HeadMoved())
 
     def _facts(self) -> ballot.Facts:
-        here, versions, live = self._here, self._versions, self._peers.live()
+        context = self._context
+        versions = self._versions
+        live = self._peers.live()
         return ballot.Facts(
-            live=frozenset(peer for peer in live if here.rosters.may_learn(peer)),
+            live=frozenset(peer for peer in live if context.rosters.may_learn(peer)),
             eligible=self.candidates(),
             head=versions.head,
             num_groups=versions.num_groups if versions.head_counts else -1,
-            can_lead=here.can_learn and versions.head_counts and self._can_start and not here.pause.reason,
+            can_lead=context.can_learn and versions.head_counts and self._can_start and not context.pause.reason,
             manifest_id=versions.head_id,
             lag_s=self.lag_s,
             proven=versions.is_of(versions.head_id, self.term, self.leader),
         )
 
     def _decide(self, event: ballot.Event) -> tuple[ballot.Action, ...]:
-        self._election, actions = election.decide(self._election, event, self._here.now())
+        self._election, actions = election.decide(self._election, event, self._context.now())
         for action in actions:
             self._act(action)
         if self.leader and (self.term, self.leader) != self._logged:
             self._logged = (self.term, self.leader)
-            self._here.log.info("new leader", term=self.term, leader=self.leader)
+            self._context.log.info("new leader", term=self.term, leader=self.leader)
         self._versions.prefer(self.leader)
         return actions
 
@@ -305,22 +326,23 @@ class Leadership:
         match action:
             case ballot.PersistVote(term):
                 self._save_voted_term(term)
-            case ballot.Grant(request) if request.candidate == self._here.me:
-                self._decide(ballot.VoteGiven(request.term, self._here.me, self._vote(request)))
+            case ballot.Grant(request) if request.candidate == self._context.me:
+                self._decide(ballot.VoteGiven(request.term, self._context.me, self._vote(request)))
             case ballot.AskVotes(request, voters):
-                sealed = self._here.seal(request)
+                sealed = self._context.seal(request)
                 for voter in voters:
                     self._start(self._ask(voter, request, sealed), f"ask {voter} for a vote")
             case ballot.BecomeLeader(_, votes):
                 self.votes = votes
             case ballot.Renew(term, sequence, resigns):
-                versions, peers = self._versions, self._peers
+                versions = self._versions
+                peers = self._peers
                 peers.num_told = 0  # we lead: we count
                 name = versions.head_id
                 head = versions.head, name, len(versions.sealed(name) or b""), versions.num_groups
                 last = *self.allowance().in_lease(), peers.num_members(), self.members
-                lease = Lease(term, self._here.me, sequence, *head, self._election.standby, resigns, *last)
-                self._sealed_lease = self._here.seal(lease)
+                lease = Lease(term, self._context.me, sequence, *head, self._election.standby, resigns, *last)
+                self._sealed_lease = self._context.seal(lease)
                 self._start(self._topics.publish(lease, self._sealed_lease, versions.manifest(name)), "renew the lease")
             case _:
                 pass
@@ -337,32 +359,36 @@ class Leadership:
         lease = self._unsealed(data)
         if publisher != lease.leader:
             raise BadRecord("sent a lease of another leader", peer=publisher)  # a replay
-        self._here.rosters.check(publisher, "claims to lead")
+        self._context.rosters.check(publisher, "claims to lead")
         self._peers.heard(publisher)
-        if self._withheld.is_barred(publisher, self._here.now()):
+        if self._withheld.is_barred(publisher, self._context.now()):
             return
         before = (self.term, self.leader, self._election.sequence)
         is_proven = self._versions.is_of(lease.manifest_id, lease.term, lease.leader)
         self._decide(ballot.LeaseHeard(lease, is_proven))
         if (self.term, self.leader, self._election.sequence) != before and self.leader == lease.leader:
-            self._sealed_lease, self._lease, self.members = data, lease, lease.members
-            self._allowance, self._peers.num_told = Allowance.of(lease), lease.num_nodes
+            self._sealed_lease = data
+            self._lease = lease
+            self.members = lease.members
+            self._allowance = Allowance.of(lease)
+            self._peers.num_told = lease.num_nodes
         self._versions.heard_of(lease.manifest_id, lease.leader)
 
     def _unsealed(self, data: bytes) -> Lease:
-        return codec.unseal(data, Lease, self._here.swarm, owner=lambda lease: lease.leader).record
+        return codec.unseal(data, Lease, self._context.swarm, owner=lambda lease: lease.leader).record
 
     async def on_vote_request(self, peer: str, body: bytes) -> bytes:
-        request = codec.unseal(body, VoteRequest, self._here.swarm, owner=lambda request: request.candidate).record
+        request = codec.unseal(body, VoteRequest, self._context.swarm, owner=lambda request: request.candidate).record
         if request.candidate != peer:
             raise BadRecord("sent a vote request of another candidate", peer=peer)  # a replay
-        self._here.rosters.check(peer, "asks for a vote")
+        self._context.rosters.check(peer, "asks for a vote")
         self._peers.heard(peer)
         try:
             actions = self._decide(ballot.VoteAsked(request))
         except StoreError as error:
-            why, fix = str(error)[:200], "free some disk space and check the disk"
-            self._here.log.error("can't vote for a leader: the vote could not be saved", why=why, fix=fix)
+            why = str(error)[:200]
+            fix = "free some disk space and check the disk"
+            self._context.log.error("can't vote for a leader: the vote could not be saved", why=why, fix=fix)
             return codec.encode(VoteReply(b"", str(ballot.Refusal.NOT_READY), self._sealed_lease))
         for action in actions:
             match action:
@@ -373,30 +399,30 @@ class Leadership:
         raise BadRecord("the request was not decided", peer=peer)
 
     async def _ask(self, voter: str, request: VoteRequest, sealed: bytes) -> None:
-        here = self._here
+        context = self._context
         try:
-            body = await here.transport.call(voter, "vote", sealed, timeout_s=self._election.rules.vote_s)
+            body = await context.transport.call(voter, "vote", sealed, timeout_s=self._election.rules.vote_s)
             reply = codec.decode(body, VoteReply)
             self._peers.answered(voter)
             vote = lease = None
             if reply.vote:
-                granted = codec.unseal(reply.vote, Vote, here.swarm, owner=lambda vote: vote.voter).record
-                if (granted.term, granted.candidate, granted.voter) != (request.term, here.me, voter):
+                granted = codec.unseal(reply.vote, Vote, context.swarm, owner=lambda vote: vote.voter).record
+                if (granted.term, granted.candidate, granted.voter) != (request.term, context.me, voter):
                     raise BadRecord("sent a vote for another request", peer=voter)
                 vote = reply.vote
             elif reply.lease:
                 lease = self._unsealed(reply.lease)
-                if not here.rosters.may_learn(lease.leader) or self._withheld.is_barred(lease.leader, here.now()):
+                if not context.rosters.may_learn(lease.leader) or self._withheld.is_barred(lease.leader, context.now()):
                     lease = None  # it may have learnt until now
         except PeerError as error:
             if isinstance(error, Unreachable):
                 self._peers.unanswered(voter)
-            here.log.blame(error, voter)
+            context.log.blame(error, voter)
             return
         self._decide(ballot.VoteGiven(request.term, voter, vote, reply.reason, lease))
 
     def _vote(self, request: VoteRequest) -> bytes:
-        return self._here.seal(Vote(request.term, self._here.me, request.candidate, request.electorate))
+        return self._context.seal(Vote(request.term, self._context.me, request.candidate, request.electorate))
 
     def _start(self, call: Coroutine[None, None, None], name: str) -> None:
         self._tasks[task := asyncio.create_task(call, name=name)] = None

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import zstandard
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import StoreError
 from p2prl.records import Version
 from p2prl.step_records import StepInput, StepReport
@@ -28,24 +28,24 @@ _STEP = msgspec.msgpack.Decoder(tuple[Version, StepInput])
 class Archive:
     """Keeps steps where the user wants that: `keep = "all"` in [learner]."""
 
-    def __init__(self, here: Here) -> None:
-        self._here = here
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
         self._files: deque[tuple[Path, int]] | None = None  # the oldest first; None: not looked at yet
         self._num_bytes = 0
 
     async def keep(self, report: StepReport, step: StepInput) -> None:
         """Archive the groups of a step that became a version."""
-        if self._here.config.learner.keep != "all":
+        if self._context.config.learner.keep != "all":
             return
         try:
             await asyncio.to_thread(self._add, report.version, msgspec.structs.replace(step, rho_on=report.rho_on))
-            self._here.log.clear("archive")
+            self._context.log.clear("archive")
         except OSError as error:
             fix = "free some space, or lower storage.archive"
-            self._here.log.notice("archive", f"the groups of a step could not be archived: {error.strerror}", fix)
+            self._context.log.notice("archive", f"the groups of a step could not be archived: {error.strerror}", fix)
 
     def _add(self, version: Version, step: StepInput) -> None:
-        folder = self._here.home.archive
+        folder = self._context.home.archive
         if self._files is None:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._files = deque((path, path.stat().st_size) for path in list_steps(folder))
@@ -59,7 +59,7 @@ class Archive:
         staged.replace(path)
         self._files.append((path, len(data)))
         self._num_bytes += len(data)
-        while self._num_bytes > self._here.config.storage.archive:
+        while self._num_bytes > self._context.config.storage.archive:
             old, size = self._files.popleft()
             old.unlink(missing_ok=True)
             self._num_bytes -= size

@@ -15,15 +15,15 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from p2prl.core.context import Here
-from p2prl.core.gpu_lock import Turns
+from p2prl.core.context import NodeContext
+from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError, PeerError
 from p2prl.groups.audits import SUSPICION, log_bet
 from p2prl.groups.logprob_check import LOG_LIMIT, MAX_MAKERS, LogprobCheck, after
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.state import Leadership
-from p2prl.learner.committee.member import Helper
+from p2prl.learner.committee.member import CommitteeMember
 from p2prl.network.limits import NEW_PARTS
 from p2prl.records import Hash, PartReceipt, Wire
 from p2prl.runtime import codec
@@ -32,7 +32,8 @@ from p2prl.trainer.parallel.messages import MAX_LOT, Lot
 from p2prl.trainer.protocol import Audited
 from p2prl.versions.store import Versions
 
-ASK, TELL = "to_audit", "audited"
+ASK = "to_audit"
+TELL = "audited"
 MAX_SEARCHED = 1024  # waiting groups, in one call
 
 
@@ -42,31 +43,41 @@ class Findings(Wire, frozen=True):
     bets: Annotated[tuple[tuple[Hash, float], ...], Meta(max_length=MAX_LOT)]
 
 
-class LentAudits:
+class DelegatedAudits:
     def __init__(
-        self, here: Here, versions: Versions, leadership: Leadership, groups: Groups, verdicts: Verdicts, helper: Helper,
-        turns: Turns,
+        self, context: NodeContext, versions: Versions, leadership: Leadership, groups: Groups, verdicts: Verdicts, helper: CommitteeMember,
+        turns: GpuLock,
     ) -> None:  # fmt: skip
-        self._here, self._versions, self._leadership = here, versions, leadership
-        self._groups, self._verdicts, self._helper, self._turns = groups, verdicts, helper, turns
+        self._context = context
+        self._versions = versions
+        self._leadership = leadership
+        self._groups = groups
+        self._verdicts = verdicts
+        self._helper = helper
+        self._turns = turns
         self._lent: dict[str, dict[Hash, str]] = {}  # by auditor: groups with their makers
         self._lent_at: dict[str, Hash] = {}  # heads
-        self._size = min(MAX_LOT, -(-here.recipe.learner.groups_per_step // NEW_PARTS))
+        self._size = min(MAX_LOT, -(-context.recipe.learner.groups_per_step // NEW_PARTS))
         self._asked_at = b""  # a head
         self.in_step: Collection[Hash] = ()  # groups that this node trains on now
-        here.transport.serve(ASK, self._on_ask)
-        here.transport.serve(TELL, self._on_findings)
+        context.transport.serve(ASK, self._on_ask)
+        context.transport.serve(TELL, self._on_findings)
 
     async def help(self, score: Callable[[StepInput], Awaitable[object]]) -> None:
         """Audit some groups for the leader, once for each head. The learner process must hold the head."""
-        here, versions, leader, head = self._here, self._versions, self._leadership.leader, self._versions.head
-        is_wanted = here.rosters.founder and here.recipe.sampling.is_dictated and here.can_learn
-        must_draw = self._turns.shared and self._leadership.is_seated(here.me)  # or the leader would have a lot for it
-        if not is_wanted or must_draw or leader in ("", here.me) or self._asked_at == versions.head_id:
+        context = self._context
+        versions = self._versions
+        leader = self._leadership.leader
+        head = self._versions.head
+        is_wanted = context.rosters.founder and context.recipe.sampling.is_dictated and context.can_learn
+        must_draw = self._turns.shared and self._leadership.is_seated(
+            context.me
+        )  # or the leader would have a lot for it
+        if not is_wanted or must_draw or leader in ("", context.me) or self._asked_at == versions.head_id:
             return
         self._asked_at = versions.head_id
         try:
-            body = await here.transport.call(leader, ASK, versions.head_id, timeout_s=2.0)
+            body = await context.transport.call(leader, ASK, versions.head_id, timeout_s=2.0)
             lent = codec.decode(body, Lot).group_ids[: self._size]
             if self._leadership.stands_by():
                 admitted = {row.id for row in self._groups.to_train()}
@@ -81,29 +92,30 @@ class LentAudits:
             if isinstance(reply, Audited) and not reply.missing:
                 findings = Findings(tuple(zip(groups, map(log_bet, reply.evidence), strict=True)))
                 for group_id, bet in findings.bets:  # this node may lead next
-                    self._verdicts.audits.told(here.me, groups[group_id].maker, group_id, bet)
-                await here.transport.call(leader, TELL, codec.encode(findings), timeout_s=2.0)
+                    self._verdicts.audits.told(context.me, groups[group_id].maker, group_id, bet)
+                await context.transport.call(leader, TELL, codec.encode(findings), timeout_s=2.0)
         except PeerError as error:
             if error.code != "unknown_method":
-                here.log.blame(error, leader)
+                context.log.blame(error, leader)
         except P2prlError as error:  # the learner's loop starts another process if this one ended
-            here.log.warning("can't audit groups for the leader", why=str(error)[:200])
+            context.log.warning("can't audit groups for the leader", why=str(error)[:200])
 
     async def _on_ask(self, peer: str, body: bytes) -> bytes:
-        here, audits = self._here, self._verdicts.audits
-        here.rosters.check(peer, "asks for groups to audit")
+        context = self._context
+        audits = self._verdicts.audits
+        context.rosters.check(peer, "asks for groups to audit")
         is_due = self._lent_at.get(peer) != body == self._versions.head_id and peer not in audits.barred
-        if not (here.rosters.founder and self._leadership.leads and is_due):
+        if not (context.rosters.founder and self._leadership.leads and is_due):
             return codec.encode(Lot())
         self._lent_at[peer] = body
         taken = {*self.in_step, *(name for lent in self._lent.values() for name in lent)}
-        rows = (row for row in self._groups.to_train()[-MAX_SEARCHED:] if row.maker not in (peer, here.me))
+        rows = (row for row in self._groups.to_train()[-MAX_SEARCHED:] if row.maker not in (peer, context.me))
         due = (row for row in rows if row.id not in taken and audits.may_lend(row.maker, row.id))
         self._lent[peer] = {row.id: row.maker for row in islice(due, self._size)}
         return codec.encode(Lot(0, tuple(self._lent[peer])))
 
     async def _on_findings(self, peer: str, body: bytes) -> bytes:
-        self._here.rosters.check(peer, "audits groups")
+        self._context.rosters.check(peer, "audits groups")
         lent = self._lent.pop(peer, {})
         for group_id, bet in codec.decode(body, Findings).bets:
             if maker := lent.pop(group_id, ""):
@@ -124,13 +136,16 @@ WATCHED = 32  # groups after a suspicion; more while the leader's own test has o
 
 class MakerSuspicion:
     def __init__(self, me: str, verdicts: Verdicts) -> None:
-        self._me, self._verdicts, self._told = me, verdicts, LogprobCheck()
+        self._me = me
+        self._verdicts = verdicts
+        self._told = LogprobCheck()
         self._watched: dict[str, int] = {}  # makers, with the groups that are left
         self._suspect: set[Hash] = set()  # groups of this round
         self._scored: dict[Hash, Sequence[float]] = {}
 
     def begin(self) -> None:
-        self._suspect, self._scored = set(), {}
+        self._suspect = set()
+        self._scored = {}
 
     def is_to_score(self, lot: StepInput, told: Ratios) -> bool:
         """Take the log ratios that a part tells, and return whether the leader must have its own."""
@@ -147,7 +162,8 @@ class MakerSuspicion:
         ours = [each.member == self._me for each in receipts for _ in range(each.num_groups)] or [True] * len(reported)
         suspects = []
         for group, group_id, told, is_ours in zip(step.groups, step.group_ids, reported, ours, strict=True):
-            maker, ratios = group.maker, told if is_ours else self._scored.get(group_id, ())
+            maker = group.maker
+            ratios = told if is_ours else self._scored.get(group_id, ())
             if is_ours or maker in self._watched or after(-math.inf, ratios) > LOG_LIMIT:
                 self._verdicts.check_logprobs(maker, group_id, ratios)
             if maker in self._watched:

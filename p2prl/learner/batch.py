@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.groups import replay
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
@@ -37,11 +37,16 @@ class Waiting(NamedTuple):
 
 
 class NextBatch:
-    def __init__(self, here: Here, versions: Versions, groups: Groups, verdicts: Verdicts, demand: Demand) -> None:
-        self._here, self._versions, self._groups, self._verdicts = here, versions, groups, verdicts
+    def __init__(
+        self, context: NodeContext, versions: Versions, groups: Groups, verdicts: Verdicts, demand: Demand
+    ) -> None:
+        self._context = context
+        self._versions = versions
+        self._groups = groups
+        self._verdicts = verdicts
         self._demand = demand
-        self._rules = replay.rules_of(here.recipe)
-        self._secret = here.identity.sign(b"p2prl replay 1\0" + here.swarm)  # the same after a restart
+        self._rules = replay.rules_of(context.recipe)
+        self._secret = context.identity.sign(b"p2prl replay 1\0" + context.swarm)  # the same after a restart
         # Waits use the monotonic clock, so that a correction of the clock by NTP does not stop the steps.
         self.last_step_at = -math.inf
         self._waiting_since: dict[Hash, float] = {}
@@ -113,7 +118,8 @@ class NextBatch:
 
     def bases(self) -> tuple[tuple[DeltaBase, ...], bool]:
         """Return the states on disk to make the next version's deltas from, and whether it needs an anchor."""
-        versions, head_path = self._versions, self._versions.state_path(self._versions.head)
+        versions = self._versions
+        head_path = self._versions.state_path(self._versions.head)
         if not head_path.is_file():  # the cache may be deleted at any time
             return (), True
         history = (manifest for _, manifest in versions.history())
@@ -127,16 +133,20 @@ class NextBatch:
         return [row.id for row in self._groups.to_train() if self._versions.age_of(row.version) in young]
 
     async def waiting(self) -> Waiting:
-        rows, versions = self._groups.to_train(), self._versions
+        rows = self._groups.to_train()
+        versions = self._versions
         ages = {version: versions.age_of(version) for version in {row.version for row in rows}}
-        makers, new = list({row.maker for row in rows}), set[str]()
+        makers = list({row.maker for row in rows})
+        new = set[str]()
         for start in range(0, len(makers), MAKERS_AT_ONCE):
             new.update(filter(self._verdicts.is_new, makers[start : start + MAKERS_AT_ONCE]))
             await asyncio.sleep(0)
-        return Waiting(rows, ages, frozenset(new), self._here.now(), self._here.unix())
+        return Waiting(rows, ages, frozenset(new), self._context.now(), self._context.unix())
 
     def candidates(self, waiting: Waiting) -> list[replay.Entry]:
-        known, now, unix = self._waiting_since, waiting.now, waiting.unix
+        known = self._waiting_since
+        now = waiting.now
+        unix = waiting.unix
         since = self._waiting_since = {
             row.id: known.get(row.id, now - max(0.0, unix - row.made_at)) for row in waiting.rows
         }

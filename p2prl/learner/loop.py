@@ -16,8 +16,8 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl.core.context import Here
-from p2prl.core.gpu_lock import Turns
+from p2prl.core.context import NodeContext
+from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.errors import P2prlError
 from p2prl.groups import replay
@@ -26,10 +26,10 @@ from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.quota import Demand
 from p2prl.leadership.state import Leadership
 from p2prl.learner.archive import Archive
-from p2prl.learner.audits import LentAudits
+from p2prl.learner.audits import DelegatedAudits
 from p2prl.learner.batch import NextBatch
 from p2prl.learner.committee.leader import Committee, with_parts
-from p2prl.learner.committee.member import Helper
+from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.standby import Standby
 from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime.children import ChildDied
@@ -63,7 +63,8 @@ class Suspects:
         if self._accused is not None:
             self.__init__()  # it fails without the accused group too
         elif self._under_test and len(batch) == 1:
-            self._accused, self._under_test = batch[0], ()
+            self._accused = batch[0]
+            self._under_test = ()
         elif self._under_test:
             self._under_test = tuple(batch)
         else:
@@ -72,7 +73,8 @@ class Suspects:
 
     def worked(self, batch: Sequence[Hash]) -> Hash | None:
         """Note that training on `batch` worked; return the group that is now proven to break steps."""
-        accused, self._accused = self._accused, None
+        accused = self._accused
+        self._accused = None
         self._under_test = tuple(group_id for group_id in self._under_test if group_id not in batch)
         self._failed = self._failed - frozenset(batch)
         return accused
@@ -86,15 +88,15 @@ CLEARLY_SOLVED = 0.9  # below this mean reward, the best that the model finds ma
 
 
 class Progress:
-    def __init__(self, here: Here) -> None:
-        self._here = here
-        self._learned_at = here.now() - STANDSTILL_S + START_S
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._learned_at = context.now() - STANDSTILL_S + START_S
 
     @contextmanager
     def step(self) -> Iterator[None]:
         """Note that a step is computed during the block."""
-        measures = self._here.measures
-        measures.step_began_at = self._here.now()
+        measures = self._context.measures
+        measures.step_began_at = self._context.now()
         try:
             yield
         finally:
@@ -102,7 +104,8 @@ class Progress:
 
     def made(self, metrics: Mapping[str, float], num_groups: int) -> None:
         """Say so when the answers to each task have had the same reward for long."""
-        now, log = self._here.now(), self._here.log
+        now = self._context.now()
+        log = self._context.log
         if metrics.get("equal_reward_groups", 0.0) < num_groups:
             self._learned_at = now
             log.clear("standstill")
@@ -125,43 +128,53 @@ MIN_S = 1e-3
 class LearnerLoop:
     def __init__(
         self,
-        here: Here,
+        context: NodeContext,
         versions: Versions,
         weights: WeightsFetcher,
         leadership: Leadership,
         groups: Groups,
         verdicts: Verdicts,
         committee: Committee,
-        helper: Helper,
+        helper: CommitteeMember,
         standby: Standby,
         learner: ChildPort,
         threads: int,
-        turns: Turns,
+        turns: GpuLock,
     ) -> None:
-        self._here, self._versions, self._weights, self._leadership = here, versions, weights, leadership
-        self._groups, self._verdicts, self._learner, self._threads = groups, verdicts, learner, threads
-        self._committee, self._helper, self._standby, self._turns = committee, helper, standby, turns
+        self._context = context
+        self._versions = versions
+        self._weights = weights
+        self._leadership = leadership
+        self._groups = groups
+        self._verdicts = verdicts
+        self._learner = learner
+        self._threads = threads
+        self._committee = committee
+        self._helper = helper
+        self._standby = standby
+        self._turns = turns
         self._holds: bytes | None = None  # the manifest whose weights the learner process has
         self._was_killed = False  # by the system
         self._suspects = Suspects()
-        self._archive = Archive(here)
-        self._demand = Demand(here.recipe.learner)
-        self._next = NextBatch(here, versions, groups, verdicts, self._demand)
-        self._audits = LentAudits(here, versions, leadership, groups, verdicts, helper, turns)
-        self._progress = Progress(here)
+        self._archive = Archive(context)
+        self._demand = Demand(context.recipe.learner)
+        self._next = NextBatch(context, versions, groups, verdicts, self._demand)
+        self._audits = DelegatedAudits(context, versions, leadership, groups, verdicts, helper, turns)
+        self._progress = Progress(context)
         self.last: dict[str, float] = {}  # metrics of our last step
 
     async def run(self) -> None:
         """Train, or stand by, until the node rests by its user's limits."""
-        here, leadership = self._here, self._leadership
+        context = self._context
+        leadership = self._leadership
         leadership.stand(False)
         self._versions.settle()
         self._holds = None  # after a failure the state of the learner is unknown
-        while here.pause.rest is None or leadership.leads:
-            helps = here.offers_to_help and leadership.is_seated(here.me)
+        while context.pause.rest is None or leadership.leads:
+            helps = context.offers_to_help and leadership.is_seated(context.me)
             if not (helps or leadership.stands_by()):
                 # Every candidate must be able to lead: it starts its learner when it wins.
-                leadership.stand(here.can_learn)
+                leadership.stand(context.can_learn)
                 if self._learner.alive and not leadership.leads:
                     await self._learner.stop()
                     self._holds = None
@@ -170,7 +183,7 @@ class LearnerLoop:
             await self._be_warm()
             if (held := self._holds) is None or held != self._versions.head_id:
                 continue  # it moved while the learner followed
-            if here.pause.reason:
+            if context.pause.reason:
                 await asyncio.sleep(POLL_S)
             elif leadership.leads:
                 await self._step_when_full()
@@ -181,29 +194,31 @@ class LearnerLoop:
 
     async def _be_warm(self) -> None:
         """Start the learner process if none is running, and make it load the head's weights."""
-        here, versions = self._here, self._versions
+        context = self._context
+        versions = self._versions
         if not self._learner.alive:
             self._holds = None
             await asyncio.to_thread(versions.files.sweep, os.getpid())  # what the last one left half-way
             ready: protocol.Ready = await self._learner.start(
                 protocol.Setup(
-                    recipe_json=here.recipe.model_dump_json(by_alias=True),
-                    models_cache=str(here.home.models),
-                    states=str(here.home.states),
-                    blobs=str(here.home.blobs),
-                    checkpoints=str(here.home.checkpoints),
+                    recipe_json=context.recipe.model_dump_json(by_alias=True),
+                    models_cache=str(context.home.models),
+                    states=str(context.home.states),
+                    blobs=str(context.home.blobs),
+                    checkpoints=str(context.home.checkpoints),
                     threads=self._threads,
                     was_killed=self._was_killed,
                     shares_gpu=self._turns.shared,
-                    pass_tokens=here.config.learner.pass_tokens,
-                    num_ranks=0 if here.config.learner.gpus == "all" else 1,
+                    pass_tokens=context.config.learner.pass_tokens,
+                    num_ranks=0 if context.config.learner.gpus == "all" else 1,
                 ),
                 timeout_s=STEP_TIMEOUT_S,  # a large model, a slow disk, a busy machine
             )
             self._was_killed = False
             self._note(ready.notes)
         if self._holds != versions.head_id or self._standby.copied:
-            head_id, head = versions.head_id, versions.head
+            head_id = versions.head_id
+            head = versions.head
             path = str(versions.state_path(head))
             with versions.reading(head):
                 steps, copied = await self._standby.steps_since(self._holds)
@@ -234,9 +249,9 @@ class LearnerLoop:
                 is_published = await self._step(batch)
             if is_published:
                 await self._checkpoint_when_due()
-            self._next.last_step_at = self._here.now()
+            self._next.last_step_at = self._context.now()
             return
-        if more := self._demand.after_wait(self._leadership.allowance(), choice.wait_s, self._here.now()):
+        if more := self._demand.after_wait(self._leadership.allowance(), choice.wait_s, self._context.now()):
             self._leadership.allow(more)
         self._groups.ready.clear()
         with contextlib.suppress(TimeoutError):
@@ -263,14 +278,19 @@ class LearnerLoop:
 
     async def _step(self, batch: dict[Hash, Group]) -> bool:
         """Train on a batch; return whether there is a new head."""
-        versions, leadership = self._versions, self._leadership
-        parent_id, ids, groups = versions.head_id, tuple(batch), tuple(batch.values())
+        versions = self._versions
+        leadership = self._leadership
+        parent_id = versions.head_id
+        ids = tuple(batch)
+        groups = tuple(batch.values())
         ages = self._next.ages(groups)
         parent = versions.manifest(parent_id)
         known = {} if parent is None else parent.fresh_ess
         fresh = () if known else self._next.fresh(ids)
-        (bases, anchor), began = self._next.bases(), self._here.now()
-        head, chances = versions.head, self._groups.chances(ids, groups)
+        (bases, anchor) = self._next.bases()
+        began = self._context.now()
+        head = versions.head
+        chances = self._groups.chances(ids, groups)
         step = StepInput(groups, ids, ages, head, leadership.term, 0.0, fresh, bases, anchor, (), known, chances)
         try:
             with versions.reading(*(base.version for base in bases)), self._progress.step():
@@ -286,7 +306,7 @@ class LearnerLoop:
         self._note(reply.notes)
         report: StepReport = reply.report
         if receipts:  # the learner only merged them
-            report = msgspec.structs.replace(report, wall_s=self._here.now() - began)
+            report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
         self.last = report.metrics
         if versions.head_id != parent_id or not leadership.leads or report.version.term != leadership.term:
             self._holds = None  # another head won meanwhile: the groups wait for the next step
@@ -302,7 +322,7 @@ class LearnerLoop:
 
     async def _train(self, step: StepInput):
         """Return the step as it was made, with receipts for its parts, and the learner's reply: None for a lost round."""
-        if self._here.recipe.learner.committee == 1:
+        if self._context.recipe.learner.committee == 1:
             return step, (), await self._request(lambda number: protocol.Train(number, step))
         parts = await self._committee.gather(step, self._compute, self._check)
         while parts:
@@ -327,7 +347,7 @@ class LearnerLoop:
 
     def _give_up(self, reply: protocol.Untrainable, ids: tuple[Hash, ...]) -> None:
         """Refuse the groups that the learner names. If it names none, later steps search for the group at fault."""
-        self._here.log.warning("a batch can't be trained on", why=reply.message[:200])
+        self._context.log.warning("a batch can't be trained on", why=reply.message[:200])
         for group_id in reply.bad_groups:
             self._refuse(group_id)
         if not reply.bad_groups:
@@ -340,16 +360,16 @@ class LearnerLoop:
     def _publish(
         self, report: StepReport, batch: dict[Hash, Group], step: StepInput, parts: tuple[PartReceipt, ...]
     ) -> None:
-        here = self._here
+        context = self._context
         trained = [Trained(id, reward_mean(group), len(group.trajectories), group.maker) for id, group in batch.items()]
         age_p50, age_p95 = replay.age_quantiles(step.groups, step.ages, (0.5, 0.95))
-        began = here.now() - report.wall_s
+        began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._next.last_step_at) if math.isfinite(self._next.last_step_at) else 0.0
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s, age_p50=age_p50, age_p95=age_p95)
         ages = [of_group[0] for of_group in step.ages]
-        here.measures.trained(report, ages, here.unix())
+        context.measures.trained(report, ages, context.unix())
         if not parts:  # of a gradient that this node computed alone
-            here.measures.learned(report.num_tokens, report.wall_s)
+            context.measures.learned(report.num_tokens, report.wall_s)
         self._weights.register(report)
         difficulty = self._groups.difficulty(step.parent).after(step.groups)
         waited = waited_s / max(report.wall_s, MIN_S)
@@ -362,7 +382,7 @@ class LearnerLoop:
 
     def _note(self, notes: tuple[str, ...]) -> None:
         for note in notes:
-            (self._here.log.warning if "corrupt" in note else self._here.log.info)("learner", note=note)
+            (self._context.log.warning if "corrupt" in note else self._context.log.info)("learner", note=note)
 
     async def _checkpoint_when_due(self) -> None:
         if self._standby.is_checkpoint_due():
@@ -371,4 +391,4 @@ class LearnerLoop:
             except P2prlError as error:
                 if not self._learner.alive:
                     raise
-                self._here.log.error("no checkpoint", why=str(error)[:300])  # but the versions are published
+                self._context.log.error("no checkpoint", why=str(error)[:300])  # but the versions are published

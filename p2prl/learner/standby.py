@@ -16,13 +16,13 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError, Unreachable
 from p2prl.groups.store import Groups
 from p2prl.leadership.state import Leadership
 from p2prl.learner.committee.exchange import KEPT_STEPS, download, receive, send, serve_part
-from p2prl.learner.committee.member import Helper
+from p2prl.learner.committee.member import CommitteeMember
 from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime import codec
 from p2prl.step_records import PartFile, StepInput
@@ -40,29 +40,35 @@ SIZE = 6  # of a checkpoint, in versions: a master and two moments of 4 bytes fo
 
 
 class Standby:
-    def __init__(self, here: Here, versions: Versions, leadership: Leadership, groups: Groups, helper: Helper) -> None:
-        self._here, self._versions, self._leadership, self._helper = here, versions, leadership, helper
+    def __init__(
+        self, context: NodeContext, versions: Versions, leadership: Leadership, groups: Groups, helper: CommitteeMember
+    ) -> None:
+        self._context = context
+        self._versions = versions
+        self._leadership = leadership
+        self._helper = helper
         self._groups = groups
         self._is_exact = True  # whether our learner has the leader's optimiser, as all have at version 0
         self.copied: Version | None = None  # a checkpoint that our learner has yet to load
         self._saved: Version | None = None  # our newest checkpoint as leader
         self._is_asked = False
-        self._is_alone = here.recipe.learner.committee == 1
+        self._is_alone = context.recipe.learner.committee == 1
         self._newest: Version | None = None  # of the checkpoints that were copied
         self._urgent_at = -math.inf  # when bytes of a part went to the leader last
-        here.transport.serve(CHECKPOINT, self._on_checkpoint)
-        here.transport.serve_stream(OPTIMISER, self._serve)
-        here.transport.serve_stream(GRADIENT, self._serve_part)
+        context.transport.serve(CHECKPOINT, self._on_checkpoint)
+        context.transport.serve_stream(OPTIMISER, self._serve)
+        context.transport.serve_stream(GRADIENT, self._serve_part)
 
     async def _serve_part(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         """Send a part. Versions and parts for the leader go before the standby's copies: a round waits for them."""
-        if not self._here.rosters.may_learn(peer):
+        if not self._context.rosters.may_learn(peer):
             raise Unreachable("only learners get parts")
-        spare_s, is_first = MAX_YIELD_S, True
-        async for item in serve_part(self._here, body):
-            is_busy = self._here.now() < max(self._urgent_at, self._versions.uploads.last_at) + YIELD_S / 2
+        spare_s = MAX_YIELD_S
+        is_first = True
+        async for item in serve_part(self._context, body):
+            is_busy = self._context.now() < max(self._urgent_at, self._versions.uploads.last_at) + YIELD_S / 2
             if peer == self._leadership.leader:
-                self._urgent_at = self._here.now()
+                self._urgent_at = self._context.now()
             elif is_busy and spare_s > 0 and not is_first:
                 spare_s -= YIELD_S
                 await asyncio.sleep(YIELD_S)
@@ -76,23 +82,25 @@ class Standby:
         copied, self.copied, head = self.copied, None, self._versions.head
         recent = [manifest for _, manifest in itertools.islice(self._versions.history(), KEPT_STEPS)]
         is_first = [each.parent == copied if copied else each.parent_id == held for each in recent]
-        missed, steps = recent[: is_first.index(True) + 1] if any(is_first) else [], ()
+        missed = recent[: is_first.index(True) + 1] if any(is_first) else []
+        steps = ()
         if self._leadership.stands_by() and all(manifest.parts for manifest in missed):
             try:
                 steps = tuple([await self._step(manifest) for manifest in reversed(missed)])
             except PeerError as error:
-                self._here.log.blame(error)
+                self._context.log.blame(error)
         self._is_exact = bool(copied or not head.step or (steps and self._is_exact))
         return steps, copied
 
     async def _step(self, manifest: Manifest) -> StepInput:
-        here, versions = self._here, self._versions
+        context = self._context
+        versions = self._versions
         groups = await self._helper.fetch(manifest.learner, manifest.group_ids)
 
         async def parts_of(member: str) -> dict[Hash, str]:
             holders = [*dict.fromkeys((member, manifest.learner))]
             names = [part.part_hash for part in manifest.parts if part.member == member]
-            return {name: str(await download(here, versions, holders, manifest.parent_id, name)) for name in names}
+            return {name: str(await download(context, versions, holders, manifest.parent_id, name)) for name in names}
 
         pulls = [asyncio.create_task(parts_of(member)) for member in sorted({part.member for part in manifest.parts})]
         try:
@@ -101,16 +109,24 @@ class Standby:
             await end_tasks(pulls)
         files = tuple(PartFile(paths[part.part_hash], part.num_groups) for part in manifest.parts)
         ages = tuple(tuple(versions.tree.age(manifest.parent_id, each) or 0 for each in one.versions) for one in groups)
-        ids, term, chances = manifest.group_ids, manifest.version.term, self._groups.chances(manifest.group_ids, groups)
+        ids = manifest.group_ids
+        term = manifest.version.term
+        chances = self._groups.chances(manifest.group_ids, groups)
         return StepInput(groups, ids, ages, manifest.parent, term, manifest.rho_on, parts=files, chances=chances)
 
     async def run(self) -> None:
         """Copy the leader's checkpoint when this node stands by without its optimiser. Training goes on meanwhile."""
-        here, leadership, last, pause_s, until, asked = self._here, self._leadership, "", ASK_S, 0.0, b""
+        context = self._context
+        leadership = self._leadership
+        last = ""
+        pause_s = ASK_S
+        until = 0.0
+        asked = b""
         while True:
             await asyncio.sleep(ASK_S)
-            leader, began = leadership.leader, here.now()
-            if not self._needs_copy() or leader in ("", here.me) or not leadership.stands_by():
+            leader = leadership.leader
+            began = context.now()
+            if not self._needs_copy() or leader in ("", context.me) or not leadership.stands_by():
                 continue
             if (leader == last and began < until) or (self._is_alone and asked == self._versions.head_id):
                 continue
@@ -121,9 +137,9 @@ class Standby:
                         continue
                 pause_s = ASK_S / 4 if self._is_alone else pause_s
             except (PeerError, OSError) as error:
-                here.log.info("can't copy the leader's optimiser", why=str(error)[:200] or "it takes too long")
+                context.log.info("can't copy the leader's optimiser", why=str(error)[:200] or "it takes too long")
             last, pause_s = leader, 4 * pause_s if leader == last else ASK_S  # each copy costs the leader's uplink
-            until = max(here.now() + pause_s, began + self._is_alone * (here.now() - began) / COPY_SHARE)
+            until = max(context.now() + pause_s, began + self._is_alone * (context.now() - began) / COPY_SHARE)
 
     def _needs_copy(self) -> bool:
         if not self._is_alone:
@@ -134,19 +150,20 @@ class Standby:
 
     def _saves_traffic(self) -> bool:
         """Whether copy after copy would use up the traffic that this node's user allows."""
-        limits = self._here.pause.limits
+        limits = self._context.pause.limits
         return self._is_alone and bool(limits.daily_traffic or limits.monthly_traffic)
 
     async def _copy(self, leader: str) -> bool:
         """Download the leader's checkpoint; return False while it has no recent one."""
-        here, max_bytes = self._here, SIZE * self._versions.max_bytes
-        if here.pause.disk_full or not (reply := await here.transport.call(leader, CHECKPOINT, b"")):
+        context = self._context
+        max_bytes = SIZE * self._versions.max_bytes
+        if context.pause.disk_full or not (reply := await context.transport.call(leader, CHECKPOINT, b"")):
             return False
         told = codec.decode(reply, protocol.Manifest)
         if self._versions.age_of(told.version) is None or told.version.step > self._versions.head.step:
             return False  # the learner would make the steps up to a later checkpoint twice
-        data, manifest = protocol.paths_of(here.home.checkpoints, told.version)
-        items = here.transport.stream(leader, OPTIMISER, codec.encode(told.version), max_bytes=max_bytes)
+        data, manifest = protocol.paths_of(context.home.checkpoints, told.version)
+        items = context.transport.stream(leader, OPTIMISER, codec.encode(told.version), max_bytes=max_bytes)
         data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         await receive(items, leader, told.data_hash, data)
         await asyncio.to_thread(
@@ -154,31 +171,32 @@ class Standby:
         )
         await asyncio.to_thread(protocol.prune, data.parent)
         self._newest, self.copied = told.version, None if self._is_alone else told.version
-        here.log.info("copied the leader's optimiser", version=str(told.version))
+        context.log.info("copied the leader's optimiser", version=str(told.version))
         return True
 
     # -- the leader -------------------------------------------------------------------------------------------------
 
     def is_checkpoint_due(self) -> bool:
-        return self._is_asked or self._versions.head.step % self._here.recipe.learner.checkpoint_every == 0
+        return self._is_asked or self._versions.head.step % self._context.recipe.learner.checkpoint_every == 0
 
     def saved(self, version: Version) -> None:
-        self._saved, self._is_asked = version, False
+        self._saved = version
+        self._is_asked = False
 
     def _gives_to(self, peer: str) -> bool:
-        is_fast = SIZE * self._versions.max_bytes <= COPY_S * (self._here.transport.uplink or math.inf)
+        is_fast = SIZE * self._versions.max_bytes <= COPY_S * (self._context.transport.uplink or math.inf)
         return is_fast and not self._saves_traffic() and self._leadership.leads and peer in self._leadership.judges()
 
     async def _on_checkpoint(self, peer: str, body: bytes) -> bytes:
         """Answer with the manifest of a recent checkpoint, or with b"" and write one after the next step."""
         if not self._gives_to(peer):
             return b""
-        recent = range(self._here.recipe.learner.checkpoint_every if self._is_alone else KEPT_STEPS // 2)
+        recent = range(self._context.recipe.learner.checkpoint_every if self._is_alone else KEPT_STEPS // 2)
         if self._saved is None or self._versions.age_of(self._saved) not in recent:
             self._is_asked = True
             return b""
         try:
-            data = await asyncio.to_thread(protocol.paths_of(self._here.home.checkpoints, self._saved)[1].read_bytes)
+            data = await asyncio.to_thread(protocol.paths_of(self._context.home.checkpoints, self._saved)[1].read_bytes)
             return codec.encode(msgspec.json.decode(data, type=protocol.Manifest))
         except (OSError, msgspec.MsgspecError):
             raise Unreachable("the checkpoint can't be read") from None
@@ -188,4 +206,4 @@ class Standby:
             raise Unreachable("only the standby gets the optimiser")
         if self._is_alone:
             self._saved = None  # the next copy is of a new one
-        return send(self._here, protocol.paths_of(self._here.home.checkpoints, codec.decode(body, Version))[0])
+        return send(self._context, protocol.paths_of(self._context.home.checkpoints, codec.decode(body, Version))[0])

@@ -205,12 +205,14 @@ def _write_tokenizer(request: Request, files: ModelFiles, staged: Path, config: 
     generation = (
         GenerationConfig.from_pretrained(staged) if has_generation else GenerationConfig.from_model_config(config)
     )
-    generation.eos_token_id, generation.pad_token_id = list(tokenizer.stop_ids), tokenizer.pad_id
+    generation.eos_token_id = list(tokenizer.stop_ids)
+    generation.pad_token_id = tokenizer.pad_id
     generation.save_pretrained(staged)
 
 
 def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) -> None:
-    training, is_builtin = request.training, request.source == "builtin:addition"
+    training = request.training
+    is_builtin = request.source == "builtin:addition"
     num_averaged = 1 + len(request.earlier)
     facts = Facts(kind, weights_hash, licence_of(request.source), is_builtin, f"p2prl {__version__}", num_averaged)
     (staged / "README.md").write_text(card(training, facts), "utf-8")

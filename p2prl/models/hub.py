@@ -170,7 +170,8 @@ def _fetch_blob(repository: Repository, name: str) -> None:
         return
     with _explained(repository):
         url = hf_hub_url(repository.name, name, revision=repository.revision)
-        found, headers = get_hf_file_metadata(url), build_hf_headers()
+        found = get_hf_file_metadata(url)
+        headers = build_hf_headers()
         place = hf_hub_download(repository.name, name, revision=repository.revision, dry_run=True).local_path
     is_long = (found.size or 0) > MAX_HTTP_DOWNLOAD_SIZE
     if is_long or found.etag is None or not _ETAG.fullmatch(found.etag):

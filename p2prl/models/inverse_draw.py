@@ -28,5 +28,6 @@ def interval(logprobs: Tensor, tokens: Tensor) -> tuple[Tensor, Tensor]:
     """Return the bounds [N] between which a number makes `draw` give this token [N]."""
     chances = logprobs.exp()
     smaller = torch.arange(logprobs.shape[1], device=tokens.device) < tokens[:, None]
-    own, below = chances.gather(1, tokens[:, None])[:, 0], (chances * smaller).sum(-1)
+    own = chances.gather(1, tokens[:, None])[:, 0]
+    below = (chances * smaller).sum(-1)
     return below, below + own

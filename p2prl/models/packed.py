@@ -15,8 +15,10 @@ from torch import Tensor, nn
 from p2prl.errors import ConfigError
 from p2prl.models.lora import is_conv1d
 
-INT8_BLOCK, NF4_BLOCK = 32, 64
-INT8, NF4 = "int8", "nf4"
+INT8_BLOCK = 32
+NF4_BLOCK = 64
+INT8 = "int8"
+NF4 = "nf4"
 NF4_VALUES = (  # of bitsandbytes, which takes the nearest one
     -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453, -0.28444138169288635, -0.18477343022823334,
     -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
@@ -33,7 +35,8 @@ class PackedWeight(nn.Module):
 
     def __init__(self, weight: Tensor, precision: str) -> None:
         super().__init__()
-        self.shape, self._precision = weight.shape, precision
+        self.shape = weight.shape
+        self._precision = precision
         for name, value in zip(("codes", "scales"), _pack(weight, precision), strict=True):
             self.register_buffer(name, value)
 

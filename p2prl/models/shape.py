@@ -40,7 +40,8 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def matrices(self) -> dict[str, tuple[int, int]]:
         """Return inputs and outputs of a layer's matrices, by the names that recipes use for LoRA."""
-        drawn, kept = self.num_heads * self.head_dim, self.num_kv_heads * self.head_dim
+        drawn = self.num_heads * self.head_dim
+        kept = self.num_kv_heads * self.head_dim
         return {
             "q_proj": (self.hidden, drawn),
             "k_proj": (self.hidden, kept),
@@ -93,7 +94,8 @@ def parse_config(config: Mapping[str, Any], name: str) -> Shape:
     """Return the shape that a config.json describes. Raises ConfigError for models of another kind."""
     config = config.get("text_config") or config
     try:
-        heads, hidden = config["num_attention_heads"], config["hidden_size"]
+        heads = config["num_attention_heads"]
+        hidden = config["hidden_size"]
         found = {
             "num_layers": config["num_hidden_layers"],
             "hidden": hidden,

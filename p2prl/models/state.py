@@ -129,7 +129,8 @@ def open_state(path: Path) -> Iterator[tuple[list[TensorPlace], mmap.mmap]]:
 def require_tensors(places: Sequence[TensorPlace], wanted: Mapping[str, Sequence[int]], what: str) -> None:
     """Raise BadRecord unless the file has exactly the wanted shapes, in bf16. `what` begins the message."""
     held = {place.name for place in places}
-    missing, unexpected = sorted(wanted.keys() - held), sorted(held - wanted.keys())
+    missing = sorted(wanted.keys() - held)
+    unexpected = sorted(held - wanted.keys())
     if missing or unexpected:
         raise BadRecord(
             f"{what}: the file {'lacks' if missing else 'has an unknown'} {(missing or unexpected)[0][:64]!r} "

@@ -26,7 +26,8 @@ Decode = Callable[[Sequence[int]], str]
 class StopStrings:
     def __init__(self, strings: Sequence[str], decode: Decode, stop_ids: Sequence[int]) -> None:
         self.strings = tuple(strings)
-        self._decode, self._stop_ids = decode, frozenset(stop_ids)
+        self._decode = decode
+        self._stop_ids = frozenset(stop_ids)
         self._longest = max(map(len, self.strings), default=0)
         self._last = frozenset(string[-1] for string in self.strings)
         self._text_lengths: dict[int, int] = {}  # by token; 0: it can't complete a stop string
@@ -40,7 +41,8 @@ class StopStrings:
         """Tell whether the last token completes a stop string, in an answer that had none before it."""
         if not self.strings or not (length := self._text_length(token_ids[-1])):
             return False
-        wanted, size = self._longest + length + _MARGIN, self._longest + 1 + _MARGIN
+        wanted = self._longest + length + _MARGIN
+        size = self._longest + 1 + _MARGIN
         while True:
             window = self._decode(token_ids[-size:])
             if size >= len(token_ids) or (len(window) >= wanted and window[0] != PARTIAL):

@@ -26,7 +26,8 @@ NEW_PARTS = 4  # all new keys together have one of so many parts of a step, and 
 BURST_S = 10.0  # an idle peer can save up requests for so many seconds
 MIN_WAIT_S = 1e-4  # event loops can't wait for less: the debt is added to the next wait
 MAX_WAIT_S = 5.0  # a request that would be delayed for longer is refused
-LOOP_SHARE, LOOP_BURST_S = 0.1, 10.0  # of the event loop's time, for the requests of one peer
+LOOP_SHARE = 0.1
+LOOP_BURST_S = 10.0  # of the event loop's time, for the requests of one peer
 UPLINK_S = 3.0  # of uploads without a pause, that are measured at once: buffers take the first second's
 
 T = TypeVar("T")
@@ -57,7 +58,8 @@ class Bucket:
     def __init__(self, rate: float | None, burst_s: float) -> None:
         self.rate = rate
         self._burst_s = burst_s
-        self._tokens, self._at = 0.0, -math.inf  # full when it is first used
+        self._tokens = 0.0
+        self._at = -math.inf  # full when it is first used
 
     def take(self, amount: float, now: float) -> float:
         """Reserve `amount` and return the seconds to wait before using it. A negative amount returns tokens."""
@@ -81,19 +83,23 @@ class Uplink:
 
     def __init__(self) -> None:
         self._rates = deque[float](maxlen=16)  # the lower ones are those of slow receivers
-        self._began, self._last, self._num_bytes = 0.0, -math.inf, 0
+        self._began = 0.0
+        self._last = -math.inf
+        self._num_bytes = 0
         self.rate = 0  # bytes a second; it changes by doublings only, so that others seldom hear of it
 
     def sent(self, num_bytes: int, now: float) -> None:
         """Count an item of a stream that was just taken off our hands."""
         if now - self._last > 1.0:
-            self._began, self._num_bytes = now, 0
+            self._began = now
+            self._num_bytes = 0
         else:
             self._num_bytes += num_bytes
         self._last = now
         if now - self._began >= UPLINK_S:
             self._rates.append(self._num_bytes / (now - self._began))
-            self._began, self._num_bytes = now, 0
+            self._began = now
+            self._num_bytes = 0
             if not self.rate / 2 <= max(self._rates) <= self.rate * 2:
                 self.rate = int(max(self._rates))
 
@@ -120,7 +126,8 @@ class Slots:
     """
 
     def __init__(self, *, per_peer: int, total: int, waiting: int) -> None:
-        self._per_peer, self._max_held = per_peer, per_peer + waiting
+        self._per_peer = per_peer
+        self._max_held = per_peer + waiting
         self._total = asyncio.Semaphore(total)
         self._new = asyncio.Semaphore(max(1, total // NEW_PARTS))
         self._more = asyncio.Semaphore(max(1, total // NEW_PARTS // 2))
@@ -151,9 +158,11 @@ class LoopTime:
     """
 
     def __init__(self, now: Callable[[], float], cpu: Callable[[], float]) -> None:
-        self._now, self._cpu = now, cpu
+        self._now = now
+        self._cpu = cpu
         self._peers = Recent(lambda: Bucket(LOOP_SHARE, LOOP_BURST_S))
-        self._new, self._new_turn = Bucket(1 / NEW_PARTS, 1.0), asyncio.Lock()
+        self._new = Bucket(1 / NEW_PARTS, 1.0)
+        self._new_turn = asyncio.Lock()
 
     async def run(self, peer: str, is_new: bool, begin: Callable[[], Awaitable[T]]) -> T:
         """Do the work of a request when the peer may have it done. Raises OverQuota."""

@@ -34,7 +34,8 @@ CAP_BURST_S = 0.1
 IDLE_S = 1.0  # without an upload to other peers, until new keys have the whole cap
 SMALL_BYTES = 4 * 2**10  # replies up to this size are sent at once: heartbeats, votes
 MIN_ITEM_BYTES = 4 * 2**10
-UP_ITEM_S, DOWN_ITEM_S = 0.05, 0.02  # an item has as many bytes as the cap allows in this time
+UP_ITEM_S = 0.05
+DOWN_ITEM_S = 0.02  # an item has as many bytes as the cap allows in this time
 
 
 class MeteredTransport:
@@ -50,23 +51,36 @@ class MeteredTransport:
         limit_key: Callable[[str], str] = lambda peer: peer,
         cpu: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        self._inner, self._now, self.limit_key = inner, clock.monotonic, limit_key
-        self.peer_id, self.addresses, self.on_state = inner.peer_id, inner.addresses, inner.on_state
-        self.start, self.stop, self.join, self.peers = inner.start, inner.stop, inner.join, inner.peers
-        self.network, self.host, self.dial = inner.network, inner.host, inner.dial
+        self._inner = inner
+        self._now = clock.monotonic
+        self.limit_key = limit_key
+        self.peer_id = inner.peer_id
+        self.addresses = inner.addresses
+        self.on_state = inner.on_state
+        self.start = inner.start
+        self.stop = inner.stop
+        self.join = inner.join
+        self.peers = inner.peers
+        self.network = inner.network
+        self.host = inner.host
+        self.dial = inner.dial
         self.on_fault: Callable[[str, PeerError], None] = lambda peer, error: None
-        self._up, self._down = Bucket(up, CAP_BURST_S), Bucket(down, CAP_BURST_S)
+        self._up = Bucket(up, CAP_BURST_S)
+        self._down = Bucket(down, CAP_BURST_S)
         self._upload_locks = Recent(
             asyncio.Lock
         )  # by limit key, so that one part of each peer's uploads waits for the cap
         self.is_new: Callable[[str], bool] = lambda peer: False
-        self._new_turn, self._proven_at = asyncio.Lock(), -math.inf
-        self._requests, self._messages = Quota(), Quota()
+        self._new_turn = asyncio.Lock()
+        self._proven_at = -math.inf
+        self._requests = Quota()
+        self._messages = Quota()
         self._loop_time = LoopTime(self._now, cpu)
         self._calls = Slots(per_peer=32, total=256, waiting=96)
         self._streams = Slots(per_peer=8, total=64, waiting=24)
         self._topics: dict[str, list[TopicHandler]] = {}
-        self._meter, self._uplink = Meter(), Uplink()
+        self._meter = Meter()
+        self._uplink = Uplink()
 
     @property
     def rates(self) -> tuple[float | None, float | None]:
@@ -76,7 +90,8 @@ class MeteredTransport:
     @property
     def uplink(self) -> int:
         """Return the bytes a second that this node can send over the internet; 0 while it is not known."""
-        measured, cap = self._uplink.rate, int(self._up.rate or 0)
+        measured = self._uplink.rate
+        cap = int(self._up.rate or 0)
         return min(measured, cap) if measured and cap else measured or cap
 
     def set_rates(self, up: float | None, down: float | None) -> None:

@@ -17,7 +17,8 @@ from p2prl.network.transport import MAX_CALL_BYTES, MAX_ITEM_BYTES, CallHandler,
 MAX_METHOD_BYTES = 128
 MAX_REQUEST_BYTES = 1 + MAX_METHOD_BYTES + MAX_CALL_BYTES
 MAX_ERROR_BYTES = 1024
-_OK, _FAILED = b"\0", b"\1"
+_OK = b"\0"
+_FAILED = b"\1"
 _CODE = re.compile(r"[a-z][a-z_]{0,39}")
 _CLASSES: dict[str, type[PeerError]] = {
     kind.code: kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, PeerError)

@@ -36,7 +36,8 @@ async def prepare_base(
 
     `learns`: this node may lead, so the recipe's objective is tried too. `runs`: the disk must have room for versions.
     """
-    objective, wanted = recipe.objective, recipe.model
+    objective = recipe.objective
+    wanted = recipe.model
     plain = objective.name in _KNOWN and not objective.options and objective.prox == "none"
     trial = "" if plain or not learns else recipe.model_dump_json(by_alias=True)
     model = await prepare_model(wanted.source, home, progress, trial, "runs" * runs)

@@ -27,9 +27,12 @@ class Control:
     """Implements `web.app.Commands`."""
 
     def __init__(self, parts: Parts, supervisor: Supervisor, stop: Callable[[float], None]) -> None:
-        self._parts, self._here, self._supervisor, self.stop = parts, parts.here, supervisor, stop
+        self._parts = parts
+        self._context = parts.context
+        self._supervisor = supervisor
+        self.stop = stop
         self._series = figures.Series()
-        self._credits = Credits(parts.versions, parts.here.me, parts.here.home.own_manifests)
+        self._credits = Credits(parts.versions, parts.context.me, parts.context.home.own_manifests)
         self._curve = Curve(parts.versions)
         self.logs_source: Logs | None = None
         self.find_answers: Callable[[], Answers | None] = lambda: None
@@ -41,10 +44,10 @@ class Control:
 
     def record(self, current: status.Status) -> None:
         """Add a row to the time series."""
-        self._series.record(self._here.unix(), figures.values(current))
+        self._series.record(self._context.unix(), figures.values(current))
 
     def series(self, names: tuple[str, ...], since_s: float, points: int) -> dict[str, list[float | None]]:
-        return self._series.columns(names, self._here.unix() - since_s, points)
+        return self._series.columns(names, self._context.unix() - since_s, points)
 
     async def curve(self) -> dict[str, list[float | None]]:
         return await self._curve.columns()
@@ -58,7 +61,8 @@ class Control:
         return rows
 
     def weights(self) -> status.WeightsReport:
-        report, best = snapshot.weights_report(self._parts), find_best(self._here.home.states)
+        report = snapshot.weights_report(self._parts)
+        best = find_best(self._context.home.states)
         return msgspec.structs.replace(report, best=best and (str(best.version), best.reward))
 
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]:
@@ -73,19 +77,19 @@ class Control:
         return await answers.read(order, step, peer, task, limit) if answers else Reading(note="the node is starting")
 
     async def credit(self) -> dict[str, Credit]:
-        return await asyncio.to_thread(self._credits.read, self._here.unix())
+        return await asyncio.to_thread(self._credits.read, self._context.unix())
 
     def limits(self) -> status.LimitsReport:
-        return self._here.pause.report()
+        return self._context.pause.report()
 
     def limit(self, changes: dict[str, str]) -> None:
-        self._here.pause.limit(changes)
+        self._context.pause.limit(changes)
 
     def pause(self, time: str) -> None:
-        self._here.pause.pause(time)
+        self._context.pause.pause(time)
 
     def resume(self) -> None:
-        self._here.pause.resume()
+        self._context.pause.resume()
 
     async def swarms(self) -> list[status.SwarmRow]:
         return await asyncio.to_thread(self.list_swarms)
@@ -97,7 +101,7 @@ class Control:
         self.stop(LEAVE_S)
 
     def config(self) -> list[status.ConfigValue]:
-        sections = self._here.config.model_dump(mode="json")
+        sections = self._context.config.model_dump(mode="json")
         values = {f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()}
         return [
             status.ConfigValue(key=key, value=value, origin=self.origins.get(key, "default"))
@@ -105,7 +109,7 @@ class Control:
         ]
 
     def recipe(self) -> dict[str, object]:
-        return {"title": self.title, **self._here.recipe.model_dump(mode="json", by_alias=True)}
+        return {"title": self.title, **self._context.recipe.model_dump(mode="json", by_alias=True)}
 
     async def doctor(self) -> status.DoctorReport:
         levels = {"warning": "warn", "error": "fail"}
@@ -113,6 +117,6 @@ class Control:
             status.Check(level=levels[item.level], name=item.code, message=item.message, fix=item.fix)
             for item in snapshot.find_problems(self._parts, self._supervisor)
         ]
-        connected = len(await self._here.transport.peers())
+        connected = len(await self._context.transport.peers())
         checks.append(status.Check(name="peers", message=f"connected to {connected} peer{'s' * (connected != 1)}"))
         return status.DoctorReport(checks=tuple(checks))

@@ -16,7 +16,9 @@ from p2prl.versions.store import Versions
 
 class Credits:
     def __init__(self, versions: Versions, peer: str, own_manifests: Path) -> None:
-        self._versions, self._peer, self._own_manifests = versions, peer, own_manifests
+        self._versions = versions
+        self._peer = peer
+        self._own_manifests = own_manifests
         self._counted = b"", 0.0, dict[str, Credit]()  # the newest manifest that counts, the day, and the result
 
     def read(self, now: float) -> dict[str, Credit]:
@@ -58,7 +60,8 @@ class Curve:
         self._read: dict[bytes, dict[str, float]] = {}  # by manifest
 
     async def columns(self) -> dict[str, list[float | None]]:
-        versions, known = self._versions, self._read
+        versions = self._versions
+        known = self._read
         width = 1 << (versions.head.step // MAX_POINTS).bit_length()  # doubles seldom, so the same versions are chosen
         links = [link for link in versions.tree.chain(versions.head_id) if link.version.step]
         chosen = [*{link.version.step // width: link for link in reversed(links)}.values()][::-1] + links[-1:]
@@ -67,7 +70,8 @@ class Curve:
         )
         rewards = {float(link.version.step): read[link.id].get("reward") for link in chosen}
         scores = {each.get("eval_step", -1.0): each.get("eval_reward") for each in read.values()}
-        newest, base = versions.evaluations.newest, versions.evaluations.base
+        newest = versions.evaluations.newest
+        base = versions.evaluations.base
         if newest is not None:
             scores[newest.step] = newest.score.reward
         steps = sorted(step for step in rewards | scores if 0 <= step <= versions.head.step)

@@ -24,7 +24,7 @@ from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Trajectory, Version
 from p2prl.rollout.engine_client import EngineClient, engine_child, was_killed
-from p2prl.rollout.sampler import Answered, Draw, Drawer, call_seed, in_work, next_batch
+from p2prl.rollout.sampler import Answered, Draw, Sampler, call_seed, in_work, next_batch
 from p2prl.runtime.paths import Home
 
 MAX_STARTS = 3  # of an engine that was killed for using too much memory; each time it plans for less
@@ -43,9 +43,12 @@ class LocalRollouts:
         say: Callable[[str], None],
     ) -> None:
         """`say` gets messages about the progress."""
-        self._recipe, self._home, self._environment, self._say = recipe, home, environment, say
+        self._recipe = recipe
+        self._home = home
+        self._environment = environment
+        self._say = say
         self.engine = EngineClient(engine, home, config, recipe, child_threads(config), self)
-        self._drawer = Drawer(self.engine, environment, recipe)
+        self._drawer = Sampler(self.engine, environment, recipe)
 
     def info(self, event: str, **values: object) -> None:
         """Implements `engine_client.Log`, as `warning` does."""
@@ -100,13 +103,15 @@ class LocalRollouts:
 
     async def _draw(self, counters: Sequence[int], maker: str) -> list[Shown]:
         """Show a group for each counter. When a request for several groups fails, each is requested alone."""
-        ready, base = self._environment.ready, Version(0, 0, bytes.fromhex(self._recipe.model.hash))
+        ready = self._environment.ready
+        base = Version(0, 0, bytes.fromhex(self._recipe.model.hash))
         assert ready is not None, "start comes before draw"
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
             return next_batch(maker, base, counters, ready.num_prompts)  # the same prompts whatever weights answer
 
-        group_size, seed = self._recipe.sampling.group_size, call_seed(maker, counters[0])
+        group_size = self._recipe.sampling.group_size
+        seed = call_seed(maker, counters[0])
         try:
             batches = [batch async for batch in self._drawer.draw(counters, choose, group_size, seed)]
             return [await self._shown(*judged) for batch in batches for judged in batch.groups]
@@ -122,7 +127,8 @@ class LocalRollouts:
             return [Shown(draw.prompt_index, text, error=str(error))]
 
     async def _shown(self, group: Answered, judgement: Judgement) -> Shown:
-        prompt, judged = group.prompt, []
+        prompt = group.prompt
+        judged = []
         if not judgement.prompt_ok:
             return Shown(prompt.index, prompt.text, error=judgement.details[0] if judgement.details else "")
         for place, answer in enumerate(group.completions):

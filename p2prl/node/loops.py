@@ -2,14 +2,14 @@
 
 In: `Parts`, `Ports`. Out: running loops under one supervisor.
 
-Invariant: no process and no socket is created here, so that a simulation runs the same loops over its own ports.
+Invariant: no process and no socket is created context, so that a simulation runs the same loops over its own ports.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from p2prl.core.gpu_lock import Turns
+from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.pause import END_S
 from p2prl.core.ports import ChildPort, Ports
 from p2prl.core.supervisor import Supervisor, end_tasks
@@ -22,7 +22,7 @@ from p2prl.groups.samples import Answers
 from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.audits import MakerSuspicion
 from p2prl.learner.committee.leader import Committee
-from p2prl.learner.committee.member import Helper
+from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
 from p2prl.node.parts import Parts
@@ -52,16 +52,20 @@ class Loops:
         on_fatal: Callable[[P2prlError], None],
         has_gpu: bool = False,
     ) -> None:
-        self._parts, self._ports, self._threads, self._vocab_size = parts, ports, threads, vocab_size
-        here, versions = parts.here, parts.versions
-        self._turns = Turns(has_gpu and here.generates and (here.offers_to_learn or here.offers_to_help))
-        self.supervisor = Supervisor(here.clock, here.log)
-        records = RecordExchange(here, parts.peers, lambda: versions.head, probe, on_fatal)
-        self.peers = PeersLoop(here, parts.peers, records, on_fatal)
-        self.follower = Follower(here, parts.peers, versions)
+        self._parts = parts
+        self._ports = ports
+        self._threads = threads
+        self._vocab_size = vocab_size
+        context = parts.context
+        versions = parts.versions
+        self._turns = GpuLock(has_gpu and context.generates and (context.offers_to_learn or context.offers_to_help))
+        self.supervisor = Supervisor(context.clock, context.log)
+        records = RecordExchange(context, parts.peers, lambda: versions.head, probe, on_fatal)
+        self.peers = PeersLoop(context, parts.peers, records, on_fatal)
+        self.follower = Follower(context, parts.peers, versions)
         self.follower.manifests.chain_check.judges = parts.leadership.judges
         self.follower.committee = lambda: parts.leadership.members
-        self.verdicts = Verdicts(here, parts.peers, parts.leadership, parts.groups)
+        self.verdicts = Verdicts(context, parts.peers, parts.leadership, parts.groups)
         self.admission: AdmissionLoop | None = None
         self.exchange: GroupExchange | None = None
         self.answers: Answers | None = None
@@ -70,19 +74,21 @@ class Loops:
 
     async def start(self) -> None:
         """Start the environment first, as the limits on peers' messages depend on it, then the loops."""
-        here, peers, versions, leadership, groups = self._unpacked()
-        ports, supervisor, verdicts = self._ports, self.supervisor, self.verdicts
+        context, peers, versions, leadership, groups = self._unpacked()
+        ports = self._ports
+        supervisor = self.supervisor
+        verdicts = self.verdicts
         ready = await ports.environment.start()
         groups.period = ready.period
         rules = admission.rules_of(
-            here.recipe, ready.tokenizer_hash, ready.stop_ids, ready.num_prompts, self._vocab_size
+            context.recipe, ready.tokenizer_hash, ready.stop_ids, ready.num_prompts, self._vocab_size
         )
-        await here.transport.start()
+        await context.transport.start()
         self.admission = AdmissionLoop(
-            here, peers, versions, groups, verdicts, ports.environment, rules, self.follower.manifests.learn
+            context, peers, versions, groups, verdicts, ports.environment, rules, self.follower.manifests.learn
         )
-        self.exchange = GroupExchange(here, peers, versions, leadership, groups, self.admission, verdicts)
-        self.answers = Answers(here, peers, leadership, groups, self.exchange, ports.environment)
+        self.exchange = GroupExchange(context, peers, versions, leadership, groups, self.admission, verdicts)
+        self.answers = Answers(context, peers, leadership, groups, self.exchange, ports.environment)
         await self.peers.dial()
         await self.peers.check_network()
         supervisor.start("membership", self.peers.run)
@@ -91,41 +97,50 @@ class Loops:
         supervisor.start("admission", self.admission.run)
         supervisor.start("election", leadership.run)
         shared = self._threads, self._turns
-        if here.offers_to_learn or here.offers_to_help:
+        if context.offers_to_learn or context.offers_to_help:
             self._start_learner(self.exchange)
         evaluator = Evaluator(
-            here, peers, versions, leadership
+            context, peers, versions, leadership
         )  # also where there is no engine: others try the versions
-        if here.generates:
+        if context.generates:
             self.rollout = RolloutLoop(
-                here, versions, leadership, groups, self.exchange, evaluator, ports.engine, ports.environment, *shared
+                context,
+                versions,
+                leadership,
+                groups,
+                self.exchange,
+                evaluator,
+                ports.engine,
+                ports.environment,
+                *shared,
             )
             supervisor.start("rollout", partial(self._work, self.rollout.run, ports.engine))
-        serve_reach(here.transport)
-        supervisor.start("reach", partial(watch_reach, here, peers))
-        if here.rosters.founder:  # strangers may find this swarm, and others through it
+        serve_reach(context.transport)
+        supervisor.start("reach", partial(watch_reach, context, peers))
+        if context.rosters.founder:  # strangers may find this swarm, and others through it
             serve_news(self._parts)
             supervisor.start("heads", partial(ask_for_heads, self._parts))
             supervisor.start("opinions", self._parts.opinions.run)
-            supervisor.start("cards", CardExchange(here, peers).run)
+            supervisor.start("cards", CardExchange(context, peers).run)
         supervisor.start("lag", self._watch_lag)
         supervisor.start("prune", self._prune)
 
     def _start_learner(self, exchange: GroupExchange) -> None:
-        here, peers, versions, leadership, groups = self._unpacked()
-        helper = Helper(here, leadership, groups, exchange, self._turns)
-        committee = Committee(here, peers, versions, leadership, helper, MakerSuspicion(here.me, self.verdicts))
-        standby = Standby(here, versions, leadership, groups, helper)
-        owners, process = (versions, self.follower.weights, leadership, groups, self.verdicts), self._ports.learner
-        self.learner = LearnerLoop(here, *owners, committee, helper, standby, process, self._threads, self._turns)
+        context, peers, versions, leadership, groups = self._unpacked()
+        helper = CommitteeMember(context, leadership, groups, exchange, self._turns)
+        committee = Committee(context, peers, versions, leadership, helper, MakerSuspicion(context.me, self.verdicts))
+        standby = Standby(context, versions, leadership, groups, helper)
+        owners = (versions, self.follower.weights, leadership, groups, self.verdicts)
+        process = self._ports.learner
+        self.learner = LearnerLoop(context, *owners, committee, helper, standby, process, self._threads, self._turns)
         self.supervisor.start("train", partial(self._work, self.learner.run, process))
         self.supervisor.start("standby", standby.run)
-        if here.offers_to_help:
+        if context.offers_to_help:
             self.supervisor.start("committee", committee.run)
 
     async def _work(self, run: Callable[[], Awaitable[None]], process: ChildPort) -> None:
         """Keep a loop running while the node may work. At rest its process ends, so that its memory is free."""
-        pause = self._parts.here.pause
+        pause = self._parts.context.pause
         while True:
             await pause.until(rests=False)
             working = asyncio.ensure_future(run())
@@ -143,7 +158,7 @@ class Loops:
 
     def _unpacked(self):
         parts = self._parts
-        return parts.here, parts.peers, parts.versions, parts.leadership, parts.groups
+        return parts.context, parts.peers, parts.versions, parts.leadership, parts.groups
 
     @property
     def is_drained(self) -> bool:

@@ -20,7 +20,7 @@ from filelock import FileLock, Timeout
 
 from p2prl import __version__
 from p2prl.config import NodeConfig, SwarmSection
-from p2prl.core.context import Here, make_here
+from p2prl.core.context import NodeContext, make_context
 from p2prl.core.pause import Pause
 from p2prl.core.ports import Ports
 from p2prl.core.roster import Rosters
@@ -66,13 +66,14 @@ from p2prl.web.server import Server, listen, port_of, url_of
 
 
 def make_children(
-    here: Here, plan: MachinePlan | None, log: IO[bytes], on_death: Callable[[str], None]
+    context: NodeContext, plan: MachinePlan | None, log: IO[bytes], on_death: Callable[[str], None]
 ) -> tuple[Ports, Sequence[Child]]:
     """Return the processes as the loops use them, and those that compute."""
-    threads = child_threads(here.config)
-    environment = EnvironmentClient(here.recipe, here.home, log)
-    engines = engine_children(here.config, log, plan.engine.num_gpus if plan else 1)
-    module, environ = "p2prl.trainer.process", child_environ(threads) | learner_messages.ENVIRON
+    threads = child_threads(context.config)
+    environment = EnvironmentClient(context.recipe, context.home, log)
+    engines = engine_children(context.config, log, plan.engine.num_gpus if plan else 1)
+    module = "p2prl.trainer.process"
+    environ = child_environ(threads) | learner_messages.ENVIRON
     learner = Child(module, (), learner_messages.Reply, environ=environ, stderr=log)
     for child in (*engines, learner):
         child.on_death = on_death
@@ -89,7 +90,8 @@ def make_children(
 
 def open_identity(home: Home, recipe: Recipe) -> tuple[Identity, Path]:
     """Return the node's key in the swarm, and its file. Raises ConfigError."""
-    own, place = Identity.load(home.identity), home.of(recipe.swarm_id)
+    own = Identity.load(home.identity)
+    place = home.of(recipe.swarm_id)
     if not recipe.learner.founder:
         return own, home.identity
     roster = Rosters(recipe, place.roster, SystemClock()).newest
@@ -119,17 +121,23 @@ class Node:
         plan: MachinePlan | None,
     ) -> None:
         """`plan`: None for a model of an unusual shape."""
-        self.parts, self._here, self._database = parts, parts.here, database
-        self._lock, self._web_socket, self._child_log = lock, web_socket, child_log
+        self.parts = parts
+        self._context = parts.context
+        self._database = database
+        self._lock = lock
+        self._web_socket = web_socket
+        self._child_log = child_log
         self.stopping = asyncio.Event()
         self._drain_s = DRAIN_S
         self.failure: P2prlError | None = None
-        threads, has_gpu = child_threads(self._here.config), accelerator_bytes() > 0
+        threads = child_threads(self._context.config)
+        has_gpu = accelerator_bytes() > 0
         self.plan = plan
-        ports, children = make_children(parts.here, plan, child_log, self._on_death)
-        self._throttle = Throttle(parts.here.pause, children)
+        ports, children = make_children(parts.context, plan, child_log, self._on_death)
+        self._throttle = Throttle(parts.context.pause, children)
         self.loops = Loops(parts, ports, threads, vocab_size, self._probe, self._on_fatal, has_gpu)
-        self._status, self._sensors = StatusLoop(parts, self.loops, plan), Sensors(parts.here)
+        self._status = StatusLoop(parts, self.loops, plan)
+        self._sensors = Sensors(parts.context)
         self.control = Control(parts, self.loops.supervisor, self.stop)
         self.control.find_answers = lambda: self.loops.answers
         self._server: Server | None = None
@@ -141,8 +149,8 @@ class Node:
 
     def stop(self, timeout_s: float = DRAIN_S) -> None:
         """Begin to drain; a second call ends the node at once."""
-        self._drain_s = 0.0 if self._here.pause.draining else timeout_s
-        self._here.pause.drain()
+        self._drain_s = 0.0 if self._context.pause.draining else timeout_s
+        self._context.pause.drain()
         self.stopping.set()
 
     async def run(self) -> None:
@@ -158,18 +166,18 @@ class Node:
 
     async def _probe(self, address: str) -> Hello | None:
         """Ask an address of our own peer id who answers there, under a passing identity: no node can dial itself."""
-        here = self._here
+        context = self._context
         with tempfile.TemporaryDirectory() as folder:
             file = Path(folder) / "identity.key"
             guest = Identity.create(file)
             local = NodeConfig(swarm=SwarmSection(host="127.0.0.1", port=0))
-            transport = make_transport(guest, file, local, here.swarm)
+            transport = make_transport(guest, file, local, context.swarm)
             await transport.start()
             try:
                 (report,) = await transport.join([address])
                 if not report.peer:
                     return None
-                asking = Hello(guest.peer_id, bytes(8), here.swarm, "", WIRE_SCHEMAS, "", here.unix())
+                asking = Hello(guest.peer_id, bytes(8), context.swarm, "", WIRE_SCHEMAS, "", context.unix())
                 answer = await transport.call(report.peer, HELLO, codec.encode(asking), timeout_s=3.0)
                 return codec.decode(answer, Hello)
             except PeerError:
@@ -178,8 +186,8 @@ class Node:
                 await transport.stop()
 
     def _on_death(self, why: str) -> None:
-        if not self._here.pause.draining:  # the signal that stops us reaches the children too, as from systemd
-            self._here.log.warning("a child process died; it is started again when it is needed", why=why)
+        if not self._context.pause.draining:  # the signal that stops us reaches the children too, as from systemd
+            self._context.log.warning("a child process died; it is started again when it is needed", why=why)
 
     def _on_fatal(self, failure: P2prlError) -> None:
         """Stop the node at once, and raise `failure` from `run`."""
@@ -200,13 +208,15 @@ class Node:
             await end_tasks([starting, stopping])
 
     async def _start(self) -> None:
-        here = self._here
-        door = Door(token=ensure_token(here.home.token), port=port_of(self._web_socket), hosts=here.config.web.hosts)
-        app = make_app(self._status.status, self.control, here.log.events, here.measures.metrics, door)
+        context = self._context
+        door = Door(
+            token=ensure_token(context.home.token), port=port_of(self._web_socket), hosts=context.config.web.hosts
+        )
+        app = make_app(self._status.status, self.control, context.log.events, context.measures.metrics, door)
         self._server = Server(app, self._web_socket)
         await self._server.start()
-        write_node_file(here.home, self.url)
-        here.log.tell_found()
+        write_node_file(context.home, self.url)
+        context.log.tell_found()
         self.loops.supervisor.start("limits", self._sensors.run)
         self.loops.supervisor.start("share", self._throttle.run)
         await self.loops.start()
@@ -215,22 +225,22 @@ class Node:
 
     async def _drain(self) -> None:
         """Wait for the current batch to be announced; no new ones are drawn."""
-        self._here.log.info("draining")
-        deadline = self._here.now() + self._drain_s
+        self._context.log.info("draining")
+        deadline = self._context.now() + self._drain_s
         while not self.loops.is_drained:
-            if self._here.now() >= deadline or self._drain_s == 0.0:
+            if self._context.now() >= deadline or self._drain_s == 0.0:
                 return
             await asyncio.sleep(0.05)
 
     async def _close(self) -> None:
         await self.loops.stop()
         self._child_log.close()
-        await self._here.transport.stop()
-        self._here.log.events.close()
+        await self._context.transport.stop()
+        self._context.log.events.close()
         if self._server is not None:
             await self._server.stop()
         self._database.close()
-        self._here.home.node_file.unlink(missing_ok=True)
+        self._context.home.node_file.unlink(missing_ok=True)
         self._lock.release()
 
 
@@ -263,17 +273,17 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
             )
 
         events = Ring(first_id=int(clock.unix() * 1000))
-        here = make_here(
+        context = make_context(
             home, config, recipe, identity, clock, connect, events=events, metrics=metrics, cpu=thread_time
         )
         database = open_database(home.database, clock.unix())
-        parts = open_parts(here, database, model.weights)
+        parts = open_parts(context, database, model.weights)
         web_socket = listen(config.web.host, config.web.port)
         node = Node(parts, model.vocab_size, database, lock, web_socket, open_log(home), plan)
-        serve_data(here.transport, recipe, home)
+        serve_data(context.transport, recipe, home)
         if recipe.model.files:
             folder = model.weights.parent
-            serve_model(here.transport, node.loops.follower.weights.served, folder, list_files(folder))
+            serve_model(context.transport, node.loops.follower.weights.served, folder, list_files(folder))
         return node
     except BaseException:  # goes on; the home must be free again
         lock.release()

@@ -36,8 +36,10 @@ from p2prl.versions.weight_files import wrong_state
 # the same name. No peer holds a download up by sending slowly while another one has the file.
 
 METHOD = "p2prl/data"
-MAX_FILE_BYTES, MAX_TOTAL_BYTES = 2**28, 2**30
-BRISK, SLOW = 256e3, 8e3  # bytes a second: a peer that is not brisk is asked again after all others
+MAX_FILE_BYTES = 2**28
+MAX_TOTAL_BYTES = 2**30
+BRISK = 256e3
+SLOW = 8e3  # bytes a second: a peer that is not brisk is asked again after all others
 GRACE_S = 15.0
 BLOCK_BYTES = 2**16  # at the rate SLOW, each comes within an item's timeout
 KIND = "dataset:"
@@ -51,7 +53,8 @@ def missing(recipe: Recipe, home: Home) -> dict[str, str]:
 def _files(recipe: Recipe, home: Home) -> Iterator[tuple[str, str, Path | None]]:
     """Yield name, hash and place of each data file. A folder of files is not sent, and a file elsewhere is private."""
     for member in (*recipe.environment.members, *recipe.eval.sets):
-        name, wanted = member.name.removeprefix(KIND), str(member.params.get("hash", ""))
+        name = member.name.removeprefix(KIND)
+        wanted = str(member.params.get("hash", ""))
         if member.name == name or Path(name).name != name or Path(name).suffix not in DATA_ENDINGS:
             continue
         if not name.isprintable() or not re.fullmatch("[0-9a-f]{64}", wanted):
@@ -91,7 +94,8 @@ async def take_data(
     say: Callable[[str], None],
 ) -> None:
     """Download what is missing from the first peer that has it. The environment says what it lacks after that."""
-    folder, left = home.of(recipe.swarm_id).data, MAX_TOTAL_BYTES
+    folder = home.of(recipe.swarm_id).data
+    left = MAX_TOTAL_BYTES
     for name, wanted in missing(recipe, home).items():
         untried = deque((peer, BRISK) for peer in peers)
         while untried:
@@ -116,7 +120,8 @@ async def take_data(
 async def _take(transport: MeteredTransport, peer: str, wanted: str, path: Path, rate: float, max_bytes: int) -> int:
     """Return the size of the file. Raises TimeoutError where fewer than `rate` bytes come in a second."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    staged, digest = path.with_name(f".{wanted}.part"), blake3()
+    staged = path.with_name(f".{wanted}.part")
+    digest = blake3()
     try:
         with staged.open("wb") as file:
             stream = transport.stream(peer, METHOD, bytes.fromhex(wanted), max_bytes=max_bytes)

@@ -21,12 +21,13 @@ import msgspec
 import psutil
 
 from p2prl.config.limits import Facts, Limits
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.node import disk
 
 LOOK_S = 1.0
 CPU_S = 5.0  # over which the load of other programs is measured
-BUSY_CPU, BUSY_GPU = 0.25, 0.2  # share that other programs use
+BUSY_CPU = 0.25
+BUSY_GPU = 0.2  # share that other programs use
 COOL_S = 120.0  # a part counts as hot for so long, so that the node does not start and stop all the time
 SAVE_S = 60.0
 KEPT_DAYS = 62
@@ -43,28 +44,30 @@ class CpuTimes(NamedTuple):
 
 
 class Sensors:
-    def __init__(self, here: Here) -> None:
-        self._here = here
-        self._used_at, self._used_by = -math.inf, ""
-        self._cpu_at, self._cpu = here.now(), measure_cpu()
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._used_at = -math.inf
+        self._used_by = ""
+        self._cpu_at = context.now()
+        self._cpu = measure_cpu()
         self._heat: deque[tuple[float, float]] = deque()
-        self._days = _read_days(here)
+        self._days = _read_days(context)
         self._counted_bytes = 0  # of this run, already in `_days`
-        self._saved_at = here.now()
+        self._saved_at = context.now()
 
     async def run(self) -> None:
-        here = self._here
+        context = self._context
         try:
             while True:
-                next_at = here.now() + LOOK_S  # nvidia-smi itself watches for a second
-                here.pause.learn(await asyncio.to_thread(self.read, here.pause.limits))
-                await asyncio.sleep(max(0.0, next_at - here.now()))
+                next_at = context.now() + LOOK_S  # nvidia-smi itself watches for a second
+                context.pause.learn(await asyncio.to_thread(self.read, context.pause.limits))
+                await asyncio.sleep(max(0.0, next_at - context.now()))
         finally:
             self.save()
 
     def read(self, limits: Limits) -> Facts:
         """Read what these limits need. May take a second."""
-        now = self._here.now()
+        now = self._context.now()
         sees_input = self._look_for_use(now) if limits.idle else None
         battery = psutil.sensors_battery()
         day, month_bytes = self._count_traffic()
@@ -76,7 +79,7 @@ class Sensors:
             celsius=self._hottest(now) if limits.temperature else None,
             day_bytes=day,
             month_bytes=month_bytes,
-            free_disk_bytes=disk.free_bytes(self._here.home) if limits.free_disk else None,
+            free_disk_bytes=disk.free_bytes(self._context.home) if limits.free_disk else None,
         )
 
     # -- use by others ----------------------------------------------------------------------------------------------
@@ -84,18 +87,23 @@ class Sensors:
     def _look_for_use(self, now: float) -> bool:
         """Note who used the machine last; return whether the system tells when somebody types or moves the mouse."""
         if now - self._cpu_at >= CPU_S:
-            before, self._cpu, self._cpu_at = self._cpu, measure_cpu(), now
+            before = self._cpu
+            self._cpu = measure_cpu()
+            self._cpu_at = now
             if others_share(before, self._cpu) > BUSY_CPU:
-                self._used_at, self._used_by = now, "other programs use the processor"
+                self._used_at = now
+                self._used_by = "other programs use the processor"
         table = _output("nvidia-smi", "pmon", "-c", "1", "-s", "u")
         if table and (name := busy_on_gpu(table, self._cpu.ours | measure_cpu().ours)) is not None:
-            self._used_at, self._used_by = now, f"{name} uses the GPU"
+            self._used_at = now
+            self._used_by = f"{name} uses the GPU"
         idle_since = input_ended_at(_output("loginctl", "show-session", "-p", "IdleHint", "-p", "IdleSinceHint"))
         if idle_since is None:
             return False
-        typed_at = now - max(0.0, self._here.unix() - idle_since)
+        typed_at = now - max(0.0, self._context.unix() - idle_since)
         if typed_at > self._used_at:
-            self._used_at, self._used_by = typed_at, "somebody uses this machine"
+            self._used_at = typed_at
+            self._used_by = "somebody uses this machine"
         return True
 
     # -- temperature and traffic ------------------------------------------------------------------------------------
@@ -117,27 +125,30 @@ class Sensors:
 
     def _count_traffic(self) -> tuple[int, int]:
         """Add new traffic to today's; return the bytes of today and of this month."""
-        traffic, today = self._here.transport.traffic(), date.fromtimestamp(self._here.unix()).isoformat()
+        traffic = self._context.transport.traffic()
+        today = date.fromtimestamp(self._context.unix()).isoformat()
         total = sum(traffic.sent.values()) + sum(traffic.received.values())
         self._days[today] = self._days.get(today, 0) + total - self._counted_bytes
         self._counted_bytes = total
-        if self._here.now() - self._saved_at >= SAVE_S:
+        if self._context.now() - self._saved_at >= SAVE_S:
             self.save()
         return self._days[today], sum(count for day, count in self._days.items() if day[:7] == today[:7])
 
     def save(self) -> None:
-        self._saved_at, file = self._here.now(), self._here.home.traffic_file
+        self._saved_at, file = self._context.now(), self._context.home.traffic_file
         self._days = dict(sorted(self._days.items())[-KEPT_DAYS:])
         try:
             file.with_suffix(".staged").write_bytes(msgspec.json.encode(self._days))
             file.with_suffix(".staged").replace(file)
         except OSError as error:  # a full disk, of which the node tells elsewhere
-            self._here.log.debug("the traffic of today was not saved", why=str(error)[:200])
+            self._context.log.debug("the traffic of today was not saved", why=str(error)[:200])
 
 
 def measure_cpu() -> CpuTimes:
     """Read the times of all processors, and those of this process and its children."""
-    times, ours, ended = psutil.cpu_times()._asdict(), {}, 0.0
+    times = psutil.cpu_times()._asdict()
+    ours = {}
+    ended = 0.0
     for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
         with contextlib.suppress(psutil.NoSuchProcess):
             used = process.cpu_times()
@@ -155,9 +166,9 @@ def others_share(before: CpuTimes, after: CpuTimes) -> float:
     return (after.busy - before.busy - ours) / max(after.whole - before.whole, 1e-3)
 
 
-def _read_days(here: Here) -> dict[str, int]:
+def _read_days(context: NodeContext) -> dict[str, int]:
     try:
-        return msgspec.json.decode(here.home.traffic_file.read_bytes(), type=dict[str, int])
+        return msgspec.json.decode(context.home.traffic_file.read_bytes(), type=dict[str, int])
     except (OSError, msgspec.MsgspecError):  # none yet, or damaged: counted anew
         return {}
 

@@ -28,7 +28,7 @@ from p2prl.versions.evaluation import scores_by_step
 
 def why_waiting(parts: Parts, code: str) -> str:
     """Return "" for a node that draws."""
-    pause = parts.here.pause
+    pause = parts.context.pause
     if pause.rest and code == pause.rest.code:
         return pause.rest.why
     if pause.reason or code not in WHY:
@@ -42,7 +42,7 @@ def _instead(parts: Parts, code: str) -> str:
         return "evaluates a version"
     if leadership.leads:
         return "trains the model"
-    if leadership.is_seated(parts.here.me):
+    if leadership.is_seated(parts.context.me):
         return "helps to train the model"
     return "checks answers and stands by to train" if leadership.stands_by() else "rests"
 
@@ -61,20 +61,25 @@ class Rates(msgspec.Struct, frozen=True):
 
 
 def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
-    here, supervisor, rollout, learner = parts.here, loops.supervisor, loops.rollout, loops.learner
+    context = parts.context
+    supervisor = loops.supervisor
+    rollout = loops.rollout
+    learner = loops.learner
     waiting, loaded = (rollout.waiting, rollout.version) if rollout is not None else ("", None)
-    rest, waiting = here.pause.rest, here.pause.reason or waiting
+    rest = context.pause.rest
+    waiting = context.pause.reason or waiting
     last = learner.last if learner is not None else {}
-    head, traffic = parts.versions.head, here.transport.traffic()
+    head = parts.versions.head
+    traffic = context.transport.traffic()
     manifest = parts.versions.manifest(parts.versions.head_id)
     metrics = finite(last or (manifest.metrics if manifest else {}))
     health = find_problems(parts, supervisor)
     return status.Status(
         version=__version__,
         node=status.NodeStatus(
-            peer_id=parts.here.me,
-            name=parts.here.name,
-            role=parts.here.config.node.role,
+            peer_id=parts.context.me,
+            name=parts.context.name,
+            role=parts.context.config.node.role,
             boot_id=parts.peers.boot_id.hex(),
             started_at=rfc3339(rates.started_at),
         ),
@@ -111,20 +116,20 @@ def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
 
 def _swarm(parts: Parts) -> status.SwarmStatus:
     return status.SwarmStatus(
-        id=parts.here.swarm.hex(),
-        recipe=parts.here.recipe.name,
+        id=parts.context.swarm.hex(),
+        recipe=parts.context.recipe.name,
         policy_version=str(parts.versions.head),
         term=parts.leadership.term,
         leader=parts.leadership.leader,
         role="leader" if parts.leadership.leads else "follower",
         peers_alive=len(parts.peers.live()) - 1,
         reachability=parts.peers.reachability,
-        addresses=tuple(parts.here.transport.addresses()),
+        addresses=tuple(parts.context.transport.addresses()),
     )
 
 
 def _rates(parts: Parts, rates: Rates) -> status.RateStatus:
-    up_cap, down_cap = parts.here.transport.rates
+    up_cap, down_cap = parts.context.transport.rates
     return status.RateStatus(
         rollout_tokens_per_s=rates.tokens_per_s,
         up_bytes_per_s=rates.up_bytes_per_s,
@@ -142,18 +147,21 @@ def _given(parts: Parts, num_tokens: int) -> status.GivenStatus:
         waiting=len(parts.groups.waiting()),
         too_old=parts.groups.counts.too_old,
         tokens=num_tokens,
-        sent_bytes=sum(parts.here.transport.traffic().sent.values()),
+        sent_bytes=sum(parts.context.transport.traffic().sent.values()),
     )
 
 
 def _training(parts: Parts, metrics: dict[str, float]) -> status.TrainingStatus:
     first, last = parts.versions.tree.first_last_rewards(parts.versions.head_id) or (None, None)
-    evaluations, began_at = parts.versions.evaluations, parts.here.measures.step_began_at
-    evaluation, base, unknown = evaluations.newest, evaluations.base, [None] * evaluations.num_sets
+    evaluations = parts.versions.evaluations
+    began_at = parts.context.measures.step_began_at
+    evaluation = evaluations.newest
+    base = evaluations.base
+    unknown = [None] * evaluations.num_sets
     sets = zip(evaluation.score.sets if evaluation else unknown, base.sets if base else unknown, strict=True)
     return status.TrainingStatus(
         step=parts.versions.head.step,
-        next_s=None if began_at is None else parts.here.now() - began_at,
+        next_s=None if began_at is None else parts.context.now() - began_at,
         reward_mean=metrics.get("reward_mean"),
         reward_first=first,
         reward_last=last,
@@ -164,7 +172,7 @@ def _training(parts: Parts, metrics: dict[str, float]) -> status.TrainingStatus:
         eval_spread=evaluation.spread if evaluation else 0.0,
         eval_base=base.reward if base else None,
         eval_average=evaluations.average,
-        eval_sets={each.title: both for each, both in zip(parts.here.recipe.eval.sets, sets, strict=True)},
+        eval_sets={each.title: both for each, both in zip(parts.context.recipe.eval.sets, sets, strict=True)},
         num_groups=parts.versions.num_groups,
         buffered=len(parts.groups.to_train()),
         refused=dict(parts.groups.counts.refused_here),
@@ -179,7 +187,7 @@ def find_problems(parts: Parts, supervisor: Supervisor) -> tuple[status.HealthIt
         status.HealthItem(
             code=code, level=notice.level, message=notice.message, fix=notice.fix, since=rfc3339(notice.since)
         )
-        for code, notice in parts.here.log.notices.items()
+        for code, notice in parts.context.log.notices.items()
     ]
     items += [
         status.HealthItem(
@@ -196,15 +204,15 @@ def find_problems(parts: Parts, supervisor: Supervisor) -> tuple[status.HealthIt
 
 
 def _now(parts: Parts, health: tuple[status.HealthItem, ...], is_loaded: bool) -> str:
-    if parts.here.pause.draining:
+    if parts.context.pause.draining:
         return "draining"
     if any(item.level == "error" for item in health):
         return "degraded"
-    if parts.here.pause.rest is not None:
+    if parts.context.pause.rest is not None:
         return "paused"
-    if parts.here.generates and not is_loaded:
+    if parts.context.generates and not is_loaded:
         return "starting" if parts.peers.joined else "joining"
-    if not parts.peers.joined and not parts.here.generates:
+    if not parts.peers.joined and not parts.context.generates:
         return "joining"  # a node that generates goes on without peers, and has "no_peers" in `reasons`
     return "working"
 
@@ -235,13 +243,17 @@ def _fetches(parts: Parts) -> Iterator[status.FetchStatus]:
 def peer_rows(parts: Parts) -> Iterator[status.PeerRow]:
     """Yield the members of the swarm, then other peers with faults."""
     members = {member.peer_id: member for member in parts.peers.members()}
-    strangers = [Member(peer, since=parts.here.now()) for peer in parts.here.log.faults.peers() if peer not in members]
+    strangers = [
+        Member(peer, since=parts.context.now()) for peer in parts.context.log.faults.peers() if peer not in members
+    ]
     return (_peer_row(parts, member) for member in (*members.values(), *strangers))
 
 
 def _peer_row(parts: Parts, member: Member) -> status.PeerRow:
-    info, peer = member.info, member.peer_id
-    counts, traffic = parts.peers.verdicts(peer), parts.here.transport.with_peer(peer)
+    info = member.info
+    peer = member.peer_id
+    counts = parts.peers.verdicts(peer)
+    traffic = parts.context.transport.with_peer(peer)
     return status.PeerRow(
         peer_id=peer,
         name=info.name if info else "",
@@ -252,27 +264,29 @@ def _peer_row(parts: Parts, member: Member) -> status.PeerRow:
         leader=peer == parts.leadership.leader,
         groups=counts.admitted,
         refused=counts.refused,
-        faults=parts.here.log.faults.of(peer),
+        faults=parts.context.log.faults.of(peer),
         trust=round(parts.peers.score(peer), 3),
         quarantined=parts.peers.is_quarantined(peer),
         sent_bytes=traffic.sent_bytes,
         received_bytes=traffic.received_bytes,
         software=info.software if info else "",
-        seen_s=parts.here.now() - (member.heard_at if member.heard_at is not None else member.since),
+        seen_s=parts.context.now() - (member.heard_at if member.heard_at is not None else member.since),
     )
 
 
 def weights_report(parts: Parts) -> status.WeightsReport:
-    here, versions = parts.here, parts.versions
+    context = parts.context
+    versions = parts.versions
     needs = Needs(
-        here.recipe.learner.max_age,
-        here.config.storage.cache,
+        context.recipe.learner.max_age,
+        context.config.storage.cache,
         states=frozenset(versions.in_use),
         contents=frozenset(versions.transfers),
-        pulled=versions.uploads.now(here.now()),
+        pulled=versions.uploads.now(context.now()),
     )
     chain = [manifest for _, manifest in versions.history()]
-    held, base_path = versions.files.held, versions.state_path(versions.base)
+    held = versions.files.held
+    base_path = versions.state_path(versions.base)
     arriving = dict(held.parts) | {name: progress.num_bytes for name, progress in versions.transfers.items()}
     files = msgspec.structs.replace(held, parts=arriving)
     found = holdings(chain, files, needs, versions.base, versions.beside())
@@ -285,7 +299,7 @@ def weights_report(parts: Parts) -> status.WeightsReport:
         head=str(versions.head),
         full_bytes=base_path.stat().st_size if base_path.exists() else 0,
         held_bytes=found.num_bytes,
-        budget_bytes=here.config.storage.cache,
+        budget_bytes=context.config.storage.cache,
         newest=sum(version.step >= versions.head.step for version in peers.values()),
         num_peers=len(peers),
         awaited=_awaited_row(found.awaited),

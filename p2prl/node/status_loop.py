@@ -24,19 +24,24 @@ MEETING_S = 60.0  # after the start, until this node knows its peers
 
 class StatusLoop:
     def __init__(self, parts: Parts, loops: Loops, plan: MachinePlan | None = None) -> None:
-        self._parts, self._loops, self._plan = parts, loops, plan
-        parts.here.measures.learn_speed = plan.learn_speed if plan else 0  # until it is measured
-        self._look_from = parts.here.now() + MEETING_S
-        self._rates = Rates(started_at=parts.here.unix())
+        self._parts = parts
+        self._loops = loops
+        self._plan = plan
+        parts.context.measures.learn_speed = plan.learn_speed if plan else 0  # until it is measured
+        self._look_from = parts.context.now() + MEETING_S
+        self._rates = Rates(started_at=parts.context.unix())
 
     def status(self) -> Status:
         return make_status(self._parts, self._loops, self._rates)
 
     async def run(self, control: Control) -> None:
-        here, before, alive = self._parts.here, (0, 0), frozenset[str]()
+        context = self._parts.context
+        before = (0, 0)
+        alive = frozenset[str]()
         drawn = [0]  # tokens by the end of each of the last RATE_S rounds
         while True:
-            traffic, rollout = here.transport.traffic(), self._loops.rollout
+            traffic = context.transport.traffic()
+            rollout = self._loops.rollout
             moved = (sum(traffic.sent.values()), sum(traffic.received.values()))
             drawn = [*drawn[-RATE_S:], rollout.num_tokens if rollout is not None else 0]
             self._rates = Rates(
@@ -45,15 +50,16 @@ class StatusLoop:
                 (moved[0] - before[0]) / STATUS_S,
                 (moved[1] - before[1]) / STATUS_S,
             )
-            before, snapshot = moved, self.status()
+            before = moved
+            snapshot = self.status()
             control.record(snapshot)
-            capacity = here.recipe.learner.groups_per_step
-            here.measures.refresh(snapshot, traffic, snapshot.training.buffered, capacity)
-            here.measures.machine(self._parts.leadership.lag_s, self._parts.peers.skew_s)
-            here.log.events.publish("status", encode(snapshot))
+            capacity = context.recipe.learner.groups_per_step
+            context.measures.refresh(snapshot, traffic, snapshot.training.buffered, capacity)
+            context.measures.machine(self._parts.leadership.lag_s, self._parts.peers.skew_s)
+            context.log.events.publish("status", encode(snapshot))
             alive, before_alive = frozenset(self._parts.peers.others()), alive
             for peer in sorted(alive ^ before_alive):
-                here.log.events.publish("peer", encode({"peer_id": peer, "alive": peer in alive}))
+                context.log.events.publish("peer", encode({"peer_id": peer, "alive": peer in alive}))
             self.look_for_learners()
             if control.logs_source is not None:
                 control.logs_source.flush()
@@ -61,25 +67,29 @@ class StatusLoop:
 
     def look_for_learners(self) -> None:
         """Say so where nobody in the swarm can train its model."""
-        here, peers = self._parts.here, self._parts.peers
-        infos, live, leader = peers.infos(), peers.others(), self._parts.leadership.leader
-        if here.offers_to_learn or leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
-            here.log.clear(NONE_IS_ABLE)
-        elif here.now() >= self._look_from:
+        context = self._parts.context
+        peers = self._parts.peers
+        infos = peers.infos()
+        live = peers.others()
+        leader = self._parts.leadership.leader
+        if context.offers_to_learn or leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
+            context.log.clear(NONE_IS_ABLE)
+        elif context.now() >= self._look_from:
             size = f"{math.ceil(self._plan.needed_bytes / 1e9)} GB" if self._plan else "more"
             fix = f"invite one with {size} of free memory, on a GPU or slower in RAM"
-            if self._plan and not self._plan.no_learner and here.recipe.may_learn(here.me):
+            if self._plan and not self._plan.no_learner and context.recipe.may_learn(context.me):
                 fix = f"this machine could: start its node with --role full, or {fix}"
-            here.log.notice(NONE_IS_ABLE, "no machine in this swarm can train its model, so it stays as it is", fix)
+            context.log.notice(NONE_IS_ABLE, "no machine in this swarm can train its model, so it stays as it is", fix)
 
     async def watch_disk(self) -> None:
-        here, next_sizes = self._parts.here, 0.0
+        context = self._parts.context
+        next_sizes = 0.0
         version_bytes = self._parts.versions.state_path(self._parts.versions.base).stat().st_size
         while True:
-            room = disk.judge(disk.free_bytes(here.home), version_bytes, here.pause.disk_full)
-            fix = f"free some space at {here.home.state} and {here.home.cache}; the node then goes on by itself"
-            here.pause.disk(room.full, room.message, fix)
-            if here.now() >= next_sizes:
-                here.measures.disk(await asyncio.to_thread(sizes_on_disk, here.home))
-                next_sizes = here.now() + DISK_S
+            room = disk.judge(disk.free_bytes(context.home), version_bytes, context.pause.disk_full)
+            fix = f"free some space at {context.home.state} and {context.home.cache}; the node then goes on by itself"
+            context.pause.disk(room.full, room.message, fix)
+            if context.now() >= next_sizes:
+                context.measures.disk(await asyncio.to_thread(sizes_on_disk, context.home))
+                next_sizes = context.now() + DISK_S
             await asyncio.sleep(STATUS_S)

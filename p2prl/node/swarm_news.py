@@ -27,7 +27,9 @@ if TYPE_CHECKING:
     from p2prl.node.parts import Parts
 
 METHOD = "p2prl/news"
-PATIENCE_S, LOOK_S, AGAIN_S = 1.8, 0.5, 60.0
+PATIENCE_S = 1.8
+LOOK_S = 0.5
+AGAIN_S = 60.0
 NUM_ADDRESSES = 2
 MAX_MANIFEST_BYTES = 48 * 2**10
 
@@ -63,37 +65,38 @@ class Found(msgspec.Struct, frozen=True):
 
 def serve_news(parts: "Parts") -> None:
     """Answer strangers."""
-    here = parts.here
+    context = parts.context
 
     async def answer(peer: str, body: bytes) -> bytes:
-        if body != here.swarm:
+        if body != context.swarm:
             return b""
         manifest = parts.versions.sealed(parts.versions.head_id) or b""
         manifest = manifest if len(manifest) <= MAX_MANIFEST_BYTES else b""
-        return codec.encode(News(here.rosters.sealed, parts.leadership.lease, manifest, parts.peers.num_members()))
+        return codec.encode(News(context.rosters.sealed, parts.leadership.lease, manifest, parts.peers.num_members()))
 
-    here.transport.serve(METHOD, answer)
+    context.transport.serve(METHOD, answer)
 
 
 async def ask_for_heads(parts: "Parts") -> None:
     """Ask peers for the swarm's head while no leader is known, so that a newcomer need not wait for the next lease."""
-    here, peers = parts.here, parts.peers
+    context = parts.context
+    peers = parts.peers
     while True:
-        others = peers.others() if here.rosters.newest else ()
+        others = peers.others() if context.rosters.newest else ()
         if others and not parts.leadership.leader:
-            await _ask_for_head(parts, min(others, key=here.rosters.may_learn))  # learners are few: spare them
+            await _ask_for_head(parts, min(others, key=context.rosters.may_learn))  # learners are few: spare them
         await asyncio.sleep(AGAIN_S if others else LOOK_S)
 
 
 async def _ask_for_head(parts: "Parts", peer: str) -> None:
-    here = parts.here
+    context = parts.context
     try:
-        news = codec.decode(await here.transport.call(peer, METHOD, here.swarm, timeout_s=PATIENCE_S), News)
+        news = codec.decode(await context.transport.call(peer, METHOD, context.swarm, timeout_s=PATIENCE_S), News)
         if news.lease:  # passed on, it says nothing of who leads now
-            lease = codec.unseal(news.lease, Lease, here.swarm, owner=lambda lease: lease.leader).record
+            lease = codec.unseal(news.lease, Lease, context.swarm, owner=lambda lease: lease.leader).record
             parts.versions.heard_of(lease.manifest_id, peer)
     except PeerError as error:
-        here.log.debug("a peer does not name the swarm's head", peer=peer, why=str(error)[:200])
+        context.log.debug("a peer does not name the swarm's head", peer=peer, why=str(error)[:200])
 
 
 async def ask_swarms(transport: Transport, cards: Sequence[Listed], now: float) -> list[Found]:

@@ -21,7 +21,8 @@ CYCLE_S = 0.5
 
 class Throttle:
     def __init__(self, pause: Pause, children: Sequence[Child]) -> None:
-        self._pause, self._children = pause, children
+        self._pause = pause
+        self._children = children
 
     async def run(self) -> None:
         while True:

@@ -94,7 +94,8 @@ class Batch:
         Raises BatchError for rows that cut a group where score norms are known: the minimum-variance baseline needs
         whole groups.
         """
-        whole, rows = self.prepare(), torch.as_tensor(rows, dtype=torch.long)
+        whole = self.prepare()
+        rows = torch.as_tensor(rows, dtype=torch.long)
         part = replace(whole, **{name: value[rows.to(value.device)] for name, value in whole._tensors().items()})
         if part.score_norm is not None:
             require_whole_groups(part)

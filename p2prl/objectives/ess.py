@@ -40,7 +40,8 @@ class EssState(msgspec.Struct, frozen=True):
         top = max(self.max, other.max)
         if top == -math.inf:
             return EssState(top, 0.0, 0.0, num)
-        mine, theirs = math.exp(self.max - top), math.exp(other.max - top)
+        mine = math.exp(self.max - top)
+        theirs = math.exp(other.max - top)
         return EssState(
             top, self.sum * mine + other.sum * theirs, self.sum2 * mine * mine + other.sum2 * theirs * theirs, num
         )

@@ -42,7 +42,9 @@ class Objective:
         functools.update_wrapper(self, function)
         self.name = getattr(function, "__name__", type(function).__name__)
         self.per: Per = per
-        self._function, self._score_norms, self._log_weights = function, score_norms, log_weights
+        self._function = function
+        self._score_norms = score_norms
+        self._log_weights = log_weights
         parameters = inspect.signature(function).parameters.values()
         self.options: Options = {item.name: item.default for item in parameters if item.kind is item.KEYWORD_ONLY}
         self._takes_any = any(item.kind is item.VAR_KEYWORD for item in parameters)

@@ -48,7 +48,8 @@ def clip_metrics(batch: Batch, clipped: Tensor, advantage: Tensor) -> Metrics:
 def grpo(batch: Batch, logp: Tensor, *, clip: float = 0.2) -> Loss:
     """-(1/B) sum_i (1/T_i) sum_t S(A'), eps = clip. Source: DeepSeekMath, arXiv 2402.03300, without its KL term."""
     require_positive(clip=clip)
-    advantage, ratio = normalised_advantage(batch)[:, None], token_ratio(batch, logp)
+    advantage = normalised_advantage(batch)[:, None]
+    ratio = token_ratio(batch, logp)
     loss = -answer_mean(batch, within_answer(batch, surrogate(ratio, advantage, clip, clip)))
     return loss, clip_metrics(batch, clipped(ratio, advantage, clip, clip), advantage)
 
@@ -60,7 +61,8 @@ def dr_grpo(batch: Batch, logp: Tensor, *, max_length: float, clip: float = 0.2)
     Source: Understanding R1-Zero-like training, arXiv 2503.20783.
     """
     require_positive(clip=clip, max_length=max_length)
-    advantage, ratio = batch.advantage[:, None], token_ratio(batch, logp)
+    advantage = batch.advantage[:, None]
+    ratio = token_ratio(batch, logp)
     terms = torch.where(batch.mask, surrogate(ratio, advantage, clip, clip), 0.0 * ratio)
     loss = -answer_mean(batch, terms.sum(1)) / max_length
     return loss, clip_metrics(batch, clipped(ratio, advantage, clip, clip), advantage)
@@ -74,6 +76,7 @@ def dapo(batch: Batch, logp: Tensor, *, clip: float = 0.2, clip_high: float | No
     """
     require_positive(clip=clip, clip_high=clip_high)
     high = clip if clip_high is None else clip_high
-    advantage, ratio = normalised_advantage(batch)[:, None], token_ratio(batch, logp)
+    advantage = normalised_advantage(batch)[:, None]
+    ratio = token_ratio(batch, logp)
     loss = -token_mean(batch, surrogate(ratio, advantage, clip, high))
     return loss, clip_metrics(batch, clipped(ratio, advantage, clip, high), advantage)

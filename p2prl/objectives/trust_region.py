@@ -66,7 +66,8 @@ def dppo(
     """
     require_one_of(("tv", "kl"), divergence=divergence)
     require_positive(threshold=threshold, cap=cap)
-    advantage, held = normalised_advantage(batch)[:, None], logp.detach()
+    advantage = normalised_advantage(batch)[:, None]
+    held = logp.detach()
     q = torch.where(batch.mask, batch.behavior_logp, 0.0)
     grown = torch.exp(held) - torch.exp(q)
     moved = grown.abs() if divergence == "tv" else _binary_kl(q, held)
@@ -79,7 +80,8 @@ def dppo(
 
 def _binary_kl(q: Tensor, p: Tensor) -> Tensor:
     """KL of (e^q, 1 - e^q) to (e^p, 1 - e^p), log-probs of any shape."""
-    rest_q, rest_p = -torch.expm1(q.clamp(max=0.0)), -torch.expm1(p.clamp(max=0.0))
+    rest_q = -torch.expm1(q.clamp(max=0.0))
+    rest_p = -torch.expm1(p.clamp(max=0.0))
     rest = rest_q * (torch.log(rest_q.clamp(min=_MIN_PROBABILITY)) - torch.log(rest_p.clamp(min=_MIN_PROBABILITY)))
     return torch.exp(q) * (q - p) + rest
 
@@ -93,7 +95,8 @@ def minpro(batch: Batch, logp: Tensor, *, clip: float = 0.2, clip_high: float = 
     the tests of two public implementations of its hard clip; not its full text).
     """
     require_positive(clip=clip, clip_high=clip_high)
-    advantage, log_ratio = normalised_advantage(batch)[:, None], token_log_ratio(batch, logp)
+    advantage = normalised_advantage(batch)[:, None]
+    log_ratio = token_log_ratio(batch, logp)
     weight = torch.exp((_min_before(batch, log_ratio.detach()) + log_ratio).clamp(-RATIO_LIMIT, RATIO_LIMIT))
     loss = -token_mean(batch, surrogate(weight, advantage, clip, clip_high))
     return loss, clip_metrics(batch, clipped(weight, advantage, clip, clip_high), advantage)

@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import PeerError, Stale
 from p2prl.peers.cards import Cards, is_for_strangers, read_card
 from p2prl.peers.store import Peers
@@ -22,17 +22,20 @@ from p2prl.runtime import codec
 
 METHOD = "p2prl/cards"
 KEY = "cards"  # in the DHT, where each learner keeps the card of its swarm: a renewed one reaches all members
-FIRST_S, PAUSE_S, TTL_S = 20.0, 540.0, 600.0
+FIRST_S = 20.0
+PAUSE_S = 540.0
+TTL_S = 600.0
 RARELY = 8  # pauses between two readings of the DHT by other nodes than learners: a reading calls 20 peers
 MAX_PASSED = 16  # in one answer
 Passed = Annotated[tuple[Annotated[bytes, Meta(max_length=2048)], ...], Meta(max_length=MAX_PASSED)]
 
 
 class CardExchange:
-    def __init__(self, here: Here, peers: Peers) -> None:
-        self._here, self._peers = here, peers
-        self._cards = Cards(here.home.passed_cards, (here.swarm, here.rosters.founder))
-        here.transport.serve(METHOD, self._on_request)
+    def __init__(self, context: NodeContext, peers: Peers) -> None:
+        self._context = context
+        self._peers = peers
+        self._cards = Cards(context.home.passed_cards, (context.swarm, context.rosters.founder))
+        context.transport.serve(METHOD, self._on_request)
 
     async def run(self) -> None:
         await asyncio.sleep(FIRST_S)
@@ -40,40 +43,41 @@ class CardExchange:
             # New keys could send so many cards of invented swarms that the others find no place.
             if others := [peer for peer in self._peers.others() if not self._peers.is_new(peer)]:
                 await self.ask(others[number % len(others)])
-            is_due = self._here.rosters.may_learn(self._here.me) or number % RARELY == 0
-            if self._here.rosters.founder and is_due:
+            is_due = self._context.rosters.may_learn(self._context.me) or number % RARELY == 0
+            if self._context.rosters.founder and is_due:
                 await self._use_directory()
             await asyncio.sleep(PAUSE_S)
 
     async def _use_directory(self) -> None:
-        here, rosters = self._here, self._here.rosters
-        for peer, sealed in (await here.transport.get(KEY)).items():
+        context = self._context
+        rosters = self._context.rosters
+        for peer, sealed in (await context.transport.get(KEY)).items():
             if rosters.may_learn(peer):
                 self._keep(peer, [sealed])
-        for listed in self._cards.all(here.unix()) if rosters.may_learn(here.me) else ():
-            if (listed.swarm, listed.founder) == (here.swarm, rosters.founder) and is_for_strangers(listed):
-                await here.transport.put(KEY, listed.sealed, ttl_s=TTL_S)
+        for listed in self._cards.all(context.unix()) if rosters.may_learn(context.me) else ():
+            if (listed.swarm, listed.founder) == (context.swarm, rosters.founder) and is_for_strangers(listed):
+                await context.transport.put(KEY, listed.sealed, ttl_s=TTL_S)
 
     async def ask(self, peer: str) -> None:
         """Take the cards of a peer."""
         try:
-            self._keep(peer, codec.decode(await self._here.transport.call(peer, METHOD, b""), Passed))  # pyright: ignore[reportArgumentType]
+            self._keep(peer, codec.decode(await self._context.transport.call(peer, METHOD, b""), Passed))  # pyright: ignore[reportArgumentType]
         except PeerError as error:
             if error.code != "unknown_method":  # release 0.1.0
-                self._here.log.blame(error, peer)
+                self._context.log.blame(error, peer)
 
     def _keep(self, peer: str, passed: Iterable[bytes]) -> None:
         try:
             for sealed in passed:
                 with contextlib.suppress(Stale):
-                    if is_for_strangers(listed := read_card(sealed, self._here.unix())):
+                    if is_for_strangers(listed := read_card(sealed, self._context.unix())):
                         self._cards.add(listed)
         except PeerError as error:
-            self._here.log.blame(error, peer)
+            self._context.log.blame(error, peer)
         except OSError as error:
-            self._here.log.debug("cards not saved", why=str(error))
+            self._context.log.debug("cards not saved", why=str(error))
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         """Return the newest cards, that of this swarm first; none that shows addresses of our own network."""
-        cards = list(filter(is_for_strangers, self._cards.all(self._here.unix())))
+        cards = list(filter(is_for_strangers, self._cards.all(self._context.unix())))
         return msgspec.msgpack.encode([each.sealed for each in cards[:MAX_PASSED]])

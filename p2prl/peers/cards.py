@@ -106,7 +106,8 @@ class Cards:
     """A folder with the newest card of each swarm and founder. The card of `own`, a swarm and its founder, always stays."""
 
     def __init__(self, folder: Path, own: tuple[bytes, str] = (b"", "")) -> None:
-        self._folder, self._own = folder, own
+        self._folder = folder
+        self._own = own
 
     def add(self, listed: Listed) -> None:
         """Keep a card unless a newer one is here. The card that came first makes room when there are too many."""
@@ -136,7 +137,8 @@ class Cards:
 
     def _files(self) -> list[Path]:
         """Return the files, the oldest first and our own last."""
-        files, own = [path for path in self._folder.glob("[!.]*") if path.is_file()], self._path(*self._own)
+        files = [path for path in self._folder.glob("[!.]*") if path.is_file()]
+        own = self._path(*self._own)
         return sorted(files, key=lambda path: (path == own, path.stat().st_mtime_ns, path.name))
 
 

@@ -30,7 +30,8 @@ def parse_invite(text: str) -> Invite:
         parts = urlsplit(text.strip())
         query = parse_qs(parts.query, max_num_fields=64)
     except ValueError:
-        parts, query = urlsplit(""), {}
+        parts = urlsplit("")
+        query = {}
     if not text.strip().startswith(SCHEME) or not re.fullmatch(r"[0-9a-f]{64}", parts.netloc):
         raise ConfigError(
             f"{text[:80]!r} is not an invite: it must look like p2prl://SWARM_ID?peer=MULTIADDR with 64 hex digits. "

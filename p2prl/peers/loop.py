@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, P2prlError, PeerError, PreflightFailed, StoreError, Unreachable
 from p2prl.network.transport import JoinReport
 from p2prl.peers import skew
@@ -81,7 +81,8 @@ def to_call(
     learners: Set[str] = frozenset(),
 ) -> tuple[str, ...]:
     known = sorted((peer for peer in met if peer in live), key=learners.__contains__)
-    near, is_off = known[:NUM], round_number % EVERY > 0
+    near = known[:NUM]
+    is_off = round_number % EVERY > 0
     new = sorted(others - {*near} - learners) if sum(peer not in learners for peer in near) < NUM else []
     if new and not (near and is_off):  # in between, those that answer are called, as the new ones may all be gone
         return tuple(source.sample(new, min(TRIED, len(new))))
@@ -98,10 +99,12 @@ HELLO = "p2prl/hello"
 PING = "ping"  # a tenth of a hello's bytes
 CHECK = "check that a node runs there, that the address is right, and the firewalls between"
 NEWCOMER_S = 60.0  # a wrong clock stops a newcomer alone
-MAX_GREETED, MAX_NEW_GREETED = 64, 32  # in one round
+MAX_GREETED = 64
+MAX_NEW_GREETED = 32  # in one round
 MAX_CONSIDERED = 128  # unknown peers, of which those of a round are chosen
 MAX_SORTED = 1024  # unknown peers; their order only makes simulations repeatable
-WELL_KNOWN, FEW_GREETED = 64, 2  # a voter that knows so many peers meets few more in a round, unless they vote
+WELL_KNOWN = 64
+FEW_GREETED = 2  # a voter that knows so many peers meets few more in a round, unless they vote
 MAX_OTHER_SWARMS = 1024
 TOLD = 6  # peers that a node tells of a new roster
 
@@ -117,65 +120,72 @@ class Pong(Wire, frozen=True):
 
 class PeersLoop:
     def __init__(
-        self, here: Here, peers: Peers, records: RecordExchange, on_fatal: Callable[[P2prlError], None]
+        self, context: NodeContext, peers: Peers, records: RecordExchange, on_fatal: Callable[[P2prlError], None]
     ) -> None:
-        self._here, self._peers, self._records, self._on_fatal = here, peers, records, on_fatal
+        self._context = context
+        self._peers = peers
+        self._records = records
+        self._on_fatal = on_fatal
         self._round = 0
-        self._began = here.now()
+        self._began = context.now()
         self._offsets: dict[str, float] = {}  # of our clock to the clocks of peers that answered lately
         self._clock_was_right = False
         self._elsewhere: set[str] = set()  # connected peers of other swarms
         self.reports: list[JoinReport] = []
-        self._rosters = RosterExchange(here)
-        self._random = random.Random(here.me)
-        self._told_roster = here.rosters.mark
+        self._rosters = RosterExchange(context)
+        self._random = random.Random(context.me)
+        self._told_roster = context.rosters.mark
         self._news = b""  # the mark of a roster of which peers are told
         self._met: dict[str, bool] = {}  # peers that had our hello; False: their release knows no pings
-        here.transport.serve(HELLO, self.on_hello)
-        here.transport.serve(PING, self._on_ping)
+        context.transport.serve(HELLO, self.on_hello)
+        context.transport.serve(PING, self._on_ping)
 
     async def run(self) -> None:
-        here, next_dial, connected = self._here, 0.0, frozenset[str]()
+        context = self._context
+        next_dial = 0.0
+        connected = frozenset[str]()
         while True:
-            now = here.now()
+            now = context.now()
             await self._records.look()
             if not self._has_neighbours() or self._round % LIST_EVERY == 0:
-                connected = await here.transport.peers()
+                connected = await context.transport.peers()
             if now >= next_dial and not connected:
                 await self.dial()
-                next_dial, connected = here.now() + REDIAL_S, await here.transport.peers()
-            await self._greet_all(connected - self._elsewhere - {here.me})
+                next_dial = context.now() + REDIAL_S
+                connected = await context.transport.peers()
+            await self._greet_all(connected - self._elsewhere - {context.me})
             if len(self._peers.live()) > 1:
                 self._joined()
             self._peers.expire()
             # A silent peer costs its timeout: waited for on top of it, the others would fall out of the live set.
-            await asyncio.sleep(max(ROUND_S - (here.now() - now), MIN_PAUSE_S))
+            await asyncio.sleep(max(ROUND_S - (context.now() - now), MIN_PAUSE_S))
 
     def _has_neighbours(self) -> bool:
         """Whether this node needs no further peers. A voter must meet every other voter."""
-        return not self._here.rosters.may_learn(self._here.me) and len(self._met) >= NUM
+        return not self._context.rosters.may_learn(self._context.me) and len(self._met) >= NUM
 
     async def dial(self) -> None:
         """Try every known address; `reports` say what became of each."""
         self._save_addresses()  # also when this start is cut short
-        known = (*self._here.config.swarm.join, *self._peers.known_addresses())
-        mine = set(self._here.transport.addresses())
+        known = (*self._context.config.swarm.join, *self._peers.known_addresses())
+        mine = set(self._context.transport.addresses())
         addresses = [address for address in dict.fromkeys(known) if address not in mine]
         if not addresses:
             self._peers.joined = True  # the first node of its swarm
             return
-        self.reports = await self._here.transport.join(addresses)
+        self.reports = await self._context.transport.join(addresses)
         if any(report.peer for report in self.reports):
             self._joined()
             return
         self._peers.joined = False
-        first, others = self.reports[0], f", nor at {len(self.reports) - 1} more addresses" * (len(self.reports) > 1)
+        first = self.reports[0]
+        others = f", nor at {len(self.reports) - 1} more addresses" * (len(self.reports) > 1)
         text = f"no peer answers at {first.address} ({first.error}){others}"
-        self._here.log.notice("no_peers", text, f"p2prl keeps dialling; {CHECK}")
+        self._context.log.notice("no_peers", text, f"p2prl keeps dialling; {CHECK}")
 
     def _joined(self) -> None:
         self._peers.joined = True
-        self._here.log.clear("no_peers")
+        self._context.log.clear("no_peers")
 
     async def check_network(self) -> None:
         """After the first `dial`: raises PreflightFailed when every bootstrap answered, and none of this swarm."""
@@ -185,8 +195,8 @@ class PeersLoop:
         for report in self.reports:
             hello = next(heard) if report.peer else None
             answers.append(Answer(report.address, hello.swarm, hello.recipe) if hello else Answer(report.address))
-        here = self._here
-        text = wrong_network(answers, here.config.swarm.join, here.swarm, here.recipe.name)
+        context = self._context
+        text = wrong_network(answers, context.config.swarm.join, context.swarm, context.recipe.name)
         if text:
             raise PreflightFailed(text)
 
@@ -194,7 +204,7 @@ class PeersLoop:
         hello = codec.decode(body, Hello)
         if hello.peer_id != peer:
             raise BadRecord("the hello names another peer", peer=peer)
-        if hello.swarm == self._here.swarm:
+        if hello.swarm == self._context.swarm:
             self._peers.heard(peer)
             if not self._peers.has_record(hello):
                 self._met.pop(peer, None)  # it has started again: greet it anew
@@ -217,18 +227,18 @@ class PeersLoop:
 
     def _to_greet(self, connected: frozenset[str]) -> tuple[str, ...]:
         """Begin a round, and return the peers to call in it."""
-        here = self._here
+        context = self._context
         known = frozenset(self._peers.known())
         self._met = {peer: pings for peer, pings in self._met.items() if peer in known}
         live = self._peers.live()
         self._offsets = {peer: offset_s for peer, offset_s in self._offsets.items() if peer in live}
-        if here.rosters.may_learn(here.me):
+        if context.rosters.may_learn(context.me):
             newest = list(self._offsets.items())[-NUM:]  # voters answer in each round, others rarely
-            self._offsets = {peer: each for peer, each in newest if not here.rosters.may_learn(peer)}
+            self._offsets = {peer: each for peer, each in newest if not context.rosters.may_learn(peer)}
             greeted = self._voters_to_greet(connected - known)
         else:
             others = connected | known - live
-            learners = frozenset(here.rosters.learners())
+            learners = frozenset(context.rosters.learners())
             greeted = to_call(self._met, live, others, self._round, self._random, learners)
         if self._tells_roster():
             others = self._peers.others()
@@ -240,7 +250,7 @@ class PeersLoop:
         try:
             self._peers.save_addresses()
         except StoreError as error:  # a full disk must not end the loop that keeps us findable
-            self._here.log.debug("addresses not saved", why=str(error)[:200])
+            self._context.log.debug("addresses not saved", why=str(error)[:200])
 
     def _voters_to_greet(self, unknown: frozenset[str]) -> tuple[str, ...]:
         """Return the peers to call by a node that votes. `unknown` are connected and not in the table yet."""
@@ -250,30 +260,32 @@ class PeersLoop:
         new = [peer for peer in some if self._peers.has_place(peer)]
         start = self._round * MAX_NEW_GREETED % max(1, len(new))
         new = [*new[start:], *new[:start]][:MAX_NEW_GREETED]  # a crowd that answers nothing must not hide the others
-        if self._here.rosters.founder and len(self._met) >= WELL_KNOWN:
+        if self._context.rosters.founder and len(self._met) >= WELL_KNOWN:
             new = [
-                *filter(unknown.__contains__, self._here.rosters.learners()),
+                *filter(unknown.__contains__, self._context.rosters.learners()),
                 *self._random.sample(new, min(FEW_GREETED, len(new))),
             ]
         return (*new, *self._peers.to_greet(self._round))[:MAX_GREETED]
 
     def _tells_roster(self) -> bool:
         """Whether this node has a new roster, of which a few peers are told in this round."""
-        before, self._told_roster = self._told_roster, self._here.rosters.mark
+        before = self._told_roster
+        self._told_roster = self._context.rosters.mark
         self._news = self._told_roster if before != self._told_roster else b""
         return bool(self._news)
 
     async def _greet(self, peer: str) -> Hello | None:
         """Return what `peer` answers to our hello, also when it is of another swarm."""
-        here = self._here
-        started, sent_at = here.now(), here.unix()
+        context = self._context
+        started = context.now()
+        sent_at = context.unix()
         try:
-            body = await here.transport.call(peer, HELLO, codec.encode(self._peers.hello()), timeout_s=3.0)
+            body = await context.transport.call(peer, HELLO, codec.encode(self._peers.hello()), timeout_s=3.0)
             hello = codec.decode(body, Hello)
             if hello.peer_id != peer:
                 raise BadRecord("the hello names another peer", peer=peer)
-            self._meet(peer, hello, here.now() - started)
-            if hello.swarm == here.swarm:
+            self._meet(peer, hello, context.now() - started)
+            if hello.swarm == context.swarm:
                 await self._compare(peer, sent_at, Pong(hello.clock, hello.roster))
                 self._met.setdefault(peer, True)
                 if not self._peers.has_record(hello):
@@ -285,10 +297,11 @@ class PeersLoop:
 
     async def _ping(self, peer: str) -> None:
         """Ask a peer that had our hello whether it is there."""
-        started, sent_at = self._here.now(), self._here.unix()
+        started = self._context.now()
+        sent_at = self._context.unix()
         try:
-            pong = codec.decode(await self._here.transport.call(peer, PING, self._news, timeout_s=3.0), Pong)
-            self._peers.answered(peer, self._here.now() - started, pong.held)
+            pong = codec.decode(await self._context.transport.call(peer, PING, self._news, timeout_s=3.0), Pong)
+            self._peers.answered(peer, self._context.now() - started, pong.held)
             await self._compare(peer, sent_at, pong)
             if self._peers.has_newer(peer, pong.sequence):
                 await self._records.ask(peer)
@@ -301,7 +314,7 @@ class PeersLoop:
 
     async def _compare(self, peer: str, sent_at: float, pong: Pong) -> None:
         """Compare clocks and rosters. Raises PeerError."""
-        offset_s = skew.offset(sent_at, self._here.unix(), pong.clock)
+        offset_s = skew.offset(sent_at, self._context.unix(), pong.clock)
         if offset_s is None:
             raise BadRecord(f"{pong.clock} is no time", peer=peer)
         self._offsets.pop(peer, None)  # the newest comes last
@@ -312,10 +325,10 @@ class PeersLoop:
         self._met.pop(peer, None)  # the next run of it may be another release
         if isinstance(error, Unreachable):
             self._peers.unanswered(peer)
-        self._here.log.blame(error, peer)
+        self._context.log.blame(error, peer)
 
     def _meet(self, peer: str, hello: Hello, rtt_s: float) -> None:
-        if hello.swarm == self._here.swarm:
+        if hello.swarm == self._context.swarm:
             self._peers.answered(peer, rtt_s)
             self._peers.speaks(peer, hello.wire_schemas)
             return
@@ -324,7 +337,7 @@ class PeersLoop:
         self._elsewhere.add(peer)
         if any(report.peer == peer for report in self.reports):  # a peer that dialled us is no fault of ours
             text = f"{peer} is in another swarm ({hello.swarm.hex()[:8]})"
-            self._here.log.notice("wrong_network", text, "check the invite or the bootstrap address")
+            self._context.log.notice("wrong_network", text, "check the invite or the bootstrap address")
 
     def _judge_clock(self) -> None:
         """End a node that starts with a wrong clock; a running one shows a notice and counts as degraded."""
@@ -333,19 +346,19 @@ class PeersLoop:
         if found.kind is skew.Judged.FINE:
             if self._offsets:
                 self._clock_was_right = True
-                self._here.log.clear("clock_skew")
+                self._context.log.clear("clock_skew")
             return
         is_off = found.kind is skew.Judged.OFF
-        if is_off and not self._clock_was_right and self._here.now() - self._began < NEWCOMER_S:
+        if is_off and not self._clock_was_right and self._context.now() - self._began < NEWCOMER_S:
             text = f"{found.message}. {skew.FIX[0].upper()}{skew.FIX[1:]}, then start again"
             self._on_fatal(PreflightFailed(text))
-        self._here.log.notice("clock_skew", found.message, skew.FIX, "error" if is_off else "warning")
+        self._context.log.notice("clock_skew", found.message, skew.FIX, "error" if is_off else "warning")
 
     def _judge_releases(self) -> None:
         """Show who must update p2prl while releases that can't work together meet."""
         outdated = self._peers.outdated()
         for who, (text, fix) in NOTICES.items():
             if who in outdated:
-                self._here.log.notice(who, text, fix)
+                self._context.log.notice(who, text, fix)
             else:
-                self._here.log.clear(who)
+                self._context.log.clear(who)

@@ -89,7 +89,10 @@ class Membership:
         network_of: Callable[[str], str] = lambda peer: LAN,
         votes: Callable[[str], bool] = lambda peer: True,
     ) -> None:
-        self.me, self._is_new, self._network_of, self._votes = me, is_new, network_of, votes
+        self.me = me
+        self._is_new = is_new
+        self._network_of = network_of
+        self._votes = votes
         self._new = Counter[str]()  # new peers in the table that are not gone, by network, as of `_counted_at`
         self._counted_at = float("-inf")
         self._came_new: dict[str, None] = {}  # the one that was judged longest ago first
@@ -113,7 +116,8 @@ class Membership:
         """Whether the table would take this peer: those that are new have a part of it, and a few places in each network."""
         if peer in self._members or not self._is_new(peer):
             return True
-        rules, network = self._rules, self._network_of(peer)
+        rules = self._rules
+        network = self._network_of(peer)
         if now - self._counted_at >= COUNT_S:
             here = [each for each in self._came_new if self._liveness(self._members[each], now) is not Liveness.GONE]
             for each in here[:JUDGED_AGAIN]:
@@ -203,7 +207,9 @@ class Membership:
 
     def _answering(self, within_s: float, now: float) -> Iterator[str]:
         """Yield the peers heard within `alive_s`, and those that don't vote together with this node within `within_s`."""
-        we_vote, recent, oldest = self._votes(self.me), now - self._rules.alive_s, now - within_s
+        we_vote = self._votes(self.me)
+        recent = now - self._rules.alive_s
+        oldest = now - within_s
         for peer, m in self._members.items():
             if m.heard_at is None or m.heard_at < oldest or m.num_unanswered >= self._rules.mute_after:
                 continue
@@ -237,7 +243,9 @@ class Membership:
         Peers that were heard lately need no call, unless their record is missing, or they left the last call unanswered: only
         an answer makes them live again. In a large swarm, gossip and calls from other peers cover most of them.
         """
-        rules, here, gone = self._rules, list[tuple[bool, float, str, bool]](), list[str]()
+        rules = self._rules
+        here = list[tuple[bool, float, str, bool]]()
+        gone = list[str]()
         for peer, m in self._members.items():
             if now - (last := _last(m)) > rules.gone_s:
                 gone.append(peer)

@@ -11,7 +11,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import PeerError
 from p2prl.network.addresses import LAN, is_public, tcp_endpoint
 from p2prl.network.transport import Transport
@@ -20,7 +20,8 @@ from p2prl.runtime import codec
 
 METHOD = "p2prl/reach"
 DIAL_S = 2.0
-ROUND_S, AGAIN_S = 30.0, 600.0  # until a peer reaches us, and after that
+ROUND_S = 30.0
+AGAIN_S = 600.0  # until a peer reaches us, and after that
 MAX_ASKED = 3
 ROUTER_S = 10  # UPnP takes six
 Port = Annotated[int, Meta(ge=1, le=65535)]
@@ -71,14 +72,14 @@ async def describe_reach(transport: Transport, peer: str) -> str:
     return f"not directly. It works by relays, but slower. {mend}"
 
 
-async def watch_reach(here: Here, peers: Peers) -> None:
+async def watch_reach(context: NodeContext, peers: Peers) -> None:
     """Keep `peers.reachability` up to date."""
     while True:
         await asyncio.sleep(AGAIN_S if peers.reachability == "yes" else ROUND_S)
-        address = outer_address(here.transport.addresses())
-        outside = [peer for peer in peers.others() if here.transport.network(peer) not in ("", LAN)]
+        address = outer_address(context.transport.addresses())
+        outside = [peer for peer in peers.others() if context.transport.network(peer) not in ("", LAN)]
         for peer in outside[:MAX_ASKED] if address else ():
-            reached = await ask_reach(here.transport, peer, tcp_endpoint(address)[1])
+            reached = await ask_reach(context.transport, peer, tcp_endpoint(address)[1])
             if reached is not None:
                 peers.reachability = "yes" if reached else "no"
                 break

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from p2prl import recipe as recipes
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import ConfigError, PeerError, SwarmUnreachable, Unreachable, WrongSwarm
 from p2prl.network.transport import Transport
 from p2prl.peers.invites import Invite
@@ -22,13 +22,13 @@ PATIENCE_S = 60.0
 RETRY_S = 2.0
 
 
-def serve_recipe(here: Here, text: str) -> None:
+def serve_recipe(context: NodeContext, text: str) -> None:
     """Answer requests for our recipe; requests for other recipes get an empty reply."""
 
     async def answer(peer: str, body: bytes) -> bytes:
-        return text.encode() if body == here.swarm else b""
+        return text.encode() if body == context.swarm else b""
 
-    here.transport.serve(METHOD, answer)
+    context.transport.serve(METHOD, answer)
 
 
 def known_recipe(invite: Invite, home: Home) -> str | None:

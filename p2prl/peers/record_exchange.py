@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Collection
 
 from blake3 import blake3
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, P2prlError, PeerError, PreflightFailed
 from p2prl.peers import loop
 from p2prl.peers.membership import Recorded
@@ -23,7 +23,8 @@ from p2prl.runtime import codec
 
 DIRECTORY = "members"
 RECORD = "record"
-TTL_S, RENEW_S = 600.0, 500.0
+TTL_S = 600.0
+RENEW_S = 500.0
 FIRST_PAUSE_S = 2.0  # between two readings of the directory, doubled with each
 READ_S = 30.0
 READ_BYTES_PER_S = 10.0  # p2pd moves about 20 times as much, since as many peers answer
@@ -38,72 +39,82 @@ class RecordExchange:
 
     def __init__(
         self,
-        here: Here,
+        context: NodeContext,
         peers: Peers,
         held: Callable[[], Version],
         probe: Callable[[str], Awaitable[Hello | None]],
         on_fatal: Callable[[P2prlError], None],
     ) -> None:
-        self._here, self._peers, self.held, self._probe, self._on_fatal = here, peers, held, probe, on_fatal
-        self._began = here.now()
+        self._context = context
+        self._peers = peers
+        self.held = held
+        self._probe = probe
+        self._on_fatal = on_fatal
+        self._began = context.now()
         self._about: PeerInfo | None = None  # what our record says, without the version held, which pings tell
         self.sequence = 0  # rises when that changes
-        self._published_at, self._told = -math.inf, True  # whether this node was at work
+        self._published_at = -math.inf
+        self._told = True  # whether this node was at work
         self._records: dict[str, bytes] = {}  # as last read from the directory
-        self._read_at, self._read_pause_s = -math.inf, FIRST_PAUSE_S
+        self._read_at = -math.inf
+        self._read_pause_s = FIRST_PAUSE_S
         self._stale_boots: set[bytes] = set()
-        here.transport.serve(RECORD, self._on_request)
-        here.transport.subscribe(RECORD, self._on_gossip)
+        context.transport.serve(RECORD, self._on_request)
+        context.transport.subscribe(RECORD, self._on_gossip)
 
     async def look(self) -> None:
         """Read the directory and renew our record when it is time; read first, or our record covers that of another run."""
-        here = self._here
+        context = self._context
         about = self._peers.describe(Version(0, 0, codec.ZERO_HASH))
         if about != self._about:
             self._about, self.sequence = about, self.sequence + 1
-        if here.now() - self._read_at >= self._pause_s():
+        if context.now() - self._read_at >= self._pause_s():
             await self._read()
-        is_news = here.can_learn and self._told != (here.pause.rest is None)
-        if self._is_listed() and is_due(here.now(), self._published_at, is_news):
+        is_news = context.can_learn and self._told != (context.pause.rest is None)
+        if self._is_listed() and is_due(context.now(), self._published_at, is_news):
             await self.publish()
 
     def _pause_s(self) -> float:
         """Return the time between two readings. All nodes read from the same few holders, so most must read rarely."""
-        here = self._here
+        context = self._context
         if len(self._peers.live()) <= 1:
             return min(self._read_pause_s, READ_S)
-        if here.rosters.may_learn(here.me):
+        if context.rosters.may_learn(context.me):
             return self._read_pause_s
         least = RARELY if len(self._peers.live()) >= loop.NUM else 1.0
-        return self._read_pause_s * max(least, _place(here.me) * self._peers.num_members() / MAX_LISTED)
+        return self._read_pause_s * max(least, _place(context.me) * self._peers.num_members() / MAX_LISTED)
 
     def _is_listed(self) -> bool:
-        here = self._here
-        return here.rosters.may_learn(here.me) or is_listed(here.me, self._others_listed())
+        context = self._context
+        return context.rosters.may_learn(context.me) or is_listed(context.me, self._others_listed())
 
     def _others_listed(self) -> list[str]:
         """Return the peers of the directory that don't vote."""
-        return [peer for peer in self._records if not self._here.rosters.may_learn(peer) and peer != self._here.me]
+        return [
+            peer for peer in self._records if not self._context.rosters.may_learn(peer) and peer != self._context.me
+        ]
 
     async def publish(self) -> None:
         """Renew our directory record; one that nobody took is put there again in the next round."""
-        works, sealed, transport = self._here.pause.rest is None, self._sealed(), self._here.transport
+        works = self._context.pause.rest is None
+        sealed = self._sealed()
+        transport = self._context.transport
         try:
             if await transport.put(DIRECTORY, sealed, ttl_s=TTL_S):
-                self._published_at = self._here.now()
-                if self._told != works and self._here.can_learn:
+                self._published_at = self._context.now()
+                if self._told != works and self._context.can_learn:
                     await transport.publish(RECORD, sealed)
                 self._told = works
         except PeerError as error:
-            self._here.log.blame(error)
+            self._context.log.blame(error)
 
     def _sealed(self) -> bytes:
-        return self._here.seal(self._peers.describe(self.held(), self.sequence))
+        return self._context.seal(self._peers.describe(self.held(), self.sequence))
 
     async def ask(self, peer: str) -> None:
         """Take the record of a new peer. Raises PeerError."""
         try:
-            await self._take(peer, await self._here.transport.call(peer, RECORD, b"", timeout_s=3.0))
+            await self._take(peer, await self._context.transport.call(peer, RECORD, b"", timeout_s=3.0))
         except PeerError as error:
             if error.code != "unknown_method":
                 raise
@@ -117,15 +128,16 @@ class RecordExchange:
         self._peers.record(self._unsealed(publisher, data))
 
     async def _read(self) -> None:
-        here = self._here
-        self._read_at = here.now()
+        context = self._context
+        self._read_at = context.now()
         try:
-            records = await here.transport.get(DIRECTORY)
+            records = await context.transport.get(DIRECTORY)
         except PeerError as error:
-            here.log.blame(error)
+            context.log.blame(error)
             return
         self._read_pause_s = pause_s(self._read_pause_s, sum(map(len, records.values())))
-        before, self._records = self._records, records
+        before = self._records
+        self._records = records
         self._peers.num_listed = len(records) - len(others := self._others_listed()) + estimate(others)
         for peer, data in records.items():
             if before.get(peer) == data:
@@ -133,10 +145,10 @@ class RecordExchange:
             try:
                 await self._take(peer, data)
             except PeerError as error:
-                here.log.blame(error, peer)
+                context.log.blame(error, peer)
 
     def _unsealed(self, peer: str, data: bytes) -> PeerInfo:
-        info = codec.unseal(data, PeerInfo, self._here.swarm, owner=lambda info: info.peer_id).record
+        info = codec.unseal(data, PeerInfo, self._context.swarm, owner=lambda info: info.peer_id).record
         if info.peer_id != peer:
             raise BadRecord("the record is another peer's", peer=peer)
         return info
@@ -150,17 +162,17 @@ class RecordExchange:
         """Another run of our identity counts only if its address answers with it: a stale record stops nobody."""
         if info.boot_id in self._stale_boots:
             return
-        mine = set(self._here.transport.addresses())
+        mine = set(self._context.transport.addresses())
         for address in info.addresses:
             hello = None if address in mine else await self._probe(address)
-            if hello is None or (hello.peer_id, hello.boot_id) != (self._here.me, info.boot_id):
+            if hello is None or (hello.peer_id, hello.boot_id) != (self._context.me, info.boot_id):
                 continue
             text = f"this identity runs elsewhere too, at {address}"
-            if self._here.now() - self._began < NEWCOMER_S:
+            if self._context.now() - self._began < NEWCOMER_S:
                 fix = "Two nodes with one identity disturb each other: stop that one, or give this one a home and identity"
                 self._on_fatal(PreflightFailed(f"{text}. {fix} of its own (--home)"))
             else:
-                self._here.log.notice("same_identity", text, "stop that node")
+                self._context.log.notice("same_identity", text, "stop that node")
             return
         self._stale_boots.add(info.boot_id)
 

@@ -15,7 +15,8 @@ from blake3 import blake3
 
 from p2prl.records import Verdict
 
-PRIOR_GOOD, PRIOR_BAD = 4.0, 1.0
+PRIOR_GOOD = 4.0
+PRIOR_BAD = 1.0
 HALF_LIFE_S = 3600.0
 QUARANTINE_BELOW = 0.4
 MAX_PEERS = 4096

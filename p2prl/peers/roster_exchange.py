@@ -6,7 +6,7 @@ Invariant: every node says in each hello which roster it has, and fetches a newe
 roster reaches a thousand nodes within seconds and needs no message of its own.
 """
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.roster import Taken
 from p2prl.errors import BadRecord
 from p2prl.runtime.clock import day
@@ -17,9 +17,10 @@ RENEW = "ask the founder for a new roster, who runs: p2prl swarm roster --renew"
 
 
 class RosterExchange:
-    def __init__(self, here: Here) -> None:
-        self._here, self._rosters = here, here.rosters
-        here.transport.serve(METHOD, self._on_request)
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._rosters = context.rosters
+        context.transport.serve(METHOD, self._on_request)
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         return self._rosters.sealed
@@ -28,7 +29,7 @@ class RosterExchange:
         """Fetch the peer's roster if `mark` is that of a newer one. Raises PeerError."""
         if not self._rosters.founder or mark <= self._rosters.mark:
             return
-        data = await self._here.transport.call(peer, METHOD, b"", timeout_s=3.0)
+        data = await self._context.transport.call(peer, METHOD, b"", timeout_s=3.0)
         try:
             self._took(self._rosters.take(data))
         except BadRecord as error:
@@ -43,7 +44,8 @@ class RosterExchange:
             self._remind()
 
     def _took(self, taken: Taken | None) -> None:
-        log, rosters = self._here.log, self._rosters
+        log = self._context.log
+        rosters = self._rosters
         if taken in (Taken.NEW, Taken.TWIN):
             log.info("roster", number=rosters.number, learners=len(rosters.learners()))
         if taken is Taken.NEW:
@@ -54,7 +56,9 @@ class RosterExchange:
 
     def _remind(self) -> None:
         """Say in time that the learners' time ends, and that it has ended."""
-        log, rosters, now = self._here.log, self._rosters, self._here.unix()
+        log = self._context.log
+        rosters = self._rosters
+        now = self._context.unix()
         if rosters.newest is None:
             text = "this node has no roster of the swarm's learners yet, so it takes no version of the model"
             log.notice(
@@ -62,7 +66,8 @@ class RosterExchange:
             )
             return
         log.clear("no_roster")
-        mine, last = rosters.until(self._here.me), rosters.until()
+        mine = rosters.until(self._context.me)
+        last = rosters.until()
         if last <= now:
             text = f"no peer may train the model since {day(last)}: the time of all learners in the roster is over"
             log.notice("roster_ends", text, f"{RENEW}; check the clock of the machine that signs it", "error")

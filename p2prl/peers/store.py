@@ -8,7 +8,7 @@ Invariant: this object alone knows the state of peers, in memory and in the tabl
 from collections.abc import Sequence, Set
 
 from p2prl import __version__
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.network.addresses import LAN, to_publish
 from p2prl.peers import reputation
 from p2prl.peers.membership import Member, Membership, Recorded
@@ -25,12 +25,16 @@ NEW_GROUPS = 10  # good ones, until a peer is no longer new
 class Peers:
     """`boot_id` distinguishes this run of the node from others with the same key."""
 
-    def __init__(self, here: Here, database: Database, boot_id: bytes) -> None:
-        self._here, self._database, self.boot_id = here, database, boot_id
-        votes, network_of = here.rosters.may_learn, here.transport.network
-        self._members = Membership(here.me, boot_id, is_new=self.is_new, network_of=network_of, votes=votes)
-        here.transport.limit_key, here.transport.is_new = self.limit_key, self.is_new
-        self._mark = mark("trained_keys", here.swarm)
+    def __init__(self, context: NodeContext, database: Database, boot_id: bytes) -> None:
+        self._context = context
+        self._database = database
+        self.boot_id = boot_id
+        votes = context.rosters.may_learn
+        network_of = context.transport.network
+        self._members = Membership(context.me, boot_id, is_new=self.is_new, network_of=network_of, votes=votes)
+        context.transport.limit_key = self.limit_key
+        context.transport.is_new = self.is_new
+        self._mark = mark("trained_keys", context.swarm)
         saved = database.run("SELECT value FROM marks WHERE name = ?", (self._mark,))
         self._trained = TrainedKeys(NEW_GROUPS, saved[0][0] if saved else b"")
         rows = database.run("SELECT peer, good, bad, at FROM standings")
@@ -45,52 +49,52 @@ class Peers:
 
     def live(self) -> frozenset[str]:
         """Return the peers that were heard lately and answer calls, and this node."""
-        return self._members.live(self._here.now())
+        return self._members.live(self._context.now())
 
     def others(self) -> list[str]:
         """Return the live peers without this node, in a fixed order."""
-        return sorted(self.live() - {self._here.me})
+        return sorted(self.live() - {self._context.me})
 
     def probable(self) -> frozenset[str]:
         """Return peers that are probably there, most of a large swarm that this node knows."""
-        return self._members.probable(self._here.now())
+        return self._members.probable(self._context.now())
 
     def num_members(self) -> int:
         """Return the size of the swarm, this node included: an estimate where it is large."""
         return self.num_told or max(len(self.live()), self.num_listed)
 
     def heard(self, peer: str) -> None:
-        self._members.heard(peer, self._here.now())
+        self._members.heard(peer, self._context.now())
 
     def has_place(self, peer: str) -> bool:
         """Whether the table of peers would take this one now."""
-        return self._members.has_place(peer, self._here.now())
+        return self._members.has_place(peer, self._context.now())
 
     def answered(self, peer: str, rtt_s: float = -1.0, held: Version | None = None) -> None:
         """Note that a call to `peer` succeeded; `rtt_s` is its round trip, if it was measured; `held` is its version."""
-        self._members.measured(peer, rtt_s, self._here.now(), held)
+        self._members.measured(peer, rtt_s, self._context.now(), held)
 
     def speaks(self, peer: str, wire_schemas: tuple[int, ...]) -> None:
         """Note the wire schemas of a peer; one that shares none with this release is not live."""
         self._members.speaks(peer, wire_schemas)
 
     def outdated(self) -> frozenset[Outdated]:
-        return self._members.outdated(self._here.now())
+        return self._members.outdated(self._context.now())
 
     def unanswered(self, peer: str) -> None:
         self._members.unanswered(peer)
 
     def to_greet(self, round_number: int) -> tuple[str, ...]:
-        return self._members.to_greet(self._here.now(), round_number)
+        return self._members.to_greet(self._context.now(), round_number)
 
     def expire(self) -> None:
-        self._members.expire(self._here.now())
+        self._members.expire(self._context.now())
 
     # -- directory records ------------------------------------------------------------------------------------------
 
     def record(self, info: PeerInfo) -> Recorded:
         """Take a verified directory record."""
-        return self._members.record(info, self._here.now())
+        return self._members.record(info, self._context.now())
 
     def has_record(self, hello: Hello) -> bool:
         """Whether the record of this run of the peer is here, or would find no place."""
@@ -120,42 +124,51 @@ class Peers:
 
     def describe(self, held: Version, sequence: int = 0) -> PeerInfo:
         """Return this node's own directory record; `held` is the version that it serves."""
-        here = self._here
+        context = self._context
         return PeerInfo(
-            peer_id=here.me,
+            peer_id=context.me,
             boot_id=self.boot_id,
             sequence=sequence,
-            name=here.name,
-            role=here.config.node.role if here.pause.rest is None else "resting",
-            addresses=to_publish(here.transport.addresses(), map(here.transport.network, self.others()))[:16],
+            name=context.name,
+            role=context.config.node.role if context.pause.rest is None else "resting",
+            addresses=to_publish(context.transport.addresses(), map(context.transport.network, self.others()))[:16],
             held=held,
-            can_learn=here.offers_to_learn and here.pause.rest is None,
+            can_learn=context.offers_to_learn and context.pause.rest is None,
             accelerator_bytes=accelerator_bytes(),
             software=f"p2prl {__version__}",
             wire_schemas=WIRE_SCHEMAS,
-            learn_speed=here.measures.learn_speed,
-            uplink=here.transport.uplink,
-            can_help=here.offers_to_help and here.pause.rest is None,
+            learn_speed=context.measures.learn_speed,
+            uplink=context.transport.uplink,
+            can_help=context.offers_to_help and context.pause.rest is None,
         )
 
     def hello(self) -> Hello:
-        here, software = self._here, f"p2prl {__version__}"
+        context = self._context
+        software = f"p2prl {__version__}"
         return Hello(
-            here.me, self.boot_id, here.swarm, here.recipe.name, WIRE_SCHEMAS, software, here.unix(), here.rosters.mark
+            context.me,
+            self.boot_id,
+            context.swarm,
+            context.recipe.name,
+            WIRE_SCHEMAS,
+            software,
+            context.unix(),
+            context.rosters.mark,
         )
 
     def known_addresses(self) -> tuple[str, ...]:
         """Return the addresses at which peers of this swarm answered in this run or an earlier one, the newest first."""
         sql = "SELECT address FROM addresses WHERE swarm IN (?, x'') ORDER BY number DESC"
-        rows = self._database.run(sql, (self._here.swarm,))
+        rows = self._database.run(sql, (self._context.swarm,))
         return tuple(dict.fromkeys((*(row[0] for row in rows), *self._members.good_addresses())))
 
     def save_addresses(self) -> None:
         """Keep the newest MAX_ADDRESSES addresses that the user named, or at which peers answered. Raises StoreError."""
-        named, here = self._here.config.swarm.join, self._here
+        named = self._context.config.swarm.join
+        context = self._context
         if addresses := (*named, *self._members.good_addresses()):
             with self._database.transaction():
-                rows = [(address, here.swarm) for address in addresses]
+                rows = [(address, context.swarm) for address in addresses]
                 self._database.run_each("INSERT OR REPLACE INTO addresses (address, swarm) VALUES (?, ?)", rows)
                 kept = "SELECT number FROM addresses ORDER BY number DESC LIMIT ?"
                 self._database.run(f"DELETE FROM addresses WHERE number NOT IN ({kept})", (MAX_ADDRESSES,))
@@ -164,18 +177,18 @@ class Peers:
 
     def judged(self, peer: str, verdict: Verdict) -> None:
         """Count a verdict of this node on a group of `peer`."""
-        if peer != self._here.me and self._reputations.judged(peer, verdict, self._here.unix()):
+        if peer != self._context.me and self._reputations.judged(peer, verdict, self._context.unix()):
             text = "peer in quarantine: its groups are refused for a few hours"
-            self._here.log.warning(text, peer=peer, why=verdict.reason)
+            self._context.log.warning(text, peer=peer, why=verdict.reason)
 
     def is_quarantined(self, peer: str) -> bool:
         standing = self._reputations.standing(peer)
-        return peer != self._here.me and reputation.quarantined(standing, self._here.unix())
+        return peer != self._context.me and reputation.quarantined(standing, self._context.unix())
 
     def is_stranger(self, peer: str) -> bool:
         """Whether this is neither a learner nor we, in a swarm that strangers can join."""
-        here = self._here
-        return bool(here.rosters.founder) and peer != here.me and not here.rosters.may_learn(peer)
+        context = self._context
+        return bool(context.rosters.founder) and peer != context.me and not context.rosters.may_learn(peer)
 
     def trained(self, makers: Sequence[bytes], anew: bool = False) -> None:
         """Count the groups of new versions, by `Manifest.makers`. Raises StoreError.
@@ -184,7 +197,7 @@ class Peers:
         """
         if anew:
             self._trained = TrainedKeys(NEW_GROUPS)
-        if self._here.rosters.founder and (self._trained.add(makers) or anew):
+        if self._context.rosters.founder and (self._trained.add(makers) or anew):
             self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (self._mark, self._trained.to_bytes()))
 
     def is_new(self, peer: str) -> bool:
@@ -194,17 +207,17 @@ class Peers:
         """
         if not self.is_stranger(peer):
             return False
-        here = self._here
-        num_admitted = 0 if here.recipe.sampling.is_dictated else self._reputations.num_good(peer, here.unix())
+        context = self._context
+        num_admitted = 0 if context.recipe.sampling.is_dictated else self._reputations.num_good(peer, context.unix())
         return max(num_admitted, self._trained.count(peer)) < NEW_GROUPS or self.is_quarantined(peer)
 
     def limit_key(self, peer: str) -> str:
         """Return the owner of a set of limits: the peer, or all new peers of one network."""
-        network = self._here.transport.network(peer)
+        network = self._context.transport.network(peer)
         return network if network not in ("", LAN) and self.is_new(peer) else peer
 
     def score(self, peer: str) -> float:
-        return reputation.score(self._reputations.standing(peer), self._here.unix())
+        return reputation.score(self._reputations.standing(peer), self._context.unix())
 
     def verdicts(self, peer: str) -> VerdictCounts:
         return self._reputations.counts(peer)

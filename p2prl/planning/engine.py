@@ -119,10 +119,12 @@ class Plan(msgspec.Struct, frozen=True):
 def decide(wish: Wish, machine: Machine, model: Model) -> Plan:
     """Choose the configured engine, or the best built-in one. Raises ConfigError with the reason when none can run."""
     if wish.engine != AUTO:
-        choices, why = [find(wish.engine)], "asked for"
+        choices = [find(wish.engine)]
+        why = "asked for"
     else:
         preferred = [kind for kind in BUILT_IN.values() if machine.device in kind.preferred_on]
-        choices, why = [*preferred, TRANSFORMERS], ""
+        choices = [*preferred, TRANSFORMERS]
+        why = ""
     attempts = [(kind, wish.dtype, 1) for kind in choices]
     if wish.splits:
         numbers = [number for number in range(2, machine.num_gpus + 1) if model.num_kv_heads % number == 0]
@@ -165,19 +167,22 @@ def _obstacle(kind: EngineKind, dtype: str, wish: Wish, machine: Machine, model:
 def _fit(
     kind: EngineKind, dtype: str, why: str, wish: Wish, machine: Machine, model: Model, num_gpus: int
 ) -> Plan | None:
-    needs, device = kind.on[machine.device], machine.device
+    needs = kind.on[machine.device]
+    device = machine.device
     copied = model.num_shared if kind.copies_shared else 0
     weights_bytes = (model.weights_bytes(dtype) + int(copied * PRECISIONS[dtype])) // num_gpus
     share_bytes = int(SHARE[device] * machine.free_bytes)
     usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes
-    position_bytes, most = model.position_bytes(dtype) // num_gpus, MAX_BATCH_TOKENS[device]
+    position_bytes = model.position_bytes(dtype) // num_gpus
+    most = MAX_BATCH_TOKENS[device]
     batch_tokens = min(most, wish.max_batch_tokens or most, usable // max(1, position_bytes))
     num_blocks = max(0, batch_tokens // needs.block - (needs.block > 1))
     context = min(model.max_positions, num_blocks // wish.group_size * needs.block)
     if context < min(model.max_positions, wish.max_new_tokens + MIN_PROMPT):
         return None
     cache_bytes = batch_tokens * position_bytes
-    needed_bytes, total_bytes = weights_bytes + cache_bytes + needs.overhead_bytes, machine.total_bytes
+    needed_bytes = weights_bytes + cache_bytes + needs.overhead_bytes
+    total_bytes = machine.total_bytes
     share = needed_bytes / total_bytes if total_bytes else 0.0
     sizes = weights_bytes, cache_bytes, batch_tokens, context
     return Plan(kind.name, device, dtype, *sizes, machine.free_bytes, why, share, num_gpus)

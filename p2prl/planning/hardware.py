@@ -56,7 +56,8 @@ def describe(files: ModelFiles) -> Model:
 
     config = AutoConfig.from_pretrained(files.folder, local_files_only=True, trust_remote_code=False).get_text_config()
     heads = config.num_attention_heads
-    tied, embedded = getattr(config, "tie_word_embeddings", False), config.vocab_size * config.hidden_size
+    tied = getattr(config, "tie_word_embeddings", False)
+    embedded = config.vocab_size * config.hidden_size
     return Model(
         num_parameters,
         config.num_hidden_layers,

@@ -31,7 +31,8 @@ from p2prl.planning.trainer import (
 from p2prl.recipe import Recipe
 from p2prl.runtime.accelerator import gpu_memory, gpus
 
-GPU_OVERHEAD, CPU_OVERHEAD = GIB, GIB // 2  # of a process with torch, apart from its model
+GPU_OVERHEAD = GIB
+CPU_OVERHEAD = GIB // 2  # of a process with torch, apart from its model
 MIN_PASS = 64
 RAM_SHARE = 0.9  # of all RAM, that engine and learner may have on a machine without a GPU
 CHECKPOINT_BYTES = 12  # a trained parameter in a checkpoint: its master and Adam's moments
@@ -58,7 +59,8 @@ CARDS = (
     Speed("H100", 80 * 10**9, 989e12, 3350e9),
 )
 THREAD = Speed("a processor's core", 0, 50e9, 10e9)
-LEARN_SHARE, DRAW_SHARE = 0.15, 0.4  # of the peaks, that training and generation reach
+LEARN_SHARE = 0.15
+DRAW_SHARE = 0.4  # of the peaks, that training and generation reach
 
 
 class Hardware(msgspec.Struct, frozen=True):
@@ -115,7 +117,8 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
 
 def measure_machine(config: NodeConfig) -> Hardware:
     """Look at this machine, without torch."""
-    gpu, free_bytes = gpu_memory(), free_memory()
+    gpu = gpu_memory()
+    free_bytes = free_memory()
     num_gpus = max(1, len(gpus()))
     machine = Machine("cpu", free_bytes, installed())
     if gpu.total_bytes:
@@ -138,7 +141,8 @@ def total_memory(cgroup: Path = CGROUP) -> int:
 
 def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
     """Plan for this machine."""
-    engine, hardware = config.rollout, measure_machine(config)
+    engine = config.rollout
+    hardware = measure_machine(config)
     wish = Wish(engine=engine.engine, dtype=engine.dtype, splits=engine.gpus == "all", max_bytes=engine.memory)
     packs = hardware.machine.device == "cuda" and find_spec("bitsandbytes") is not None
     return make_plan(recipe, msgspec.structs.replace(shape, is_rounded=shape.is_rounded and packs), hardware, wish)
@@ -182,7 +186,9 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         smaller, too_small = _fit_engine(msgspec.structs.replace(wish, max_bytes=limit), model, hardware)
         fitted = _fit_learner(recipe, shape, hardware, smaller)
         if not too_small and not fitted[3]:
-            engine, engine_limit, (pass_tokens, learner_memory, resting, no_learner) = smaller, limit, fitted
+            engine = smaller
+            engine_limit = limit
+            (pass_tokens, learner_memory, resting, no_learner) = fitted
     as_member = _fit_learner(recipe, shape, hardware, engine, leads=False)
     if only_helps := bool(no_learner) and recipe.learner.committee > 1 and not as_member[3]:
         pass_tokens, learner_memory, resting, no_learner = as_member
@@ -237,13 +243,16 @@ def overhead(hardware: Hardware) -> int:
 
 def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan, leads: bool = True) -> Fitted:
     """Return the tokens of a pass, the memory for it where it runs and in RAM, and "" or why there is too little."""
-    learner, device, other = recipe.learner, hardware.machine.device, overhead(hardware)
+    learner = recipe.learner
+    device = hardware.machine.device
+    other = overhead(hardware)
     engine_bytes = _engine_parts(engine, hardware).total
     takes_turns = device != "cpu" and engine_bytes > 0
     room = hardware.ram_bytes if device == "cpu" else hardware.machine.free_bytes
     if engine_bytes:
         room -= other if takes_turns else engine_bytes  # an engine that sleeps leaves its context on the GPU
-    least, tokens = _least_pass(recipe, shape), _best_pass(recipe, shape, hardware)
+    least = _least_pass(recipe, shape)
+    tokens = _best_pass(recipe, shape, hardware)
     num_gpus = hardware.num_gpus
     while True:
         needed = learner_parts(
@@ -281,16 +290,15 @@ def _num_tokens(recipe: Recipe) -> int:
 
 
 def _draw_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) -> float:
-    speed, num_engines = hardware.speed, max(1, hardware.machine.num_gpus // engine.num_gpus)
+    speed = hardware.speed
+    num_engines = max(1, hardware.machine.num_gpus // engine.num_gpus)
     length = recipe.longest_answer + MIN_PROMPT
     most = recipe.learner.groups_per_step * recipe.sampling.group_size
     at_once = max(1, min(most, engine.batch_tokens // length))
     cache_bytes = engine.cache_bytes / max(1, engine.batch_tokens) * at_once * length / 2  # half full on average
     widened = 0 if engine.dtype in WIDE else 2 * WEIGHT_BYTES * shape.size  # written and read for each token
-    reading, reckoning = (
-        (engine.weights_bytes + widened + cache_bytes) / speed.bytes_per_s,
-        2 * shape.size * at_once / engine.num_gpus / speed.flops,
-    )
+    reading = (engine.weights_bytes + widened + cache_bytes) / speed.bytes_per_s
+    reckoning = 2 * shape.size * at_once / engine.num_gpus / speed.flops
     return _num_tokens(recipe) / at_once * max(reading, reckoning) / DRAW_SHARE / num_engines
 
 

@@ -17,7 +17,9 @@ from p2prl.engines import PRECISIONS
 from p2prl.models.shape import Shape
 from p2prl.recipe.sections import LearnerSection, ObjectiveSection
 
-WEIGHT_BYTES, OPTIMISER_BYTES, GRADIENT_BYTES = 2, 10, 4
+WEIGHT_BYTES = 2
+OPTIMISER_BYTES = 10
+GRADIENT_BYTES = 4
 MAX_LOGITS = 2**24  # at once, in float32
 MAX_SHARING = 10**9  # trained parameters; see `may_share_prompts`
 
@@ -48,7 +50,8 @@ def num_trained(shape: Shape, learner: LearnerSection) -> int:
     """Return how many parameters get gradients."""
     if learner.training == "full":
         return shape.size
-    matrices, rank = shape.matrices, learner.lora.rank
+    matrices = shape.matrices
+    rank = learner.lora.rank
     return shape.num_layers * sum(rank * sum(matrices[name]) for name in learner.lora.targets if name in matrices)
 
 
@@ -83,7 +86,8 @@ def learner_parts(
     trained = num_trained(shape, learner)
     lasting, passing = _activation_bytes(shape, learner, norms)
     logits = _logit_bytes(shape, learner, num_drawn or num_tokens)
-    weights, in_layers = WEIGHT_BYTES * shape.size, shape.size - shape.num_outside
+    weights = WEIGHT_BYTES * shape.size
+    in_layers = shape.size - shape.num_outside
     if learner.training == "lora" and shape.is_rounded:
         weights -= int((WEIGHT_BYTES - PRECISIONS["nf4"]) * in_layers)
     elif num_gpus > 1:
@@ -110,18 +114,22 @@ def _activation_bytes(shape: Shape, learner: LearnerSection, norms: bool) -> tup
     def in_layer(each: Sequence[float], less: Sequence[float] = (0, 0, 0, 0)) -> int:
         return round(sum(size * (num_bytes - saved) for size, num_bytes, saved in zip(sizes, each, less, strict=True)))
 
-    is_frozen, are_plain = learner.training == "lora", not shape.has_head_norms
+    is_frozen = learner.training == "lora"
+    are_plain = not shape.has_head_norms
     saved = in_layer(
         SAVED_BYTES[learner.compute], (NORM_BYTES * is_frozen, NORM_BYTES * are_plain, NORM_BYTES * are_plain / 2, 0)
     )
-    passing, lasting = in_layer(PASSING_BYTES[learner.compute]), saved
+    passing = in_layer(PASSING_BYTES[learner.compute])
+    lasting = saved
     if learner.gradient_checkpointing:
-        passing, lasting = passing + saved - 4 * shape.hidden, 4 * shape.hidden
+        passing = passing + saved - 4 * shape.hidden
+        lasting = 4 * shape.hidden
     if norms:  # what they keep takes the place of what the backward pass frees
         untrained = NORM_BYTES * (is_frozen or are_plain)
         kept = in_layer(SCORE_BYTES[learner.compute], (2 * NORM_BYTES * is_frozen, untrained, untrained / 2, 0))
         more = max(0, kept - lasting)
-        lasting, passing = lasting + more, max(0, passing - more)
+        lasting = lasting + more
+        passing = max(0, passing - more)
     return shape.num_layers * lasting, passing
 
 
@@ -155,7 +163,8 @@ def long_enough_for(module: Any, device: str, needs_norms: bool = False) -> int:
 
 class PassSize:
     def __init__(self, folder: Path, device: str, most: int) -> None:
-        self._path, self._device = folder / NAME, device
+        self._path = folder / NAME
+        self._device = device
         self.tokens = min(most, self._known().get(device, most))
 
     def halve(self) -> bool:

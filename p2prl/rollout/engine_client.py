@@ -53,7 +53,8 @@ def engine_child(threads: int, stderr: IO[bytes] | None, gpus: Sequence[str] = (
 
 def engine_children(config: NodeConfig, stderr: IO[bytes] | None, gpus_each: int = 1) -> list[Child]:
     """Return a process for each `gpus_each` GPUs where the user wants all of them used, else one."""
-    threads, names = child_threads(config), [*gpus()] if config.rollout.gpus == "all" else []
+    threads = child_threads(config)
+    names = [*gpus()] if config.rollout.gpus == "all" else []
     places = [names[begin : begin + gpus_each] for begin in range(0, len(names) - gpus_each + 1, gpus_each)]
     return [engine_child(threads, stderr, place) for place in places or [()]]
 
@@ -67,14 +68,22 @@ class EngineClient:
     def __init__(
         self, child: ChildPort, home: Home, config: NodeConfig, recipe: Recipe, threads: int, log: Log
     ) -> None:
-        self._child, self._home, self._recipe, self._threads, self._log = child, home, recipe, threads, log
-        self._sampling, self._wish = recipe.sampling.record(), Wish()
-        self.config, self.plan, self.ready = config, Plan(), messages.Ready("")
+        self._child = child
+        self._home = home
+        self._recipe = recipe
+        self._threads = threads
+        self._log = log
+        self._sampling = recipe.sampling.record()
+        self._wish = Wish()
+        self.config = config
+        self.plan = Plan()
+        self.ready = messages.Ready("")
         self.sleeps = False  # whether `sleep` will be called
         self.is_asleep = False
         self._engine = config.rollout.engine
         self.version: Version | None = None  # loaded
-        self.busy_s, self._answered_at = 0.0, 0.0  # how long it generated in all, and when it last did
+        self.busy_s = 0.0
+        self._answered_at = 0.0  # how long it generated in all, and when it last did
         child.on_notice = self._on_notice
 
     @property
@@ -87,7 +96,10 @@ class EngineClient:
 
     async def start(self, stop_ids: Sequence[int], pad_id: int) -> messages.Ready:
         """Start the process, also while it runs. Raises ChildDied; if memory was the reason, the next start asks for less."""
-        config, recipe, self.version, self.is_asleep = self.config.rollout, self._recipe, None, False
+        config = self.config.rollout
+        recipe = self._recipe
+        self.version = None
+        self.is_asleep = False
         setup = self._wish = messages.Setup(
             source=recipe.model.source,
             models_cache=str(self._home.models),
@@ -128,7 +140,8 @@ class EngineClient:
         """Switch to other weights; answers in work go on under them."""
         path = str(weights)
         await self._child.request(lambda number: messages.Load(number, path, version), timeout_s=LOAD_TIMEOUT_S)
-        self.version, self.is_asleep = version, False
+        self.version = version
+        self.is_asleep = False
 
     async def sleep(self) -> None:
         """Leave the GPU until the next `load`; answers in work go on then."""
@@ -159,7 +172,8 @@ class EngineClient:
 
     def _on_notice(self, notice: Any) -> None:
         if isinstance(notice, messages.Planned):
-            before, self.plan = self.plan, notice.plan
+            before = self.plan
+            self.plan = notice.plan
             self._log.info("engine", plan=str(self.plan))
             if self._key(before) == self._key(self.plan) and self.plan.batch_tokens < before.batch_tokens:
                 self._remember(self.plan)
@@ -199,7 +213,8 @@ class GpuEngines:
     """A `ports.ChildPort` of several children."""
 
     def __init__(self, children: Sequence[Child]) -> None:
-        self._children, self._in_work = children, [0] * len(children)
+        self._children = children
+        self._in_work = [0] * len(children)
         self._planned: set[int] = set()  # engines whose first plan came: all are alike, so one is passed on
         self.on_notice: Callable[[Any], None] = lambda notice: None
         for number, child in enumerate(children):

@@ -77,7 +77,10 @@ class Server:
         plan: Plan | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.engine, self._pipe, self._plan, self._clock = engine, pipe, plan, clock
+        self.engine = engine
+        self._pipe = pipe
+        self._plan = plan
+        self._clock = clock
         self._queue: deque[Request] = deque()
         self._beaten_at = 0.0
 

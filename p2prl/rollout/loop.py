@@ -13,8 +13,8 @@ from collections.abc import Sequence
 
 from blake3 import blake3
 
-from p2prl.core.context import Here
-from p2prl.core.gpu_lock import Turns
+from p2prl.core.context import NodeContext
+from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.pause import END_S
 from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
@@ -30,7 +30,7 @@ from p2prl.leadership.state import REPEAT_S, Leadership
 from p2prl.records import Group, Version
 from p2prl.rollout import sampler
 from p2prl.rollout.engine_client import EngineClient
-from p2prl.rollout.sampler import Batch, Draw, Drawer
+from p2prl.rollout.sampler import Batch, Draw, Sampler
 from p2prl.runtime.text import quote
 from p2prl.versions.evaluation import Score
 from p2prl.versions.store import Versions
@@ -43,7 +43,7 @@ IDLE_S = 0.2
 class RolloutLoop:
     def __init__(
         self,
-        here: Here,
+        context: NodeContext,
         versions: Versions,
         leadership: Leadership,
         groups: Groups,
@@ -52,20 +52,25 @@ class RolloutLoop:
         engine: ChildPort,
         environment: EnvironmentPort,
         threads: int,
-        turns: Turns,
+        turns: GpuLock,
     ) -> None:
-        self._here, self._versions, self._leadership = here, versions, leadership
-        self._groups, self._exchange, self._environment = groups, exchange, environment
+        self._context = context
+        self._versions = versions
+        self._leadership = leadership
+        self._groups = groups
+        self._exchange = exchange
+        self._environment = environment
         self._evaluator = evaluator
-        self._engine = EngineClient(engine, here.home, here.config, here.recipe, threads, here.log)
-        self._turns, self._engine.sleeps = turns, turns.shared
-        self._drawer = Drawer(self._engine, environment, here.recipe)
+        self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
+        self._turns = turns
+        self._engine.sleeps = turns.shared
+        self._drawer = Sampler(self._engine, environment, context.recipe)
         self._loading = asyncio.Lock()  # held while the engine's version changes, or must not
         self._helpers: list[asyncio.Task[None]] = []  # that change the engine's version
         self._drawing: dict[asyncio.Task[None], int] = {}  # batches in work, with their number of groups
         self._batch_s = math.inf  # that the last batch took the engine
-        self._places = Places(blake3(here.me.encode()).digest()[0] / 256)
-        self._heard_by = here.now() + 1.5 * REPEAT_S  # a leader, if there is one
+        self._places = Places(blake3(context.me.encode()).digest()[0] / 256)
+        self._heard_by = context.now() + 1.5 * REPEAT_S  # a leader, if there is one
         self.waiting = ""  # why nothing is drawn, for the status
         self.num_tokens = 0  # drawn since the start
 
@@ -83,20 +88,22 @@ class RolloutLoop:
                 if self._turns.shared and not self._engine.on_gpu:
                     self._turns.leave()
                 self._helpers = [asyncio.create_task(each()) for each in (self._follow_head, self._give_way)]
-                while self._here.pause.rest is None or self._drawing:
+                while self._context.pause.rest is None or self._drawing:
                     await self._step()
             except P2prlError as error:
                 self._engine.failed(error)
                 raise
             finally:
                 await end_tasks([*self._helpers, *self._drawing])
-                self._helpers, self._drawing = [], {}
+                self._helpers = []
+                self._drawing = {}
                 if self._turns.shared:  # its memory must be free before the learner comes
-                    await self._engine.stop(END_S if self._here.pause.rest else None)
+                    await self._engine.stop(END_S if self._context.pause.rest else None)
 
     async def _step(self) -> None:
         """Start a batch, or wait a moment when none may start."""
-        pause, recipe = self._here.pause, self._here.recipe
+        pause = self._context.pause
+        recipe = self._context.recipe
         group_size = recipe.sampling.group_size
         size, at_once = sampler.in_work(self._engine.ready, group_size, self._batch_s)
         await self._fewer_than(at_once)
@@ -126,12 +133,14 @@ class RolloutLoop:
 
     def _num_allowed(self, num_in_flight: int) -> int:
         """Return how many of our groups may be in flight now, for the learner to use them all."""
-        is_joining = self._groups.is_new_maker and not self._leadership.leader and self._here.now() < self._heard_by
+        is_joining = self._groups.is_new_maker and not self._leadership.leader and self._context.now() < self._heard_by
         if is_joining or self._leadership.is_far_ahead():
             return 0
         allowance = self._leadership.allowance()
         allowed = allowance.new if self._groups.is_new_maker else allowance.proven
-        return self._places.now(min(allowed, self._here.recipe.learner.max_in_flight), num_in_flight, self._here.now())
+        return self._places.now(
+            min(allowed, self._context.recipe.learner.max_in_flight), num_in_flight, self._context.now()
+        )
 
     async def _fewer_than(self, number: int) -> None:
         """Wait until fewer than `number` batches are in work; raises what a batch or a helper raised."""
@@ -177,39 +186,43 @@ class RolloutLoop:
 
     async def _draw(self, num_groups: int) -> None:
         """Draw, judge and announce one batch."""
-        here, ready = self._here, self._environment.ready
+        context = self._context
+        ready = self._environment.ready
         assert ready is not None
         counters = self._groups.next_counters(num_groups)
-        group_size, seed = here.recipe.sampling.group_size, sampler.call_seed(here.me, counters[0])
-        swarm = here.swarm if here.recipe.sampling.is_dictated else b""
+        group_size = context.recipe.sampling.group_size
+        seed = sampler.call_seed(context.me, counters[0])
+        swarm = context.swarm if context.recipe.sampling.is_dictated else b""
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
             difficulty = self._groups.difficulty(version)
-            return sampler.next_batch(here.me, version, counters, ready.num_prompts, swarm, difficulty)
+            return sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, difficulty)
 
         async for batch in self._drawer.draw(counters, choose, group_size, seed):
             self._batch_s = batch.wall_s
             groups = self._make_groups(batch)
             self.num_tokens += batch.num_tokens
-            here.measures.drawn(groups, batch.wall_s, here.unix())
+            context.measures.drawn(groups, batch.wall_s, context.unix())
             await self._publish(groups)
 
     def _make_groups(self, batch: Batch) -> list[Group]:
         """Return the records; a group that receivers would refuse is left out."""
-        here, ready = self._here, self._environment.ready
+        context = self._context
+        ready = self._environment.ready
         assert ready is not None
         origin = sampler.Origin(
-            maker=here.me,
-            environment=here.recipe.environment.name,
+            maker=context.me,
+            environment=context.recipe.environment.name,
             environment_version=ready.environment_version,
             tokenizer_hash=ready.tokenizer_hash,
-            sampling=here.recipe.sampling.record(),
+            sampling=context.recipe.sampling.record(),
             engine=self._engine.ready.name,
         )
-        made_at, groups = here.unix(), list[Group]()
+        made_at = context.unix()
+        groups = list[Group]()
         for answered, judgement in batch.groups:
             if judgement.refused:  # too slow, or not as it says: receivers would come to the same
-                here.log.warning("a group was left out", why=judgement.details[0])
+                context.log.warning("a group was left out", why=judgement.details[0])
                 continue
             parts = (answered.draw, answered.prompt, answered.completions, answered.versions)
             groups.append(sampler.make_group(origin, *parts, judgement, made_at))
@@ -220,7 +233,7 @@ class RolloutLoop:
         headers = [header for group in groups if (header := await self._groups.keep(group)) is not None]
         if headers:
             reward = sum(header.reward_mean for header in headers) / len(headers)
-            self._here.log.events.publish("rollout", {"groups": len(headers), "reward": reward})
+            self._context.log.events.publish("rollout", {"groups": len(headers), "reward": reward})
             if self._leadership.leads:  # no other peer judges them
                 self._groups.leader_admitted(len(headers))
             self._exchange.announce(headers)
@@ -234,8 +247,11 @@ class RolloutLoop:
             await self._try(trial)
 
     async def _try(self, trial: Trial) -> None:
-        log, (head, is_opinion, averaged) = self._here.log, trial
-        num_answers, num_sets = (OPINION_ANSWERS, 0) if is_opinion else (EVAL_ANSWERS, len(self._here.recipe.eval.sets))
+        log = self._context.log
+        (head, is_opinion, averaged) = trial
+        num_answers, num_sets = (
+            (OPINION_ANSWERS, 0) if is_opinion else (EVAL_ANSWERS, len(self._context.recipe.eval.sets))
+        )
         if head.version != self._engine.version:
             await self._fewer_than(1)  # no answer goes on with older weights
         try:
@@ -252,7 +268,7 @@ class RolloutLoop:
         log.info("evaluated", version=str(head.version), reward=round(reward, 4), standard_error=round(error, 4))
         try:
             groups = [group for batch in batches for group in self._make_groups(batch)]
-            await keep_evaluated(self._here, self._environment, head.version, groups)
+            await keep_evaluated(self._context, self._environment, head.version, groups)
             if averaged:
                 await self._try_average(trial)
         except (P2prlError, OSError) as error:
@@ -268,11 +284,12 @@ class RolloutLoop:
 
     async def _score_set(self, place: int) -> float | None:
         """Return the mean reward on one of the recipe's sets; None, and a notice, if it can't be tried."""
-        log, code = self._here.log, f"eval_set_{place + 1}"
+        log = self._context.log
+        code = f"eval_set_{place + 1}"
         try:
             reward, _ = _score(await self._answer(SETS_FROM + place * SET_SIZE, EVAL_ANSWERS))
         except P2prlError as error:
-            title = self._here.recipe.eval.sets[place].title
+            title = self._context.recipe.eval.sets[place].title
             text = f"this node can't try versions on the evaluation set {quote(title)}: {str(error)[:200]}"
             log.notice(code, text, "mend it and start the node again; all the rest goes on without it")
             return None
@@ -285,8 +302,8 @@ class RolloutLoop:
         def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
             return [Draw(counter, first + counter) for counter in counters]
 
-        seed = sampler.call_seed(self._here.me, 0)  # the same for each version, another on each node
-        drawn = self._drawer.draw(range(self._here.recipe.eval.prompts), choose, num_answers, seed)
+        seed = sampler.call_seed(self._context.me, 0)  # the same for each version, another on each node
+        drawn = self._drawer.draw(range(self._context.recipe.eval.prompts), choose, num_answers, seed)
         return [batch async for batch in drawn]
 
 

@@ -28,14 +28,16 @@ class ModuleWeights:
 
         `precision` and `device` are the module's, unless they are given.
         """
-        self.module, self._lora = module, lora
+        self.module = module
+        self._lora = lora
         self._targets = find_targets(module, lora.targets) if lora else {}
         self._bases = map_state(base) if base is not None and lora is not None else {}
         self._packed: dict[str, PackedWeight] = {}
         if precision and precision not in WIDE:
             self._packed = pack_layers(module, precision)
         weight = next(module.parameters())
-        self.device, self.precision = weight.device, precision or str(weight.dtype).removeprefix("torch.")
+        self.device = weight.device
+        self.precision = precision or str(weight.dtype).removeprefix("torch.")
         shapes = [each.shape for each in (*module.parameters(), *self._packed.values())]
         self.num_values = sum(map(math.prod, shapes))
         if device:

@@ -152,7 +152,10 @@ class Answer:
     def __init__(
         self, prompt: Prompt, first: Completion, versions: list[Version], numbers: Numbers | None = None
     ) -> None:
-        self.prompt, self.completion, self._versions, self._numbers = prompt, first, versions, numbers
+        self.prompt = prompt
+        self.completion = first
+        self._versions = versions
+        self._numbers = numbers
 
     @property
     def so_far(self) -> TurnItem:
@@ -180,7 +183,8 @@ class Answer:
 
     def _append(self, more: Completion) -> None:
         before = self.completion
-        logprobs, segments = before.logprobs + more.logprobs, before.segments + more.segments
+        logprobs = before.logprobs + more.logprobs
+        segments = before.segments + more.segments
         self.completion = Completion(before.token_ids + more.token_ids, logprobs, segments, more.finish_reason)
 
 
@@ -213,9 +217,11 @@ class Batch(NamedTuple):
         return sum(part.num_tokens for group, _ in self.groups for part in group.segments if part.drawn)
 
 
-class Drawer:
+class Sampler:
     def __init__(self, engine: EngineClient, environment: EnvironmentPort, recipe: Recipe) -> None:
-        self._engine, self._environment, self._recipe = engine, environment, recipe
+        self._engine = engine
+        self._environment = environment
+        self._recipe = recipe
 
     async def draw(self, counters: Sequence[int], choose: Choose, num_answers: int, seed: int) -> AsyncIterator[Batch]:
         """Answer the prompt of each counter, as `choose` names it for the loaded version.
@@ -289,5 +295,6 @@ class Drawer:
                     for turn in turns:
                         answer.go_on(turn, drawn.versions)
                 left = [answer for answer, turns in zip(left, drawn.completions, strict=True) if not turns]
-                version, wall_s = drawn.versions[-1], wall_s + drawn.wall_s
+                version = drawn.versions[-1]
+                wall_s = wall_s + drawn.wall_s
         return wall_s

@@ -71,18 +71,21 @@ class TransformersEngine(Engine):
         batch_tokens: int = BATCH_TOKENS,
         stops: StopStrings | None = None,
     ) -> None:
-        self._weights, self._device = weights, weights.device
+        self._weights = weights
+        self._device = weights.device
         self._module: Any = weights.module.eval().requires_grad_(False)
         head = self._module.get_output_embeddings()
         if type(head) is torch.nn.Linear and head.weight.dtype == torch.bfloat16:
             head.forward = MethodType(float32_logits, head)
-        self._stop_ids, self._pad_id = frozenset(stop_ids), pad_id
+        self._stop_ids = frozenset(stop_ids)
+        self._pad_id = pad_id
         self._stops = stops or StopStrings((), lambda _: "", ())
         self._cache: DynamicCache | None = None  # of the batch in work
         flops = FILL_FLOPS.get(self._device.type, 2**40)
         self._fill_positions = min(FILL_POSITIONS, flops // (2 * weights.num_values))  # two for each value and position
         self.name = f"transformers {transformers.__version__} torch {torch.__version__} {weights.precision}"
-        self.version, self.batch_tokens = None, batch_tokens
+        self.version = None
+        self.batch_tokens = batch_tokens
         self.context = getattr(self._module.config, "max_position_embeddings", self.context)
         self.vocab_size = self._module.config.vocab_size
 
@@ -176,8 +179,10 @@ class TransformersEngine(Engine):
         mask, logits = self._fill(prompts, padded, between)
         rows = list(range(len(prompts) * num_answers))  # that go on
         line = torch.arange(len(prompts), device=self._device).repeat_interleave(num_answers)  # of the cache, by row
-        answers, logprobs = [list[int]() for _ in rows], [list[float]() for _ in rows]
-        stamps, stopped = Stamps(versions), set[int]()
+        answers = [list[int]() for _ in rows]
+        logprobs = [list[float]() for _ in rows]
+        stamps = Stamps(versions)
+        stopped = set[int]()
         for number in range(sampling.max_new_tokens):
             version = self.version
             assert version is not None
@@ -194,10 +199,12 @@ class TransformersEngine(Engine):
             going = [place for place, row in enumerate(rows) if row not in stopped]
             if not going or number + 1 == sampling.max_new_tokens:
                 break
-            kept, rows = torch.tensor(going, device=self._device), [rows[place] for place in going]
+            kept = torch.tensor(going, device=self._device)
+            rows = [rows[place] for place in going]
             # Rows with the same text so far share a line.
             texts, line = torch.unique(line[kept] * logits.shape[1] + tokens[kept, 0], return_inverse=True)
-            before, tokens = texts // logits.shape[1], texts[:, None] % logits.shape[1]
+            before = texts // logits.shape[1]
+            tokens = texts[:, None] % logits.shape[1]
             if self._cache is not None and before.tolist() != list(range(len(mask))):
                 self._cache.batch_select_indices(before)
                 mask = mask[before]
@@ -219,10 +226,12 @@ class TransformersEngine(Engine):
     def _fill(self, texts: Sequence[Sequence[int]], padded: bool, between: Between) -> tuple[Tensor, Tensor]:
         """Make the cache of these tokens. Return the mask [R, T] of their left padding, and the logits [R, V] after them."""
         self._cache = None  # the old one goes first
-        longest, cache = max(map(len, texts)), DynamicCache(config=self._module.config)
+        longest = max(map(len, texts))
+        cache = DynamicCache(config=self._module.config)
         ids = torch.tensor([[self._pad_id] * (longest - len(text)) + list(text) for text in texts], device=self._device)
         mask = torch.tensor([[0] * (longest - len(text)) + [1] * len(text) for text in texts], device=self._device)
-        width, logits = max(1, self._fill_positions // len(ids)), ids
+        width = max(1, self._fill_positions // len(ids))
+        logits = ids
         for begin in range(0, longest, width):
             if begin:
                 between(False)

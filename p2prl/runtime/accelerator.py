@@ -62,7 +62,8 @@ def _amd() -> list[GpuMemory]:
     found = []
     for file in SYSTEM.glob("card*/device/mem_info_vram_total"):
         try:
-            total, used = int(file.read_text()), int(file.with_name("mem_info_vram_used").read_text())
+            total = int(file.read_text())
+            used = int(file.with_name("mem_info_vram_used").read_text())
         except (OSError, ValueError):  # the card was taken away, or sleeps
             continue
         found.append(GpuMemory(total, total - used))

@@ -65,7 +65,8 @@ class ChildDied(P2prlError):
 
     def __init__(self, message: str, module: str = "", *, killed: bool = False) -> None:
         super().__init__(message)
-        self.module, self.killed = module, killed
+        self.module = module
+        self.killed = killed
 
 
 class Child:
@@ -82,9 +83,13 @@ class Child:
         patience_s: float = 3.0,
     ) -> None:
         """`stderr` gets the child's output. The child has `patience_s` to end by itself before it is killed."""
-        self.module, self._args, self._reply_type = module, tuple(args), reply_type
+        self.module = module
+        self._args = tuple(args)
+        self._reply_type = reply_type
         self._name = "the " + module.rpartition(".")[2].replace("_", " ")  # for messages
-        self._environ, self._stderr, self._patience_s = dict(environ), stderr, patience_s
+        self._environ = dict(environ)
+        self._stderr = stderr
+        self._patience_s = patience_s
         self._process: Process | Forked | None = None
         self._pipe: AsyncPipe | None = None
         self._reader: asyncio.Task | None = None
@@ -156,9 +161,11 @@ class Child:
             await self._end("was stopped", patience_s=patience_s)
 
     async def _exchange(self, number: int, record: object | None, timeout_s: float) -> Any:
-        loop, pipe = asyncio.get_running_loop(), self._pipe
+        loop = asyncio.get_running_loop()
+        pipe = self._pipe
         assert pipe is not None
-        future, begun = loop.create_future(), (loop.time(), self._cpu_s())
+        future = loop.create_future()
+        begun = (loop.time(), self._cpu_s())
         self._waiting[number] = future
         try:
             if record is not None:
@@ -182,7 +189,8 @@ class Child:
             while True:
                 reply = await self._pipe.receive()
                 self._heard = asyncio.get_running_loop().time(), self._cpu_s()
-                kind, number = type(reply).__name__, getattr(reply, "id", START)
+                kind = type(reply).__name__
+                number = getattr(reply, "id", START)
                 if kind in NOTICES:
                     self.on_notice(reply)
                 elif kind == "Failed" and number == START:
@@ -202,14 +210,16 @@ class Child:
     async def _end(self, why: str, *, unasked: bool = False, patience_s: float | None = None) -> ChildDied:
         """End the process, which did `why`; a second call gets the first one's reason."""
         if self._process is not None:
-            process, self._process = self._process, None
+            process = self._process
+            self._process = None
             patience_s = self._patience_s if patience_s is None else patience_s
             self._ending = asyncio.create_task(self._bury(process, why, unasked, patience_s), name=f"end {self.module}")
         assert self._ending is not None
         return await asyncio.shield(self._ending)  # which goes on where the caller is cancelled
 
     async def _bury(self, process: Process | Forked, why: str, unasked: bool, patience_s: float) -> ChildDied:
-        pipe, self._pipe = self._pipe, None
+        pipe = self._pipe
+        self._pipe = None
         if pipe is not None:
             pipe.close()
         if self._reader is not None:

@@ -21,13 +21,21 @@ from p2prl.errors import ConfigError
 from p2prl.runtime.seccomp import ESCAPES, filter_program, number_of
 
 # Bits of LANDLOCK_ACCESS_FS. RUN includes reading; CHANGE is all but running files and making devices.
-READ, RUN, CHANGE = 0b1100, 0b1101, 0xF7BE
+READ = 0b1100
+RUN = 0b1101
+CHANGE = 0xF7BE
 _ON_FILES = 0xC007  # what a rule for a single file may allow
 _NUM_RIGHTS = (0, 13, 14, 15, 15, 16)  # by Landlock's version; the last one counts for later versions too
 _ALONE = 0b11  # LANDLOCK_SCOPE: no signals to other processes, no abstract sockets of theirs
-_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446  # system calls
-_PR_SET_NO_NEW_PRIVS, _SET_MODE_FILTER, _GET_ACTION_AVAIL, _ALL_THREADS = 38, 1, 2, 1
-_CAPABILITIES_V3, _KEPT = 0x20080522, 1 << 1 | 1 << 2 | 1 << 10  # DAC_OVERRIDE, DAC_READ_SEARCH, NET_BIND_SERVICE
+_CREATE_RULESET = 444
+_ADD_RULE = 445
+_RESTRICT_SELF = 446  # system calls
+_PR_SET_NO_NEW_PRIVS = 38
+_SET_MODE_FILTER = 1
+_GET_ACTION_AVAIL = 2
+_ALL_THREADS = 1
+_CAPABILITIES_V3 = 0x20080522
+_KEPT = 1 << 1 | 1 << 2 | 1 << 10  # DAC_OVERRIDE, DAC_READ_SEARCH, NET_BIND_SERVICE
 _LAUNCH = "import sys; sys.path.append(sys.argv.pop(1)); from p2prl.runtime import confine; confine.launch()"
 
 
@@ -93,7 +101,8 @@ def refuse_calls(refused: Iterable[str], path_at: int = 0) -> None:
 
 def _drop_capabilities() -> None:
     """Keep, of those that root has, only access to files, which Landlock limits, and to ports below 1024."""
-    header, sets = struct.pack("=Ii", _CAPABILITIES_V3, 0), ctypes.create_string_buffer(24)
+    header = struct.pack("=Ii", _CAPABILITIES_V3, 0)
+    sets = ctypes.create_string_buffer(24)
     _libc().capget(header, sets)
     effective, permitted, *_ = struct.unpack("=6I", sets.raw)
     _libc().capset(header, struct.pack("=6I", effective & _KEPT, permitted & _KEPT, 0, 0, 0, 0))
@@ -150,7 +159,8 @@ def launcher(program: Sequence[str], rights: Mapping[str, int]) -> list[str]:
 
 def launch() -> None:
     """Confine this process and replace it by the program in its arguments, which sees only Go's own variables."""
-    rights, program = json.loads(sys.argv[1]), [os.fsencode(arg) for arg in sys.argv[2:]]
+    rights = json.loads(sys.argv[1])
+    program = [os.fsencode(arg) for arg in sys.argv[2:]]
     environ = [os.fsencode(f"{name}={value}") for name, value in os.environ.items() if name.startswith("GO")]
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the program would inherit that
     half = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2  # of this machine's memory

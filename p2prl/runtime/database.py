@@ -79,7 +79,9 @@ class Database:
     """
 
     def __init__(self, path: Path, notice: str = "", opened_at: float = 0.0) -> None:
-        self.path, self.notice, self.opened_at = path, notice, opened_at
+        self.path = path
+        self.notice = notice
+        self.opened_at = opened_at
         self._lock = threading.RLock()
         self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=5.0)
         try:

@@ -1,7 +1,7 @@
 """Starts engines and learners in a moment: forks them from a process that has torch and transformers already.
 
-These take each child five seconds of a core. So nodes that share a machine, as in a demo, may share a `WarmStart`; its
-socket is in their environment. A node alone starts its children by itself, and so does one whose `WarmStart` is gone.
+These take each child five seconds of a core. So nodes that share a machine, as in a demo, may share a `ForkServer`; its
+socket is in their environment. A node alone starts its children by itself, and so does one whose `ForkServer` is gone.
 
 In: orders from nodes of the same user. Out: a child for each, and its exit code.
 
@@ -54,7 +54,7 @@ class Order(msgspec.Struct):
     daemon: int  # its process id, for people who look at the list of processes
 
 
-class WarmStart:
+class ForkServer:
     """Offers warm starts to the processes that this one starts, until `close`. Does nothing where they can't be."""
 
     def __init__(self) -> None:
@@ -85,10 +85,11 @@ class WarmStart:
 
 
 class Forked:
-    """A child that was forked by a `WarmStart`, with the same methods as `asyncio.subprocess.Process`."""
+    """A child that was forked by a `ForkServer`, with the same methods as `asyncio.subprocess.Process`."""
 
     def __init__(self, pid: int, connection: socket.socket) -> None:
-        self.pid, self._connection = pid, connection
+        self.pid = pid
+        self._connection = connection
         self.returncode: int | None = None
         loop = asyncio.get_running_loop()
         self._ended: asyncio.Future[int] = loop.create_future()
@@ -111,7 +112,8 @@ class Forked:
 
 async def fork(path: str, module: str, args: Sequence[str], environ: Mapping[str, str], files: Sequence[int]) -> Forked:
     """Start a child that inherits `files`: one that it may use, and one for its output. Raises OSError."""
-    loop, connection = asyncio.get_running_loop(), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    loop = asyncio.get_running_loop()
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         connection.setblocking(False)
         await loop.sock_connect(connection, path)
@@ -203,7 +205,8 @@ def become(order: Order, files: Sequence[int]) -> None:
 
 
 def main() -> None:
-    listener, owner = socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2])
+    listener = socket.socket(fileno=int(sys.argv[1]))
+    owner = int(sys.argv[2])
     getproctitle()  # finds its place, while the environment is still there
     os.environ["TQDM_DISABLE"] = "1"  # read at its import
     for name in LOADED:

@@ -143,7 +143,8 @@ def friendly_name(peer_id: str) -> str:
 
 def name_of_digest(digest: bytes) -> str:
     """Return the two words for a peer id's blake3, of which 8 bytes are enough."""
-    first, second = int.from_bytes(digest[:4], "little"), int.from_bytes(digest[4:8], "little")
+    first = int.from_bytes(digest[:4], "little")
+    second = int.from_bytes(digest[4:8], "little")
     return f"{ADJECTIVES[first % len(ADJECTIVES)]}-{ANIMALS[second % len(ANIMALS)]}"
 
 

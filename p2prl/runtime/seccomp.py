@@ -35,9 +35,16 @@ ESCAPES = frozenset(
 ALL_BUT_COMPUTING = ESCAPES | {"clone", "fork", "vfork", "socket", "socketpair", "shmget", "semget", "msgget"}
 _NEWER_FROM = 424  # these have the same numbers everywhere; x86_64's other numbering, x32, is above them
 _NEW_NAMESPACES = 0x7E020000  # the flags of clone that make one
-_LOAD, _EQUAL, _AT_LEAST, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06  # BPF_LD|W|ABS, BPF_JMP|..., BPF_RET|K
-_ALLOW, _ERRNO = 0x7FFF0000, 0x00050000
-_NUMBER_AT, _ARCHITECTURE_AT, _ARGUMENT_AT = 0, 4, 16  # in struct seccomp_data
+_LOAD = 0x20
+_EQUAL = 0x15
+_AT_LEAST = 0x35
+_ANY_BIT = 0x45
+_RETURN = 0x06  # BPF_LD|W|ABS, BPF_JMP|..., BPF_RET|K
+_ALLOW = 0x7FFF0000
+_ERRNO = 0x00050000
+_NUMBER_AT = 0
+_ARCHITECTURE_AT = 4
+_ARGUMENT_AT = 16  # in struct seccomp_data
 
 
 def number_of(call: str, machine: str) -> int:
@@ -52,7 +59,8 @@ def number_of(call: str, machine: str) -> int:
 def filter_program(machine: str, refused: Iterable[str], path_at: int = 0) -> bytes:
     """`path_at`: allow execve only with its path at this address, hence once. Raises ConfigError as `number_of` does."""
     numbers = sorted(filter(None, (number_of(call, machine) for call in refused)))
-    allow, refuse = (_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _ERRNO | errno.EPERM)
+    allow = (_RETURN, 0, 0, _ALLOW)
+    refuse = (_RETURN, 0, 0, _ERRNO | errno.EPERM)
     # A jump counts from the next instruction.
     program = [(_LOAD, 0, 0, _ARCHITECTURE_AT), (_EQUAL, 1, 0, _ARCHITECTURES[machine]), refuse]
     program.append((_LOAD, 0, 0, _NUMBER_AT))

@@ -16,7 +16,9 @@ import msgspec
 from p2prl.network.transport import KIND_OF
 from p2prl.telemetry.status import Status, finite
 
-OVERVIEW, TRAINING, WEIGHTS = "overview", "training", "weights"  # pages
+OVERVIEW = "overview"
+TRAINING = "training"
+WEIGHTS = "weights"  # pages
 
 
 class Figure(msgspec.Struct, frozen=True):
@@ -91,7 +93,8 @@ FIGURES: tuple[Figure, ...] = (
 
 NUM_FIRST = 3  # that belong to the reward; plots of the recipe's own sets come after them
 
-IN_STATUS, IN_METRICS = 0, 1
+IN_STATUS = 0
+IN_METRICS = 1
 KINDS = {  # kind of traffic -> its names in the status and in Prometheus, which are older than the kinds and stay
     "announce": ("announce", "control"),
     "group": ("group", "group"),
@@ -105,7 +108,8 @@ def figures_of(status: Status) -> tuple[Figure, ...]:
     """Return all figures, with a plot for each of the recipe's evaluation sets."""
     sets = []
     for number, name in enumerate(status.training.eval_sets, 1):
-        panel, pages = f"Reward on {name}", (OVERVIEW, TRAINING)
+        panel = f"Reward on {name}"
+        pages = (OVERVIEW, TRAINING)
         about = (
             "Mean score on these tasks, which are never trained on.",
             "Score of the model that the training began with.",

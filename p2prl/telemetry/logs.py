@@ -162,7 +162,9 @@ class Logs:
     def __init__(
         self, level: str = "info", *, file: Path | None = None, ring: Ring | None = None, stream: TextIO | None = None
     ) -> None:
-        self._ring, self._stream, self._is_debug = ring, stream or sys.stderr, level == "debug"
+        self._ring = ring
+        self._stream = stream or sys.stderr
+        self._is_debug = level == "debug"
         self._is_journal = _is_journal(self._stream)
         self._colour = self._stream.isatty() and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
         self._file = _open(file) if file is not None else None
@@ -241,7 +243,8 @@ def _is_journal(stream: TextIO) -> bool:
 
 def _configure(logger: logging.Logger, level: int, handlers: list[logging.Handler], propagate: bool = True) -> None:
     logger.setLevel(level)
-    logger.handlers[:], logger.propagate = handlers, propagate
+    logger.handlers[:] = handlers
+    logger.propagate = propagate
 
 
 def _open(path: Path) -> RotatingFileHandler:

@@ -87,13 +87,15 @@ class Metrics:
 
     def _add_work(self) -> None:
         """Add metrics of rollouts, groups and training."""
-        add, outcomes = self._add, ("ok", "error", "abandoned")
+        add = self._add
+        outcomes = ("ok", "error", "abandoned")
         self.rollout_groups = add(Counter, "rollout_groups", "Groups made", task=(self.environment,), outcome=outcomes)
         self.rollout_tokens = add(Counter, "rollout_tokens", "Tokens used", kind=("prompt", "completion"))
         self.rollout_duration = add(Histogram, "rollout_duration_seconds", "Time to make a group", SECONDS)
         self.rollout_reward = add(Histogram, "rollout_reward", "Reward of an answer", FRACTIONS)
         self.last_rollout_timestamp = add(Gauge, "last_rollout_timestamp_seconds", "Last group made, unix time")
-        verdicts, reasons = ("admitted", "rejected", "quarantined"), ("", *self._refusals)
+        verdicts = ("admitted", "rejected", "quarantined")
+        reasons = ("", *self._refusals)
         self.admission_groups = add(Counter, "admission_groups", "Groups judged", verdict=verdicts, reason=reasons)
         self.gossip_lag = add(Histogram, "gossip_lag_seconds", "From a group's making to its admission here", SECONDS)
         self.buffer_groups = add(Gauge, "buffer_groups", "Admitted groups waiting for a step")

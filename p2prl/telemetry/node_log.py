@@ -34,8 +34,10 @@ def write_line(level: str, event: str, values: dict[str, object]) -> None:
 
 class NodeLog:
     def __init__(self, clock: Clock, events: Ring, write: Write = write_line) -> None:
-        self._clock, self._write = clock, write
-        self.events, self.faults = events, Faults()
+        self._clock = clock
+        self._write = write
+        self.events = events
+        self.faults = Faults()
         self.notices: dict[str, Notice] = {}
 
     def debug(self, event: str, **values: object) -> None:
@@ -59,7 +61,8 @@ class NodeLog:
 
     def notice(self, code: str, message: str, fix: str, level: str = "warning") -> None:
         """Show a problem in the status until `clear(code)`; log it the first time."""
-        message, fix = as_typed(message), as_typed(fix)
+        message = as_typed(message)
+        fix = as_typed(fix)
         known = self.notices.get(code)
         if known is None:
             self.events.publish("health", {"code": code, "message": message, "fix": fix})

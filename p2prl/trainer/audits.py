@@ -61,17 +61,20 @@ def check_draws(
     policy: Policy, step: StepInput, recipe: Recipe, swarm: bytes, old: OldWeights | None = None
 ) -> tuple[tuple[float, ...], ...]:
     """Return the evidence against each answer, by group. `recipe` may have smaller passes than that of `swarm`, an id."""
-    rows, old = collate(step, ANY_AGE, policy.vocab_size), old or OldWeights(policy)
+    rows = collate(step, ANY_AGE, policy.vocab_size)
+    old = old or OldWeights(policy)
     assert not rows.num_dropped, "admission refuses answers whose parts contradict each other"
     limits = max(LIMITS[precision] for precision in recipe.sampling.precisions)
     numbers, masks = _draws(step, rows, swarm, old)
-    odds, errors = torch.ones(numbers.shape), torch.zeros(numbers.shape)
+    odds = torch.ones(numbers.shape)
+    errors = torch.zeros(numbers.shape)
     with closing(old.visit(masks)) as versions:
         for version in versions:
             drawn = replace(rows, batch=replace(rows.batch, mask=rows.batch.mask & masks[version]))
             for picked in drawn.micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts):
                 row, offset = drawn.batch.mask[picked].nonzero(as_tuple=True)
-                at, (low, high, own) = (picked[row], offset), _score(policy, rows, picked, row, offset)
+                at = (picked[row], offset)
+                (low, high, own) = _score(policy, rows, picked, row, offset)
                 odds[at] = _odds(low, high, numbers[at], limits)
                 errors[at] = (own - rows.batch.behavior_logp[at]).abs()
     found = iter(_evidence(odds, errors, rows.batch.mask.sum(1), limits).tolist())
@@ -80,12 +83,15 @@ def check_draws(
 
 def _draws(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) -> tuple[Tensor, dict[Version, Tensor]]:
     """Return the random number of each drawn token [B, A], and the tokens [B, A] to score under each version."""
-    under, data, places = numpy.full(rows.batch.mask.shape, -1), list[bytes](), dict[Version, int]()
+    under = numpy.full(rows.batch.mask.shape, -1)
+    data = list[bytes]()
+    places = dict[Version, int]()
     for group in step.groups:
         first = numbers_of(swarm, group, 0)
         versions = [places.setdefault(old.nearest(version), len(places)) for version in group.versions]
         for answer, trajectory in enumerate(group.trajectories):
-            begin, row = 0, len(data)
+            begin = 0
+            row = len(data)
             for part in trajectory.completion.segments:
                 under[row, begin : begin + part.num_tokens] = versions[part.version] if part.drawn else -1
                 begin += part.num_tokens
@@ -98,8 +104,10 @@ def _draws(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) -> tuple[
 def _score(policy: Policy, rows: Rows, picked: Tensor, row: Tensor, offset: Tensor) -> Tensor:
     """Return [3, N]: the bounds of the numbers that give each token, and its log-prob."""
     device = policy.device
-    ids, position = rows.ids[picked].to(device), (rows.prompt_length[picked][row] + offset).to(device)
-    row, found = row.to(device), list[Tensor]()
+    ids = rows.ids[picked].to(device)
+    position = (rows.prompt_length[picked][row] + offset).to(device)
+    row = row.to(device)
+    found = list[Tensor]()
     tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
     for part, logprobs in policy.head.distributions(policy.answer_states(ids, row, position), tokens):
         own = logprobs.gather(1, tokens.ids[part, None])[:, 0]

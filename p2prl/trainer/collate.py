@@ -36,7 +36,8 @@ def cheaper_passes(
     """Return passes that keep the rows of a group together, unless the `given` ones have fewer tokens."""
 
     def tokens(rows: list[int]) -> float:
-        shared, whole = min(prompt[row] for row in rows) - 1, len(rows) * max(length[row] for row in rows)
+        shared = min(prompt[row] for row in rows) - 1
+        whole = len(rows) * max(length[row] for row in rows)
         saved = (len(rows) - len({group[row] for row in rows})) * shared
         pays = shared >= _MIN_COLUMNS and saved >= _MIN_SAVING * whole
         return whole - pays * (1 - _KEYS_AND_VALUES) * saved
@@ -125,7 +126,8 @@ class Rows:
         A group that is larger than the budget has several pieces, about equally large.
         """
         live = self.batch.live.nonzero().flatten()
-        length, group = self.length[live], self.batch.group[live]
+        length = self.length[live]
+        group = self.batch.group[live]
         members = [(group == name).nonzero().flatten() for name in group.unique()]
         longest = [int(length[rows].max()) for rows in members]
         batches = []
@@ -148,7 +150,8 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
         pairs = zip(step.groups, step.group_ids, strict=True)
         if bad := [group_id for group, group_id in pairs if not is_in_vocabulary(group, vocab_size)]:
             raise BadGroups(bad, vocab_size)
-    rows, ages = [], []
+    rows = []
+    ages = []
     for number, (group, versions) in enumerate(zip(step.groups, step.ages, strict=True)):
         for trajectory in group.trajectories:
             completion = trajectory.completion
@@ -164,7 +167,8 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
     age = numpy.zeros((len(rows), longest), numpy.int64)
     behavior = numpy.zeros((len(rows), longest), numpy.float32)
     for row, (_, group, trajectory) in enumerate(rows):
-        completion, num = trajectory.completion, len(ages[row])
+        completion = trajectory.completion
+        num = len(ages[row])
         drawn = [part.drawn for part in completion.segments for _ in range(part.num_tokens)]
         ids[row, : lengths[row]] = [*group.prompt_ids, *completion.token_ids]
         age[row, :num] = ages[row]
@@ -206,7 +210,8 @@ def micro_batches(length: Sequence[int], budget: int, size: Sequence[int] = ()) 
         full = (num_rows + added) * longest > budget
         uneven = length[row] < _MIN_FILL * longest and num_rows * longest >= _MIN_PASS_TOKENS
         if not batches or full or uneven:
-            longest, num_rows = max(length[row], 1), 0
+            longest = max(length[row], 1)
+            num_rows = 0
             batches.append([])
         batches[-1].append(row)
         num_rows += added

@@ -54,7 +54,8 @@ def borrowed(policy: Policy, shelf: torch.device) -> Iterator[Callable[[Mapping[
 
 class OldWeights:
     def __init__(self, policy: Policy, states: Sequence[DeltaBase] = ()) -> None:
-        self._policy, self._paths = policy, {state.version: Path(state.path) for state in states}
+        self._policy = policy
+        self._paths = {state.version: Path(state.path) for state in states}
         self._is_whole = cache(lambda each: each == policy.version or not wrong_state(self._paths[each], each.hash))
 
     def nearest(self, version: Version) -> Version:
@@ -65,7 +66,8 @@ class OldWeights:
 
     def visit(self, versions: Iterable[Version]) -> Generator[Version, None, None]:
         """Yield each version while the policy has its weights. The caller must close the generator."""
-        policy, wanted = self._policy, dict.fromkeys(versions)
+        policy = self._policy
+        wanted = dict.fromkeys(versions)
         if policy.version in wanted:
             yield policy.version
         if not (older := [version for version in wanted if version != policy.version]):

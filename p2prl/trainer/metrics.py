@@ -96,7 +96,9 @@ _CLIPS = ("clip_fraction", "clip_fraction_positive", "clip_fraction_negative", "
 def summary(rows: Rows) -> Part:
     """Return what is known before the forward pass."""
     batch = rows.batch
-    live, reward, fresh = batch.live, batch.reward, batch.mask & (batch.age == 0)
+    live = batch.live
+    reward = batch.reward
+    fresh = batch.mask & (batch.age == 0)
     ages = batch.age[batch.mask].double()
     groups = {int(number): reward[live & (batch.group == number)] for number in torch.unique(batch.group[live])}
     sums = {

@@ -29,7 +29,8 @@ def recipe_objective(recipe: Recipe) -> Objective:
 
 def check_objective(recipe: Recipe) -> None:
     """Raise ConfigError when no step could be made with the recipe's objective, options and proximal policy."""
-    objective, prox = recipe_objective(recipe), recipe.objective.prox
+    objective = recipe_objective(recipe)
+    prox = recipe.objective.prox
     if objective.name == "m2po" and prox == "a3po":
         raise ConfigError(
             "m2po ranks all tokens of a step by their proximal policy, and 'a3po' gives that one micro-batch at a time; "
@@ -62,6 +63,7 @@ def _trial(objective: Objective, prox: str) -> list[torch.Tensor]:
     ).prepare()
     losses = []
     for rows in ([0, 1], [2, 3]):
-        part, leaf = batch.split(rows), logp[rows].clone().requires_grad_()
+        part = batch.split(rows)
+        leaf = logp[rows].clone().requires_grad_()
         losses.append(objective(interpolate_prox(part, leaf) if prox == "a3po" else part, leaf)[0].detach())
     return losses

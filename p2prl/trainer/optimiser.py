@@ -79,7 +79,9 @@ class HalfStep(LearnerError):
 
 class Optimiser:
     def __init__(self, trained: Mapping[str, Tensor], learner: LearnerSection, device: torch.device) -> None:
-        self._trained, self._learner, self._device = trained, learner, device
+        self._trained = trained
+        self._learner = learner
+        self._device = device
         self._averages: dict[str, tuple[Tensor, Tensor]] = {}  # none before the first step
         self._is_schedule_free = learner.optimiser == "schedule_free"
         self.num_steps = 0
@@ -132,13 +134,15 @@ class Optimiser:
 
     def fault_of(self, state: Mapping[str, Tensor], master: Tensor, num_versions: int) -> str:
         """Return why no steps can have left a parameter with this state, or "". The state may come from another peer."""
-        learner, wanted = self._learner, {"step": (), "exp_avg": master.shape, "exp_avg_sq": master.shape}
+        learner = self._learner
+        wanted = {"step": (), "exp_avg": master.shape, "exp_avg_sq": master.shape}
         if {key: value.shape for key, value in state.items()} != wanted:
             return "its moments don't fit the model"
         are_finite = all(value.dtype == torch.float32 and value.isfinite().all() for value in (master, *state.values()))
         if not are_finite or state["step"] < 1 or (state["exp_avg_sq"] < 0).any():
             return "it has impossible values"
-        (first, second), squares = learner.betas, state["exp_avg_sq"]
+        (first, second) = learner.betas
+        squares = state["exp_avg_sq"]
         if squares.sum() > (SLACK * learner.max_grad_norm) ** 2:  # steps would stand still
             return "its moments are impossible with clipped gradients"
         if self._is_schedule_free:  # the lead is less than the sum of all steps, each of which is bounded
@@ -169,7 +173,8 @@ class Optimiser:
     def step(self, gradients: Mapping[str, Tensor], rate: Rate) -> None:
         """Make a step of all parameters. Where it fails half-way, the state is lost."""
         for name, gradient in gradients.items():
-            value, rest = self._trained[name].view(-1), self._rest[name].view(-1)
+            value = self._trained[name].view(-1)
+            rest = self._rest[name].view(-1)
             if name not in self._averages:
                 self._averages[name] = (self._zeros(name), self._zeros(name))
             for part, master, *moved in self._advance(name, gradient, rate):
@@ -180,15 +185,19 @@ class Optimiser:
 
     def _advance(self, name: str, gradient: Tensor, rate: Rate) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
         """Yield slices with the master and Adam's averages after the step, as copies on the gradient's device."""
-        learner, device = self._learner, gradient.device
-        value, rest, gradient = self._trained[name].detach().view(-1), self._rest[name].view(-1), gradient.flatten()
+        learner = self._learner
+        device = gradient.device
+        value = self._trained[name].detach().view(-1)
+        rest = self._rest[name].view(-1)
+        gradient = gradient.flatten()
         for begin in range(0, len(value), _SLICE):
             part = slice(begin, begin + _SLICE)
             master = _join(value[part], rest[part].to(device))
             if name in self._averages:
                 mean, square = (average.view(-1)[part].to(device, copy=True) for average in self._averages[name])
             else:
-                mean, square = torch.zeros_like(master), torch.zeros_like(master)
+                mean = torch.zeros_like(master)
+                square = torch.zeros_like(master)
             if self._is_schedule_free:
                 self._schedule_free(master, gradient[part], mean, square, rate)
             else:

@@ -58,7 +58,8 @@ def scored_step(
     counts: bool = True,
 ) -> tuple[TokenLogprobs, Loss, list[Pass]]:
     """`sizes`: how many rows of the batch are run at a time; they add up to all. `counts`: else the gradient is 0."""
-    ranks, pieces = norms.shards.ranks, torch.arange(len(batch.reward)).split(list(sizes))
+    ranks = norms.shards.ranks
+    pieces = torch.arange(len(batch.reward)).split(list(sizes))
     idle = [pieces[-1][:1]] * (max(ranks.tell(len(pieces))) - len(pieces))  # while other processes have more pieces
     norm = torch.zeros(len(batch.reward), device=batch.reward.device)
     logp = torch.zeros(batch.mask.shape, device=norm.device)
@@ -100,7 +101,8 @@ Aged = tuple[Group, tuple[int, ...]]  # with the ages of its versions
 @torch.no_grad()
 def measure_rho_on(policy: Policy, step: StepInput, recipe: Recipe) -> tuple[float, dict[str, FreshEss]]:
     """Return the batch's rho if it were fresh, 0.0 without a usable answer, and the states to remember."""
-    known, expected = dict(step.fresh_ess), EssState()
+    known = dict(step.fresh_ess)
+    expected = EssState()
     waiting = _by_precision((group, (0,)) for group in step.fresh if is_in_vocabulary(group, policy.vocab_size))
     for precision, drawn in _by_precision(zip(step.groups, step.ages, strict=True)).items():
         state = EssState(*known[precision]) if precision in known else EssState()  # pyright: ignore[reportArgumentType]
@@ -122,7 +124,8 @@ def _by_precision(groups: Iterable[Aged]) -> dict[str, list[Aged]]:
 
 
 def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Recipe) -> EssState:
-    part, objective = Part(), recipe_objective(recipe)
+    part = Part()
+    objective = recipe_objective(recipe)
     chosen = msgspec.structs.replace(
         step, groups=tuple(group for group, _ in groups), group_ids=(), ages=tuple(ages for _, ages in groups)
     )
@@ -151,7 +154,8 @@ def compute_part(policy: Policy, rows: Rows, recipe: Recipe) -> Part:
 
     Several processes share the passes. Each gets its part of the gradient, and all else whole.
     """
-    objective, budget = recipe_objective(recipe), recipe.learner.micro_batch_tokens
+    objective = recipe_objective(recipe)
+    budget = recipe.learner.micro_batch_tokens
     part = summary(rows)
     if not part.num_answers:
         return part
@@ -169,7 +173,8 @@ def compute_part(policy: Policy, rows: Rows, recipe: Recipe) -> Part:
 
 
 def _with_gradient(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_of: LossOf) -> Part:
-    objective, budget = recipe_objective(recipe), recipe.learner.micro_batch_tokens
+    objective = recipe_objective(recipe)
+    budget = recipe.learner.micro_batch_tokens
     norms = ScoreNorms(policy.module, policy.head, policy.shards) if objective.needs_score_norms else None
     if norms:
         batches = rows.group_batches(budget, long_enough_for(policy.module, policy.device.type))
@@ -235,7 +240,8 @@ def _skips_equal(objective: Objective, recipe: Recipe) -> bool:
 @torch.no_grad()
 def _measure_equal(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_of: LossOf) -> tuple[Part, Rows]:
     """Measure the groups whose rewards are all equal, and return the rows of the others, which have a gradient."""
-    equal, objective = rows.batch.group_spread == 0, recipe_objective(recipe)
+    equal = rows.batch.group_spread == 0
+    objective = recipe_objective(recipe)
     passes = rows.only(equal).micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts)
     for picked, counts in policy.ranks.deal(passes):
         batch = rows.batch.split(picked).to(policy.device)
@@ -251,7 +257,9 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
 
     `rho_on` is the rho of fresh answers; with 0.0 this batch is taken to be fresh, and its own rho becomes rho_on.
     """
-    section, learner, per = recipe.objective, recipe.learner, recipe_objective(recipe).per
+    section = recipe.objective
+    learner = recipe.learner
+    per = recipe_objective(recipe).per
     rho = driving_ess(part, recipe).rho
     if part.num_answers:
         rho_on = usable_rho_on(rho_on or rho)

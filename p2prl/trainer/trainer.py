@@ -54,8 +54,11 @@ class Learner:
         pass_tokens: int = 0,
     ) -> None:
         """`pass_tokens`: the most tokens of a pass, within the recipe's bound; 0: as many as make it faster."""
-        self._recipe, self._policy = recipe, policy
-        self._folders, self._checkpoints, self._threads = folders, checkpoints, threads
+        self._recipe = recipe
+        self._policy = policy
+        self._folders = folders
+        self._checkpoints = checkpoints
+        self._threads = threads
         enough = long_enough_for(policy.module, policy.work_device.type, recipe_objective(recipe).needs_score_norms)
         most = min(recipe.learner.micro_batch_tokens, pass_tokens or enough)
         self.ranks = policy.ranks
@@ -109,7 +112,8 @@ class Learner:
 
     def _repeat(self, steps: Sequence[StepInput], copied: Version | None, path: Path, version: Version) -> list[str]:
         """Make the leader's steps, to have its optimiser. Where machines round differently, the published version wins."""
-        policy, recipe = self._policy, self._recipe
+        policy = self._policy
+        recipe = self._recipe
         notes = checkpoint.restore_newest(policy, self._checkpoints, copied)[1] if copied else []
         reached = policy.version.step
         try:
@@ -125,7 +129,8 @@ class Learner:
         finally:
             policy.follow(path, version, keeps_optimiser=True)
             policy.optimiser.skip_versions(reached, version.step)
-        self._repeated, self._has_followed = version.step, True
+        self._repeated = version.step
+        self._has_followed = True
         return notes
 
     def _audit(self, number: int, step: StepInput, old: OldWeights) -> protocol.Audited:
@@ -148,16 +153,19 @@ class Learner:
         """Write the part of a lot."""
         rows = self._rows(lot)
         with self._policy.at_work():
-            part, sample = self._whole_gradient(rows), partials.weights_sample(self._policy, lot)
+            part = self._whole_gradient(rows)
+            sample = partials.weights_sample(self._policy, lot)
             if self.ranks.number == 0:
                 partials.write(path, part, lot, self._recipe.learner, sample)
 
     def _check(self, number: int, lot: StepInput, path: Path, before: DeltaBase | None) -> protocol.Reply:
         """Compare another learner's part of a lot with ours. Raises BadParts."""
-        rows, size = self._rows(lot), len(lot.groups)
+        rows = self._rows(lot)
+        size = len(lot.groups)
         with self._policy.at_work():
             if partials.is_wide(self._recipe.learner):
-                older, part = (), self._whole_gradient(rows)
+                older = ()
+                part = self._whole_gradient(rows)
             else:
                 older = self._probe(lot, before) if before else ()
                 part = self._as_rounded(rows, partials.claimed_ratios(path, lot, rows))
@@ -177,7 +185,8 @@ class Learner:
             return self._in_memory(lambda recipe: partials.probe(self._policy, lot, recipe.learner))
 
     def _train(self, number: int, step: StepInput) -> protocol.Trained:
-        policy, marks = self._policy, [time.perf_counter()]
+        policy = self._policy
+        marks = [time.perf_counter()]
         rows = self._rows(step)
         restored = [] if policy.optimiser.num_steps else self._restore_moments()  # a copy from the last leader
         marks.append(time.perf_counter())
@@ -219,7 +228,8 @@ class Learner:
 
     def _store(self, step: StepInput) -> StoredVersion:
         """Write the version's files; of several processes the first does it, with values from all."""
-        policy, stored = self._policy, None
+        policy = self._policy
+        stored = None
         if policy.ranks.count > 1:  # a failure before the first value would leave the others waiting
             with policy.ranks.agreeing():
                 self._folders.states.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -227,7 +237,8 @@ class Learner:
             if policy.ranks.number:
                 policy.write_weights(Path())
             else:
-                write, given = policy.write_weights, (self._folders, step.bases, step.anchor, self._threads)
+                write = policy.write_weights
+                given = (self._folders, step.bases, step.anchor, self._threads)
                 has_parent = not policy.adapters or policy.version.step > 0  # whose tensors are those of the version
                 if has_parent and policy.device.type != "cpu":
                     finder = ChangeFinder(policy.version.hash)

@@ -101,7 +101,11 @@ def _write_deltas(
     bases: Sequence[DeltaBase], child: Path, blobs: Path, encode: Encode, undo: ExitStack
 ) -> tuple[list[Content], dict[str, float], list[str]]:
     """Return the deltas, metrics of the parent's, and notes on those that could not be made."""
-    began, metrics, notes, contents, hashes = time.perf_counter(), {}, [], [], set[Hash]()
+    began = time.perf_counter()
+    metrics = {}
+    notes = []
+    contents = []
+    hashes = set[Hash]()
     for number, base in enumerate(bases):
         if base.version.hash in hashes:
             continue  # versions with equal weights have the same delta
@@ -179,7 +183,8 @@ class ChangeFinder:
 
     def _end_chunk(self) -> None:
         pair = torch.cat(self._waiting, 1)
-        self._waiting, self._num_waiting = [], 0
+        self._waiting = []
+        self._num_waiting = 0
         places = (pair[0] != pair[1]).nonzero().flatten()
         exponents = ((pair[0].int() >> 7) & 0xFF).clamp_(LOWEST_BF16, LOWEST_BF16 + NUM_CLASSES - 1)
         order = torch.argsort(exponents, stable=True)

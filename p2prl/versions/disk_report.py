@@ -11,7 +11,10 @@ import msgspec
 from p2prl.records import Hash, Manifest, Version
 from p2prl.versions.chain.routes import ANCHOR, Garbage, Held, Needs, cheapest, has_anchor, sources_of, to_collect
 
-NEWEST, OLDER, CHAIN, GARBAGE = "newest", "within max age", "leads to the newest", "not needed"
+NEWEST = "newest"
+OLDER = "within max age"
+CHAIN = "leads to the newest"
+GARBAGE = "not needed"
 PULLED = "a peer takes it"  # these, and ANCHOR, are why a version is kept
 
 
@@ -72,7 +75,8 @@ def holdings(
     """Make the report. `chain` and `beside` are as in `to_collect`, `base` is version 0."""
     garbage = to_collect(chain, held, needs, beside)
     found = tuple(_holding(manifest, chain[0].version, held, garbage, needs) for manifest in chain)
-    on_chain, ahead = _names(chain), _names(beside) - _names(chain)
+    on_chain = _names(chain)
+    ahead = _names(beside) - _names(chain)
     files = [*held.states.items(), *held.contents.items(), *held.parts.items()]
     others = [size for name, size in files if name not in on_chain | ahead]
     return Holdings(
@@ -118,7 +122,8 @@ def _order(manifest: Manifest) -> tuple[int, int, int]:
 
 
 def _holding(manifest: Manifest, head: Version, held: Held, garbage: Garbage, needs: Needs) -> Holding:
-    version, state_bytes = manifest.version, held.states.get(manifest.version.hash, 0)
+    version = manifest.version
+    state_bytes = held.states.get(manifest.version.hash, 0)
     parts = tuple(
         Part(
             content.kind,
@@ -132,7 +137,8 @@ def _holding(manifest: Manifest, head: Version, held: Held, garbage: Garbage, ne
 
 
 def _reason(manifest: Manifest, head: Version, held: Held, garbage: Garbage, needs: Needs) -> str:
-    version, names = manifest.version, {content.content_hash for content in manifest.contents}
+    version = manifest.version
+    names = {content.content_hash for content in manifest.contents}
     if version.hash not in held.states and names.isdisjoint(held.contents):
         return ""
     keeps_state = version.hash in held.states.keys() - garbage.states

@@ -54,7 +54,8 @@ class Evaluations:
         if step < newest <= head or len(score.sets) != self.num_sets:
             return
         if step != newest:
-            self._scores, self.average = {}, None
+            self._scores = {}
+            self.average = None
         if peer not in self._scores and len(self._scores) == MAX_NODES:
             return
         self._scores[peer] = score
@@ -97,7 +98,8 @@ class Evaluations:
         if "eval_base" in given:
             self.base = Score(given["eval_base"], sets=tuple(given.get(f"eval_base_{each}") for each in numbers))
         if "eval_reward" in given and "eval_step" in given:
-            step, sets = int(given["eval_step"]), tuple(given.get(f"eval_reward_{each}") for each in numbers)
+            step = int(given["eval_step"])
+            sets = tuple(given.get(f"eval_reward_{each}") for each in numbers)
             score = Score(given["eval_reward"], given.get("eval_error", 0.0), sets)
             if self.newest is None or step != self.newest.step:
                 self._scores = {}

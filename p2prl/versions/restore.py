@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import PeerError, StoreError, WrongSwarm
 from p2prl.records import Hash, Manifest
 from p2prl.runtime import codec
@@ -20,25 +20,26 @@ from p2prl.versions.transfer.partial import part_paths
 from p2prl.versions.weight_files import WeightStore, wrong_state
 
 
-def restore(here: Here, versions: Versions) -> None:
+def restore(context: NodeContext, versions: Versions) -> None:
     """Restore the chain, with the best head whose weights are whole."""
-    here.home.create()
+    context.home.create()
     versions.files.open()
-    num_unread = _take_up_chain(here, versions)
-    _take_from_older(here, versions)
-    _spare_unread(here, versions, num_unread)
+    num_unread = _take_up_chain(context, versions)
+    _take_from_older(context, versions)
+    _spare_unread(context, versions, num_unread)
     usable = [name for name, known in versions.known.items() if versions.has_state(known.manifest.version)]
-    versions.head_id = _newest_whole(here, versions, [codec.ZERO_HASH, *usable])
+    versions.head_id = _newest_whole(context, versions, [codec.ZERO_HASH, *usable])
     if (head := versions.manifest(versions.head_id)) is not None:
         versions.evaluations.read(head.metrics)
 
 
-def _take_up_chain(here: Here, versions: Versions) -> int:
+def _take_up_chain(context: NodeContext, versions: Versions) -> int:
     """Restore the manifests, and return how many of this swarm could not be read."""
-    num_unread, after = 0, versions.table.after()
+    num_unread = 0
+    after = versions.table.after()
     for manifest_id, data in versions.table.all():
         try:
-            sealed = codec.unseal(data, Manifest, here.swarm)
+            sealed = codec.unseal(data, Manifest, context.swarm)
             if sealed.id != manifest_id:
                 continue
             versions.tree.add(manifest_id, sealed.record, after.get(manifest_id, b""))
@@ -58,9 +59,9 @@ def _named(manifests: Iterable[Manifest]) -> tuple[set[Hash], set[Hash]]:
     return {manifest.version.hash for manifest in manifests}, contents
 
 
-def _spare_unread(here: Here, versions: Versions, num_unread: int) -> None:
+def _spare_unread(context: NodeContext, versions: Versions, num_unread: int) -> None:
     """Keep files that may belong to versions of another release, which the user may run again."""
-    above = here.home.of(b"")
+    above = context.home.of(b"")
     older = WeightStore(above.states, above.blobs)  # earlier releases had the weights of all recipes there
     older.open()
     states, contents = _named(versions.manifests())
@@ -76,17 +77,18 @@ def _spare_unread(here: Here, versions: Versions, num_unread: int) -> None:
     )
     fix = (
         "to go on with them, run the release that made them; to give them up, stop the node and run: "
-        f"{here.home.command} weights gc --unread"
+        f"{context.home.command} weights gc --unread"
     )
-    here.log.found("weights_unread", text, fix)
+    context.log.found("weights_unread", text, fix)
 
 
-def _take_from_older(here: Here, versions: Versions) -> None:
+def _take_from_older(context: NodeContext, versions: Versions) -> None:
     """Move our files out of the folder that older releases shared between all recipes."""
-    above = here.home.of(b"")
+    above = context.home.of(b"")
     older = WeightStore(above.states, above.blobs)
     older.open()
-    held, (states, contents) = older.held, _named(versions.manifests())
+    held = older.held
+    (states, contents) = _named(versions.manifests())
     ours = versions.files
     for name in states & held.states.keys():
         _move([(older.state_path(name), ours.state_path(name))])
@@ -95,7 +97,7 @@ def _take_from_older(here: Here, versions: Versions) -> None:
         _move([(older.content_path(name), ours.content_path(name))])
         ours.found_content(name)
     for name in contents & held.parts.keys():
-        _move(zip(part_paths(above.blobs, name), part_paths(here.home.blobs, name), strict=True))
+        _move(zip(part_paths(above.blobs, name), part_paths(context.home.blobs, name), strict=True))
         ours.found_part(name)
 
 
@@ -111,7 +113,7 @@ def _move(pairs: Iterable[tuple[Path, Path]]) -> None:
             ) from error
 
 
-def _newest_whole(here: Here, versions: Versions, usable: list[bytes]) -> bytes:
+def _newest_whole(context: NodeContext, versions: Versions, usable: list[bytes]) -> bytes:
     """Return the best head whose weights are whole; corrupt ones are deleted, to be fetched or made again."""
     while (head := versions.tree.best(usable)) != codec.ZERO_HASH:
         version = versions.known[head].manifest.version
@@ -120,7 +122,7 @@ def _newest_whole(here: Here, versions: Versions, usable: list[bytes]) -> bytes:
             return head
         text = f"the weights of version {version} were corrupt ({why[:120]}) and were deleted"
         fix = "check the disk; the node rebuilds them or downloads them again"
-        here.log.found("weights_corrupt", text, fix)
+        context.log.found("weights_corrupt", text, fix)
         versions.files.drop_state(version.hash)
         usable = [other for other in usable if versions.tree.link(other).version.hash != version.hash]
     return head

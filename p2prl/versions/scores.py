@@ -47,8 +47,10 @@ class Scores:
     """Every `every`th version is due; 0: none. The mean weights of `average` versions up to it are scored, too."""
 
     def __init__(self, every: int, num_prompts: int = 1, average: int = 1) -> None:
-        self._average, self._recent = average, list[Version]()  # of the chain, that an average will need
-        self.every, self._max_error = every, 0.5 / math.sqrt(max(1, num_prompts))
+        self._average = average
+        self._recent = list[Version]()  # of the chain, that an average will need
+        self.every = every
+        self._max_error = 0.5 / math.sqrt(max(1, num_prompts))
         self._due: dict[bool, Head] = {}  # the newest one, by whether it is one in `every`
         self.is_scored_here = False  # whether this node scores versions now
         self.is_doubted = False  # whether a learner doubts the newest versions
@@ -112,7 +114,8 @@ class Scores:
 
     def forget(self) -> None:
         """Begin anew, where the training went back to an older version, which may do worse."""
-        self.doubtful, self._best = (), 0.0
+        self.doubtful = ()
+        self._best = 0.0
         self._ours.clear()
         self._published.clear()
 
@@ -126,7 +129,8 @@ class Scores:
             if scored not in self.doubtful:
                 self.doubtful = (*self.doubtful, scored)[-REMEMBERED:]
         elif theirs is not None and not differs:
-            self.agreed, self.doubtful = Scored(head, ours.reward), ()
+            self.agreed = Scored(head, ours.reward)
+            self.doubtful = ()
 
 
 def differ(one: Evaluation, other: Evaluation) -> bool:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord
 from p2prl.models.lora_rule import lora_of
 from p2prl.records import Hash, Manifest, PartReceipt, Version
@@ -49,7 +49,8 @@ from p2prl.versions.weight_files import WeightStore
 SETTLED = 64  # newest versions that are saved again at the start
 MILESTONE_EVERY = 1024  # versions
 MAX_CHAIN_BYTES = 64 * 2**20  # for the head's chain
-MAX_BESIDE, MAX_BESIDE_BYTES = 4096, 16 * 2**20  # for all side branches except the followed one
+MAX_BESIDE = 4096
+MAX_BESIDE_BYTES = 16 * 2**20  # for all side branches except the followed one
 
 
 class Beside(msgspec.Struct, frozen=True):
@@ -127,10 +128,12 @@ class Known(NamedTuple):
 
 
 class Versions:
-    def __init__(self, here: Here, database: Database, base_path: Path) -> None:
-        recipe = here.recipe
-        self._here, self.table = here, ManifestTable(database, here.swarm)
-        self.base, self._base_path = Version(0, 0, bytes.fromhex(recipe.model.hash)), base_path
+    def __init__(self, context: NodeContext, database: Database, base_path: Path) -> None:
+        recipe = context.recipe
+        self._context = context
+        self.table = ManifestTable(database, context.swarm)
+        self.base = Version(0, 0, bytes.fromhex(recipe.model.hash))
+        self._base_path = base_path
         self.tree = VersionTree(self.base, max_batch=recipe.learner.max_groups)
         self.known: dict[bytes, Known] = {}  # the newest manifests of the chain, and side branches
         self.head_id = ZERO_HASH
@@ -138,7 +141,7 @@ class Versions:
         self.max_bytes = routes.MAX_VERSION_BYTES
         if base_path.exists():
             self.max_bytes = max_content_bytes(base_path, lora_of(recipe.learner))
-        self.files = WeightStore(here.home.states, here.home.blobs)
+        self.files = WeightStore(context.home.states, context.home.blobs)
         self.in_use: Counter[Hash] = Counter()  # states that are being read
         self.unread: frozenset[Hash] = frozenset()  # files of versions that another release made
         self.uploads = RecentUploads()
@@ -154,7 +157,7 @@ class Versions:
         self.adopted = asyncio.Event()  # set with each new head
         self.on_move: Callable[[Sequence[Hash], Sequence[Hash]], None] = lambda returned, trained: None
         self.on_trained: Callable[[Sequence[bytes], bool], None] = lambda makers, anew: None
-        here.rosters.on_change = self.obey_roster
+        context.rosters.on_change = self.obey_roster
         self.obey_roster()
 
     @property
@@ -174,8 +177,9 @@ class Versions:
 
     def age_of(self, version: Version) -> int | None:
         """Return the number of versions from `version` to the head, or fewer for a forgotten one; None if it is unknown."""
-        age, at_least = self.tree.age(self.head_id, version), self.head.step - version.step
-        return at_least if age is None and at_least > self._here.recipe.learner.max_age else age
+        age = self.tree.age(self.head_id, version)
+        at_least = self.head.step - version.step
+        return at_least if age is None and at_least > self._context.recipe.learner.max_age else age
 
     def history(self) -> Iterator[tuple[bytes, Manifest]]:
         """Yield the head's chain from the newest manifest back, as far as it is whole and in memory."""
@@ -200,19 +204,21 @@ class Versions:
 
     def obey_roster(self) -> None:
         """Judge all versions by the newest roster, and go back to the version that it goes on from, where it says so."""
-        roster = self._here.rosters.newest
+        roster = self._context.rosters.newest
         if roster is None:
             return
         self.tree.obey(roster)
         if not self.head_counts:
             text = "this node is getting the older version from which the training goes on"
-            self._here.log.notice("going_back", text, "wait; if it lasts, no peer has that version: tell the founder")
+            self._context.log.notice(
+                "going_back", text, "wait; if it lasts, no peer has that version: tell the founder"
+            )
             self.candidates.told(roster.go_on_from, "", self.leader)
             self.news.set()
 
     def heard_of(self, manifest_id: bytes, holder: str) -> None:
         """Note that a peer has this head; it is followed if it is better than ours."""
-        if holder != self._here.me and manifest_id not in (ZERO_HASH, self.head_id):
+        if holder != self._context.me and manifest_id not in (ZERO_HASH, self.head_id):
             self.candidates.told(manifest_id, holder, self.leader)
             self.news.set()
 
@@ -222,20 +228,21 @@ class Versions:
 
     def adopt(self, manifest_id: bytes) -> None:
         """Make a version whose weights are here the head, and pass the groups whose state changes to `on_move`."""
-        before, self.head_id = self.head_id, manifest_id
+        before = self.head_id
+        self.head_id = manifest_id
         returned = self.tree.rollback(before, manifest_id)
         branch = self.tree.branch(self.tree.common_ancestor(before, manifest_id), manifest_id)
         self.on_move(returned, [group for link in branch for group in self.tree.link(link).group_ids])
         manifest = self.manifest(manifest_id)  # None for version 0
-        if manifest is not None and manifest.learner != self._here.me:
+        if manifest is not None and manifest.learner != self._context.me:
             self._read_scores(manifest)
         for link in branch:
             self.scores.moved(self._head(link), self._head(self.tree.link(link).parent_id))
         self.table.save_head(manifest_id)
         if self.head_counts:
-            self._here.log.clear("going_back")
+            self._context.log.clear("going_back")
         for link in branch[-16:]:
-            self._here.log.events.publish("step", step_row(self.known[link].manifest))
+            self._context.log.events.publish("step", step_row(self.known[link].manifest))
         self.adopted.set()
         self.news.set()
         counted = [name for name, _ in self.history()] if (anew := not self.tree.counts(before)) else branch
@@ -288,12 +295,12 @@ class Versions:
         parent = self.tree.link(manifest.parent_id) if manifest.parent_id in self.tree else None
         is_same_term = parent and (parent.version.term, parent.learner) == (manifest.version.term, manifest.learner)
         if not is_same_term and not after:
-            check_mandate(manifest, self._here.swarm)
+            check_mandate(manifest, self._context.swarm)
         if self.tree.add(manifest_id, manifest, after):
             self.known[manifest_id] = Known(manifest, sealed)
             term = manifest.version.term
             if term > max((known for known, _ in self.term_changes), default=0):
-                self.term_changes = [*self.term_changes[-99:], (term, self._here.unix())]
+                self.term_changes = [*self.term_changes[-99:], (term, self._context.unix())]
             self.table.save(manifest_id, sealed, term, manifest.version.step, after)
 
     def publish(
@@ -306,13 +313,14 @@ class Versions:
     ) -> None:
         """Make a manifest for our own step, whose files are in place, and adopt it as the head."""
         parent = self.manifest(self.head_id)
-        if parent is not None and (parent.version.term, parent.learner) == (report.version.term, self._here.me):
+        if parent is not None and (parent.version.term, parent.learner) == (report.version.term, self._context.me):
             votes = ()  # the first manifest of the term has them
-        report.metrics.update(self.evaluations.metrics(self._here.me))
+        report.metrics.update(self.evaluations.metrics(self._context.me))
         grown_on = Parent(self.head, self.head_id, self.num_groups)
-        here, roster = self._here, self._here.rosters.number
-        manifest = make_manifest(report, grown_on, here.me, groups, votes, here.unix(), roster, parts, difficulty)
-        sealed = here.seal(manifest)
+        context = self._context
+        roster = self._context.rosters.number
+        manifest = make_manifest(report, grown_on, context.me, groups, votes, context.unix(), roster, parts, difficulty)
+        sealed = context.seal(manifest)
         manifest_id = codec.sealed_id(sealed)
         self.keep(manifest_id, manifest, sealed)
         self.adopt(manifest_id)
@@ -320,7 +328,8 @@ class Versions:
     def settle(self) -> None:
         """Save the newest versions again, in case a crash or a full disk left their records incomplete."""
         for manifest_id, manifest in islice(self.history(), SETTLED):
-            version, before = manifest.version, self.tree.link(manifest_id).parent_id
+            version = manifest.version
+            before = self.tree.link(manifest_id).parent_id
             after = b"" if before == manifest.parent_id else before
             self.table.save(manifest_id, self.known[manifest_id].sealed, version.term, version.step, after)
             self.on_move((), manifest.group_ids)
@@ -328,10 +337,10 @@ class Versions:
 
     def prune(self) -> None:
         """Forget old side branches, and drop manifests from memory. Not for use while a branch is followed."""
-        max_age = self._here.recipe.learner.max_age
+        max_age = self._context.recipe.learner.max_age
         self.table.forget(self.tree.prune(self.head_id, max_age + SETTLED))
         sizes = {name: len(known.sealed) for name, known in self.known.items()}
-        kept = newest(list(self.history()), sizes, max_age, self.uploads.now(self._here.now()))
+        kept = newest(list(self.history()), sizes, max_age, self.uploads.now(self._context.now()))
         for name in list(self.known):
             if name not in self.tree or (name not in kept and self.tree.is_on_chain(self.head_id, name)):
                 del self.known[name]

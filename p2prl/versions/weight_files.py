@@ -37,7 +37,8 @@ class WeightStore:
     """Call `open` first."""
 
     def __init__(self, states: Path, blobs: Path) -> None:
-        self._states, self._blobs = states, blobs
+        self._states = states
+        self._blobs = blobs
         self._state_bytes: dict[Hash, int] = {}
         self._content_bytes: dict[Hash, int] = {}
         self._part_bytes: dict[Hash, int] = {}

@@ -187,7 +187,9 @@ class Counted:
     """Counts requests by route and status. Unknown paths share one label, so that requests can't make new series."""
 
     def __init__(self, app: ASGIApp, metrics: Metrics, routes: frozenset[str]) -> None:
-        self._app, self._metrics, self.routes = app, metrics, routes
+        self._app = app
+        self._metrics = metrics
+        self.routes = routes
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def counted(message: Message) -> None:
@@ -240,11 +242,13 @@ class Api:
         return {"code": self.logins.issue_code(time.time()), "expires_in_s": CODE_S}
 
     async def login(self, request: Request) -> Response:
-        body, now = await _body(request, LoginBody), time.time()
+        body = await _body(request, LoginBody)
+        now = time.time()
         if not self.logins.redeem(body.code, now):
             hint = "run `p2prl web` again for a new address"
             raise ApiError(403, "bad_code", "this login code is wrong, used or older than a minute", hint)
-        response, session = _json({"ok": True}), self.logins.session(now)
+        response = _json({"ok": True})
+        session = self.logins.session(now)
         response.set_cookie(self.cookie, session, max_age=int(SESSION_S), httponly=True, samesite="strict")
         return response
 

@@ -114,7 +114,8 @@ HINT = "run `p2prl web` on this machine and open the address it prints"
 class ApiError(HTTPException):
     def __init__(self, status: int, code: str, message: str, hint: str = "") -> None:
         super().__init__(status, as_typed(message))
-        self.code, self.hint = code, as_typed(hint)
+        self.code = code
+        self.hint = as_typed(hint)
 
 
 def error_response(error: HTTPException) -> Response:
@@ -142,11 +143,14 @@ def _has_port(host: str) -> bool:
 
 def refusal(request: Request, rules: Rules, logins: Logins, now: float) -> ApiError | None:
     """Return why the request is refused, None when it may pass."""
-    path, writes, host = request.scope["path"], request.method not in READS, _header(request, "host").lower()
+    path = request.scope["path"]
+    writes = request.method not in READS
+    host = _header(request, "host").lower()
     if host not in rules.hosts:
         hint = "use the address that `p2prl web` prints, or add the name to web.hosts"
         return ApiError(403, "bad_host", "this page does not answer to that host name", hint)
-    site, origin = _header(request, "sec-fetch-site"), _header(request, "origin").lower()
+    site = _header(request, "sec-fetch-site")
+    origin = _header(request, "origin").lower()
     same_origin = site == "same-origin" if site else origin in (f"http://{host}", f"https://{host}")
     if path == "/login" and writes:
         return None if same_origin else ApiError(403, "cross_site", "the login comes from another site")
@@ -173,7 +177,9 @@ class Guard:
     """The ASGI layer around every route; nothing may be mounted outside it."""
 
     def __init__(self, app: ASGIApp, rules: Rules, logins: Logins) -> None:
-        self._app, self._rules, self._logins = app, rules, logins
+        self._app = app
+        self._rules = rules
+        self._logins = logins
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         assert scope["type"] == "http"  # uvicorn runs without lifespan events and websockets

@@ -13,7 +13,8 @@ import msgspec
 
 from p2prl.runtime.text import escape
 
-WIDTH, HEIGHT = 600, 200
+WIDTH = 600
+HEIGHT = 200
 MAX_POINTS = 150
 Point = tuple[int, float]  # step, reward
 
@@ -77,7 +78,9 @@ def _chart(steps: Sequence[Point], held_out: Sequence[Point]) -> str:
         return "<p>There is no version yet.</p>"
     lines = {"steps": _thinned(steps), "held-out": _thinned(held_out)}
     values = [value for points in lines.values() for _, value in points]
-    low, high, last = min(0.0, *values), max(1.0, *values), steps[-1][0]
+    low = min(0.0, *values)
+    high = max(1.0, *values)
+    last = steps[-1][0]
 
     def drawn(points: Sequence[Point]) -> str:
         places = ((step / last * WIDTH, HEIGHT * (1 - (value - low) / (high - low))) for step, value in points)
@@ -85,7 +88,8 @@ def _chart(steps: Sequence[Point], held_out: Sequence[Point]) -> str:
 
     grid = "".join(f'<line x1="0" x2="{WIDTH}" y1="{y}" y2="{y}"/>' for y in range(0, HEIGHT + 1, HEIGHT // 4))
     drawing = "".join(f'<polyline class="{name}" points="{drawn(points)}"/>' for name, points in lines.items())
-    first, newest = lines["steps"][0][1], lines["steps"][-1][1]
+    first = lines["steps"][0][1]
+    newest = lines["steps"][-1][1]
     key = "<i></i> reward of the answers that each version learned from"
     if held_out:
         key += f'<br><i class="other"></i> reward on held-out tasks, {held_out[-1][1]:.2f} at last'

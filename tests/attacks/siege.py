@@ -131,8 +131,8 @@ class Siege:
 
     def publish_alone(self, life: Life, *, num_groups: int = GROUPS_PER_STEP, term: int | None = None) -> Hash:
         """Publish other weights with the node's key, by its own vote, trained on groups that nobody made."""
-        versions, me = life.parts.versions, life.here.me
-        parent, home = versions.head, life.here.home
+        versions, me = life.parts.versions, life.context.me
+        parent, home = versions.head, life.context.home
         evil = codec.content_hash(b"evil" + versions.head_id) * (WEIGHTS_BYTES // 32)
         stored = store_version(lambda path: write_version(path, evil), Folders(home.states, home.blobs), (), True)
         term = parent.term + 1 if term is None else term
@@ -141,7 +141,7 @@ class Siege:
             rho_on=1.0, metrics={"age_mean": 0.0, "age_max": 0.0}, num_answers=1, num_tokens=1, wall_s=1.0, log_ratios=(),
         )  # fmt: skip
         invented = [codec.content_hash(b"never made %d %d" % (parent.step, number)) for number in range(num_groups)]
-        vote = life.here.seal(Vote(term, me, me, (me,)))
+        vote = life.context.seal(Vote(term, me, me, (me,)))
         versions.tree._max_batch = max(num_groups, GROUPS_PER_STEP)  # its own node checks nothing
         life.loops.follower.weights.register(report)
         versions.publish(report, [Trained(each, 1.0, 8, "") for each in invented], (vote,))
@@ -152,9 +152,9 @@ class Siege:
         versions = life.parts.versions
         head, head_id, num_groups = versions.head, versions.head_id, versions.num_groups
         for number in range(int(for_s)):
-            lease = Lease(head.term, life.here.me, 1000 + number, head, head_id, 900, num_groups)
-            await life.here.transport.publish(VOTERS, sealed := life.here.seal(lease))
-            await life.here.transport.publish(EVERYBODY, packed(sealed, life.here.swarm, life.here.me))
+            lease = Lease(head.term, life.context.me, 1000 + number, head, head_id, 900, num_groups)
+            await life.context.transport.publish(VOTERS, sealed := life.context.seal(lease))
+            await life.context.transport.publish(EVERYBODY, packed(sealed, life.context.swarm, life.context.me))
             await asyncio.sleep(1.0)
 
     async def stranger(self, number: int, roster: bytes = b"", mark: bytes = b"") -> tuple[Identity, MemoryTransport]:

@@ -84,7 +84,7 @@ async def agreeing(siege: Siege) -> Scores:
     found: list[Scores] = []
 
     def look() -> list[Scores]:
-        others = (life for life in siege.lives if life.here.can_learn and not life.parts.leadership.leads)
+        others = (life for life in siege.lives if life.context.can_learn and not life.parts.leadership.leads)
         found.extend(life.parts.versions.scores for life in others)
         found[:] = [scores for scores in found if scores.agreed and scores.agreed.head.version.step]
         return found
@@ -104,7 +104,7 @@ def test_11_and_12_a_learner_that_publishes_noise_is_stopped_by_two_others(memor
         await trains_on(siege)
         await siege.kill(siege.life(4))
         restarted = siege.start(4)
-        assert not any(life.here.rosters.may_learn(thief.here.me) for life in siege.lives)
+        assert not any(life.context.rosters.may_learn(thief.context.me) for life in siege.lives)
         await siege.kill(next(life for life in siege.lives[:3] if life is not thief))  # a judge is gone
         siege.places.append(Place(siege.world, len(siege.places)))
         newcomer = siege.start(len(siege.places) - 1)
@@ -112,11 +112,11 @@ def test_11_and_12_a_learner_that_publishes_noise_is_stopped_by_two_others(memor
         honest = [life for life in siege.lives if life is not thief]
         alive = next(place.number for place in siege.places if place.life is honest[0])
         siege.sign(alive, until=siege.clock.unix() + TIME_S)  # a renewal does not bring it back
-        await siege.until(lambda: all(life.here.rosters.number == 2 for life in siege.lives), 30)
-        assert not siege.are_on(evil, honest) and not siege.life(3).here.rosters.may_learn(thief.here.me)
-        assert "stopped_learner" in siege.life(3).here.log.notices
-        siege.sign(alive, add=[thief.here.me], until=siege.clock.unix() + TIME_S, go_on_from=good)
-        await siege.until(lambda: restarted.here.rosters.may_learn(thief.here.me), 30)
+        await siege.until(lambda: all(life.context.rosters.number == 2 for life in siege.lives), 30)
+        assert not siege.are_on(evil, honest) and not siege.life(3).context.rosters.may_learn(thief.context.me)
+        assert "stopped_learner" in siege.life(3).context.log.notices
+        siege.sign(alive, add=[thief.context.me], until=siege.clock.unix() + TIME_S, go_on_from=good)
+        await siege.until(lambda: restarted.context.rosters.may_learn(thief.context.me), 30)
 
     attack(memory_path)
 
@@ -124,9 +124,9 @@ def test_11_and_12_a_learner_that_publishes_noise_is_stopped_by_two_others(memor
 @besieged(scored=SCORED, engines=tasting())
 async def test_one_other_learner_stops_nobody_but_warns_all(siege: Siege) -> None:
     thief, evil, _ = await attacked(siege)
-    await siege.until(lambda: all("doubtful_versions" in life.here.log.notices for life in siege.lives), 120)
+    await siege.until(lambda: all("doubtful_versions" in life.context.log.notices for life in siege.lives), 120)
     await asyncio.sleep(10)
-    assert siege.are_on(evil) == len(siege.lives) and siege.life(2).here.rosters.may_learn(thief.here.me)
+    assert siege.are_on(evil) == len(siege.lives) and siege.life(2).context.rosters.may_learn(thief.context.me)
     await trains_on(siege)
     good = siege.life(2).parts.versions.scores.preferred
     assert good is not None and good.step < siege.life(2).parts.versions.tree.link(evil).version.step
@@ -152,10 +152,10 @@ def test_31_false_scores_of_members_make_no_learner_doubtful(
             chain = [tree.link(each).version for each in islice(tree.ancestors(leader.parts.versions.head_id), 2)]
             for version in [each for each in chain if each.step % SCORED.every == 0]:
                 for _, transport in keys:
-                    await transport.call(leader.here.me, "score", codec.encode(ScoreReport(version, (0.0,), 0.0)))
+                    await transport.call(leader.context.me, "score", codec.encode(ScoreReport(version, (0.0,), 0.0)))
             await asyncio.sleep(0.5)
-        assert not any("doubtful_versions" in life.here.log.notices for life in siege.lives)
-        assert all(siege.life(3).here.rosters.may_learn(place.peer) for place in siege.places[:3])
+        assert not any("doubtful_versions" in life.context.log.notices for life in siege.lives)
+        assert all(siege.life(3).context.rosters.may_learn(place.peer) for place in siege.places[:3])
 
     attack(memory_path)
 
@@ -181,5 +181,5 @@ async def test_33_who_publishes_noise_and_hands_over_at_once_is_to_blame(siege: 
     await siege.kill(thief)
     seen = [life.parts.versions.scores for life in siege.lives[:2]]  # one of them leads now, the other judges
     await siege.until(lambda: any(len(scores.doubtful) >= DOUBTFUL for scores in seen), 120)
-    assert {scores.doubtful[0].head.learner for scores in seen if scores.doubtful} == {thief.here.me}
-    assert all(siege.lives[-1].here.rosters.may_learn(life.here.me) for life in siege.lives[:2])
+    assert {scores.doubtful[0].head.learner for scores in seen if scores.doubtful} == {thief.context.me}
+    assert all(siege.lives[-1].context.rosters.may_learn(life.context.me) for life in siege.lives[:2])

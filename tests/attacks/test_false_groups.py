@@ -93,7 +93,7 @@ def trained(siege: Siege, number: int) -> set[Hash]:
 
 def shuts_out(siege: Siege, life: Life) -> bool:
     leader = siege.leader()
-    return leader is not None and leader.parts.peers.is_quarantined(life.here.me)
+    return leader is not None and leader.parts.peers.is_quarantined(life.context.me)
 
 
 @besieged(num_nodes=6, is_dictated=True, engines=dict(zip(CHEATS, (Typed, Picked, Copied), strict=True)))
@@ -142,7 +142,7 @@ async def test_37_and_38_a_group_counts_once_and_with_all_its_tokens(siege: Sieg
     hidden = replace(first, completion=replace(first.completion, segments=parts))
     old = replace(kept[1], versions=(*kept[1].versions, judge.parts.versions.base), trajectories=(hidden, *others))
     for group in (*copies, old):
-        await judge.loops.admission.take(cheat.here.me, cheat.here.seal(group))
+        await judge.loops.admission.take(cheat.context.me, cheat.context.seal(group))
     await siege.until(lambda: judge.parts.groups.counts.refused_here == {"counter_reused": 2, "too_old": 1}, 5)
 
 
@@ -190,12 +190,12 @@ async def test_19_who_chooses_its_prompts_shares_the_corner_of_new_keys(siege: S
     peers, verdicts = leader.parts.peers, leader.loops.verdicts
     for number in range(store.NEW_GROUPS):
         for life in (honest, cheat):
-            peers.judged(life.here.me, Verdict(bytes([number]) * 32, True, ""))
-    assert not verdicts.is_new(cheat.here.me)
+            peers.judged(life.context.me, Verdict(bytes([number]) * 32, True, ""))
+    assert not verdicts.is_new(cheat.context.me)
     counters = itertools.count(2**40, 5000)  # about so far apart are those that give one of 5,000 prompts
     cheat.parts.groups.next_counters = lambda num: tuple(itertools.islice(counters, num))
-    await siege.until(lambda: verdicts.is_new(cheat.here.me), 30)
-    assert not verdicts.is_new(honest.here.me)
+    await siege.until(lambda: verdicts.is_new(cheat.context.me), 30)
+    assert not verdicts.is_new(honest.context.me)
 
 
 @pytest.mark.parametrize("lie", [None, 1e9, math.nan])

@@ -30,7 +30,7 @@ async def test_13_a_learner_that_gives_nobody_its_versions_does_not_lead_for_lon
         await asyncio.sleep(1e6)
         yield b""
 
-    thief.here.transport.serve_stream(PIECES, nothing)
+    thief.context.transport.serve_stream(PIECES, nothing)
     evil = siege.publish_alone(thief)
     await siege.claim(thief)
     honest = [life for life in siege.lives if life is not thief]
@@ -48,11 +48,11 @@ async def test_14_who_sends_other_weights_is_blamed_and_another_peer_asked(siege
 
     liars = siege.lives[2:4]
     for liar in liars:
-        liar.here.transport.serve_stream(PIECES, lie)
+        liar.context.transport.serve_stream(PIECES, lie)
     await siege.kill(siege.life(4))
     await asyncio.sleep(20)
     newcomer = siege.start(4)
-    await siege.until(lambda: any(newcomer.here.log.faults.of(liar.here.me) for liar in liars), 60)
+    await siege.until(lambda: any(newcomer.context.log.faults.of(liar.context.me) for liar in liars), 60)
     await trains_on(siege)
 
 
@@ -60,16 +60,16 @@ async def test_14_who_sends_other_weights_is_blamed_and_another_peer_asked(siege
 async def test_15_a_newcomer_that_meets_only_an_old_swarm_says_so(siege: Siege) -> None:
     old = siege.life(3)
     await siege.kill(siege.life(4))
-    siege.network.partition([old.here.me, siege.places[4].peer], [life.here.me for life in siege.lives[:3]])
+    siege.network.partition([old.context.me, siege.places[4].peer], [life.context.me for life in siege.lives[:3]])
     stale = old.parts.versions.head_id
     await asyncio.sleep(30)
     newcomer = siege.start(4)
-    await siege.until(lambda: "no_learner" in newcomer.here.log.notices, 40)
+    await siege.until(lambda: "no_learner" in newcomer.context.log.notices, 40)
     assert newcomer.parts.groups.counts.groups <= siege.recipe.learner.max_in_flight
     assert siege.are_on(stale, [newcomer]) and newcomer.parts.versions.head_id == stale
     siege.network.heal()
     await trains_on(siege)
-    await siege.until(lambda: "no_learner" not in newcomer.here.log.notices, 20)
+    await siege.until(lambda: "no_learner" not in newcomer.context.log.notices, 20)
 
 
 @besieged()

@@ -15,7 +15,7 @@ from blake3 import blake3
 
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, OverQuota, PeerError
-from p2prl.learner.audits import LentAudits
+from p2prl.learner.audits import DelegatedAudits
 from p2prl.network.limits import LOOP_BURST_S, LOOP_SHARE
 from p2prl.node import peer_files
 from p2prl.records import Group, Manifest
@@ -121,22 +121,22 @@ def test_48_no_false_version_hides_among_many_true_old_ones(
         await place.connect(cheat, newcomer)
         await lengthen(learner, 12)
         true = {each.version.step: learner.versions.sealed(name) for name, each in learner.versions.history()}
-        first = codec.unseal(true[1] or b"", Manifest, learner.here.swarm).record
-        false = cheat.here.seal(msgspec.structs.replace(first, learner=cheat.here.me))
+        first = codec.unseal(true[1] or b"", Manifest, learner.context.swarm).record
+        false = cheat.context.seal(msgspec.structs.replace(first, learner=cheat.context.me))
         if steps:  # the parent of a false version 1 is a true, later one: these would take its place in a checkpoint
             later = codec.sealed_id(true[steps[0]] or b"")
-            false = cheat.here.seal(msgspec.structs.replace(first, learner=cheat.here.me, parent_id=later))
+            false = cheat.context.seal(msgspec.structs.replace(first, learner=cheat.context.me, parent_id=later))
         sent = [*map(true.get, (12, 11, 10, 8, 7, 6, 5, 4, 3, 2)), false, *map(true.get, steps)]
 
         async def manifests(*request: object, **limits: object) -> AsyncIterator[bytes | None]:
             for each in sent:
                 yield each
 
-        monkeypatch.setattr(newcomer.here.transport, "stream", manifests)
-        newcomer.here.rosters.may_learn = lambda peer: peer == learner.here.me
-        newcomer.here.rosters.goes_on_from = lambda manifest_id: manifest_id == codec.sealed_id(true[11] or b"")
+        monkeypatch.setattr(newcomer.context.transport, "stream", manifests)
+        newcomer.context.rosters.may_learn = lambda peer: peer == learner.context.me
+        newcomer.context.rosters.goes_on_from = lambda manifest_id: manifest_id == codec.sealed_id(true[11] or b"")
         with pytest.raises(BadRecord, match="not older" if steps else "0 of 1 learners"):
-            await newcomer.follower.manifests.fetch(learner.versions.head_id, (learner.here.me,))
+            await newcomer.follower.manifests.fetch(learner.versions.head_id, (learner.context.me,))
         assert codec.sealed_id(false) not in newcomer.versions.tree
         place.close()
 
@@ -148,12 +148,12 @@ def test_49_a_leader_cannot_feed_its_standby_groups_that_break_the_rules(
 ) -> None:
     lent, scored, score = list[bytes](), set[int](), LearnerScript._evidence
 
-    async def lend(audits: LentAudits, peer: str, body: bytes) -> bytes:
-        here, groups = audits._here, audits._groups
+    async def lend(audits: DelegatedAudits, peer: str, body: bytes) -> bytes:
+        context, groups = audits._context, audits._groups
         group = msgspec.structs.replace(
-            factories.group(counter=FALSE), maker=here.me, versions=(audits._versions.head,)
+            factories.group(counter=FALSE), maker=context.me, versions=(audits._versions.head,)
         )
-        sealed, body_of = here.seal(group), groups.body
+        sealed, body_of = context.seal(group), groups.body
         lent.append(name := codec.sealed_id(sealed))
         monkeypatch.setattr(groups, "body", lambda wanted: sealed if wanted == name else body_of(wanted))
         return codec.encode(Lot(0, (name,)))
@@ -162,7 +162,7 @@ def test_49_a_leader_cannot_feed_its_standby_groups_that_break_the_rules(
         scored.add(group.counter)
         return score(script, group)
 
-    monkeypatch.setattr(LentAudits, "_on_ask", lend)
+    monkeypatch.setattr(DelegatedAudits, "_on_ask", lend)
     monkeypatch.setattr(LearnerScript, "_evidence", evidence)
 
     @besieged(num_nodes=2, is_dictated=True)

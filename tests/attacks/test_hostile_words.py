@@ -66,8 +66,8 @@ def test_36_new_keys_bring_no_cards_of_invented_swarms(memory_path: Path, monkey
         for number in range(8):
             _, transport = await siege.stranger(number)
             transport.serve(card_exchange.METHOD, invented)
-        Cards(siege.life(0).here.home.passed_cards).add(read_card(sealed(ADA), now))
-        member = Cards(siege.life(3).here.home.passed_cards)
+        Cards(siege.life(0).context.home.passed_cards).add(read_card(sealed(ADA), now))
+        member = Cards(siege.life(3).context.home.passed_cards)
         await siege.until(lambda: member.all(now), 60)
         await asyncio.sleep(30)
         assert {each.founder for each in member.all(now)} == {factories.identity(ADA).peer_id}
@@ -86,8 +86,8 @@ def test_36_the_dht_brings_the_cards_of_learners_alone(memory_path: Path, monkey
         card = factories.card(made_at=int(now), expires_at=int(now + TIME_S))
         assert await transport.put(card_exchange.KEY, codec.seal(card, key, bytes(32)), ttl_s=600)
         true = read_card(codec.seal(card, siege.founder, siege.recipe.swarm_id), now)
-        Cards(siege.life(0).here.home.passed_cards).add(true)
-        member = Cards(siege.life(2).here.home.passed_cards)
+        Cards(siege.life(0).context.home.passed_cards).add(true)
+        member = Cards(siege.life(2).context.home.passed_cards)
         await siege.until(lambda: member.all(now), 30)
         assert member.all(now) == [true]
 

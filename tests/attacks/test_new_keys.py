@@ -77,7 +77,7 @@ def test_18_two_hundred_keys_of_one_network_have_eight_places_and_a_newcomer_fin
             for life in siege.lives:
                 assert len(life.parts.peers.live() & set(flood)) <= 8
             siege.network.networks[siege.places[3].peer] = "198.51.100.0/24"
-            newcomer = siege.start(3).here.me
+            newcomer = siege.start(3).context.me
             await siege.until(lambda: all(newcomer in life.parts.peers.live() for life in learners), 10)
 
     run(attack)
@@ -161,7 +161,7 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_lie(
             await asyncio.sleep(20)
             siege.places[3].database.run("DELETE FROM groups")  # those of before the attack prove nothing
             newcomer = siege.start(3)
-            assert siege.life(0).parts.peers.is_new(newcomer.here.me)
+            assert siege.life(0).parts.peers.is_new(newcomer.context.me)
             taken = await siege.until(lambda: newcomer.parts.groups.counts.admitted, 120)
             own = "SELECT COUNT(*) FROM groups WHERE own = 1 AND trained = 1"
             taken += await siege.until(lambda: siege.places[3].database.run(own)[0][0], 120 - taken)

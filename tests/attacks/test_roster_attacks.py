@@ -24,7 +24,7 @@ async def test_1_a_version_by_a_stranger_for_which_it_voted_alone_is_refused(sie
     await siege.claim(stranger)
     honest = siege.lives[:4]
     assert siege.are_on(evil, honest) == 0
-    assert all(life.here.log.faults.of(stranger.here.me) for life in honest)
+    assert all(life.context.log.faults.of(stranger.context.me) for life in honest)
     await siege.until(
         lambda: siege.are_on(evil) == 0, 30
     )  # the stranger's own node sees that its version does not count
@@ -43,7 +43,7 @@ async def test_2_a_learner_whose_time_is_over_stops_and_is_refused(siege: Siege)
     leader = siege.leader()
     assert leader is not None
     number, other = (0, 1) if leader is siege.life(0) else (1, 0)
-    siege.sign(number, revoke=[leader.here.me])
+    siege.sign(number, revoke=[leader.context.me])
     await siege.until(lambda: siege.life(other).parts.leadership.leads, 20)
     assert not leader.parts.leadership.leads
     await trains_on(siege)
@@ -59,8 +59,8 @@ def test_3_a_huge_term_is_refused_and_the_next_election_works(memory_path: Path,
     async def attack(siege: Siege) -> None:
         liar = siege.life(number)
         for sequence in range(5):
-            lease = Lease(2**41, liar.here.me, sequence, Version(2**41, 1, bytes(32)), bytes(range(32)), 900, 10**6)
-            await liar.here.transport.publish("lease", liar.here.seal(lease))
+            lease = Lease(2**41, liar.context.me, sequence, Version(2**41, 1, bytes(32)), bytes(range(32)), 900, 10**6)
+            await liar.context.transport.publish("lease", liar.context.seal(lease))
             await asyncio.sleep(0.2)
         leader = siege.leader()
         assert leader is not None and all(life.parts.leadership.term < 2**20 for life in siege.lives)
@@ -103,7 +103,7 @@ async def test_6_two_hundred_keys_that_claim_to_lead_change_nothing(siege: Siege
         )
         await transport.stop()
     assert siege.leader() is leader
-    assert {life.parts.leadership.leader for life in siege.lives} == {leader.here.me if leader else ""}
+    assert {life.parts.leadership.leader for life in siege.lives} == {leader.context.me if leader else ""}
     await trains_on(siege)
 
 
@@ -130,7 +130,7 @@ async def test_7_recorded_leases_of_a_dead_leader_hold_up_nobody(siege: Siege) -
     successor = siege.leader()
     assert successor is not None
     await siege.until(
-        lambda: newcomer.parts.leadership.leader == successor.here.me, REPEAT_S + 2
+        lambda: newcomer.parts.leadership.leader == successor.context.me, REPEAT_S + 2
     )  # the next lease for all
     replaying.cancel()
 
@@ -139,11 +139,11 @@ async def test_7_recorded_leases_of_a_dead_leader_hold_up_nobody(siege: Siege) -
 async def test_8_an_older_roster_changes_nothing(siege: Siege) -> None:
     old = siege.rosters[0]
     siege.sign(revoke=[siege.places[1].peer])
-    await siege.until(lambda: all(life.here.rosters.number == 2 for life in siege.lives), 20)
+    await siege.until(lambda: all(life.context.rosters.number == 2 for life in siege.lives), 20)
     key, _ = await siege.stranger(1, old, mark=b"\xff" * 40)  # it says that this one is newer
-    await siege.until(lambda: siege.life(2).here.log.faults.of(key.peer_id), 20)
-    assert all(life.here.rosters.number == 2 for life in siege.lives)
-    assert not any(life.here.rosters.may_learn(siege.places[1].peer) for life in siege.lives)
+    await siege.until(lambda: siege.life(2).context.log.faults.of(key.peer_id), 20)
+    assert all(life.context.rosters.number == 2 for life in siege.lives)
+    assert not any(life.context.rosters.may_learn(siege.places[1].peer) for life in siege.lives)
 
 
 @besieged()
@@ -153,8 +153,8 @@ async def test_9_a_forged_roster_is_refused_and_its_sender_blamed(siege: Siege) 
     forged = msgspec.structs.replace(siege.newest, number=99)
     data = codec.seal(forged, key, siege.recipe.swarm_id)
     sender, _ = await siege.stranger(1, data, mark_of(forged, codec.sealed_id(data)))
-    await siege.until(lambda: all(life.here.log.faults.of(sender.peer_id) for life in siege.lives), 60)
-    assert all(life.here.rosters.number == 1 for life in siege.lives)
+    await siege.until(lambda: all(life.context.log.faults.of(sender.peer_id) for life in siege.lives), 60)
+    assert all(life.context.rosters.number == 1 for life in siege.lives)
 
 
 @besieged(num_nodes=7)
@@ -175,7 +175,7 @@ async def test_10_one_new_roster_undoes_what_a_stolen_key_did(siege: Siege) -> N
     await asyncio.sleep(5)
 
     began = siege.clock.monotonic()
-    siege.sign(1 - thief_number, revoke=[thief.here.me], go_on_from=good)
+    siege.sign(1 - thief_number, revoke=[thief.context.me], go_on_from=good)
     await siege.until(lambda: not siege.are_on(evil, honest) and siege.are_on(good, honest) == len(honest), 60)
     await trains_on_from(siege, good, honest)
     assert siege.clock.monotonic() - began < 60

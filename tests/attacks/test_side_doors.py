@@ -49,8 +49,8 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
         first = replace(versions.base, term=term)
         won = replace(admission._known, lottery=lambda *ticket: kept[0].prompt_index)  # as after enough tries
         monkeypatch.setattr(admission, "_known", won)
-        sealed = cheat.here.seal(begun_under(first, kept[0]))
-        await admission.take(cheat.here.me, sealed)
+        sealed = cheat.context.seal(begun_under(first, kept[0]))
+        await admission.take(cheat.context.me, sealed)
         await siege.until(lambda: judge.parts.groups.counts.refused_here.get(reason), 2)
         assert judge.parts.groups.body(codec.sealed_id(sealed)) is None
 
@@ -61,7 +61,7 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
 async def test_42_keys_that_a_thief_named_as_makers_are_new_again_after_one_roster(siege: Siege) -> None:
     leader, member, friend = siege.leader(), siege.life(2), identity_of(77, 0).peer_id
     assert leader is not None
-    await siege.until(lambda: not leader.parts.peers.is_new(member.here.me), 120)
+    await siege.until(lambda: not leader.parts.peers.is_new(member.context.me), 120)
     number, good, tag = siege.lives.index(leader), leader.parts.versions.head_id, manifest.tag_of(friend)
     thief = siege.life(1 - number)
     await siege.until(lambda: siege.are_on(good) == 3, 30)
@@ -70,10 +70,10 @@ async def test_42_keys_that_a_thief_named_as_makers_are_new_again_after_one_rost
         evil = [siege.publish_alone(thief) for _ in range(3 * store.NEW_GROUPS // GROUPS_PER_STEP)]
     await siege.claim(thief, 2)
     await siege.until(lambda: not leader.parts.peers.is_new(friend), 30)
-    siege.sign(number, revoke=[thief.here.me], go_on_from=good)
+    siege.sign(number, revoke=[thief.context.me], go_on_from=good)
     await siege.until(lambda: not siege.are_on(evil[0], [leader, member]), 60)
     assert leader.parts.peers.is_new(friend) and member.parts.peers.is_new(friend)
-    assert not leader.parts.peers.is_new(member.here.me)
+    assert not leader.parts.peers.is_new(member.context.me)
 
 
 @besieged(num_nodes=2)
@@ -81,24 +81,24 @@ async def test_43_invented_cards_neither_displace_nor_hide_the_swarms_own(siege:
     life, now, swarm = siege.life(0), siege.clock.unix(), siege.recipe.swarm_id
     card = factories.card(made_at=int(now), expires_at=int(now + TIME_S))
     true = codec.seal(card, siege.founder, swarm)
-    Cards(life.here.home.passed_cards).add(read_card(true, now))
+    Cards(life.context.home.passed_cards).add(read_card(true, now))
     _, transport = await siege.stranger(0)
     invented = [codec.seal(card, identity_of(78, number), swarm) for number in range(2 * MAX_CARDS)]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(life.here.transport, "serve", lambda *served: None)
-        card_exchange.CardExchange(life.here, life.parts.peers)._keep("a proven member", invented)
-    assert msgspec.msgpack.decode(await transport.call(life.here.me, card_exchange.METHOD, b""))[0] == true
-    assert len(Cards(life.here.home.passed_cards).all(now)) == MAX_CARDS
+        patch.setattr(life.context.transport, "serve", lambda *served: None)
+        card_exchange.CardExchange(life.context, life.parts.peers)._keep("a proven member", invented)
+    assert msgspec.msgpack.decode(await transport.call(life.context.me, card_exchange.METHOD, b""))[0] == true
+    assert len(Cards(life.context.home.passed_cards).all(now)) == MAX_CARDS
 
 
 @besieged(num_nodes=3)
 async def test_44_only_learners_get_gradients_and_checkpoints(siege: Siege) -> None:
-    holder, name = siege.life(0).here, bytes(32)
+    holder, name = siege.life(0).context, bytes(32)
     holder.home.parts.mkdir(parents=True, exist_ok=True)
     (folder_for(holder.home.parts, name) / name.hex()).write_bytes(b"part")
 
     async def pull(number: int, method: str, request: object) -> list[bytes]:
-        items = siege.life(number).here.transport.stream(holder.me, method, codec.encode(request), max_bytes=99)
+        items = siege.life(number).context.transport.stream(holder.me, method, codec.encode(request), max_bytes=99)
         return [item async for item in items]
 
     assert await pull(1, GRADIENT, PartRequest(name)) == [b"part"]

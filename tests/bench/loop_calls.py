@@ -75,11 +75,11 @@ def founded() -> Recipe:
 
 
 def name_as_learner(parts: Parts, *others: str) -> None:
-    here = parts.here
-    roster = make_roster(None, here.unix(), until=here.unix() + 3600, add=[here.me, *others])
-    write_roster(here.home.of(here.swarm).roster, codec.seal(roster, FOUNDER, here.swarm))
-    here.rosters.look()
-    assert here.rosters.may_learn(here.me)
+    context = parts.context
+    roster = make_roster(None, context.unix(), until=context.unix() + 3600, add=[context.me, *others])
+    write_roster(context.home.of(context.swarm).roster, codec.seal(roster, FOUNDER, context.swarm))
+    context.rosters.look()
+    assert context.rosters.may_learn(context.me)
 
 
 def fill(parts: Parts) -> None:
@@ -97,7 +97,7 @@ def fill(parts: Parts) -> None:
         parts.groups.admit(
             group,
             codec.content_hash(b"admitted %d" % number),
-            codec.seal(group, factories.identity(0), parts.here.swarm),
+            codec.seal(group, factories.identity(0), parts.context.swarm),
         )
 
 
@@ -111,9 +111,9 @@ def announcement(parts: Parts, number: int, num_groups: int) -> Announcement:
 
 
 def peer_calls(parts: Parts) -> dict[str, Callable[[], object]]:
-    here, peers, numbers = parts.here, parts.peers, itertools.count(NUM)
-    records = RecordExchange(here, peers, lambda: parts.versions.head, lambda _: asyncio.sleep(0), print)
-    loop, connected = PeersLoop(here, peers, records, print), frozenset(map(peer, range(NUM)))
+    context, peers, numbers = parts.context, parts.peers, itertools.count(NUM)
+    records = RecordExchange(context, peers, lambda: parts.versions.head, lambda _: asyncio.sleep(0), print)
+    loop, connected = PeersLoop(context, peers, records, print), frozenset(map(peer, range(NUM)))
     known = peers.infos()[peers.others()[0]]
 
     def rank_anew() -> None:
@@ -130,7 +130,7 @@ def peer_calls(parts: Parts) -> dict[str, Callable[[], object]]:
         "peers to call": count_anew,
         "facts for the election": parts.leadership._facts,
         "the same after a new record": rank_anew,
-        "whom to ask for a version": lambda: upstream(codec.ZERO_HASH, peer(0), here.me, peers.probable(), NUM),
+        "whom to ask for a version": lambda: upstream(codec.ZERO_HASH, peer(0), context.me, peers.probable(), NUM),
         "the status": lambda: status_of(parts),
         "rows of the table of peers": lambda: list(itertools.islice(peer_rows(parts), ROWS_AT_ONCE)),
         "the peer table is swept": peers.expire,
@@ -158,7 +158,7 @@ def group_calls(parts: Parts) -> dict[str, Callable[[], object]]:
         "eight more groups are heard of": lambda: groups.heard(announcement(parts, next(numbers), 8)),
         "a digest's offers are taken": take_offers,
         "old groups are forgotten": groups.expire,
-        "the same when all are old": lambda: groups._queue.expire(parts.here.now(), KNOWN_S, min_step=1),
+        "the same when all are old": lambda: groups._queue.expire(parts.context.now(), KNOWN_S, min_step=1),
     }
 
 

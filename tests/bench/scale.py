@@ -195,7 +195,7 @@ def look(now: float, places: Sequence[Place]) -> Look:
             parts[place.number], calls[place.number] = place.life.parts, node.num_calls
             gossiped[place.number] = node.num_gossiped
     for number, each in parts.items():
-        traffic = each.here.transport.traffic()
+        traffic = each.context.transport.traffic()
         kinds = traffic.sent.keys() | traffic.received.keys()
         found = {kind: traffic.sent.get(kind, 0) + traffic.received.get(kind, 0) for kind in kinds}
         moved[number] = found | {P2PD: p2pd_bytes(found, calls[number], gossiped[number])}

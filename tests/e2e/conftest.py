@@ -17,7 +17,7 @@ import pytest
 
 from p2prl.cli.client import Daemon
 from p2prl.errors import P2prlError
-from p2prl.runtime.fork_server import WarmStart
+from p2prl.runtime.fork_server import ForkServer
 from p2prl.runtime.paths import Home
 from tests.bench.processes import is_gone
 
@@ -82,7 +82,7 @@ class Running:
             time.sleep(0.2)
 
     def descendants(self) -> list[psutil.Process]:
-        """Return the node's children and theirs, also those that a `WarmStart` forked for it."""
+        """Return the node's children and theirs, also those that a `ForkServer` forked for it."""
         assert self.process is not None
         forked = [
             process
@@ -107,7 +107,7 @@ class Running:
 
 
 @pytest.fixture(autouse=True)
-def starts_are_warm(warm_start: WarmStart) -> None:
+def starts_are_warm(warm_start: ForkServer) -> None:
     """Saves ten seconds of a core for each node."""
 
 

@@ -13,7 +13,7 @@ import msgspec
 from blake3 import blake3
 
 from p2prl.config import NodeConfig, NodeSection, SwarmSection
-from p2prl.core.context import make_here
+from p2prl.core.context import make_context
 from p2prl.core.ports import Ports
 from p2prl.errors import P2prlError
 from p2prl.node.loops import Loops
@@ -92,7 +92,7 @@ class Totals:
         return Totals(
             self.made + counts.groups,
             added(self.refused, counts.refused_here),
-            added(self.sent, parts.here.transport.traffic().sent),
+            added(self.sent, parts.context.transport.traffic().sent),
         )
 
 
@@ -109,7 +109,7 @@ class Life:
             ),
         )
         boot = blake3(b"boot %d %d %d" % (world.seed, place.number, place.num_lives)).digest(length=8)
-        self.here = make_here(
+        self.context = make_context(
             place.home,
             config,
             world.recipe,
@@ -119,12 +119,12 @@ class Life:
             events=Ring(RING_EVENTS),
             write=self._log,
         )
-        self.parts = open_parts(self.here, place.database, world.base_path, boot)
+        self.parts = open_parts(self.context, place.database, world.base_path, boot)
         pace, gpu = world.pace, Gpu()
         if pace.speeds:
             speed = pace.speeds[place.number % len(pace.speeds)]
             pace = msgspec.structs.replace(pace, lot_group_s=pace.lot_group_s / speed)
-            self.here.measures.learn_speed = int(100 * speed)
+            self.context.measures.learn_speed = int(100 * speed)
         self.engine = ScriptedChild("engine", lambda setup: EngineScript(setup, pace, gpu))
         base = self.parts.versions.base
         self.learner = ScriptedChild(
@@ -141,14 +141,14 @@ class Life:
 
     async def leave(self) -> None:
         """As on SIGTERM: the batch in hand is announced, then it stops."""
-        self.here.pause.drain()
-        deadline = self.here.now() + DRAIN_S
+        self.context.pause.drain()
+        deadline = self.context.now() + DRAIN_S
         while not self.loops.is_drained:
-            if self.here.now() >= deadline:
+            if self.context.now() >= deadline:
                 break
             await asyncio.sleep(0.05)
         await self._end()
-        await self.here.transport.stop()
+        await self.context.transport.stop()
 
     def freeze(self) -> None:
         self.engine.freeze()
@@ -178,7 +178,7 @@ class Life:
     def _log(self, level: str, event: str, values: dict[str, object]) -> None:
         if level in ("error", "critical"):
             why = str(values.get("why", ""))
-            self.world.recorder.faults.append(Fault(self.here.now(), self._place.number, event, why))
+            self.world.recorder.faults.append(Fault(self.context.now(), self._place.number, event, why))
         elif level == "warning":
             self.world.recorder.warned(str(values.get("code", event)))
 

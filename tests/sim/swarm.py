@@ -194,7 +194,7 @@ class _Swarm:
                 place = self._place(node)
                 if place.life is not None:
                     self._fell(place, place.life)
-                    pause = place.life.here.pause
+                    pause = place.life.context.pause
                     pause.pause(f"{for_s}s")
                     asyncio.get_running_loop().call_later(for_s, pause.resume)
             case scenarios.Heal():
@@ -239,7 +239,7 @@ class _Swarm:
         parts = life.parts
         waiting = tuple(row.id.hex() for row in parts.groups.to_train())
         term = max(parts.leadership.term, parts.versions.head.term)
-        self._recorder.falls.append(Fall(life.here.now(), place.number, parts.leadership.leads, term, waiting))
+        self._recorder.falls.append(Fall(life.context.now(), place.number, parts.leadership.leads, term, waiting))
 
     def _ended(self, place: Place) -> None:
         self._recorder.gone(place.number)

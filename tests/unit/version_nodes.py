@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 
 from p2prl.config import NodeConfig
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.models.state import state_hash
 from p2prl.node.parts import Parts
 from p2prl.recipe import find
@@ -47,8 +47,8 @@ class Node:
     follower: Follower
 
     @property
-    def here(self) -> Here:
-        return self.parts.here
+    def context(self) -> NodeContext:
+        return self.parts.context
 
     @property
     def versions(self) -> Versions:
@@ -99,14 +99,14 @@ class Swarm:
             config=config,
             write=lambda level, event, values: None,
         )
-        return Node(parts, Follower(parts.here, parts.peers, parts.versions))
+        return Node(parts, Follower(parts.context, parts.peers, parts.versions))
 
     def grow(
         self, num: int, anchors: Sequence[int] = (), since: dict[int, int] | None = None, tell: Tell | None = None
     ):
         """Versions by the learner; `tell` may replace what a manifest says of its contents."""
-        versions, here = self.learner.versions, self.learner.here
-        folders = Folders(here.home.states, here.home.blobs)
+        versions, context = self.learner.versions, self.learner.context
+        folders = Folders(context.home.states, context.home.blobs)
         for _ in range(num):
             parent, step = versions.head, versions.head.step + 1
             froms = [parent, *([self.version((since or {})[step])] if step in (since or {}) else [])]
@@ -118,7 +118,7 @@ class Swarm:
             contents = tell(step, parent, version, contents) if tell is not None else contents
             plain = factories.manifest(step, version=version, parent=parent, parent_id=versions.head_id)
             manifest = msgspec.structs.replace(plain, contents=tuple(contents))
-            sealed = here.seal(manifest)
+            sealed = context.seal(manifest)
             self.manifests.append((codec.sealed_id(sealed), sealed, manifest))
             self.teach(self.learner, len(self.manifests))
             versions.head_id = self.manifests[-1][0]
@@ -138,13 +138,13 @@ class Swarm:
         return next(each for each in self.manifests[step - 1][2].contents if each.kind == kind)
 
     def file(self, content: Content) -> Path:
-        return path_of(self.learner.here.home.blobs, content.content_hash)
+        return path_of(self.learner.context.home.blobs, content.content_hash)
 
     async def connect(self, *nodes: Node) -> None:
         for node in (self.learner, *nodes):
-            await node.here.transport.start()
+            await node.context.transport.start()
         for node in nodes:
-            await node.here.transport.join(list(self.learner.here.transport.addresses()))
+            await node.context.transport.join(list(self.learner.context.transport.addresses()))
 
     async def newcomer(self, number: int) -> Node:
         """A node that reaches the learner and knows the chain, and has nothing of it."""
@@ -159,7 +159,7 @@ class Swarm:
 
 
 async def obtain(swarm: Swarm, node: Node, step: int, *others: Node) -> None:
-    holders = tuple(each.here.me for each in (swarm.learner, *others))
+    holders = tuple(each.context.me for each in (swarm.learner, *others))
     await asyncio.wait_for(node.fetcher.obtain(swarm.version(step), lambda: holders), 60)
 
 

@@ -100,7 +100,8 @@ class Failover:
     """Kills the leader at a version, and restarts it once another node has published one."""
 
     def __init__(self, swarm: DemoNodes, kill_at: int | None) -> None:
-        self._swarm, self._kill_at = swarm, kill_at
+        self._swarm = swarm
+        self._kill_at = kill_at
         self._killed: DemoNode | None = None
         self._killed_at = 0.0
         self.last_status = SILENT  # of the leader before it was killed
@@ -128,7 +129,8 @@ class Failover:
             or SILENT in self._swarm.statuses
         ):
             return
-        self._killed, self.last_status = leader, leader.status
+        self._killed = leader
+        self.last_status = leader.status
         leader.kill()
         self._killed_at = time.time()
         self.notes.append(f"Killed the leader at version {self.last_status.training.step}.")
@@ -151,7 +153,9 @@ class MemberDeath:
     """Kills a learner that does not lead, and restarts it once a version was made without it."""
 
     def __init__(self, swarm: DemoNodes, kill_at: int | None, failover: Failover) -> None:
-        self._swarm, self._kill_at, self._failover = swarm, kill_at, failover
+        self._swarm = swarm
+        self._kill_at = kill_at
+        self._failover = failover
         self._killed: tuple[DemoNode, float, int] | None = None  # with the time and the newest version
         self.last_status = SILENT
         self.seconds: float | None = None  # until the second version after it: the first may have had its part
@@ -176,14 +180,16 @@ class MemberDeath:
             }
             others.pop(self._failover.last_status.node.peer_id if len(others) > 1 else "", None)  # it has lost its seat
             if node := next((others[peer] for peer in training.learners if peer in others), None):
-                self._killed, self.last_status = (node, time.monotonic(), training.step), node.status
+                self._killed = (node, time.monotonic(), training.step)
+                self.last_status = node.status
                 node.kill()
                 self._failover.notes.append(f"Killed a member of the committee at version {training.step}.")
 
 
 def summarize(seen: Seen, failover: Failover, death: MemberDeath) -> dict[str, Any]:
     """Return what `demo --json` prints."""
-    statuses, head = seen.statuses, seen.furthest
+    statuses = seen.statuses
+    head = seen.furthest
     leader = next((status for status in statuses if status.swarm.role == "leader"), head)
     lives = [*statuses, failover.last_status, death.last_status]  # a restarted node counts from 0
     refused: Counter[str] = Counter()
@@ -222,7 +228,8 @@ def summarize(seen: Seen, failover: Failover, death: MemberDeath) -> dict[str, A
 
 def with_committee(text: str, size: int) -> str:
     """Return a recipe's text with another number of learners."""
-    text, line = re.sub(r"(?m)^committee *=.*$", "", text), f"[learner]\ncommittee = {size}\n"
+    text = re.sub(r"(?m)^committee *=.*$", "", text)
+    line = f"[learner]\ncommittee = {size}\n"
     changed, found = re.subn(r"(?m)^\[learner\].*\n", line, text)
     return changed if found else f"{text}\n{line}"
 

@@ -22,7 +22,7 @@ from p2prl.config.limits import Limits
 from p2prl.core.pause import save_limits
 from p2prl.errors import P2prlError
 from p2prl.runtime.codec import content_hash
-from p2prl.runtime.fork_server import WarmStart
+from p2prl.runtime.fork_server import ForkServer
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import Status, StepRow
@@ -69,15 +69,18 @@ class DemoNode:
         assert self.process is not None
         self.process.kill()
         self.process.wait()
-        self.process, self.status = None, SILENT
+        self.process = None
+        self.status = SILENT
 
 
 class DemoNodes:
     def __init__(self, num_nodes: int, recipe: str, seed: int | None) -> None:
-        self._root, self._recipe = Path(tempfile.mkdtemp(prefix="p2prl-demo-")), recipe
+        self._root = Path(tempfile.mkdtemp(prefix="p2prl-demo-"))
+        self._recipe = recipe
         self._read_end, self._write_end = os.pipe()
-        self._warm_start = WarmStart()
-        self._page, self._new_login_at = "", 0.0
+        self._warm_start = ForkServer()
+        self._page = ""
+        self._new_login_at = 0.0
         self.nodes = [DemoNode(Home.locate(self._root / f"node{index}")) for index in range(num_nodes)]
         for index, node in enumerate(self.nodes if seed is not None else ()):
             node.home.state.mkdir(mode=0o700, parents=True)

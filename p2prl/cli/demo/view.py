@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 LINES_EVERY_S = 5.0
 BAR_CHARS = 16
-LEFT, RIGHT = ("  node", "state", "version"), ("groups", "tok/s", "peers", "out", "in")
+LEFT = ("  node", "state", "version")
+RIGHT = ("groups", "tok/s", "peers", "out", "in")
 
 
 class Seen(msgspec.Struct, frozen=True):
@@ -44,7 +45,9 @@ class Seen(msgspec.Struct, frozen=True):
 
 class Lines:
     def __init__(self) -> None:
-        self._next_s, self._num_notes, self._page = 0.0, 0, ""
+        self._next_s = 0.0
+        self._num_notes = 0
+        self._page = ""
 
     def say(self, text: str) -> None:
         echo(text, err=True)

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from p2prl.cli.model.versions import Versions
     from p2prl.models.tokenizer import Tokenizer
 
-MAX_ROWS, MAX_TOKENS = 16_384, 2**22  # of a part of the file that is in memory at once
+MAX_ROWS = 16_384
+MAX_TOKENS = 2**22  # of a part of the file that is in memory at once
 WHY_MISSING = "a node keeps only the steps that it led itself with learner.keep=all, as far as storage.archive has room"
 
 
@@ -108,10 +109,12 @@ def write_parquet(file: Path, steps: Iterator[tuple[Version, StepInput]], versio
                     num_steps += 1
                     for row in rows_of(version, step, tokenizer):
                         rows.append(row)
-                        num_rows, num_tokens = num_rows + 1, num_tokens + len(row["token_ids"])
+                        num_rows = num_rows + 1
+                        num_tokens = num_tokens + len(row["token_ids"])
                         if len(rows) == MAX_ROWS or num_tokens >= MAX_TOKENS:
                             writer.write_table(pyarrow.Table.from_pylist(rows, schema))
-                            rows, num_tokens = [], 0
+                            rows = []
+                            num_tokens = 0
                 if rows:
                     writer.write_table(pyarrow.Table.from_pylist(rows, schema))
             staged.replace(file)
@@ -121,7 +124,10 @@ def write_parquet(file: Path, steps: Iterator[tuple[Version, StepInput]], versio
 
 
 def _schema(pa: Any) -> Any:
-    text, whole, number, tokens = pa.string(), pa.int64(), pa.float64(), pa.list_(pa.int32())
+    text = pa.string()
+    whole = pa.int64()
+    number = pa.float64()
+    tokens = pa.list_(pa.int32())
     columns = {
         "step": whole, "version": text, "group": text, "maker": text, "made_at": number, "engine": text,
         "environment": text, "prompt_index": whole, "prompt": text,

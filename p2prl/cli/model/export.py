@@ -112,7 +112,8 @@ def push(folder: Path, repository: str, message: str, private: bool) -> str:
     """Upload a folder to a model of the hub, which is made if need be; return its address."""
     from huggingface_hub import HfApi, errors
 
-    api, again = HfApi(), f"The folder is complete. To upload it later: hf upload {repository} {folder}"
+    api = HfApi()
+    again = f"The folder is complete. To upload it later: hf upload {repository} {folder}"
     try:
         url = api.create_repo(repository, private=private or None, exist_ok=True)
         api.upload_folder(repo_id=url.repo_id, folder_path=folder, commit_message=message)
@@ -162,7 +163,8 @@ def _earlier(versions: "Versions", version: "Version", number: int, scratch: Pat
     steps = [step for step in versions.steps_here() if 0 < step < version.step] if number else []
     found = []
     for step in steps[-number:]:
-        folder, wanted = scratch / str(step), versions.version(step)
+        folder = scratch / str(step)
+        wanted = versions.version(step)
         folder.mkdir()
         found.append((str(versions.state_of(wanted, folder, lambda: base_of(versions))), wanted.hash.hex()))
     return tuple(found)

@@ -167,7 +167,9 @@ def run_of(home: Home, project: str) -> Run:
 def follow(home: Home, tracker: Tracker, once: bool) -> None:
     """Send every step that the tracker lacks; then, unless `once`, new ones until the node changes its swarm."""
     recipe = home.last_recipe.read_bytes()
-    last, rows, node = tracker.last_step, all_steps(home), {}
+    last = tracker.last_step
+    rows = all_steps(home)
+    node = {}
     while True:
         for row in rows:
             if row.step > last:

@@ -73,7 +73,8 @@ class Versions:
         """Return recent manifests that are not on the chain, as the node may follow one next."""
         if not self.home.database.is_file():
             return ()
-        floor, on_chain = self.head.step - self.recipe.learner.max_age, {manifest.version for manifest in self.chain}
+        floor = self.head.step - self.recipe.learner.max_age
+        on_chain = {manifest.version for manifest in self.chain}
         with _reading(self.home.database) as connection:
             rows = connection.execute("SELECT sealed FROM manifests WHERE step >= ?", (floor,)).fetchall()
         found = (_unseal(data, self.recipe.swarm_id) for (data,) in rows)
@@ -115,7 +116,8 @@ class Versions:
         try:
             for begin in range(0, len(deltas), delta.MAX_MERGED):
                 some = slice(begin, begin + delta.MAX_MERGED)
-                parent, state = state, folder / f"state {begin}"
+                parent = state
+                state = folder / f"state {begin}"
                 delta.apply(parent, deltas[some], state, expected=path.sources[some][-1].version.hash)
         except (BadRecord, OSError) as error:
             raise StoreError(
@@ -125,7 +127,9 @@ class Versions:
 
     def steps_here(self) -> list[int]:
         """Steps whose weights are on the disk or can be made from it; version 0 is always available."""
-        states, deltas, found = _files(self.home.states) | {self.base.hash}, self._deltas(), [0]
+        states = _files(self.home.states) | {self.base.hash}
+        deltas = self._deltas()
+        found = [0]
         for version in (manifest.version for manifest in self.chain):
             if cheapest(version, deltas, states) is not None:
                 found.append(version.step)

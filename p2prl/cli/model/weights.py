@@ -47,8 +47,10 @@ def list_(ctx: click.Context, as_json: bool) -> None:
 
 def _list(ctx: click.Context, as_json: bool) -> None:
     versions = _versions(ctx)
-    found, elsewhere = _holdings(versions, _store(versions.home)), _elsewhere(versions.home)
-    here, awaited = [each for each in found.versions if each.kept], found.awaited
+    found = _holdings(versions, _store(versions.home))
+    elsewhere = _elsewhere(versions.home)
+    here = [each for each in found.versions if each.kept]
+    awaited = found.awaited
     if wants_json(ctx, as_json):
         print_json(
             {
@@ -106,16 +108,21 @@ def verify(ctx: click.Context, as_json: bool) -> None:
     from p2prl.versions.weight_files import wrong_content, wrong_state
 
     home = home_of(ctx)
-    is_running, num_files, total, faults = _daemon_runs(home), 0, 0, []
+    is_running = _daemon_runs(home)
+    num_files = 0
+    total = 0
+    faults = []
     for store in map(_store, _homes(home)):
         held = store.held
         for names, path_of, why_wrong in (
             (held.states, store.state_path, wrong_state),
             (held.contents, store.content_path, wrong_content),
         ):
-            num_files, total = num_files + len(names), total + sum(names.values())
+            num_files = num_files + len(names)
+            total = total + sum(names.values())
             for name in sorted(names):
-                path, why = path_of(name), why_wrong(path_of(name), name)
+                path = path_of(name)
+                why = why_wrong(path_of(name), name)
                 if why and path.exists():  # a running daemon may have deleted it meanwhile
                     aside = "" if is_running else str(path.rename(path.with_name(path.name + CORRUPT)))
                     faults.append({"path": str(path), "why": why, "set_aside": aside})
@@ -152,7 +159,8 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
                 "run the release that made them, or give them up with --unread"
             )
         store = _store(home)
-        garbage, held = _holdings(versions, store).garbage, store.held
+        garbage = _holdings(versions, store).garbage
+        held = store.held
         tables = ((held.states, garbage.states), (held.contents, garbage.contents), (held.parts, garbage.parts))
         sizes = [table[name] for table, names in tables for name in names]
         aside = [path for folder in (home.states, home.blobs) for path in folder.glob(f"*/*{CORRUPT}")]

@@ -36,7 +36,8 @@ def show_id(ctx: click.Context, recipe: str | None, as_json: bool) -> None:
     if recipe or home.last_recipe.is_file():
         identity, file = open_identity(home, choose_recipe(home, recipe or "")[0])
     else:
-        identity, file = Identity.load(home.identity), home.identity
+        identity = Identity.load(home.identity)
+        file = home.identity
     if wants_json(ctx, as_json):
         print_json({"schema": 1, "peer_id": identity.peer_id, "name": identity.name, "file": str(file)})
     else:

@@ -94,7 +94,8 @@ def _check(versions: Versions, text: str, proof: Path | None) -> None:
         found = read_receipt(text, versions.recipe.swarm_id)
     except PeerError as error:
         raise ConfigError(f"the receipt is not valid here: {error}") from None
-    name, claimed = friendly_name(found.signer), found.record
+    name = friendly_name(found.signer)
+    claimed = found.record
     known = {each.version.step: (versions.ids[each.version.step], each) for each in versions.chain}
     if proof:
         known = {each.record.version.step: (each.id, each.record) for each in _proven(versions, proof)} | known
@@ -106,7 +107,8 @@ def _check(versions: Versions, text: str, proof: Path | None) -> None:
             "add the --proof of an old receipt. A version that the swarm gave up counts for nobody"
         )
     before = [manifest for each, (_, manifest) in known.items() if each <= step]
-    groups, of_groups = credit_of(before, found.signer).groups, known[step][1].num_groups
+    groups = credit_of(before, found.signer).groups
+    of_groups = known[step][1].num_groups
     if groups < claimed.groups and len(before) < step:
         ask = f"Ask {name} for the others: p2prl credit --receipt --proof FILE"
         ask = "The proof lacks the others, or their learners are unknown here" if proof else ask

@@ -101,7 +101,8 @@ def judge(torch: Torch, memory: GpuMemory, *, has_vllm: bool, has_compiler: bool
     return Check(name="gpu", message=f"{torch.card}, {memory.total_bytes / 1e9:.1f} GB, torch {torch.version}")
 
 
-UNHEALTHY, FAILED = 4, 6
+UNHEALTHY = 4
+FAILED = 6
 LOW_DISK_BYTES = 2 * 10**9
 FULL_DISK_BYTES = 200 * 10**6
 

@@ -71,7 +71,8 @@ def _tell(
 ) -> LimitsReport:
     """Ask the running node for the change, or make it in the home of one that does not run. Body None: only read."""
     try:
-        daemon, path = daemon_of(ctx), f"/api/v1/{path}"
+        daemon = daemon_of(ctx)
+        path = f"/api/v1/{path}"
         return decode(daemon.get(path) if body is None else daemon.post(path, body), LimitsReport)
     except NoDaemon:
         home = home_of(ctx)

@@ -103,16 +103,16 @@ async def _serve(home: Home, setup: "Setup", parent_pipe: int | None) -> str:
 
     settings, origins, recipe, text = setup
     node = await open_node(home, settings, recipe)
-    here = node.parts.here
-    serve_recipe(here, text)
-    echo(describe(recipe, here.rosters, is_guest=joined_recipe(home, recipe.swarm_id).exists()), err=True)
-    log = Logs(settings.log.level, file=home.log_file, ring=here.log.events)
+    context = node.parts.context
+    serve_recipe(context, text)
+    echo(describe(recipe, context.rosters, is_guest=joined_recipe(home, recipe.swarm_id).exists()), err=True)
+    log = Logs(settings.log.level, file=home.log_file, ring=context.log.events)
     node.control.logs_source, node.control.origins, node.control.title = log, origins, title_of(text)
     node.control.list_swarms, node.control.check_swarm = partial(list_swarms, home), partial(check_swarm, home)
     if node.plan is not None:
         echo(short_text(node.plan), err=True)
     echo(
-        f"{here.name} is running the recipe {recipe.name} (swarm {recipe.swarm_id.hex()[:8]}).\n"
+        f"{context.name} is running the recipe {recipe.name} (swarm {recipe.swarm_id.hex()[:8]}).\n"
         f"  see its page:   {home.command} web\n"
         f"  invite others:  {home.command} invite\n"
         f"  stop:           Ctrl-C, or {home.command} stop",

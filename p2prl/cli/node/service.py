@@ -155,7 +155,8 @@ class Systemd(Manager):
 
     def __init__(self, name: str) -> None:
         folder = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "systemd" / "user"
-        self.name, self.file = f"{name}.service", folder / f"{name}.service"
+        self.name = f"{name}.service"
+        self.file = folder / f"{name}.service"
         self._made_linger = folder / "p2prl-made-linger"  # exists when `remove` has to undo it
 
     def install(self, command: Sequence[str]) -> str:
@@ -219,7 +220,8 @@ class Systemd(Manager):
 
 class Launchd(Manager):
     def __init__(self, name: str) -> None:
-        self.name, self.domain = f"org.{name}", f"gui/{os.getuid()}"
+        self.name = f"org.{name}"
+        self.domain = f"gui/{os.getuid()}"
         self.file = Path.home() / "Library" / "LaunchAgents" / f"{self.name}.plist"
 
     def install(self, command: Sequence[str]) -> str:

@@ -24,7 +24,8 @@ GRACE_S = 10.0  # to end its child processes after the work
 def stop(ctx: click.Context, timeout_s: float, as_json: bool) -> None:
     """Stop the node. Work in progress is finished first, and another node takes over if this one leads."""
     daemon = daemon_of(ctx)
-    process, started = psutil.Process(daemon.pid), time.monotonic()
+    process = psutil.Process(daemon.pid)
+    started = time.monotonic()
     daemon.post("/api/v1/stop", {"timeout_s": timeout_s})
     while not _is_gone(process):
         if time.monotonic() - started > timeout_s + GRACE_S:

@@ -53,7 +53,8 @@ def generate(
     from p2prl.node.local_rollouts import local_rollouts
     from p2prl.runtime.children import open_log
 
-    home, started = home_of(ctx), time.monotonic()
+    home = home_of(ctx)
+    started = time.monotonic()
     chosen, _ = recipes.find(recipe, (home.recipes,))
     settings, _ = configs.load(home.config_file, os.environ, [f"rollout.engine={engine}"] if engine else [])
     if settings.rollout.engine not in engines.installed():
@@ -98,7 +99,8 @@ async def run(rollouts: "LocalRollouts", count: int, seed: int, weights: Path | 
 def summary(recipe: "Recipe", rollouts: "LocalRollouts", found: "list[Shown]", seed: int) -> dict[str, Any]:
     from p2prl.rollout.sampler import mean_and_error
 
-    engine, answers = rollouts.engine, [answer for shown in found for answer in shown.answers]
+    engine = rollouts.engine
+    answers = [answer for shown in found for answer in shown.answers]
     rewards = [[answer.reward for answer in shown.answers] for shown in found if shown.answers]
     mean, error = mean_and_error(rewards) if rewards else (None, None)
     num_tokens = sum(answer.num_tokens for answer in answers)
@@ -120,7 +122,8 @@ def summary(recipe: "Recipe", rollouts: "LocalRollouts", found: "list[Shown]", s
 
 
 def summary_text(report: dict[str, Any]) -> str:
-    mean, num_prompts = report["reward_mean"], len(report["groups"])
+    mean = report["reward_mean"]
+    num_prompts = len(report["groups"])
     reward = "none" if mean is None else f"{mean:.3f} +- {report['reward_error']:.3f}"
     answered = f"{report['num_answers']} answers to {report['num_answered']} of {num_prompts} prompts"
     return (

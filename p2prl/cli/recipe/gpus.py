@@ -18,9 +18,12 @@ if TYPE_CHECKING:
     from p2prl.planning.machine import Hardware, MachinePlan
     from p2prl.recipe import Recipe
 
-MAX_KINDS, MAX_NUMBER = 16, 1000
+MAX_KINDS = 16
+MAX_NUMBER = 1000
 LONGEST_S = 3600.0  # to train one version
-NO_GPU, RAM_BYTES, THREADS = "cpu", 16 * 10**9, 4  # a computer without a GPU, as we imagine it
+NO_GPU = "cpu"
+RAM_BYTES = 16 * 10**9
+THREADS = 4  # a computer without a GPU, as we imagine it
 GIGABYTES = {  # of well-known cards, by the last word of their names; the smaller one where there are two
     "2060": 6, "2070": 8, "2080": 8, "3050": 8, "3060": 12, "3070": 8, "3080": 10, "3090": 24, "4060": 8, "4070": 12,
     "4080": 16, "4090": 24, "5060": 8, "5070": 12, "5080": 16, "5090": 32, "t4": 16, "l4": 24, "l40s": 48, "a10": 24,
@@ -65,7 +68,8 @@ def parse_cards(text: str) -> list[Card]:
     for word in filter(None, (each.strip() for each in text.split(","))):
         parts = re.fullmatch(r"(?:(\d{1,4}) ?[x*] ?)?(.+)", word, re.IGNORECASE)
         assert parts is not None
-        number, name = int(parts[1] or 1), parts[2]
+        number = int(parts[1] or 1)
+        name = parts[2]
         if not 1 <= number <= MAX_NUMBER:
             raise ConfigError(f"{word!r}: write at most {MAX_NUMBER} of a kind")
         if name.lower() == NO_GPU:

@@ -115,7 +115,8 @@ def new(
     if tries:
         _try(ctx, path)
         return
-    command, file = f"{home_of(ctx).command} recipe", shlex.quote(str(path))
+    command = f"{home_of(ctx).command} recipe"
+    file = shlex.quote(str(path))
     echo(f"Check that it runs here: {command} check {file}")
     echo(f"Find out whether the model can learn this, and the settings for it: {command} try {file} --write")
 
@@ -130,7 +131,8 @@ def _write(
     from p2prl import recipe as recipes
     from p2prl.node.base_model import prepare_model, try_objective
 
-    before, document = found[0], _starting_document(found, model, parse_params(given))
+    before = found[0]
+    document = _starting_document(found, model, parse_params(given))
     document.update({key: value for key, value in values.items() if value is not None})
     if model is not None:
         check_source(model)

@@ -16,8 +16,10 @@ from p2prl.cli.render import echo
 from p2prl.environments.data.rows import DATA_ENDINGS
 from p2prl.errors import ConfigError
 
-FOR_HUB, FOR_BUILTIN = "smollm2-chain-sum", "addition"  # recipes to start from
-LARGE, SMALL = "qwen-five-tasks", "school-maths"
+FOR_HUB = "smollm2-chain-sum"
+FOR_BUILTIN = "addition"  # recipes to start from
+LARGE = "qwen-five-tasks"
+SMALL = "school-maths"
 
 
 def check_free(path: Path) -> None:

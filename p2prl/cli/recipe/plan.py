@@ -80,7 +80,9 @@ def imagine(gpu_memory: str, num_gpus: int = 1) -> "Hardware":
 
 
 def plan_text(made: "MachinePlan") -> str:
-    machine, engine, learner = made.hardware.machine, made.engine, made.learner_memory
+    machine = made.hardware.machine
+    engine = made.engine
+    learner = made.learner_memory
     place = "the CPU" if machine.device == "cpu" else "a GPU"
     if made.hardware.num_gpus > 1:
         place = f"{made.hardware.num_gpus} GPUs, each"

@@ -27,11 +27,15 @@ if TYPE_CHECKING:
     from p2prl.recipe import Recipe
 
 SIZES = (8, 16)  # of a group; the trial draws the larger one
-GOOD, WEAK = 0.5, 0.1  # shares of the groups that teach
+GOOD = 0.5
+WEAK = 0.1  # shares of the groups that teach
 MANY_CUT = 0.05  # of the answers
-NUM_TASKS, MIN_TASKS = 64, 4
+NUM_TASKS = 64
+MIN_TASKS = 4
 SMALL = 135e6  # parameters of the largest model that shipped recipes train, with this learning rate
-SMALL_RATE, LORA_RATE, LOWEST_SHARE = 3e-5, 3e-4, 1 / 30
+SMALL_RATE = 3e-5
+LORA_RATE = 3e-4
+LOWEST_SHARE = 1 / 30
 
 
 class Proposal(NamedTuple):
@@ -163,7 +167,8 @@ def teaching(groups: "Sequence[Sequence[Answer]]", size: int) -> float:
 
 def verdict_on(groups: "Sequence[Sequence[Answer]]", shares: dict[int, float]) -> str:
     rewards = [answer.reward for answers in groups for answer in answers]
-    mean, best = sum(rewards) / len(rewards), max(shares.values())
+    mean = sum(rewards) / len(rewards)
+    best = max(shares.values())
     told = f"The model gets {mean:.2f} of the reward. Asked {SIZES[-1]} times, it gave better and worse answers to "
     told += f"{best:.0%} of {len(groups)} tasks."
     if best >= GOOD:
@@ -192,22 +197,27 @@ def propose(
     )
     why += f"; with 8, {shares[8]:.0%}" * (size > 8)
     found = [Proposal("sampling.group_size", size, why)]
-    longest, cut = recipe.sampling.max_new_tokens, cut_share(groups)
+    longest = recipe.sampling.max_new_tokens
+    cut = cut_share(groups)
     lengths = sorted(answer.num_tokens for group in groups for answer in group)
     usual = lengths[int(0.99 * (len(lengths) - 1))]
     if recipe.environment.max_turns == 1:
-        length, why = longest, f"99 % of the answers have at most {usual} tokens"
+        length = longest
+        why = f"99 % of the answers have at most {usual} tokens"
         if cut > MANY_CUT:
-            length, why = 2 * longest, f"{cut:.0%} of the answers were cut at {longest} tokens"
+            length = 2 * longest
+            why = f"{cut:.0%} of the answers were cut at {longest} tokens"
         elif 4 * usual <= longest:
-            length, why = 2 * usual, f"{why}, and room for more costs memory"
+            length = 2 * usual
+            why = f"{why}, and room for more costs memory"
         found.append(Proposal("sampling.max_new_tokens", length, why))
     return [*found, rate_for(recipe, num_parameters)]
 
 
 def rate_for(recipe: "Recipe", num_parameters: int) -> Proposal:
     """Return the recipe's learning rate, or a rule of thumb that is far from it."""
-    key, rate = "learner.learning_rate", recipe.learner.learning_rate
+    key = "learner.learning_rate"
+    rate = recipe.learner.learning_rate
     if recipe.model.source.startswith("builtin:"):
         return Proposal(key, rate, "measured with this model")
     is_lora = recipe.learner.training == "lora"

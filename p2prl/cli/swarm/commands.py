@@ -78,7 +78,8 @@ def create(
     home = home_of(ctx)
     before, document = as_new(recipes.find(recipe, (home.recipes,)))
     _check_peers(learners)
-    key, outside = key or home.founder, peers_outside(home, through) if through or not learners else ()
+    key = key or home.founder
+    outside = peers_outside(home, through) if through or not learners else ()
     if not learners or key == home.founder:
         create_home(home)
     founder = Identity.load(key) if key.exists() else Identity.create(key)
@@ -147,7 +148,8 @@ def roster(
             )
     if add or renew or step:
         _check_peers(add)
-        until, start = time.time() + days * DAY_S, _manifest_id(home, recipe, step) if step else None
+        until = time.time() + days * DAY_S
+        start = _manifest_id(home, recipe, step) if step else None
         _sign(rosters, founder_key(home, recipe, key), out, until=until, add=add, go_on_from=start)
     elif out is not None:
         _write(rosters, out)
@@ -235,7 +237,8 @@ def _check_peers(peers: Sequence[str]) -> None:
 
 def _facts(home: Home, recipe: Recipe, rosters: Rosters) -> dict[str, object]:
     """Return the roster and the newest versions for JSON."""
-    newest, versions = rosters.newest, []
+    newest = rosters.newest
+    versions = []
     if home.last_recipe.is_file() and (found := read_versions(home)).recipe == recipe:
         newest_ids = list(found.ids.items())[-NUM_VERSIONS:]
         versions = [{"step": step, "id": name.hex()} for step, name in newest_ids]

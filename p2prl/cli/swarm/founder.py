@@ -66,7 +66,8 @@ def describe(recipe: Recipe, rosters: Rosters, *, is_guest: bool = False) -> str
     text = f"In this swarm only learners that the founder names can change the model{helpers(recipe)}."
     if rosters.newest is None:
         return f"{text} Their list comes from the first peer that answers."
-    learners, last = rosters.learners(), day(rosters.until())
+    learners = rosters.learners()
+    last = day(rosters.until())
     if not learners:
         return (
             f"{text} Nobody is one now, so the model stays as it is.\n"

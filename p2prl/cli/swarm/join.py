@@ -99,11 +99,13 @@ def _ask_user(home: Home):
     from p2prl.cli.swarm.swarms import founders_known, look
 
     echo("Looking for public swarms ...", err=True)
-    living, known = [found for found in look(home) if found.lives and found.num_learners], founders_known(home)
+    living = [found for found in look(home) if found.lives and found.num_learners]
+    known = founders_known(home)
     if not living:
         return None
     for number, found in enumerate(living, 1):
-        card, founder = found.listed.card, found.listed.founder
+        card = found.listed.card
+        founder = found.listed.founder
         nodes = f"{found.num_nodes} node{'s' * (found.num_nodes != 1)}"
         echo(
             f"{number}  {card.name} by {unique_name(founder)}{' (ok)' * (founder in known)}, {nodes}: {card.task}",
@@ -130,7 +132,8 @@ def create_home(home: Home) -> None:
 
 def join_swarm(home: Home, way: Way, settings: NodeConfig) -> str:
     """Return the file of the swarm's recipe. Before the first join, say what the user gets into."""
-    invite, reach = way.invite, "not known yet"
+    invite = way.invite
+    reach = "not known yet"
     path = joined_recipe(home, invite.swarm_id)
     found = recipe_exchange.known_recipe(invite, home)
     if found is None:
@@ -154,7 +157,8 @@ def joined_recipe(home: Home, swarm: bytes) -> Path:
 
 def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> str:
     """Say in five lines who rules a swarm, and what it gets from this machine."""
-    founder, learners = recipe.learner.founder, recipe.learner.learners
+    founder = recipe.learner.founder
+    learners = recipe.learner.learners
     by = "only learners that the founder names" if founder else f"only {len(learners)} learners that the recipe names"
     return (
         f"Joining the swarm {recipe.name}.\n"
@@ -171,7 +175,8 @@ async def _fetch(file: Path, way: Way, settings: NodeConfig) -> tuple[str, str]:
     """Return the recipe's text, and whether the peer that sent it can reach this machine."""
     from p2prl.node.node import make_transport
 
-    transport, reach = make_transport(Identity.create(file), file, settings, way.invite.swarm_id), "not known yet"
+    transport = make_transport(Identity.create(file), file, settings, way.invite.swarm_id)
+    reach = "not known yet"
 
     async def ask(peer: str) -> None:
         nonlocal reach

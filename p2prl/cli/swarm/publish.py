@@ -168,7 +168,8 @@ def _members(home: Home, swarm: bytes) -> list[tuple[str, str, str]]:
     """Return this node and its peers, those with the most accepted groups first; none while no node runs."""
     try:
         daemon = Daemon.find(home)
-        status, peers = daemon.read("/api/v1/status", Status), daemon.read("/api/v1/peers", list[PeerRow])
+        status = daemon.read("/api/v1/status", Status)
+        peers = daemon.read("/api/v1/peers", list[PeerRow])
     except NoDaemon:
         return []
     if status.swarm.id != swarm.hex():
@@ -188,7 +189,8 @@ def _held_out(chain: tuple[Manifest, ...]) -> list[Point]:
     """Return the rewards on held-out tasks that learners published."""
     found: dict[int, float] = {}
     for metrics in (manifest.metrics for manifest in chain):
-        step, reward = metrics.get("eval_step", math.nan), metrics.get("eval_reward", math.nan)
+        step = metrics.get("eval_step", math.nan)
+        reward = metrics.get("eval_reward", math.nan)
         if math.isfinite(step) and math.isfinite(reward):
             found[int(step)] = reward
     return sorted(found.items())

@@ -121,7 +121,8 @@ def swarms_text(found: list[Found], known: frozenset[str], now: float) -> str:
     """Return a table, and below it why a swarm does not answer. No card can hold our mark: names have no parentheses."""
     rows = []
     for each in found:
-        card, founder = each.listed.card, each.listed.founder
+        card = each.listed.card
+        founder = each.listed.founder
         last = span(now - each.published_at) + " ago" if each.published_at else "-"
         rows.append((
             card.name, "(ok) " * (founder in known) + unique_name(founder), card.model or "-",

@@ -44,7 +44,8 @@ def find_data(name: str, folders: Sequence[Path]) -> Path:
     except (OSError, ValueError, RuntimeError) as error:  # no such home folder, a name too long, no permission
         raise ConfigError(f"can't look for the data file {quote(name)}: {error}; correct its name") from error
     if found is None:
-        known, where = data_files(folders), folders[0] if folders else "a folder"
+        known = data_files(folders)
+        where = folders[0] if folders else "a folder"
         hint = f"; did you mean {nearest(name, known)!r}?" if known else "."
         raise ConfigError(f"there is no data file {quote(name)} here{hint} Put it into {where}, or name its whole path")
     return found

@@ -6,7 +6,8 @@ In: a rule's name, an answer's text. Out: that part, or None if the answer has n
 from p2prl.errors import ConfigError
 
 RULES = ("all", "tag", "boxed", "last_line")
-_OPEN, _CLOSE = "<answer>", "</answer>"
+_OPEN = "<answer>"
+_CLOSE = "</answer>"
 _BOX = "\\boxed{"
 MISSING = {"tag": "no <answer>...</answer> in the answer", "boxed": "no \\boxed{...} in the answer"}
 
@@ -46,7 +47,8 @@ def _last_box(text: str) -> str | None:
     start = text.rfind(_BOX)
     if start < 0:
         return None
-    depth, first = 1, start + len(_BOX)
+    depth = 1
+    first = start + len(_BOX)
     for place in range(first, len(text)):
         depth += (text[place] == "{") - (text[place] == "}")
         if depth == 0:

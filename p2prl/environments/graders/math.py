@@ -39,13 +39,15 @@ def is_reduced(text: str) -> bool:
 
 def has_form(right: Any, found: Any) -> bool:
     """Whether `found` is worked out as far as `right`."""
-    wanted, form = form_of(right), form_of(found)
+    wanted = form_of(right)
+    form = form_of(found)
     return form == wanted or (isinstance(form, Fraction) and isinstance(wanted, Fraction))
 
 
 def form_of(expression: Any) -> Form:
     """Return a single number, a name, or a kind of expression with the forms of its parts."""
-    kind, parts = type(expression).__name__, getattr(expression, "args", ())
+    kind = type(expression).__name__
+    parts = getattr(expression, "args", ())
     if kind == "FiniteSet":  # "x = 1 or x = 2" is the set of 1 and 2
         parts = [
             part.args[1] if type(part).__name__ == "Equality" and part.args[0].is_Symbol else part for part in parts
@@ -109,14 +111,16 @@ class MathGrader(Grader):
     package = "math-verify"
 
     def __init__(self, same_form: bool = False, no_copy: bool = False) -> None:
-        self._same_form, self._no_copy = same_form, no_copy
+        self._same_form = same_form
+        self._no_copy = no_copy
         try:
             import math_verify
         except ImportError as error:
             raise ConfigError(
                 "the grader math needs the package math-verify; install it with: bin/p2prl --install tasks"
             ) from error
-        self._parse, self._verify = math_verify.parse, math_verify.verify
+        self._parse = math_verify.parse
+        self._verify = math_verify.verify
         # It warns that its time limits are off, and about each answer that it can't read.
         logging.getLogger("math_verify").setLevel(logging.CRITICAL)
 

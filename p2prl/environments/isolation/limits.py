@@ -49,7 +49,8 @@ class Guard(Protocol):
 
 class Guarded:
     def __init__(self, environment: Environment, guard: Guard) -> None:
-        self.environment, self._guard = environment, guard
+        self.environment = environment
+        self._guard = guard
         self._known: dict[tuple[int, type], bool] = {}
 
     def _can(self, member: Environment, protocol: type[P]) -> TypeGuard[P]:
@@ -132,7 +133,9 @@ class LimitGuard:
             self._budgets.pop()
 
     def __call__(self, work: Callable[[], T]) -> T:
-        now, call_s, alarm = time.monotonic(), self._limits.call_s, _Alarm()
+        now = time.monotonic()
+        call_s = self._limits.call_s
+        alarm = _Alarm()
         left_s, whole_s = min([(call_s, call_s), *((end - now, whole) for end, whole in self._budgets)])
         too_long = RanTooLong(f"the environment ran longer than {whole_s:g} s")
         if left_s <= 0:

@@ -26,7 +26,9 @@ class Addition:
         for key, value, lowest, highest in (("digits", digits, 1, 8), ("max_digit", max_digit, 2, 9)):
             if type(value) is not int or not lowest <= value <= highest:
                 raise ConfigError(f"{key} = {value!r} is not a whole number from {lowest} to {highest}; correct it")
-        self.version, self._digits, self._max_digit = version, digits, max_digit
+        self.version = version
+        self._digits = digits
+        self._max_digit = max_digit
         self.pair = lru_cache(maxsize=64)(self._pair)  # for all answers to a prompt
 
     def _number(self, source: random.Random) -> int:

@@ -38,8 +38,13 @@ class RowsEnvironment:
     def __init__(
         self, name: str, prompts: Sequence[str], golds: Sequence[object], grader: Grader, rule: str, data_hash: str
     ) -> None:
-        self.name, self.version, self.data_hash = name, package_version(grader.package), data_hash
-        self._prompts, self._golds, self._grader, self._rule = prompts, golds, grader, rule
+        self.name = name
+        self.version = package_version(grader.package)
+        self.data_hash = data_hash
+        self._prompts = prompts
+        self._golds = golds
+        self._grader = grader
+        self._rule = rule
         self._split = Split.by_row(data_hash, prompts)
         self.num_prompts: int | None = len(self._split.training)
 
@@ -84,7 +89,9 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsE
             f"{path} has hash {found[:16]}, the recipe wants {own['hash'][:16]}: "
             "it is another file or another version. Get the very file that the recipe names"
         )
-    prompts, golds, num_characters = [], [], 0
+    prompts = []
+    golds = []
+    num_characters = 0
     for number, row in enumerate(rows.read_rows(path), 1):
         where = f"row {number} of {path.name}"
         prompts.append(_filled(own["template"], row, where))
@@ -99,7 +106,8 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsE
 
 def make_grader(kind: str, options: Mapping[str, Any], owner: str) -> Grader:
     for name, default in keywords(GRADERS[kind]).items():
-        value, wanted = options.get(name, default), type(default)
+        value = options.get(name, default)
+        wanted = type(default)
         if not isinstance(value, wanted) and not (wanted is float and type(value) is int):
             raise ConfigError(f"{owner}: {name} = {value!r} is no {wanted.__name__}; change it in the recipe")
     try:

@@ -41,7 +41,9 @@ class Plugin:
     """Implements `protocol.Environment` and `protocol.Answered`."""
 
     def __init__(self, name: str, version: str, made: Any, count: object) -> None:
-        self.name, self.version, self._made = name, version, made
+        self.name = name
+        self.version = version
+        self._made = made
         if count is not None and (type(count) is not int or not 1 <= count <= HELD_OUT_FROM):
             raise ConfigError(
                 f"environment {name} has num_prompts = {count!r}, no whole number from 1 to 2**40; ask its author"
@@ -98,7 +100,8 @@ class Package:
     """Implements `protocol.Source`: the environments of one installed package."""
 
     def __init__(self, name: str, version: str) -> None:
-        self._name, self._version = name, version
+        self._name = name
+        self._version = version
         self.points: list[EntryPoint] = []
 
     def entries(self, folders: Sequence[Path]) -> list[tuple[str, str, str]]:
@@ -109,7 +112,8 @@ class Package:
 
     def load(self, name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Plugin:
         """Raises ConfigError for whatever a package's code raises."""
-        point, full = self._point(name), f"{self._name}:{name}"
+        point = self._point(name)
+        full = f"{self._name}:{name}"
         try:
             kind = point.load()
             signature = inspect.signature(kind)

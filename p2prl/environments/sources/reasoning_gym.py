@@ -55,8 +55,11 @@ class ReasoningGym:
         self.version = package_version("reasoning-gym")
         names = (dataset, *(part.name for part in params.get("datasets", ()) if dataset == "composite"))
         self.unsafe = "; ".join(f"{name}: {UNSAFE[name]}" for name in names if name in UNSAFE)
-        self._dataset, self._params = dataset, dict(params)
-        self._score, self._extract, self._template = own["score"], own["extract"], own["template"]
+        self._dataset = dataset
+        self._params = dict(params)
+        self._score = own["score"]
+        self._extract = own["extract"]
+        self._template = own["template"]
         self._reseeded: Any = None
         self._drawn = lru_cache(maxsize=256)(self._draw)  # a group's answers share one question
 
@@ -65,7 +68,8 @@ class ReasoningGym:
 
         made = self._reseeded or reasoning_gym.create_dataset(self._dataset, seed=seed, size=1, **self._params)
         if self._dataset in _RESEEDED:
-            self._reseeded, made.seed = made, seed
+            self._reseeded = made
+            made.seed = seed
         return made
 
     def _draw(self, index: int) -> tuple[Any, dict[str, Any]]:
@@ -97,7 +101,8 @@ class ReasoningGym:
         if counts is None:
             return 0.0, MISSING[self._extract]
         if self._score == "last_integer":
-            found, right = last_integer(counts), last_integer(str(entry["answer"]))
+            found = last_integer(counts)
+            right = last_integer(str(entry["answer"]))
             if found is None:
                 return 0.0, "no integer in the answer"
             return (1.0, "right") if found == right else (0.0, f"expected {right}, last integer is {found}"[:200])
@@ -161,7 +166,8 @@ def _config(name: str) -> Any:
 
 
 def _own_params(params: Mapping[str, Any], owner: str) -> dict[str, str]:
-    score, template = params["score"], params["template"]
+    score = params["score"]
+    template = params["template"]
     if score not in _SCORES:
         raise ConfigError(f"{owner}: score = {score!r} is unknown; use one of {', '.join(_SCORES)}")
     if not isinstance(template, str) or (template and template.count("{question}") != 1):
@@ -190,7 +196,8 @@ def _converted(config: Any, params: Mapping[str, object], owner: str) -> dict[st
 
 
 def _convert(kind: Any, value: Any, owner: str) -> Any:
-    origin, inner = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    inner = get_args(kind)
     if origin in (Union, types.UnionType):
         return _convert(next(choice for choice in inner if choice is not type(None)), value, owner)
     if isinstance(kind, type) and dataclasses.is_dataclass(kind):

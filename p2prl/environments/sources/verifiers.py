@@ -40,7 +40,9 @@ class TasksetEnvironment:
         self.name = f"verifiers:{name}"
         # A task set that comes with verifiers has no package of its own.
         self.version = package_version(name.replace("_", "-")) or package_version("verifiers")
-        self._tasks, self._env, self._split = tasks, env, Split.tail(len(tasks))
+        self._tasks = tasks
+        self._env = env
+        self._split = Split.tail(len(tasks))
         self.num_prompts: int | None = len(self._split.training)
 
     def prompt(self, index: int) -> str:
@@ -142,7 +144,8 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Tasks
     from verifiers.v1.utils import loaders
 
     try:
-        known, env_kind = parameters(name, params), loaders.environment_class(name)
+        known = parameters(name, params)
+        env_kind = loaders.environment_class(name)
     except Exception as error:  # noqa: BLE001  # another package's code
         raise ConfigError(f"{owner} can't be loaded: {described(error)}; ask its author") from error
     refuse_unknown(params, known, owner)
@@ -156,7 +159,8 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Tasks
         ) from error
     if not tasks:
         raise ConfigError(f"{owner} has no tasks; an environment needs at least one")
-    plain, shared = "env" not in known, env.taskset.toolsets(env.taskset.config)
+    plain = "env" not in known
+    shared = env.taskset.toolsets(env.taskset.config)
     lacks = _env_needs(name, env, shared) or next(filter(None, (_task_needs(task, plain) for task in tasks)), "")
     if lacks:
         raise ConfigError(f"{owner} {lacks}: p2prl plays a task with one agent, by code alone; take another")
@@ -191,7 +195,9 @@ def _task_needs(task: Any, plain: bool) -> str:
     from verifiers.v1.task import Task
     from verifiers.v1.utils.decorators import discover_decorated
 
-    data, kind, rewards = task.data, type(task), task.hooks("reward")
+    data = task.data
+    kind = type(task)
+    rewards = task.hooks("reward")
     messages = [] if data.prompt is None or isinstance(data.prompt, str) else data.prompt
     runtimes = [inspect.signature(reward).parameters.get("runtime") for reward in rewards]
     rewriting = (hook_boundary(hook, allow_trace=False) is Response for hook in discover_decorated(task, "intercept"))

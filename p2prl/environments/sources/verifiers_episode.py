@@ -140,7 +140,8 @@ async def played(env: Any, task: Any, answers: Sequence[str]) -> tuple["Play", b
         seats.append(Seat(name, config, answers, env.taskset.toolsets(env.taskset.config)))
         return seats[-1]
 
-    agents, asked = Agents(env.config, make), False
+    agents = Agents(env.config, make)
+    asked = False
     try:
         await env.setup(agents)
         await env.run(task, agents)
@@ -170,8 +171,11 @@ class Seat:
 
     def __init__(self, name: str, config: AgentConfig, answers: Sequence[str], shared: Sequence[Any]) -> None:
         """`shared` are the tool servers of the whole task set."""
-        self.name, self.config, self.trainable = name, config, True
-        self._left, self._shared = list(answers), shared
+        self.name = name
+        self.config = config
+        self.trainable = True
+        self._left = list(answers)
+        self._shared = shared
         self.played: Play | None = None
 
     async def run(self, task: Any, **_: Any) -> Any:
@@ -201,7 +205,9 @@ class Play:
     """`asked` are the new messages that the model was last asked with, `heard` their texts each time it was asked."""
 
     def __init__(self, task: Any, left: list[str], info: AgentInfo) -> None:
-        self.task, self._left, self._begun = task, left, False
+        self.task = task
+        self._left = left
+        self._begun = False
         self.asked: list[Any] = []
         self.heard: list[str] = []
         self.tools: list[Tool] = []
@@ -232,7 +238,8 @@ class Play:
             await toolset.setup()
             if toolset in own:
                 await toolset.setup_task(self.task.data)
-            server, prefix = MCPServer(toolset.server_name or type(toolset).__name__), toolset.server_name
+            server = MCPServer(toolset.server_name or type(toolset).__name__)
+            prefix = toolset.server_name
             toolset.register(server)
             for tool in await server.list_tools():
                 name = f"{prefix}_{tool.name}" if prefix else tool.name
@@ -286,7 +293,8 @@ class Play:
 
     async def _answer(self) -> list[ToolCall]:
         """Take the model's next turn as `verifiers.v1.interception` does, and return its tool calls."""
-        session, trace = self._session, self.trace
+        session = self._session
+        trace = self.trace
         if session.stopped or await session.refused() is not None:
             raise Over
         request, records, stopped = await session.rewrite_request(
@@ -343,7 +351,8 @@ class Play:
 
 def _share_state(toolset: Any, trace: Any) -> None:
     """Let a tool read and write the rollout's state; verifiers does that over HTTP."""
-    ours, theirs = TypeAdapter(type(trace.state)), toolset._state_adapter
+    ours = TypeAdapter(type(trace.state))
+    theirs = toolset._state_adapter
 
     async def pull() -> Any:
         return theirs.validate_json(ours.dump_json(trace.state))
@@ -353,4 +362,5 @@ def _share_state(toolset: Any, trace: Any) -> None:
         if after != before:
             trace.state = ours.validate_json(after)
 
-    toolset._pull_state, toolset._push_state = pull, push
+    toolset._pull_state = pull
+    toolset._push_state = push

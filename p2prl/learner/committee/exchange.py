@@ -11,7 +11,7 @@ import threading
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.records import Hash
 from p2prl.runtime import codec
@@ -43,33 +43,37 @@ def told_ratios(path: Path) -> tuple[tuple[float, ...], ...]:
         return ()
 
 
-def serve_part(here: Here, body: bytes) -> AsyncIterator[bytes]:
-    name, parts = codec.decode(body, PartRequest).part_hash.hex(), here.home.parts
-    return send(here, next(parts.glob(f"*/{name}"), parts / name))
+def serve_part(context: NodeContext, body: bytes) -> AsyncIterator[bytes]:
+    name = codec.decode(body, PartRequest).part_hash.hex()
+    parts = context.home.parts
+    return send(context, next(parts.glob(f"*/{name}"), parts / name))
 
 
-async def download(here: Here, versions: Versions, holders: Sequence[str], parent_id: Hash, name: Hash) -> Path:
+async def download(
+    context: NodeContext, versions: Versions, holders: Sequence[str], parent_id: Hash, name: Hash
+) -> Path:
     """Return a part's file, from this disk or from the first holder that sends it. Raises PeerError."""
-    path = await asyncio.to_thread(folder_for, here.home.parts, parent_id) / name.hex()
+    path = await asyncio.to_thread(folder_for, context.home.parts, parent_id) / name.hex()
     if path.is_file():
         return path
-    learner, (peer, *others) = here.recipe.learner, holders
+    learner = context.recipe.learner
+    (peer, *others) = holders
     max_bytes = max_part_bytes(versions.max_bytes // 2, learner.part_share, learner.part_bits)
     try:
-        items = here.transport.stream(peer, GRADIENT, codec.encode(PartRequest(name)), max_bytes=max_bytes)
+        items = context.transport.stream(peer, GRADIENT, codec.encode(PartRequest(name)), max_bytes=max_bytes)
         await receive(items, peer, path.name, path)
     except PeerError:
         if not others:
             raise
-        return await download(here, versions, others, parent_id, name)
+        return await download(context, versions, others, parent_id, name)
     return path
 
 
-async def send(here: Here, path: Path) -> AsyncIterator[bytes]:
+async def send(context: NodeContext, path: Path) -> AsyncIterator[bytes]:
     """Yield a file as the items of a stream."""
     try:
         with path.open("rb", buffering=0) as file:
-            while item := await asyncio.to_thread(file.read, here.transport.up_item_bytes() - 1):
+            while item := await asyncio.to_thread(file.read, context.transport.up_item_bytes() - 1):
                 yield item
     except OSError:
         raise Unreachable("this node does not have that file") from None

@@ -16,14 +16,14 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, LearnerError, PeerError
 from p2prl.leadership.rank import rank
 from p2prl.leadership.state import Leadership
 from p2prl.learner.audits import MakerSuspicion
 from p2prl.learner.committee.exchange import download, told_ratios
-from p2prl.learner.committee.member import Compute, Helper
+from p2prl.learner.committee.member import CommitteeMember, Compute
 from p2prl.learner.committee.scheduler import Lots
 from p2prl.peers.store import Peers
 from p2prl.records import Group, Hash, PartReceipt
@@ -54,10 +54,13 @@ from p2prl.versions.store import Versions
 
 REVIEW_S = 300.0
 IDLE_S = 900.0  # of rounds without a part of a member
-STARVED, FED = 0.25, 0.05  # time that the leader waited for groups, in steps
-FIRST_PARTS, PROBATION = 2, 10  # parts that are all checked: the roster's first; a stranger's, or after a false one
+STARVED = 0.25
+FED = 0.05  # time that the leader waited for groups, in steps
+FIRST_PARTS = 2
+PROBATION = 10  # parts that are all checked: the roster's first; a stranger's, or after a false one
 CHECKED_SHARE = 1 / 32  # of the other parts
-FIRST_DOUBT, MAX_DOUBT = 2, 5  # see `is_behind`
+FIRST_DOUBT = 2
+MAX_DOUBT = 5  # see `is_behind`
 FORGIVEN = 30  # checks, after which a false part no longer counts
 
 
@@ -77,7 +80,8 @@ class Seats:
         if self._review_at is None:
             self._review_at = now + REVIEW_S
         elif now >= self._review_at:
-            self._review_at, seated = now + REVIEW_S, ()
+            self._review_at = now + REVIEW_S
+            seated = ()
         able = [peer for peer in ranked if peer not in self.barred]
         able.sort(key=lambda peer: (peer not in seated, self._idle_s.get(peer, 0.0) // IDLE_S))
         self.members = tuple(able[: self._num_seats])
@@ -138,26 +142,34 @@ class Gathered(msgspec.Struct, frozen=True):
 class Committee:
     def __init__(
         self,
-        here: Here,
+        context: NodeContext,
         peers: Peers,
         versions: Versions,
         leadership: Leadership,
-        helper: Helper,
+        helper: CommitteeMember,
         suspicion: MakerSuspicion,
     ) -> None:
         self.suspicion = suspicion
-        self._here, self._peers, self._versions, self._leadership = here, peers, versions, leadership
-        self._helper, self._lots, self._seats = helper, Lots(here.me), Seats(here.recipe.learner.committee - 1)
+        self._context = context
+        self._peers = peers
+        self._versions = versions
+        self._leadership = leadership
+        self._helper = helper
+        self._lots = Lots(context.me)
+        self._seats = Seats(context.recipe.learner.committee - 1)
         self._step: StepInput | None = None  # while its round is open
-        self._parent_id, self._term = b"", 0  # of the last round
+        self._parent_id = b""
+        self._term = 0  # of the last round
         self._inherited: dict[GroupIds, str] = {}
         self._files: dict[GroupIds, Path] = {}  # of the parts that count; their hashes are the names
         self._heard: dict[str, float] = {}
-        self._random = random.Random(here.identity.sign(b"p2prl parts 1\0" + peers.boot_id))  # no peer can foresee it
+        self._random = random.Random(
+            context.identity.sign(b"p2prl parts 1\0" + peers.boot_id)
+        )  # no peer can foresee it
         self._changed = asyncio.Event()
         self._pulls: list[asyncio.Task] = []
         for method, handler in ((LOT, self._on_lot), (PART, self._on_part), (BUSY, self._on_busy)):
-            here.transport.serve(method, handler)
+            context.transport.serve(method, handler)
 
     # -- the leader -------------------------------------------------------------------------------------------------
 
@@ -167,59 +179,69 @@ class Committee:
         while True:
             if leadership.leads:
                 ranked = self._eligible()
-                self._seats.fill(ranked, {*filter(leadership.is_seated, ranked)}, self._here.now())
+                self._seats.fill(ranked, {*filter(leadership.is_seated, ranked)}, self._context.now())
                 leadership.members = tuple(map(tag_of, self._seats.members))
             await asyncio.sleep(SEAT_S)
 
     def _eligible(self) -> list[str]:
         """Return the peers that may have a seat: the roster, proven peers, new ones; each by speed and uplink."""
-        here, learner, live, speeds = self._here, self._here.recipe.learner, self._peers.live(), self._lots.speeds()
+        context = self._context
+        learner = self._context.recipe.learner
+        live = self._peers.live()
+        speeds = self._lots.speeds()
         infos = {
             peer: msgspec.structs.replace(info, can_learn=True, learn_speed=speeds.get(peer, info.learn_speed))
             for peer, info in self._peers.infos().items()
-            if info.can_help and peer in live and (learner.members == "any" or here.rosters.may_learn(peer))
+            if info.can_help and peer in live and (learner.members == "any" or context.rosters.may_learn(peer))
         }
         part_bytes = gradient_bytes(self._versions.max_bytes // 2, learner.part_share, learner.part_bits)
-        ranked = rank(infos, here.swarm, learner.committee * part_bytes / here.recipe.step_tokens)
+        ranked = rank(infos, context.swarm, learner.committee * part_bytes / context.recipe.step_tokens)
         honest = (peer for peer in ranked if not self._peers.is_quarantined(peer))
-        return sorted(honest, key=lambda peer: (not here.rosters.may_learn(peer), self._peers.is_new(peer)))
+        return sorted(honest, key=lambda peer: (not context.rosters.may_learn(peer), self._peers.is_new(peer)))
 
     async def inherit(self, batch: tuple[Hash, ...], waiting: Callable[[], Collection[Hash]]) -> tuple[Hash, ...]:
         """Return the batch; in a term's first step, with the lots that members have from the last leader.
 
         Only peers that may lead are asked: a stranger could choose what is trained on.
         """
-        here, leadership = self._here, self._leadership
-        if not batch or not here.offers_to_help or self._term == leadership.term:
+        context = self._context
+        leadership = self._leadership
+        if not batch or not context.offers_to_help or self._term == leadership.term:
             return batch
-        self._term, self._inherited = leadership.term, {}
+        self._term = leadership.term
+        self._inherited = {}
         rows = learner_rows(self._versions.history())
         self._seats.num_parts |= Counter({peer: row.parts for peer, row in rows.items()})
-        peers = [peer for peer in self._eligible() if leadership.is_seated(peer) and here.rosters.may_learn(peer)]
+        peers = [peer for peer in self._eligible() if leadership.is_seated(peer) and context.rosters.may_learn(peer)]
         held = [self._helper.held(self._versions.head_id), *await asyncio.gather(*map(self._held_by, peers))]
-        free, taken = {*waiting()}, list[Hash]()
-        for peer, lots in zip((here.me, *peers), held, strict=True):
+        free = {*waiting()}
+        taken = list[Hash]()
+        for peer, lots in zip((context.me, *peers), held, strict=True):
             self._lots.expect(peer, rows.get(peer, LearnerRow()).tokens_per_s)
             for lot in lots:
-                if 0 < len(lot) == len(free & {*lot}) <= here.recipe.learner.max_groups - len(taken):
-                    self._inherited[lot], self._heard[peer] = peer, here.now()
-                    free, taken = free - {*lot}, [*taken, *lot]
+                if 0 < len(lot) == len(free & {*lot}) <= context.recipe.learner.max_groups - len(taken):
+                    self._inherited[lot] = peer
+                    self._heard[peer] = context.now()
+                    free = free - {*lot}
+                    taken = [*taken, *lot]
         return tuple(dict.fromkeys((*taken, *batch)))[: max(len(batch), len(taken))]
 
     async def _held_by(self, peer: str) -> tuple[GroupIds, ...]:
         body = codec.encode(LotRequest(self._versions.head_id))
         try:
-            return codec.decode(await self._here.transport.call(peer, HELD, body, timeout_s=HELD_S), HeldLots).lots
+            return codec.decode(await self._context.transport.call(peer, HELD, body, timeout_s=HELD_S), HeldLots).lots
         except PeerError as error:
-            self._here.log.blame(error, peer)
+            self._context.log.blame(error, peer)
             return ()
 
     async def gather(self, step: StepInput, compute: Compute, check: Check) -> tuple[Gathered, ...]:
         """Return the parts of a step: of all groups but those of liars; () when the round came to nothing."""
         sizes = dict(zip(step.group_ids, map(_num_tokens, step.groups), strict=True))
-        self._lots.begin(sizes, self._inherited, self._here.now())
+        self._lots.begin(sizes, self._inherited, self._context.now())
         self._step, self._parent_id = step, self._versions.head_id
-        self._inherited, self._files, self._pulls = {}, {}, []
+        self._inherited = {}
+        self._files = {}
+        self._pulls = []
         try:
             if not await self._work(step, compute):
                 return ()
@@ -227,7 +249,7 @@ class Committee:
             self._step = None
             await end_tasks(self._pulls)
         if num := sum(work.is_inherited for work in self._lots.lots.values()):
-            self._here.log.info("took over lots of the last leader", lots=num)
+            self._context.log.info("took over lots of the last leader", lots=num)
         self.suspicion.begin()
         parts = [await self._gathered(lot_of(step, lot), work.done_by) for lot, work in self._lots.lots.items()]
         faults = {n: await self._fault(step, part, check) for n, part in enumerate(parts) if part.receipt.checked}
@@ -235,7 +257,7 @@ class Committee:
 
     async def _work(self, step: StepInput, compute: Compute) -> bool:
         """Compute lots until all parts are here; return False if the step can't be made."""
-        me = self._here.me
+        me = self._context.me
         self._wake()
         while not self._lots.is_over:
             if self._versions.head_id != self._parent_id or not self._leadership.leads:
@@ -243,17 +265,19 @@ class Committee:
             if not (lot := self._next_lot(me)):
                 await self._wait()
             elif path := await self._helper.part(self._parent_id, lot_of(step, lot), compute):
-                self._lots.offer(me, lot, self._here.now())
+                self._lots.offer(me, lot, self._context.now())
                 self._arrived(me, lot, path)
             else:
                 return False
         return True
 
     async def _gathered(self, lot: StepInput, peer: str) -> Gathered:
-        path, size, is_stranger = self._files[lot.group_ids], len(lot.groups), not self._here.rosters.may_learn(peer)
+        path = self._files[lot.group_ids]
+        size = len(lot.groups)
+        is_stranger = not self._context.rosters.may_learn(peer)
         is_suspect = self.suspicion.is_to_score(lot, await asyncio.to_thread(told_ratios, path))
         chance = 0.0 if is_suspect else self._random.random()
-        checked = peer != self._here.me and self._seats.is_to_check(peer, is_stranger, chance)
+        checked = peer != self._context.me and self._seats.is_to_check(peer, is_stranger, chance)
         receipt = PartReceipt(peer, bytes.fromhex(path.name), size, self._lots.speeds().get(peer, 0), checked)
         return Gathered(receipt, lot.group_ids, PartFile(str(path), size))
 
@@ -274,9 +298,9 @@ class Committee:
         """Blame the members whose parts are at fault, and return the parts of the others."""
         liars = {parts[number].receipt.member: why for number, why in faults.items()}
         for peer, why in liars.items():
-            if peer != self._here.me:
+            if peer != self._context.me:
                 self._seats.sent_false_part(peer)
-                self._here.log.blame(BadRecord(f"sent a part that can't be used: {why}", peer=peer))
+                self._context.log.blame(BadRecord(f"sent a part that can't be used: {why}", peer=peer))
         return tuple(part for part in parts if part.receipt.member not in liars)
 
     def published(self, parts: Sequence[PartReceipt], step_s: float, waited_s: float) -> None:
@@ -285,7 +309,8 @@ class Committee:
         self._wake()
 
     def _wake(self) -> None:
-        changed, self._changed = self._changed, asyncio.Event()
+        changed = self._changed
+        self._changed = asyncio.Event()
         changed.set()
 
     async def _wait(self) -> None:
@@ -294,14 +319,14 @@ class Committee:
                 await self._changed.wait()
 
     def _next_lot(self, peer: str) -> GroupIds:
-        now = self._heard[peer] = self._here.now()
+        now = self._heard[peer] = self._context.now()
         for other in sorted(self._lots.busy()):
             if now - self._heard.get(other, -math.inf) > SILENT_S + self._leadership.lag_s:
                 self._lots.drop(other)
         return self._lots.ask(peer, now)
 
     def _arrived(self, peer: str, lot: GroupIds, path: Path) -> None:
-        if self._lots.arrive(peer, lot, self._here.now()):
+        if self._lots.arrive(peer, lot, self._context.now()):
             self._files[lot] = path
             self._wake()
 
@@ -310,12 +335,13 @@ class Committee:
     async def _on_busy(self, peer: str, body: bytes = b"") -> bytes:
         self._peers.heard(peer)
         if peer in self._heard:
-            self._heard[peer] = self._here.now()
+            self._heard[peer] = self._context.now()
         return b""
 
     async def _on_lot(self, peer: str, body: bytes) -> bytes:
         """Answer with work, or after WAIT_S without."""
-        request, ends_at = codec.decode(body, LotRequest), self._here.now() + WAIT_S
+        request = codec.decode(body, LotRequest)
+        ends_at = self._context.now() + WAIT_S
         await self._on_busy(peer)
         if self._seats.gets_lots(peer, request.stops_drawing):
             self._lots.expect(peer)
@@ -323,7 +349,7 @@ class Committee:
             step = self._step if request.parent_id == self._parent_id else None
             if step and self._seats.gets_lots(peer, request.stops_drawing) and (lot := self._next_lot(peer)):
                 return codec.encode(Lot(_number(lot), lot, lot_of(step, lot).ages))
-            if self._here.now() >= ends_at:
+            if self._context.now() >= ends_at:
                 break
             await self._wait()
         return codec.encode(Lot())
@@ -336,16 +362,16 @@ class Committee:
         lot = next((lot for lot in self._lots.lots if _number(lot) == offer.number), ())
         if not offer.num_bytes:
             self._lots.drop(peer)
-        elif self._lots.offer(peer, lot, self._here.now()):
+        elif self._lots.offer(peer, lot, self._context.now()):
             pull = self._pull(peer, lot, offer.part_hash)
             self._pulls.append(asyncio.create_task(pull, name=f"pull a part from {peer}"))
         return b""
 
     async def _pull(self, peer: str, lot: GroupIds, name: Hash) -> None:
         try:
-            self._arrived(peer, lot, await download(self._here, self._versions, [peer], self._parent_id, name))
+            self._arrived(peer, lot, await download(self._context, self._versions, [peer], self._parent_id, name))
         except PeerError as error:
-            self._here.log.blame(error, peer)
+            self._context.log.blame(error, peer)
             self._lots.drop(peer)
 
 

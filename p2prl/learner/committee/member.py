@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from p2prl.core.context import Here
-from p2prl.core.gpu_lock import Turns
+from p2prl.core.context import NodeContext
+from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.groups.exchange import GroupExchange
@@ -29,26 +29,30 @@ GROUPS_AT_ONCE = 64
 Compute = Callable[[StepInput, Path], Awaitable[bool]]  # write the part of a lot; False where its groups can't be used
 
 
-class Helper:
+class CommitteeMember:
     def __init__(
-        self, here: Here, leadership: Leadership, groups: Groups, exchange: GroupExchange, turns: Turns
+        self, context: NodeContext, leadership: Leadership, groups: Groups, exchange: GroupExchange, turns: GpuLock
     ) -> None:
-        self._here, self._leadership, self._groups = here, leadership, groups
-        self._exchange, self._turns = exchange, turns
+        self._context = context
+        self._leadership = leadership
+        self._groups = groups
+        self._exchange = exchange
+        self._turns = turns
         self._parent_id = b""
         self._parts: dict[Lot, Path | None] = {}  # on that version; None until the lot is computed
-        here.transport.serve(wire.HELD, self._on_held)
+        context.transport.serve(wire.HELD, self._on_held)
 
     async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
         """Ask the leader for a lot, compute it, and offer the part. Return whether there was one."""
         reply = await self._call(wire.LOT, LotRequest(parent_id, self._turns.shared), wire.WAIT_S + 3)
-        leader, signs = self._leadership.leader, asyncio.create_task(self._say_busy(), name="signs of life")
+        leader = self._leadership.leader
+        signs = asyncio.create_task(self._say_busy(), name="signs of life")
         try:
             if reply and (lot := codec.decode(reply, Lot)).group_ids:
                 await self._deliver(lot, parent_id, parent, compute)
                 return True
         except PeerError as error:
-            self._here.log.blame(error, leader)
+            self._context.log.blame(error, leader)
         finally:
             await end_tasks([signs])
         return False
@@ -69,21 +73,23 @@ class Helper:
 
     async def _call(self, method: str, record: object, timeout_s: float = 2.0) -> bytes:
         """Return the reply of the peer that leads by now; b"" without one."""
-        here, leader = self._here, self._leadership.leader
+        context = self._context
+        leader = self._leadership.leader
         try:
-            if leader not in ("", here.me):
-                return await here.transport.call(leader, method, codec.encode(record), timeout_s=timeout_s)
+            if leader not in ("", context.me):
+                return await context.transport.call(leader, method, codec.encode(record), timeout_s=timeout_s)
         except PeerError as error:
-            here.log.blame(error, leader)
+            context.log.blame(error, leader)
         return b""
 
     async def part(self, parent_id: Hash, lot: StepInput, compute: Compute) -> Path | None:
         """Return the file with the part of a lot; None where its groups can't be used."""
         if parent_id != self._parent_id:
-            self._parent_id, self._parts = parent_id, {}
+            self._parent_id = parent_id
+            self._parts = {}
         key = Lot(0, lot.group_ids, lot.ages)
         if (path := self._parts.setdefault(key, None)) is None or not path.is_file():
-            path = await asyncio.to_thread(folder_for, self._here.home.parts, parent_id) / "staged"
+            path = await asyncio.to_thread(folder_for, self._context.home.parts, parent_id) / "staged"
             if not await compute(lot, path):
                 return None
             path = self._parts[key] = path.rename(path.with_name(await asyncio.to_thread(hash_of, path)))
@@ -94,7 +100,7 @@ class Helper:
         return tuple(lot.group_ids for lot in self._parts)[: wire.MAX_LOTS] if parent_id == self._parent_id else ()
 
     async def _on_held(self, peer: str, body: bytes) -> bytes:
-        self._here.rosters.check(peer, "asks for lots")
+        self._context.rosters.check(peer, "asks for lots")
         return codec.encode(HeldLots(self.held(codec.decode(body, LotRequest).parent_id)))
 
     async def fetch(self, leader: str, group_ids: tuple[Hash, ...]) -> tuple[Group, ...]:
@@ -106,5 +112,7 @@ class Helper:
                 found[codec.sealed_id(data)] = data
         if found.keys() != {*group_ids}:
             raise Unreachable("did not send the groups of a step", peer=leader)
-        sealed = (codec.unseal(found[name], Group, self._here.swarm, owner=lambda one: one.maker) for name in group_ids)
+        sealed = (
+            codec.unseal(found[name], Group, self._context.swarm, owner=lambda one: one.maker) for name in group_ids
+        )
         return tuple(each.record for each in sealed)

@@ -57,7 +57,8 @@ class Lots:
 
     def __init__(self, leader: str) -> None:
         self.lots: dict[GroupIds, Work] = {}
-        self._leader, self._began = leader, 0.0
+        self._leader = leader
+        self._began = 0.0
         self._sizes: Mapping[Hash, int] = {}
         self._free: list[Hash] = []
         self._paces: dict[str, Pace] = {}
@@ -88,7 +89,9 @@ class Lots:
             pace.token_s *= HOPE
             pace.send_s = max(pace.send_s * HOPE**4, min(pace.send_s, fastest_s)) or fastest_s
         self._expected = sorted((self._coming | self._asked.keys()) - self._out)
-        self._asked, self._coming, self._out = {}, set(), set()
+        self._asked = {}
+        self._coming = set()
+        self._out = set()
         self._sizes, self._free, self.lots, self._began = sizes, list(sizes), {}, now
         for lot, peer in inherited.items():
             if {*lot} <= {*self._free}:
@@ -97,7 +100,8 @@ class Lots:
 
     def ask(self, peer: str, now: float) -> GroupIds:
         """Return a lot for an idle learner, or (). It gets a lot again until it offers the part: replies can be lost."""
-        pace, held = self._paces.setdefault(peer, Pace()), dict(self._held(peer))
+        pace = self._paces.setdefault(peer, Pace())
+        held = dict(self._held(peer))
         if peer not in self._asked:
             pace.join_s = _estimate(pace.join_s, now - self._began)
         self._asked[peer] = now
@@ -116,7 +120,8 @@ class Lots:
         work = self.lots.get(lot)
         if work is None or work.done_by or peer not in work.begun or peer in work.offered:
             return False
-        work.offered[peer], pace = now, self._paces[peer]
+        work.offered[peer] = now
+        pace = self._paces[peer]
         if not work.is_inherited:
             pace.token_s = _estimate(pace.token_s, max(now - work.begun[peer], MIN_S) / work.num_tokens)
         return True
@@ -128,7 +133,8 @@ class Lots:
             return False
         work.done_by = peer
         for other, begun in work.begun.items():
-            pace, took_s = self._paces[other], now - work.offered.get(other, begun)
+            pace = self._paces[other]
+            took_s = now - work.offered.get(other, begun)
             if other == peer:
                 pace.send_s = _mean(pace.send_s, took_s)
             elif other in work.offered:
@@ -173,7 +179,8 @@ class Lots:
             return end_s, had[each] + num, each != peer, each
 
         had = Counter(each for lot, work in self.lots.items() for each in work.begun for _ in lot)
-        queue, shares = sorted(place(each, 0) for each in group_s), Counter[str]()
+        queue = sorted(place(each, 0) for each in group_s)
+        shares = Counter[str]()
         for _ in self._free[:: 1 if len(group_s) == len(paces) else 2]:  # half of them wait until all are measured
             shares[each := queue[0][-1]] += 1
             heapq.heapreplace(queue, place(each, shares[each]))
@@ -183,7 +190,8 @@ class Lots:
 
     def _first_s(self, peer: str, work_s: float, now: float) -> float:
         """Estimate how long it takes until the part of one more lot of a learner is here."""
-        pace, held = self._paces[peer], [work for _, work in self._held(peer)]
+        pace = self._paces[peer]
+        held = [work for _, work in self._held(peer)]
         sent_s = max((self._remaining_s(peer, work, now) for work in held), default=0.0)
         if any(peer not in work.offered for work in held):
             idle_s = sent_s - pace.send_s
@@ -202,7 +210,8 @@ class Lots:
 
     def _copy(self, peer: str, now: float) -> GroupIds:
         """Give the lot that would be done last of those that the peer can deliver sooner."""
-        token_s, late = self._paces[peer].token_s, dict[GroupIds, float]()
+        token_s = self._paces[peer].token_s
+        late = dict[GroupIds, float]()
         for lot, work in self.lots.items():
             if not (work.done_by or work.begun.keys() & {peer, self._leader}):
                 wait_s = min(self._remaining_s(other, work, now) for other in work.begun)

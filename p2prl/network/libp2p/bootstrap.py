@@ -15,7 +15,10 @@ from p2prl.network import addresses
 from p2prl.network.libp2p.session import NETWORK_ERRORS, Session, peer_bytes
 from p2prl.network.transport import JoinReport
 
-PROBE_S, DIAL_S, PING_S, TABLES_S = 1.0, 8.0, 4.0, 5.0
+PROBE_S = 1.0
+DIAL_S = 8.0
+PING_S = 4.0
+TABLES_S = 5.0
 
 
 async def join(session: Session, texts: Sequence[str]) -> list[JoinReport]:

@@ -24,7 +24,8 @@ NEAREST = 8  # peers that a search asks in the end; five hold each record
 
 class Directory:
     def __init__(self, prefix: str, session: Callable[[], Session]) -> None:
-        self._prefix, self._session = prefix, session
+        self._prefix = prefix
+        self._session = session
 
     async def put(self, key: str, value: bytes, *, ttl_s: float) -> bool:
         check_size("a directory record", len(value), MAX_VALUE_BYTES)

@@ -56,7 +56,8 @@ def _patch_storage() -> None:
 
 
 def _patch_control() -> None:
-    read, write = ControlClient._read_from_persistent_conn, ControlClient._write_to_persistent_conn
+    read = ControlClient._read_from_persistent_conn
+    write = ControlClient._write_to_persistent_conn
 
     async def read_until_end(self: ControlClient, reader: asyncio.StreamReader) -> None:
         try:

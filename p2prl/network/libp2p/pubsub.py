@@ -30,7 +30,9 @@ _log = logging.getLogger(__name__)
 
 class Topics:
     def __init__(self, prefix: str, session: Callable[[], Session], on_fault: Callable[[str, PeerError], None]) -> None:
-        self._prefix, self._session, self._on_fault = prefix, session, on_fault
+        self._prefix = prefix
+        self._session = session
+        self._on_fault = on_fault
         self._handlers: dict[str, TopicHandler] = {}
         self._readers: dict[str, asyncio.Task] = {}
 
@@ -46,7 +48,8 @@ class Topics:
             await asyncio.wait_for(self._start_reader(session, missing.pop()).wait(), TIMEOUT_S)
 
     async def detach(self) -> None:
-        readers, self._readers = list(self._readers.values()), {}
+        readers = list(self._readers.values())
+        self._readers = {}
         for reader in readers:
             reader.cancel()
         if readers:

@@ -35,7 +35,8 @@ T = TypeVar("T")
 
 class Methods(Generic[T]):
     def __init__(self, kind: str, prefix: str) -> None:
-        self._own, self._shared = f"/p2prl/1/{prefix}/{kind}", f"/p2prl/1/{kind}"
+        self._own = f"/p2prl/1/{prefix}/{kind}"
+        self._shared = f"/p2prl/1/{kind}"
         self.protocols = self._own, self._shared
         self._handlers: dict[str, T] = {}
 
@@ -57,7 +58,8 @@ class Methods(Generic[T]):
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
 
 
-END, ERROR = 0xFFFFFFFF, 0xFFFFFFFE
+END = 0xFFFFFFFF
+ERROR = 0xFFFFFFFE
 REQUEST_TIMEOUT_S = 10.0
 MAKE_ITEM_TIMEOUT_S = 60.0  # a handler may have to read or compute, and waits for the upload cap
 SEND_ITEM_TIMEOUT_S = 30.0
@@ -69,7 +71,8 @@ _log = logging.getLogger(__name__)
 
 class Streams:
     def __init__(self, prefix: str, session: Callable[[], Session], on_fault: Callable[[str, PeerError], None]) -> None:
-        self._session, self._on_fault = session, on_fault
+        self._session = session
+        self._on_fault = on_fault
         self.methods = Methods[StreamHandler]("stream", prefix)
 
     async def attach(self, session: Session) -> None:
@@ -95,7 +98,8 @@ class Streams:
                         item = await _read_item(reader, peer, num_items, total, max_bytes)
                     if item is None:
                         return
-                    num_items, total = num_items + 1, total + len(item)
+                    num_items = num_items + 1
+                    total = total + len(item)
                     yield item
         except TimeoutError:
             raise Unreachable(f"no item of {method} within {item_timeout_s:g} s", peer=peer) from None
@@ -149,7 +153,8 @@ async def _write_items(writer: asyncio.StreamWriter, items: AsyncGenerator[bytes
                     item = await anext(items, None)
                 if item is None:
                     break
-                num_items, total = num_items + 1, total + len(item)
+                num_items = num_items + 1
+                total = total + len(item)
                 async with asyncio.timeout(SEND_ITEM_TIMEOUT_S):
                     await _write_frame(writer, item)
             mark = _LENGTH.pack(END) + _SUM.pack(num_items, total)
@@ -201,7 +206,8 @@ def _error_mark(error: PeerError) -> bytes:
 
 class Calls:
     def __init__(self, prefix: str, session: Callable[[], Session], on_fault: Callable[[str, PeerError], None]) -> None:
-        self._session, self._on_fault = session, on_fault
+        self._session = session
+        self._on_fault = on_fault
         self.methods = Methods[CallHandler]("call", prefix)
 
     async def attach(self, session: Session) -> None:
@@ -210,7 +216,8 @@ class Calls:
             await session.p2p._client.add_unary_handler(protocol, partial(self._answer, protocol))
 
     async def call(self, peer: str, method: str, body: bytes, *, timeout_s: float = 5.0) -> bytes:
-        request, target = wire.encode_request(method, body), peer_bytes(peer)
+        request = wire.encode_request(method, body)
+        target = peer_bytes(peer)
         calling = self._session().p2p._client.call_unary_handler(target, self.methods.protocol(method), request)
         try:
             reply = await asyncio.wait_for(calling, timeout_s)

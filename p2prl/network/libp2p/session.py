@@ -80,7 +80,9 @@ class Session:
     """A running p2pd with its DHT node. `announced` are this node's addresses."""
 
     def __init__(self, p2p: P2P, node: DHTNode, announced: tuple[str, ...]) -> None:
-        self.p2p, self.node, self.announced = p2p, node, announced
+        self.p2p = p2p
+        self.node = node
+        self.announced = announced
 
     @property
     def pid(self) -> int:
@@ -128,7 +130,8 @@ async def launch(settings: Settings) -> Session:
     rights = {**confine.system_files(), str(settings.identity_file): confine.READ, folder.name: confine.CHANGE}
 
     class Daemon(P2P):  # local: hivemind's own class stays as it is for others in this process
-        sockets, _UNIX_SOCKET_PREFIX = folder, f"/unix{folder.name}/"
+        sockets = folder
+        _UNIX_SOCKET_PREFIX = f"/unix{folder.name}/"
 
         def __init__(self) -> None:
             super().__init__()

@@ -69,10 +69,14 @@ class Libp2pTransport:
         self._streams = Streams(prefix, self._up, on_fault)
         self._topics = Topics(prefix, self._up, on_fault)
         self._directory = Directory(prefix, self._up)
-        self.call, self.serve = self._calls.call, self._calls.methods.serve
-        self.stream, self.serve_stream = self._streams.stream, self._streams.methods.serve
-        self.publish, self.subscribe = self._topics.publish, self._topics.subscribe
-        self.put, self.get = self._directory.put, self._directory.get
+        self.call = self._calls.call
+        self.serve = self._calls.methods.serve
+        self.stream = self._streams.stream
+        self.serve_stream = self._streams.methods.serve
+        self.publish = self._topics.publish
+        self.subscribe = self._topics.subscribe
+        self.put = self._directory.put
+        self.get = self._directory.get
 
     def on_fault(self, handler: Callable[[str, PeerError], None]) -> None:
         """Call `handler(peer, error)` for every request and message that is refused before it reaches its handler."""
@@ -96,7 +100,8 @@ class Libp2pTransport:
         ]
 
     async def stop(self) -> None:
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         for task in tasks:
             task.cancel()
         if tasks:
@@ -162,7 +167,8 @@ class Libp2pTransport:
         if self._stored is not None:
             session.node.protocol.storage = self._stored  # other peers' records outlive p2pd
         self._stored = session.node.protocol.storage
-        self._session, self._announced = session, session.announced
+        self._session = session
+        self._announced = session.announced
         return session
 
     async def _restart(self) -> Session:
@@ -185,7 +191,8 @@ class Libp2pTransport:
         await self._close()
 
     async def _close(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             await self._topics.detach()
             await session.close()

@@ -25,7 +25,8 @@ _HEADER_BYTES = 8  # msgpack's header around the value
 
 class PublisherValidator(RecordValidatorBase):
     def __init__(self, identity: Identity, unix: Callable[[], float] = time.time) -> None:
-        self._identity, self._unix = identity, unix
+        self._identity = identity
+        self._unix = unix
 
     def sign_value(self, record: DHTRecord) -> bytes:
         return self._identity.sign(_signed_bytes(record, record.value)) + record.value

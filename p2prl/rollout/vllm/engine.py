@@ -39,7 +39,8 @@ class Slot:
     """A group at work; call `started` once for each answer's first token."""
 
     def __init__(self, num_answers: int, changed: Callable[[], None]) -> None:
-        self.num_unstarted, self._changed = num_answers, changed
+        self.num_unstarted = num_answers
+        self._changed = changed
 
     def started(self) -> None:
         self.num_unstarted -= 1
@@ -48,8 +49,10 @@ class Slot:
 
 class Slots:
     def __init__(self, num_positions: int, num_answers: int) -> None:
-        self.num_positions, self.num_answers = num_positions, num_answers
-        self._free_positions, self._free_answers = num_positions, num_answers
+        self.num_positions = num_positions
+        self.num_answers = num_answers
+        self._free_positions = num_positions
+        self._free_answers = num_answers
         self._queue: deque[object] = deque()
         self._working: dict[Slot, None] = {}
         self._num_pausing = 0
@@ -128,13 +131,19 @@ class VllmEngine:
         weights: Folders,
         dictated: bool,
     ) -> None:
-        self._llm, self.name, self.vocab_size = llm, name, vocab_size
-        self._stop_ids, self._stops, self._slots, self._weights = list(stop_ids), stops, slots, weights
+        self._llm = llm
+        self.name = name
+        self.vocab_size = vocab_size
+        self._stop_ids = list(stop_ids)
+        self._stops = stops
+        self._slots = slots
+        self._weights = weights
         self._dictated = dictated
         self.context: int = llm.vllm_config.model_config.max_model_len
         self._block: int = llm.vllm_config.cache_config.block_size
         self._versions_in_work: dict[int, list[Version]] = {}
-        self._loading, self._ended = asyncio.Lock(), asyncio.Event()
+        self._loading = asyncio.Lock()
+        self._ended = asyncio.Event()
         self._asleep: contextlib.AsyncExitStack | None = None  # holds groups back
         self._num_requests = 0
         self.version: Version | None = None
@@ -250,7 +259,8 @@ class VllmEngine:
         if self._dictated and not numbers:
             numbers = [Numbers(blake3(b"%d %d" % (seed, row)).digest()) for row in range(len(prompts))]
         self._num_requests += 1
-        number, versions = self._num_requests, [version]
+        number = self._num_requests
+        versions = [version]
         self._versions_in_work[number] = versions
         try:
             rows = range(len(prompts) * num_answers)
@@ -300,14 +310,19 @@ class VllmEngine:
     ) -> Completion:
         from vllm.v1.engine.exceptions import EngineDeadError, EngineGenerateError  # pyright: ignore[reportMissingImports]
 
-        stamps, token_ids, logprobs, reason, cut = Stamps(versions), list[int](), list[float](), None, False
+        stamps = Stamps(versions)
+        token_ids = list[int]()
+        logprobs = list[float]()
+        reason = None
+        cut = False
         try:
             async with aclosing(self.parts(name, prompt, sampling, chance)) as parts:
                 async for part in parts:
                     assert self.version is not None
                     if part.token_ids and not token_ids:
                         slot.started()
-                    before, reason = len(token_ids), part.finish_reason
+                    before = len(token_ids)
+                    reason = part.finish_reason
                     cut = self._take(part, token_ids, logprobs)
                     stamps.add(self.version, len(token_ids) - before)
                     self.num_tokens += len(token_ids) - before

@@ -66,7 +66,9 @@ async def _run(
 
 class Server:
     def __init__(self, engine: VllmEngine, pipe: AsyncPipe[Request], num_answers: int) -> None:
-        self.engine, self._pipe, self._num_answers = engine, pipe, num_answers
+        self.engine = engine
+        self._pipe = pipe
+        self._num_answers = num_answers
         self._working: set[asyncio.Task] = set()
         self._dead = asyncio.Event()
 

@@ -39,7 +39,8 @@ OVERRIDES = {
     "head_dtype": "float32",
 }  # of the model's config; the learner's head is float32 too
 LOCK = ".lock"
-ADAPTERS_NAME, ADAPTERS_NUMBER = "policy", 1
+ADAPTERS_NAME = "policy"
+ADAPTERS_NUMBER = 1
 RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)  # that vLLM has room for
 
 
@@ -68,7 +69,10 @@ class Folders:
 
     def __init__(self, files: ModelFiles, scratch: Path, lora: Lora | None) -> None:
         assert files.folder is not None
-        self._base, self._folder, self._scratch, self._lora = files.weights, files.folder, scratch, lora
+        self._base = files.weights
+        self._folder = files.folder
+        self._scratch = scratch
+        self._lora = lora
         self._shapes = _shapes(self._base)
 
     def first(self) -> Path:
@@ -151,7 +155,8 @@ class Folders:
 
     def _merge(self, adapters: Path, lora: Lora, target: Path) -> None:
         targets = find_targets(self._module, lora.targets)
-        pairs, device = read_pairs(adapters, targets, lora.rank), "cuda" if torch.cuda.is_available() else "cpu"
+        pairs = read_pairs(adapters, targets, lora.rank)
+        device = "cuda" if torch.cuda.is_available() else "cpu"
         with open_state(self._base) as (places, data):
 
             def read(place: TensorPlace) -> memoryview:
@@ -174,7 +179,8 @@ class Adapters(Folders):
     def __init__(self, files: ModelFiles, scratch: Path, lora: Lora) -> None:
         """Raises EngineError for a rank or a layer that vLLM has no adapters for."""
         super().__init__(files, scratch, None)
-        self._rule, self._base_hash = lora, files.hash
+        self._rule = lora
+        self._base_hash = files.hash
         self._targets: dict[str, Target] = find_targets(self._module, lora.targets)
         self._adapters = scratch / "adapters"
         if lora.rank > RANKS[-1] or any(target.transposed for target in self._targets.values()):

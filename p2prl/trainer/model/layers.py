@@ -125,7 +125,8 @@ class _Product(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *returned: Tensor) -> tuple[Tensor | None, ...]:
         value, weight = ctx.saved_tensors
-        back, found = returned[0], list[Tensor | None]([None] * 4)
+        back = returned[0]
+        found = list[Tensor | None]([None] * 4)
         if ctx.needs_input_grad[0]:
             wide = weight.to(back.dtype)
             found[0] = (back @ (wide.t() if ctx.transposed else wide)).to(value.dtype)
@@ -142,7 +143,8 @@ class _Rows(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, ids: Tensor, weight: Tensor, padding: int | None) -> Tensor:
         ctx.save_for_backward(ids)
-        ctx.shape, ctx.padding = weight.shape, padding
+        ctx.shape = weight.shape
+        ctx.padding = padding
         return nn.functional.embedding(ids, weight).float()
 
     @staticmethod
@@ -209,7 +211,8 @@ class _Merged(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, value: Tensor, layer: AdaptedLayer, bias: Tensor | None, a: Tensor, b: Tensor, scale: float):
         ctx.save_for_backward(value, a, b)  # a packed layer's matrix is made again: it would fill the memory
-        ctx.layer, ctx.scale = layer, scale
+        ctx.layer = layer
+        ctx.scale = scale
         return nn.functional.linear(value, widen(layer.matrix(), value), bias)
 
     @staticmethod

@@ -42,7 +42,8 @@ class Head:
     @contextmanager
     def cut(self) -> Iterator[None]:
         """Within, the module returns hidden states in place of logits, or float32 logits where it must run to its end."""
-        held, usual = vars(self._output), self._output.forward
+        held = vars(self._output)
+        usual = self._output.forward
 
         def in_float32(hidden: Tensor) -> Tensor:
             with torch.autocast(hidden.device.type, enabled=False):
@@ -114,7 +115,8 @@ class HeadUse:
 
     def accumulate(self, weights: Tensor, gradient: Tensor) -> None:
         """Add the sum of the answers' gradients, times weights [B]."""
-        tokens, wide = self.tokens, self.weight.float()
+        tokens = self.tokens
+        wide = self.weight.float()
         back = weights.to(gradient.dtype)[tokens.row]
         for part in _slices(len(back), len(wide)):
             given = [each[part] for each in (self.hidden, tokens.ids, tokens.temperature, self.total, back)]
@@ -122,7 +124,8 @@ class HeadUse:
 
     def _padded(self) -> tuple[Tensor, ...]:
         """Return hidden states [B, T, d], ids, temperatures, totals [B, T], and 1 where there is a token, else 0."""
-        row, num_rows = self.tokens.row, self.tokens.num_rows
+        row = self.tokens.row
+        num_rows = self.tokens.num_rows
         lengths = torch.bincount(row, minlength=num_rows)
         offset = torch.arange(len(row), device=row.device) - (lengths.cumsum(0) - lengths)[row]
         longest = max(1, int(lengths.max()))

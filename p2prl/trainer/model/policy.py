@@ -62,8 +62,11 @@ class Policy:
 
         With several `ranks` the module comes in the CPU's memory, and this process's share of it goes to `home`.
         """
-        self.module, self.version, self._learner = module, version, learner
-        self.ranks, self.bases = ranks or Ranks(), bases or {}
+        self.module = module
+        self.version = version
+        self._learner = learner
+        self.ranks = ranks or Ranks()
+        self.bases = bases or {}
         embeddings: Any = module.get_input_embeddings()  # pyright: ignore[reportCallIssue]
         self.vocab_size: int = embeddings.num_embeddings
         self._takes_positions = "logits_to_keep" in inspect.signature(module.forward).parameters
@@ -76,7 +79,8 @@ class Policy:
                 value.copy_(value.bfloat16())
         if lora is not None:
             self.adapters = adapt(module, lora, self.bases, packs)
-        self.head, self.shards = Head(module), Shards(self.ranks)
+        self.head = Head(module)
+        self.shards = Shards(self.ranks)
         self.work_device = torch.device(device or next(module.parameters()).device)
         if self.ranks.count > 1 and not packs:
             self.shards.divide(module, self.work_device, torch.device(home))
@@ -101,7 +105,8 @@ class Policy:
         cls, recipe: Recipe, cache: Path, device: str = "cpu", *, rests: bool = False, ranks: Ranks | None = None
     ) -> "Policy":
         """Load version 0. `rests`: it lies in the CPU's memory but for `at_work`, as it must where a GPU is too small."""
-        source, version = recipe.model.source, Version(0, 0, bytes.fromhex(recipe.model.hash))
+        source = recipe.model.source
+        version = Version(0, 0, bytes.fromhex(recipe.model.hash))
         module = load_narrow(source, cache)
         packs = device == "cuda" and source.endswith(ROUNDED) and find_spec("bitsandbytes") is not None
         bases = map_state(prepare(source, cache, lambda _: None).weights) if recipe.needs_base else None
@@ -199,9 +204,11 @@ class Policy:
         self._waits = True
         try:
             yield
-            step, self._next = self._next, None
+            step = self._next
+            self._next = None
         finally:
-            self._waits, self._next = False, None
+            self._waits = False
+            self._next = None
         if step is not None:
             self._step(*step)
 
@@ -240,12 +247,16 @@ class Policy:
         run once, and so is the part of the prompt that rows share, where that pays.
         """
         ids, rows = distinct_rows(ids, rows) if self.shares_prompts else (ids, rows)
-        first, last, low = int(positions.min()), int(positions.max()), self._learner.compute == "bfloat16"
+        first = int(positions.min())
+        last = int(positions.max())
+        low = self._learner.compute == "bfloat16"
         with self.head.cut(), torch.autocast(ids.device.type, torch.bfloat16) if low else contextlib.nullcontext():
             if not self._takes_positions:
                 return self.module(input_ids=ids[:, :last], use_cache=False).logits[rows, positions - 1]
             shared = distinct_prompts(ids[:, :last], first - 1) if self.shares_prompts else None
-            cache, zero, begin = None, 0, first - 1 if shared else 0
+            cache = None
+            zero = 0
+            begin = first - 1 if shared else 0
             if self.shares_prompts and any(self.ranks.tell(bool(shared))):  # all processes run equally many passes
                 cache, zero = run_prompts(self.module, *(shared or (ids[:1, :1], rows[:1] * 0)))
             past = {"past_key_values": cache, "use_cache": True} if shared else {"use_cache": False}

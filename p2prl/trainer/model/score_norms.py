@@ -66,7 +66,8 @@ class ParameterUse:
         if self.inputs:
             total = grams.square(_join(self.inputs), _join(self.returned))
         if self.ids:
-            ids, back = _join(self.ids), _join(self.row_returned)
+            ids = _join(self.ids)
+            back = _join(self.row_returned)
             total = total + _rows_square(ids, back)
             if self.inputs:
                 total = total + 2 * _cross(_join(self.inputs), _join(self.returned), ids, back)
@@ -101,7 +102,9 @@ class Grams:
 
     def square(self, value: Tensor, back: Tensor) -> Tensor:
         """value a [B, T, d_in], back g [B, T, d_out] to [B]."""
-        length, wide, high = value.shape[1], value.shape[2], back.shape[2]
+        length = value.shape[1]
+        wide = value.shape[2]
+        high = back.shape[2]
         if length * (wide + high) > wide * high:
             parts = _bounded(value, back, wide * high)
             return torch.cat([torch.bmm(_wide(g).mT, _wide(a)).square().sum((1, 2)) for a, g in parts])
@@ -113,7 +116,8 @@ class Grams:
 
 
 def _head_square(head: HeadUse) -> Tensor:
-    square, grams = torch.zeros(head.tokens.num_rows, device=head.hidden.device), Grams()
+    square = torch.zeros(head.tokens.num_rows, device=head.hidden.device)
+    grams = Grams()
     for rows, value, change in head.blocks():
         square[rows] += grams.square(value, change)
     return square
@@ -121,12 +125,14 @@ def _head_square(head: HeadUse) -> Tensor:
 
 def _weighted_product(value: Tensor, back: Tensor, weights: Tensor, transposed: bool) -> Tensor:
     """Sum over answers of weights [B] times sum_t g_t a_t^T: one product, as in an ordinary backward pass."""
-    weights, value = weights[:, None, None].to(back.dtype), value.to(back.dtype)
+    weights = weights[:, None, None].to(back.dtype)
+    value = value.to(back.dtype)
     if value.shape[2] > back.shape[2]:
         back = back * weights
     else:
         value = value * weights
-    value, back = value.flatten(0, 1), back.flatten(0, 1)
+    value = value.flatten(0, 1)
+    back = back.flatten(0, 1)
     return value.t() @ back if transposed else back.t() @ value
 
 
@@ -144,7 +150,8 @@ def _gram(value: Tensor) -> Tensor:
 
 def _rows_square(ids: Tensor, back: Tensor) -> Tensor:
     """[B]: equal ids [B, T] of an answer add up their gradients [B, T, d] before they are squared."""
-    number, span = len(back), int(ids.max()) + 1 if ids.numel() else 1
+    number = len(back)
+    span = int(ids.max()) + 1 if ids.numel() else 1
     keys = (ids + torch.arange(number, device=ids.device)[:, None] * span).flatten()
     distinct, place = torch.unique(keys, return_inverse=True)
     back = _wide(back).flatten(0, 1)
@@ -203,7 +210,8 @@ def trained(layer: nn.Module) -> list[nn.Parameter]:
 
 def _dense(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
     """y = a W^T + b, or a W + b in GPT-2."""
-    back, own = _sequence(back), dict(layer.named_parameters(recurse=False))
+    back = _sequence(back)
+    own = dict(layer.named_parameters(recurse=False))
     if own["weight"].requires_grad:
         use = _use(uses, own["weight"])
         use.transposed = is_conv1d(layer)
@@ -216,8 +224,11 @@ def _dense(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
 def _adapted(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
     """y = a W^T + b with W frozen; the low-rank A and B of its adapter are trained."""
     assert isinstance(layer, AdaptedLayer)
-    value, back, adapter = _sequence(value), _sequence(back), layer.adapter
-    down, up = _use(uses, adapter.a), _use(uses, adapter.b)
+    value = _sequence(value)
+    back = _sequence(back)
+    adapter = layer.adapter
+    down = _use(uses, adapter.a)
+    up = _use(uses, adapter.b)
     down.inputs.append(value)
     down.returned.append(adapter.scale * (back @ adapter.b.to(back.dtype)))
     up.inputs.append(adapter.scale * (value @ adapter.a.to(value.dtype).t()))
@@ -227,7 +238,8 @@ def _adapted(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
 def _embedding(scale: float, layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
     """y = scale W[ids]; the row `padding_idx` gets no gradient from here."""
     assert isinstance(layer, nn.Embedding)
-    ids, back = value.flatten(1), scale * _sequence(back)
+    ids = value.flatten(1)
+    back = scale * _sequence(back)
     if layer.padding_idx is not None:
         back = back * (ids != layer.padding_idx)[:, :, None]
     use = _use(uses, layer.get_parameter("weight"))
@@ -307,7 +319,9 @@ class ScoreNorms:
 
     def __init__(self, module: torch.nn.Module, head: Head | None = None, shards: Shards | None = None) -> None:
         """`head`: what makes log-probs of the module's result, if it is no part of the module."""
-        self._module, self._head, self.shards = module, head, shards or Shards()
+        self._module = module
+        self._head = head
+        self.shards = shards or Shards()
         # A tied parameter is listed once, wherever it is used.
         self._trained = list({id(item): item for layer in module.modules() for item in trained(layer)}.values())
         self._rules: dict[torch.nn.Module, Rule] = {}
@@ -324,7 +338,8 @@ class ScoreNorms:
 
     def run(self, logprobs: Callable[[], Tensor]) -> ScorePass:
         """`logprobs` runs the module: log-probs [B, T], 0 where they don't count. Rows must be independent."""
-        calls, heads = list[_Call](), list[HeadUse]()
+        calls = list[_Call]()
+        heads = list[HeadUse]()
         with nullcontext() if self.unknown else self._hooked(calls, heads):
             logp = logprobs()
         reason = max(self.shards.ranks.tell(self.unknown or self._obstacle(logp, calls, heads)))
@@ -345,7 +360,8 @@ class ScoreNorms:
             if (
                 isinstance(layer, torch.nn.Embedding) and len(value) == 1 < self._rows
             ):  # positions, the same for all rows
-                value, result = value.expand(self._rows, -1), result.expand(self._rows, -1, -1)
+                value = value.expand(self._rows, -1)
+                result = result.expand(self._rows, -1, -1)
             edge = get_gradient_edge(result) if result.requires_grad else None
             calls.append(_Call(layer, value, value._version, len(result), edge, len(inputs)))
             return result
@@ -424,7 +440,8 @@ class ScoreNorms:
         return ScorePass(square.clamp(min=0.0).sqrt(), logp.detach(), "", gradient)
 
     def _one_by_one(self, logp: Tensor, reason: str) -> ScorePass:
-        square, wanted = _zeros(logp), [self.shards.in_use(item) for item in self._trained]
+        square = _zeros(logp)
+        wanted = [self.shards.in_use(item) for item in self._trained]
         for turn in range(max(self.shards.ranks.tell(len(logp)))):  # all processes run equally many passes
             row = turn % len(logp)
             found = torch.autograd.grad(logp[row].sum(), wanted, retain_graph=True, allow_unused=True)

@@ -59,7 +59,8 @@ class Cluster(msgspec.Struct, frozen=True):
                 BlockingPipe(each, Stop).send(Stop())
 
     def _open(self, patience_s: float) -> "list[socket.socket]":
-        found, until = list[socket.socket](), time.monotonic() + patience_s
+        found = list[socket.socket]()
+        until = time.monotonic() + patience_s
         with socket.create_server(("", self.port)) as door, suppress(TimeoutError):
             while len(found) + 1 < self.size:
                 door.settimeout(max(0.01, until - time.monotonic()))

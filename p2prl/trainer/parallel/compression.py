@@ -35,7 +35,8 @@ def encode(gradient: Sequence[Tensor], share: float, bits: int) -> bytes:
     places, values = _largest(gradient, num_sent(sum(value.numel() for value in gradient), share))
     if not np.isfinite(values).all():
         raise LearnerError("the gradient is not finite")
-    before, runs = -1, []
+    before = -1
+    runs = []
     for begin in range(0, len(places), _RUN):
         part = places[begin : begin + _RUN]
         runs.append(_encode_run(part, before, values[begin : begin + _RUN], 2 ** (bits - 1) - 1))
@@ -49,13 +50,15 @@ def add(data: memoryview, gradient: Sequence[Tensor], share: float, bits: int, b
     `begins`: where `gradient` has only parts of the tensors, the place of each in the long row, and then the row's length.
     """
     num_values = begins[-1] if begins else sum(value.numel() for value in gradient)
-    left, before = num_sent(num_values, share), -1
+    left = num_sent(num_values, share)
+    before = -1
     while data:
         (num,) = _HEAD.unpack(take(data, _HEAD.size))
         if not 0 < num <= min(left, _RUN):
             raise BadRecord("a part has more entries than the recipe allows")
         places, values, data = _decode_run(data[_HEAD.size :], num, before, 2 ** (bits - 1) - 1)
-        left, before = left - num, int(places[-1])
+        left = left - num
+        before = int(places[-1])
         if before >= num_values:
             raise BadRecord("a part has an entry past the end of the gradient")
         _add_at(gradient, places, values, begins)
@@ -73,9 +76,11 @@ def thin(gradient: Sequence[Tensor], share: float, bits: int) -> None:
 def _add_at(gradient: Sequence[Tensor], places: np.ndarray, values: np.ndarray, begins: Sequence[int] = ()) -> None:
     sizes = np.array([value.numel() for value in gradient])
     firsts = np.array(begins[:-1]) if begins else sizes.cumsum() - sizes
-    low, high = np.searchsorted(places, firsts), np.searchsorted(places, firsts + sizes)
+    low = np.searchsorted(places, firsts)
+    high = np.searchsorted(places, firsts + sizes)
     for number in np.flatnonzero(high - low):
-        of_tensor, flat = slice(low[number], high[number]), gradient[number].view(-1)
+        of_tensor = slice(low[number], high[number])
+        flat = gradient[number].view(-1)
         index = torch.from_numpy(places[of_tensor] - firsts[number]).to(flat.device)
         flat[index] += torch.from_numpy(values[of_tensor]).to(flat.device)
 
@@ -92,7 +97,8 @@ def _largest(gradient: Sequence[Tensor], num: int) -> tuple[np.ndarray, np.ndarr
     above = counts.flip(0).cumsum(0).flip(0)  # how many have this key or a larger one
     least = int((above > num).sum())  # the smallest key that all fit with
     spare = num - int(above[least]) if least < _NUM_KEYS else num  # places for entries with the key below
-    places, found = [], []
+    places = []
+    found = []
     for begin, values in _slices(gradient):
         keys = _keys(values)
         chosen = keys >= max(least, 1)

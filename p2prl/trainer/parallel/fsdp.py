@@ -73,7 +73,8 @@ class Shards:
 
     def take_gradient(self) -> list[Tensor]:
         """Return the gradient since `zero_gradient`, and keep none."""
-        values, is_alone = self._trained.values(), self.ranks.count == 1
+        values = self._trained.values()
+        is_alone = self.ranks.count == 1
         found = [each.grad if is_alone else self._totals.get(id(self.in_use(each))) for each in values]
         self.zero_gradient()
         return [self.zeros(each) if total is None else total.float() for each, total in zip(values, found, strict=True)]

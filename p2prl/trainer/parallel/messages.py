@@ -15,8 +15,13 @@ from p2prl.records import Count, Hash, Name, Version, Wire
 from p2prl.runtime import codec
 from p2prl.trainer.protocol import HEADER_BYTES
 
-LOT, BUSY, PART, HELD, CHECKPOINT = "lot", "busy", "part", "held", "checkpoint"
-GRADIENT, OPTIMISER = "gradient", "optimiser"
+LOT = "lot"
+BUSY = "busy"
+PART = "part"
+HELD = "held"
+CHECKPOINT = "checkpoint"
+GRADIENT = "gradient"
+OPTIMISER = "optimiser"
 WAIT_S = 2.0  # that the leader keeps an idle learner waiting for work
 MAX_LOT = 256  # groups
 MAX_LOTS = 64  # that a member brings to a new leader

@@ -62,7 +62,8 @@ def weights_sample(policy: Policy, lot: StepInput) -> bytes:
     """
     if policy.adapters and not lot.parent.step:  # no file has these adapters: each machine draws and rounds its own
         return bytes(32)
-    ranks, digest = policy.ranks, blake3(b"p2prl weights sample 1\0" + b"".join(lot.group_ids))
+    ranks = policy.ranks
+    digest = blake3(b"p2prl weights sample 1\0" + b"".join(lot.group_ids))
     *begins, length = ranks.begins(policy.trained)
     stride = length // SAMPLED | 1
     first = int.from_bytes(digest.digest(8))
@@ -89,7 +90,8 @@ def as_rounded(policy: Policy, rows: Rows, theirs: Ratios, learner: LearnerSecti
     A part names no rows, so the answers of a group are matched by the order of their log ratios.
     """
     batch = rows.batch
-    mine, group = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens)), batch.group[batch.live]
+    mine = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens))
+    group = batch.group[batch.live]
     order = mine.argsort()
     claimed = torch.empty_like(mine)
     claimed[order[group[order].argsort(stable=True)]] = mine.new_tensor(
@@ -170,8 +172,11 @@ def merge_files(policy: Policy, step: StepInput, learner: LearnerSection, *, is_
 
     `is_repeated`: the leader has accepted these parts, and the policy may differ from their parent by rounding.
     """
-    gradient, begins = [policy.shards.zeros(value) for value in policy.trained], policy.ranks.begins(policy.trained)
-    parts, bad, first = [], dict[int, str](), 0
+    gradient = [policy.shards.zeros(value) for value in policy.trained]
+    begins = policy.ranks.begins(policy.trained)
+    parts = []
+    bad = dict[int, str]()
+    first = 0
     for number, file in enumerate(step.parts):
         groups = slice(first, first + file.num_groups)
         lot = msgspec.structs.replace(

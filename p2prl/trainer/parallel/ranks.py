@@ -54,7 +54,8 @@ class Ranks:
     """`number` is this process's among `count`. The first one alone writes files."""
 
     def __init__(self, number: int = 0, count: int = 1) -> None:
-        self.number, self.count = number, count
+        self.number = number
+        self.count = count
         self._agreed: Exception | None = None  # the last failure that all processes know of
 
     def meet(self, place: str) -> None:
@@ -122,7 +123,8 @@ class Ranks:
 
     def own(self, value: Tensor) -> Tensor:
         """Return this process's part of a tensor, flat, without a copy. The last parts may be shorter, or empty."""
-        flat, height = held(value).view(-1), self.height(value.shape)
+        flat = held(value).view(-1)
+        height = self.height(value.shape)
         return flat if is_sharded(value) else flat[self.number * height :][:height]
 
     def begins(self, values: Sequence[Tensor]) -> list[int]:
@@ -134,7 +136,8 @@ class Ranks:
         """Return the tensor that has each process's `own` part."""
         if self.count == 1:
             return own.view(shape)
-        parts, mine = own.new_empty(self.count, self.height(shape)), own.new_zeros(self.height(shape))
+        parts = own.new_empty(self.count, self.height(shape))
+        mine = own.new_zeros(self.height(shape))
         mine[: len(own)] = own
         dist.all_gather(list(parts), mine)
         return parts.view(-1)[: math.prod(shape)].view(shape)
@@ -148,7 +151,8 @@ class Ranks:
 
         It is a reduce-scatter that adds in the order of the passes, so that it rounds as a single process does.
         """
-        flat, size = value.reshape(-1), self.count * self.height(value.shape)
+        flat = value.reshape(-1)
+        size = self.count * self.height(value.shape)
         flat = flat if len(flat) == size else torch.nn.functional.pad(flat, (0, size - len(flat)))
         parts = torch.empty_like(flat)
         dist.all_to_all_single(parts, flat)
@@ -160,7 +164,8 @@ class _Own(Mapping[str, Tensor]):
     """This process's parts of parameters, wherever these lie by now."""
 
     def __init__(self, ranks: Ranks, trained: Mapping[str, torch.nn.Parameter]) -> None:
-        self._ranks, self._trained = ranks, trained
+        self._ranks = ranks
+        self._trained = trained
 
     def __getitem__(self, name: str) -> Tensor:
         return self._ranks.own(self._trained[name])
@@ -181,7 +186,8 @@ class SharedOptimiser(Optimiser):
     def __init__(
         self, ranks: Ranks, trained: Mapping[str, torch.nn.Parameter], learner: LearnerSection, device: torch.device
     ) -> None:
-        self._ranks, self._parameters = ranks, trained
+        self._ranks = ranks
+        self._parameters = trained
         super().__init__(_Own(ranks, trained), learner, device)
 
     def master(self, name: str) -> Tensor:
@@ -193,7 +199,8 @@ class SharedOptimiser(Optimiser):
 
     @property
     def moments(self) -> Moments:
-        shapes, ranks = [value.shape for value in self._parameters.values()], self._ranks
+        shapes = [value.shape for value in self._parameters.values()]
+        ranks = self._ranks
         return {
             number: {
                 key: ranks.at_first(ranks.whole(value, shapes[number])) if value.ndim else value

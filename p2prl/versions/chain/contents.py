@@ -48,7 +48,8 @@ def check_content(content: Content, max_bytes: int) -> None:
 
 
 def _read(path: Path) -> tuple[int, tuple[Hash, ...]]:
-    num_bytes, pieces = 0, []
+    num_bytes = 0
+    pieces = []
     with path.open("rb") as file:
         while piece := file.read(PIECE_BYTES):
             pieces.append(blake3(piece).digest())

@@ -77,12 +77,16 @@ def credit_of(manifests: Iterable[Manifest], peer: str, since: float = 0.0) -> C
 
     The groups of missing versions between these count as other peers' work.
     """
-    found, steps, first, last = Credit(), set[int](), 2**53, 0
+    found = Credit()
+    steps = set[int]()
+    first = 2**53
+    last = 0
     for each in manifests:
         if each.published_at >= since and each.version.step not in steps:
             steps.add(each.version.step)
             found += credit_in(each, peer)
-            first, last = min(first, each.num_groups - len(each.group_ids)), max(last, each.num_groups)
+            first = min(first, each.num_groups - len(each.group_ids))
+            last = max(last, each.num_groups)
     return Credit(found.groups, max(found.of_groups, last - first), found.versions)
 
 
@@ -112,7 +116,8 @@ MAX_LEARNERS = 32
 
 
 def step_row(manifest: Manifest) -> StepRow:
-    answers, metrics = sum(manifest.group_answers), finite(manifest.metrics)
+    answers = sum(manifest.group_answers)
+    metrics = finite(manifest.metrics)
     total = sum(r * n for r, n in zip(manifest.group_rewards, manifest.group_answers, strict=True))
     return StepRow(
         step=manifest.version.step,
@@ -131,7 +136,8 @@ def step_row(manifest: Manifest) -> StepRow:
 def learner_rows(history: Iterable[tuple[Hash, Manifest]]) -> dict[str, LearnerRow]:
     """Return the work of each learner in the last versions, the largest share first."""
     recent = [manifest for _, manifest in itertools.islice(history, RECENT_VERSIONS)]
-    groups, rows = sum(map(groups_by_learner, recent), Counter[str]()), {}
+    groups = sum(map(groups_by_learner, recent), Counter[str]())
+    rows = {}
     for peer, num in groups.most_common(MAX_LEARNERS):
         parts = [part for manifest in recent for part in manifest.parts if part.member == peer]
         speed = next((part.speed for part in parts if part.speed), 0)

@@ -21,7 +21,8 @@ from p2prl.errors import BadRecord
 from p2prl.records import Content, Hash, Manifest, Version
 from p2prl.versions.chain.contents import check_content
 
-ANCHOR, DELTA = "anchor", "delta"
+ANCHOR = "anchor"
+DELTA = "delta"
 MAX_VERSION_BYTES = 2**40
 ANCHOR_SHARE = 0.25  # of a state's bytes: when the deltas since the last anchor are larger, the next anchor is due
 ANCHOR_EVERY = 256  # versions at most, however small their deltas
@@ -83,7 +84,8 @@ class Garbage(msgspec.Struct, frozen=True):
 
 def check(manifest: Manifest, max_bytes: int = MAX_VERSION_BYTES) -> None:
     """Raise BadRecord for contents that contradict themselves, or have more than `max_bytes` each."""
-    learner, name = manifest.learner, f"the manifest of version {manifest.version}"
+    learner = manifest.learner
+    name = f"the manifest of version {manifest.version}"
     for content in manifest.contents:
         if content.kind not in (ANCHOR, DELTA) or (content.base is None) != (content.kind == ANCHOR):
             raise BadRecord(f"{name} has a content that is neither an anchor nor a delta from a version", peer=learner)
@@ -132,7 +134,8 @@ def cheapest(
     """
     numbers = itertools.count()  # versions need no order among equals
     queue: list[tuple] = [(0, 0, next(numbers), target, (), 0, False)]
-    done, last_resort = set[Version](), None
+    done = set[Version]()
+    last_resort = None
     while queue:
         num_bytes, num_sources, _, version, linked, num_anchors, is_deleted = heapq.heappop(queue)
         if version is None or version.hash in states:
@@ -146,7 +149,8 @@ def cheapest(
         found = sources.get(version, ())
         num_newer = num_anchors + any(source.content.kind == ANCHOR for source in found)
         for source in found:
-            content, name = source.content, source.content.content_hash
+            content = source.content
+            name = source.content.content_hash
             if name in without or source.id in wrong:
                 continue
             is_here = name in contents or name in parts
@@ -179,7 +183,10 @@ def to_publish(chain: Iterable[Manifest], base: Version, state_bytes: int) -> Ne
 
     Version 0 counts as an anchor, since every node has it. An anchor is due when `chain` ends before the last one.
     """
-    parent, anchor, since_bytes, num_since = base, base, 0, 0
+    parent = base
+    anchor = base
+    since_bytes = 0
+    num_since = 0
     for manifest in chain:
         parent = manifest.version if num_since == 0 else parent
         anchor = manifest.version

@@ -42,7 +42,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
 class Journal:
     def __init__(self, path: Path, is_only_copy: bool = False) -> None:
-        self._path, self._is_only_copy = path, is_only_copy
+        self._path = path
+        self._is_only_copy = is_only_copy
         self._end: int | None = None  # end of the last whole row; unknown before the first append
 
     @property
@@ -134,7 +135,9 @@ INSERT = "INSERT OR IGNORE INTO manifests VALUES (?, ?, ?, ?, ?)"
 
 class ManifestTable:
     def __init__(self, database: Database, swarm: bytes) -> None:
-        self._database, self._swarm, self._journal = database, swarm, None
+        self._database = database
+        self._swarm = swarm
+        self._journal = None
         self._compacted_bytes = 0
         self._unsaved: dict[bytes, Row] = {}
         if database.path != MEMORY:
@@ -192,7 +195,8 @@ class ManifestTable:
                 new.replace(old, since)
             finally:
                 staged.unlink(missing_ok=True)
-            self._journal, self._compacted_bytes = new, new.num_bytes
+            self._journal = new
+            self._compacted_bytes = new.num_bytes
 
     def _rows(self) -> Iterator[Row]:
         """Yield all rows. Each is read by itself, so that the event loop never waits long for the database."""

@@ -68,7 +68,8 @@ class Counted:
 
     def obey(self, roster: Roster, links: Iterable[Link]) -> None:
         """Judge all `links` again, which have parents before children."""
-        self._roster, self._ids = roster, set()
+        self._roster = roster
+        self._ids = set()
         self._learners = frozenset(learner.peer_id for learner in roster.learners)
         for link in links:
             self.judge(link)
@@ -94,7 +95,8 @@ MAX_TERM_STEP = 2**24  # from a version to the next; a day of failed elections n
 def check_child(manifest: Manifest, parent: Link, max_batch: int) -> None:
     """Raise BadRecord for a broken rule. `parent` is an older ancestor where the versions in between are missing."""
     is_next = parent.id == manifest.parent_id
-    version, groups = manifest.version, manifest.group_ids
+    version = manifest.version
+    groups = manifest.group_ids
     max_term = min(MAX_TERM, parent.version.term + MAX_TERM_STEP)
     rules = (
         (
@@ -335,7 +337,8 @@ class VersionTree:
 
     def _check(self, manifest: Manifest, parent_id: bytes) -> None:
         parent = self._links.get(parent_id)
-        who, name = manifest.learner, f"manifest of version {manifest.version}"
+        who = manifest.learner
+        name = f"manifest of version {manifest.version}"
         if parent is None:
             raise MissingParent(f"the parent of the {name} is unknown here", parent_id, peer=who)
         check_child(manifest, parent, self._max_batch)
@@ -394,7 +397,8 @@ def _rewards(links: Iterable[Link], *, newest: bool = False) -> Iterator[tuple[f
 
 
 def _mean(groups: Iterator[tuple[float, int]], num_answers: int) -> float | None:
-    total, count = 0.0, 0
+    total = 0.0
+    count = 0
     for reward, answers in groups:
         taken = min(answers, num_answers - count)
         total += reward * taken

@@ -143,7 +143,8 @@ def apply(
 
 def _require_same(old: Sequence[TensorPlace], new: Sequence[TensorPlace]) -> None:
     before, after = ({place.name: (place.dtype, place.shape) for place in places} for places in (old, new))
-    added, removed = sorted(after.keys() - before.keys()), sorted(before.keys() - after.keys())
+    added = sorted(after.keys() - before.keys())
+    removed = sorted(before.keys() - after.keys())
     if added or removed:
         raise DeltaError(
             f"the states have different tensors: {len(added)} added, {len(removed)} removed, such as "
@@ -189,7 +190,9 @@ def _chunks(places: Sequence[TensorPlace]) -> Iterator[_Chunk]:
                 begin, left = end, left - (end - begin)
                 if not left:
                     yield _Chunk(tuple(pieces), is_fp16, 2 * CHUNK_WORDS, offset)
-                    pieces, left, offset = [], 2 * CHUNK_WORDS, offset + 2 * CHUNK_WORDS
+                    pieces = []
+                    left = 2 * CHUNK_WORDS
+                    offset = offset + 2 * CHUNK_WORDS
         if pieces:
             yield _Chunk(tuple(pieces), is_fp16, 2 * CHUNK_WORDS - left, offset)
             offset += 2 * CHUNK_WORDS - left
@@ -236,7 +239,8 @@ def _written(path: Path) -> Iterator[BinaryIO]:
 def _write_at(descriptor: int, content: memoryview, offset: int) -> None:
     while len(content):
         num_bytes = os.pwrite(descriptor, content, offset)
-        content, offset = content[num_bytes:], offset + num_bytes
+        content = content[num_bytes:]
+        offset = offset + num_bytes
 
 
 def _in_order(work: Callable[[T, Scratch], R], items: Iterable[T], threads: int) -> Generator[R]:

@@ -76,7 +76,8 @@ def _changed_places(parent: np.ndarray, child: np.ndarray) -> np.ndarray:
 
 def _ranks(changes: Changes, first_ranks: np.ndarray) -> np.ndarray:
     """Sum up the gaps within each class."""
-    counts, sums = changes.counts, np.cumsum(changes.gaps + 1)
+    counts = changes.counts
+    sums = np.cumsum(changes.gaps + 1)
     ends = np.cumsum(counts)
     sums_before = np.concatenate(([0], sums))[ends - counts]
     ranks = sums + np.repeat(first_ranks[:-1] - 1 - sums_before, counts)

@@ -102,7 +102,8 @@ class _Tables:
         for context in np.flatnonzero(self.used):
             row = frequencies[context]
             symbols = np.repeat(np.arange(NUM_SYMBOLS, dtype=np.uint8), row)
-            self.symbol[context], self.frequency[context] = symbols, row[symbols]
+            self.symbol[context] = symbols
+            self.frequency[context] = row[symbols]
             self.place[context] = np.arange(_SLOTS) - (row.cumsum() - row)[symbols]
 
 
@@ -117,7 +118,8 @@ def _push(keys: np.ndarray, frequencies: np.ndarray, num_lanes: int) -> tuple[np
     states = np.full(num_lanes, _MIN_STATE, np.uint32)
     rounds: list[np.ndarray] = []
     for begin in reversed(range(0, len(keys), max(num_lanes, 1))):
-        frequency, start = all_frequencies[begin : begin + num_lanes], all_starts[begin : begin + num_lanes]
+        frequency = all_frequencies[begin : begin + num_lanes]
+        start = all_starts[begin : begin + num_lanes]
         lanes = states[: len(frequency)]
         full = (lanes >> np.uint32(32 - _BITS)) >= frequency
         leaving = lanes[full]
@@ -135,7 +137,8 @@ def _pop(contexts: np.ndarray, tables: _Tables, states: np.ndarray, words: np.nd
     first_slots = contexts.astype(np.uint32) << np.uint32(_BITS)
     symbol, frequency, place = (table.reshape(-1) for table in (tables.symbol, tables.frequency, tables.place))
     symbols = np.empty(len(contexts), np.uint8)
-    taken, num_lanes = 0, len(states)
+    taken = 0
+    num_lanes = len(states)
     for begin in range(0, len(contexts), max(num_lanes, 1)):
         slots = first_slots[begin : begin + num_lanes]
         lanes = states[: len(slots)]

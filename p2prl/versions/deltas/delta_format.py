@@ -61,7 +61,8 @@ def verified_bytes(delta: Path) -> int:
     try:
         with delta.open("rb") as file:
             end = delta.stat().st_size - HASH_BYTES
-            digest, left = blake3(), end
+            digest = blake3()
+            left = end
             while left > 0 and (data := file.read(min(left, _READ_BYTES))):
                 digest.update(data)
                 left -= len(data)
@@ -76,10 +77,13 @@ def read_changes(delta: Path, chunk_words: Sequence[int], end: int) -> Generator
     """Yield the changes of each chunk; `chunk_words` are the chunks' lengths."""
     try:
         with delta.open("rb") as file:
-            header, num_changed, num_chunks = _header(file), 0, 0
+            header = _header(file)
+            num_changed = 0
+            num_chunks = 0
             while num_chunks < len(chunk_words):
                 for changes in _read_frame(file, chunk_words[num_chunks : num_chunks + _MAX_FRAME_CHUNKS], end):
-                    num_chunks, num_changed = num_chunks + 1, num_changed + changes.num_changes
+                    num_chunks = num_chunks + 1
+                    num_changed = num_changed + changes.num_changes
                     if num_changed > header.num_changed:  # the header limits the time that applying takes
                         raise _false(delta)
                     yield changes
@@ -120,7 +124,8 @@ class Writer:
     """Writes frames, and in the end the header and the hash."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self._file, self.num_changed = file, 0
+        self._file = file
+        self.num_changed = 0
         self._waiting: list[Changes] = []
         self._num_waiting = 0
         file.write(bytes(HEADER_BYTES))
@@ -148,7 +153,8 @@ class Writer:
         data = pack(self._waiting)
         self._file.write(_FRAME.pack(len(self._waiting), len(data)) + data)
         self.num_changed += self._num_waiting
-        self._waiting, self._num_waiting = [], 0
+        self._waiting = []
+        self._num_waiting = 0
 
 
 # -- frames ---------------------------------------------------------------------------------------------------------

@@ -24,17 +24,20 @@ def symbols_of(numbers: np.ndarray, flags: np.ndarray) -> tuple[np.ndarray, byte
     doubles = numbers.astype(np.float64).view(np.uint64)  # a symbol consists of exponent and mantissa
     floating = (doubles >> np.uint64(50)).astype(np.int64) - ((1023 + 3) << 2) + _EXACT
     symbols = np.where(numbers < _EXACT, numbers, floating).astype(np.uint8)
-    num_bits, planes = _num_bits(symbols), []
+    num_bits = _num_bits(symbols)
+    planes = []
     for bit in range(int(num_bits.max(initial=0))):
         deep = num_bits > bit
-        numbers, num_bits = numbers[deep], num_bits[deep]
+        numbers = numbers[deep]
+        num_bits = num_bits[deep]
         planes.append(np.packbits(((numbers >> bit) & 1).astype(np.uint8)).tobytes())
     return symbols | (flags.astype(np.uint8) << np.uint8(7)), b"".join(planes)
 
 
 def numbers_of(symbols: np.ndarray, data: memoryview) -> tuple[np.ndarray, np.ndarray, memoryview]:
     """Return numbers [N] int64, flags [N], and the rest of `data` after the plain bits."""
-    flags, symbols = symbols >= _FLAG, symbols & ~_FLAG
+    flags = symbols >= _FLAG
+    symbols = symbols & ~_FLAG
     if symbols.max(initial=0) > _MAX_SYMBOL:
         raise BadRecord("a delta holds a number that is too large; fetch it from another peer")
     num_bits = _num_bits(symbols).astype(np.int64)

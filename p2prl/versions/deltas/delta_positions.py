@@ -107,7 +107,8 @@ def _fill_masks(masks: np.ndarray, planes: np.ndarray) -> None:
 
 def _nth_bit(lanes: np.ndarray, n: np.ndarray) -> np.ndarray:
     """Find in each lane the set bit that has `n` set bits below it, by halving."""
-    lanes, left = lanes.copy(), n.astype(np.uint64)
+    lanes = lanes.copy()
+    left = n.astype(np.uint64)
     place = np.zeros(len(lanes), np.uint64)
     for width in (32, 16, 8, 4, 2, 1):
         low = lanes & np.uint64((1 << width) - 1)

@@ -16,17 +16,20 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
 from p2prl.records import Count, Hash, Wire
 from p2prl.runtime import codec
 from p2prl.versions.store import SETTLED, Versions, is_milestone
 
-METHOD, SIGNED = "chain", "signed_chain"  # the second is a call and a topic
+METHOD = "chain"
+SIGNED = "signed_chain"  # the second is a call and a topic
 SIGN_EVERY = 3 * SETTLED // 4  # versions: all nodes have the last SETTLED without a gap
-MAX_SIGNED, MAX_SIGNED_BYTES = 4, 512
+MAX_SIGNED = 4
+MAX_SIGNED_BYTES = 512
 MAX_ASKED = 8
-MAX_MILESTONES, MAX_NEWEST = 1900, 64  # together less than a call may have
+MAX_MILESTONES = 1900
+MAX_NEWEST = 64  # together less than a call may have
 ASK_S = 3.0
 
 
@@ -60,17 +63,20 @@ def checkpoint_of(chain: Mapping[int, Hash], step: int) -> ChainCheckpoint:
 
 
 class ChainCheck:
-    def __init__(self, here: Here, versions: Versions) -> None:
-        self._here, self._versions = here, versions
+    def __init__(self, context: NodeContext, versions: Versions) -> None:
+        self._context = context
+        self._versions = versions
         self.judges: Callable[[], Set[str]] = frozenset  # the leader and the standby
-        self._signed, self._signed_step = versions.table.checkpoints(), 0  # sealed, by signer
-        here.transport.serve(METHOD, self._answer)
-        here.transport.serve(SIGNED, self._serve_signed)
-        here.transport.subscribe(SIGNED, self._on_signed)
+        self._signed = versions.table.checkpoints()
+        self._signed_step = 0  # sealed, by signer
+        context.transport.serve(METHOD, self._answer)
+        context.transport.serve(SIGNED, self._serve_signed)
+        context.transport.subscribe(SIGNED, self._on_signed)
 
     async def confirm(self, ids: Sequence[Hash], steps: Sequence[int], num_whole: int, peers: Sequence[str]) -> None:
         """Raise BadRecord, or Unreachable for want of proof, unless learners have this `Branch` too."""
-        leader, rosters = self._versions.leader, self._here.rosters
+        leader = self._versions.leader
+        rosters = self._context.rosters
         learners = [peer for peer in dict.fromkeys((leader, *peers)) if peer and rosters.may_learn(peer)][:MAX_ASKED]
         spaced = tuple(ids[: num_whole : -(-num_whole // MAX_NEWEST)])
         starts = range(num_whole, len(ids), MAX_MILESTONES)
@@ -92,25 +98,26 @@ class ChainCheck:
 
     async def sign_when_due(self) -> None:
         """Gossip a checkpoint of the head, as leader or standby."""
-        here, step = self._here, self._versions.head.step
-        if step - self._signed_step in range(SIGN_EVERY) or here.me not in self.judges():
+        context = self._context
+        step = self._versions.head.step
+        if step - self._signed_step in range(SIGN_EVERY) or context.me not in self.judges():
             return
-        self._signed_step, sealed = step, here.seal(checkpoint_of(self._chain(), step))
-        self._keep({here.me: sealed})
+        self._signed_step, sealed = step, context.seal(checkpoint_of(self._chain(), step))
+        self._keep({context.me: sealed})
         try:
-            await here.transport.publish(SIGNED, sealed)
+            await context.transport.publish(SIGNED, sealed)
         except PeerError as error:
-            here.log.blame(error)
+            context.log.blame(error)
 
     def _chain(self) -> dict[int, Hash]:
         return {link.version.step: link.id for link in self._versions.tree.chain(self._versions.head_id)}
 
     def _may_sign(self, peer: str) -> bool:
-        rosters = self._here.rosters
+        rosters = self._context.rosters
         return rosters.may_learn(peer) and (bool(rosters.founder) or peer in self.judges())
 
     def _on_signed(self, publisher: str, data: bytes) -> None:
-        if len(data) > MAX_SIGNED_BYTES or codec.unseal(data, ChainCheckpoint, self._here.swarm).signer != publisher:
+        if len(data) > MAX_SIGNED_BYTES or codec.unseal(data, ChainCheckpoint, self._context.swarm).signer != publisher:
             raise BadRecord("sent a checkpoint that is too long, or another peer's", peer=publisher)
         if self._may_sign(publisher):
             self._keep({publisher: data})
@@ -121,38 +128,42 @@ class ChainCheck:
         try:
             self._versions.table.save_checkpoints(self._signed)
         except StoreError as error:  # they are saved with the next one
-            self._here.log.debug("checkpoints of the chain not saved", why=str(error)[:200])
+            self._context.log.debug("checkpoints of the chain not saved", why=str(error)[:200])
 
     async def _serve_signed(self, peer: str, body: bytes) -> bytes:
         return codec.encode(Signed(tuple(self._signed.values())))
 
     async def _fetch(self, peer: str, chain: Mapping[int, Hash], newest: Sequence[int]) -> dict[str, bytes]:
         """Return a peer's checkpoints of this chain at one of its `newest` steps, by signer."""
-        here, found = self._here, dict[str, bytes]()
+        context = self._context
+        found = dict[str, bytes]()
         try:
-            for data in codec.decode(await here.transport.call(peer, SIGNED, b"", timeout_s=ASK_S), Signed).checkpoints:
-                sealed = codec.unseal(data, ChainCheckpoint, here.swarm)
+            for data in codec.decode(
+                await context.transport.call(peer, SIGNED, b"", timeout_s=ASK_S), Signed
+            ).checkpoints:
+                sealed = codec.unseal(data, ChainCheckpoint, context.swarm)
                 fits = sealed.record.step in newest and sealed.record == checkpoint_of(chain, sealed.record.step)
                 if fits and self._may_sign(sealed.signer):
                     found[sealed.signer] = data
         except PeerError as error:
-            here.log.debug("a peer sends no checkpoints of the chain", peer=peer, why=str(error)[:200])
+            context.log.debug("a peer sends no checkpoints of the chain", peer=peer, why=str(error)[:200])
         return found
 
     async def _ask(self, peer: str, bodies: Sequence[bytes]) -> bool | None:
         """Return whether a learner confirms all parts of a chain; None without its answer."""
         try:
             for body in bodies:
-                reply = await self._here.transport.call(peer, METHOD, body, timeout_s=ASK_S)
+                reply = await self._context.transport.call(peer, METHOD, body, timeout_s=ASK_S)
                 if not codec.decode(reply, ChainReply).is_ours:
                     return False
             return True
         except PeerError as error:  # it is gone, or of an older release, or has not joined yet
-            self._here.log.debug("a learner does not confirm a chain", peer=peer, why=str(error)[:200])
+            self._context.log.debug("a learner does not confirm a chain", peer=peer, why=str(error)[:200])
             return None
 
     async def _answer(self, peer: str, body: bytes) -> bytes:
-        request, versions = codec.decode(body, ChainRequest), self._versions
+        request = codec.decode(body, ChainRequest)
+        versions = self._versions
         if versions.head_id == codec.ZERO_HASH:
             raise Unreachable("this node has only version 0")
         newest, milestones = (

@@ -11,7 +11,8 @@ from collections import OrderedDict
 
 import msgspec
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 300.0
+FIRST_PAUSE_S = 1.0
+LONGEST_PAUSE_S = 300.0
 MIN_S = 1e-3  # a shorter wait may be below the clock's resolution
 MAX_HOLDERS = 64
 REPEAT_S = 10.0  # at most between two leases for everybody

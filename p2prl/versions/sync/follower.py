@@ -15,7 +15,7 @@ from statistics import fmean
 
 from blake3 import blake3
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError, StoreError, Unreachable
 from p2prl.peers.store import Peers
@@ -34,18 +34,21 @@ from p2prl.versions.sync.weights import Holders, WeightsFetcher
 # Invariants: a manifest that names this node's work is in that file before it leaves the chain. The version that the roster
 # goes on from stays. The event loop drops at most MAX_DROPPED versions at a time.
 
-WHOLE_BYTES, MAX_WHOLE = 6 * 2**20, 2048  # of the newest manifests, which have no gap
+WHOLE_BYTES = 6 * 2**20
+MAX_WHOLE = 2048  # of the newest manifests, which have no gap
 MAX_DROPPED = 32
 
 
 class History:
-    def __init__(self, here: Here, versions: Versions) -> None:
-        self._here, self._versions = here, versions
-        self._own = Journal(here.home.own_manifests, is_only_copy=True)
+    def __init__(self, context: NodeContext, versions: Versions) -> None:
+        self._context = context
+        self._versions = versions
+        self._own = Journal(context.home.own_manifests, is_only_copy=True)
 
     async def thin(self) -> None:
         """Drop old versions and old side branches. Not for use while a head is followed. Raises StoreError."""
-        versions, tree = self._versions, self._versions.tree
+        versions = self._versions
+        tree = self._versions.tree
         await self._keep_own(tree.in_gaps(versions.head_id))
         versions.prune()
         await asyncio.sleep(0)
@@ -61,9 +64,10 @@ class History:
 
     def _old(self) -> Iterator[Link]:
         """Yield the versions of the chain that may go, the oldest first."""
-        versions, rosters = self._versions, self._here.rosters
+        versions = self._versions
+        rosters = self._context.rosters
         mean_bytes = fmean([len(known.sealed) for known in versions.known.values()] or [1])
-        num_whole = max(min(MAX_WHOLE, WHOLE_BYTES / mean_bytes), self._here.recipe.learner.max_age + SETTLED + 1)
+        num_whole = max(min(MAX_WHOLE, WHOLE_BYTES / mean_bytes), self._context.recipe.learner.max_age + SETTLED + 1)
         good = versions.scores.agreed and versions.scores.agreed.head.manifest_id  # learners may go back to this one
         for link in versions.tree.chain(versions.head_id) if versions.head_counts else ():
             if link.version.step >= versions.head.step - num_whole or link.id in versions.known:
@@ -72,12 +76,13 @@ class History:
                 yield link
 
     async def _keep_own(self, links: Sequence[Link]) -> None:
-        here, table = self._here, self._versions.table
+        context = self._context
+        table = self._versions.table
 
         def keep() -> None:
             for link in links:
                 sealed = table.get(link.id)
-                if sealed and (here.config.learner.keep == "all" or names(stored(sealed), here.me)):
+                if sealed and (context.config.learner.keep == "all" or names(stored(sealed), context.me)):
                     self._own.append(Row(link.id, sealed, link.version.term, link.version.step, b""))
             self._own.sync()
 
@@ -89,7 +94,8 @@ GRACE_S = 10.0  # before a new head of the leader interrupts the download of ano
 STANDS_S = 5.0  # without a byte, before any new head interrupts a download
 LOOK_S = 1.0
 PRUNE_EVERY = 16  # versions
-TURN, MAX_TURN_S = 1.1, 5.0  # a turn takes so many times as long as the leader needs to send a delta
+TURN = 1.1
+MAX_TURN_S = 5.0  # a turn takes so many times as long as the leader needs to send a delta
 FAN_OUT = 8  # nodes that get a new manifest from the same peer
 FIRST_FAN_OUT = 4  # the same for the leader of a large swarm, which also serves the learners
 LARGE = 2 * FAN_OUT  # nodes
@@ -98,20 +104,24 @@ WITHHELD_S = 2 * REPEAT_S / (1 + NUM_ASKS)  # of versions that a lease brings: t
 
 
 class Follower:
-    def __init__(self, here: Here, peers: Peers, versions: Versions) -> None:
-        self._here, self._peers, self._versions = here, peers, versions
-        self.manifests = ManifestExchange(here, versions)
-        self.weights = WeightsFetcher(here, versions)
-        self.history = History(here, versions)
+    def __init__(self, context: NodeContext, peers: Peers, versions: Versions) -> None:
+        self._context = context
+        self._peers = peers
+        self._versions = versions
+        self.manifests = ManifestExchange(context, versions)
+        self.weights = WeightsFetcher(context, versions)
+        self.history = History(context, versions)
         self.committee: Callable[[], Sequence[bytes]] = tuple  # tags of its members, the ablest first
         self._turn_at = -math.inf
         self._named = b""  # the last head that the leader named, which orders the tree of `upstream`
-        self._asked_up_to, self._shuns_until = b"", -math.inf  # the newest version that asking has brought since
+        self._asked_up_to = b""
+        self._shuns_until = -math.inf  # the newest version that asking has brought since
         self._tidied = b""  # the head at which old files were deleted last; b"" after an attempt to follow another one
         self._pruned_at = self._joined_at = 0  # steps of the head
 
     async def run(self) -> None:
-        versions, now = self._versions, self._here.now
+        versions = self._versions
+        now = self._context.now
         versions.settle()
         await self._remake()
         while True:
@@ -120,7 +130,7 @@ class Follower:
             with contextlib.suppress(TimeoutError):  # a failed candidate may be tried again
                 await asyncio.wait_for(versions.news.wait(), versions.candidates.wait_s(now()))
             versions.news.clear()
-            if self._here.pause.saves_traffic:
+            if self._context.pause.saves_traffic:
                 await asyncio.sleep(LOOK_S)
                 continue
             candidate = versions.candidates.next(versions.leader, now())
@@ -132,7 +142,8 @@ class Follower:
                 await self._try(candidate)
 
     async def _try(self, candidate: Candidate) -> None:
-        here, versions = self._here, self._versions
+        context = self._context
+        versions = self._versions
         following = asyncio.create_task(self._follow(candidate), name=f"follow a head of {candidate.holder}")
         try:
             await self._wait_for(following, candidate)
@@ -140,26 +151,28 @@ class Follower:
                 await following
                 versions.candidates.done(candidate)
             else:  # the node rests: try the same head again later
-                versions.candidates.failed(candidate, versions.leader, here.now())
+                versions.candidates.failed(candidate, versions.leader, context.now())
         except PeerError as error:
-            here.log.blame(error)
-            here.log.debug("can't follow a new head", why=str(error)[:200])
-            versions.candidates.failed(candidate, versions.leader, here.now())
+            context.log.blame(error)
+            context.log.debug("can't follow a new head", why=str(error)[:200])
+            versions.candidates.failed(candidate, versions.leader, context.now())
         finally:
             await end_tasks([following])
             self._tidied = b""
 
     async def _follow(self, candidate: Candidate) -> None:
-        versions, holder = self._versions, candidate.holder
+        versions = self._versions
+        holder = candidate.holder
         fetch = self._fetch_newest if candidate.manifest_id == NEWEST else self._fetch
         manifest_id, upstream = await fetch(candidate)
-        served, began = self.manifests.reliable({upstream} - {""}), self._here.now()
+        served = self.manifests.reliable({upstream} - {""})
+        began = self._context.now()
         giver, only_until = await self._wait_for_turn(manifest_id)
 
         def holders() -> tuple[str, ...]:
-            if self._here.now() < only_until:
+            if self._context.now() < only_until:
                 return (giver,)
-            is_late = self._here.now() - began >= SPREAD_S
+            is_late = self._context.now() - began >= SPREAD_S
             return self._below(upstream, holder) if served and not is_late else self._holders(holder)
 
         if versions.is_better(manifest_id):
@@ -173,23 +186,29 @@ class Follower:
 
     async def _fetch(self, candidate: Candidate) -> tuple[bytes, str]:
         """Fetch the manifests of a head that a peer named; return the head and the upstream peer."""
-        here, versions, head, holder = self._here, self._versions, candidate.manifest_id, candidate.holder
-        above, began = self._above(head, holder), here.now()
+        context = self._context
+        versions = self._versions
+        head = candidate.manifest_id
+        holder = candidate.holder
+        above = self._above(head, holder)
+        began = context.now()
         await self.manifests.fetch(head, self._holders(holder), above)
-        if holder == versions.leader and not here.rosters.may_learn(here.me):  # learners hear every lease
+        if holder == versions.leader and not context.rosters.may_learn(context.me):  # learners hear every lease
             if self._asked_up_to and self._seconds_since(self._asked_up_to, head) > WITHHELD_S:
-                self._shuns_until = here.now() + FAILED_S
-            self._named, self._asked_up_to = head, b""
+                self._shuns_until = context.now() + FAILED_S
+            self._named = head
+            self._asked_up_to = b""
             if is_quick(versions.manifest(head)):
                 versions.candidates.expect_more(began)
         return head, next((peer for peer in above if self.manifests.reliable({peer})), "")
 
     async def _fetch_newest(self, candidate: Candidate) -> tuple[bytes, str]:
         """Do the same for the upstream peer's head. After such peers withheld versions, a learner takes their place."""
-        here, upstream = self._here, next(iter(self._above(self._named, candidate.holder)), "")
-        if here.now() < self._shuns_until:
-            learners = self.manifests.reliable({*here.rosters.learners()} - {candidate.holder})
-            upstream = min(learners, key=lambda peer: blake3((here.me + peer).encode()).digest(), default="")
+        context = self._context
+        upstream = next(iter(self._above(self._named, candidate.holder)), "")
+        if context.now() < self._shuns_until:
+            learners = self.manifests.reliable({*context.rosters.learners()} - {candidate.holder})
+            upstream = min(learners, key=lambda peer: blake3((context.me + peer).encode()).digest(), default="")
         self._asked_up_to = await self.manifests.fetch_newest(upstream or candidate.holder)
         return self._asked_up_to, upstream
 
@@ -206,32 +225,38 @@ class Follower:
         A peer passes on whole pieces only, and a step waits for the members. So on slow lines each holder serves one member
         at a time, the ablest first: the holders double with each turn.
         """
-        here, versions, tags = self._here, self._versions, self.committee()
+        context = self._context
+        versions = self._versions
+        tags = self.committee()
         manifest = versions.manifest(manifest_id)
-        if tag_of(here.me) not in tags or manifest is None or manifest.parent_id != versions.head_id:
+        if tag_of(context.me) not in tags or manifest is None or manifest.parent_id != versions.head_id:
             return "", -math.inf
-        leader, delta = self._peers.infos().get(manifest.learner), manifest.contents[0]
+        leader = self._peers.infos().get(manifest.learner)
+        delta = manifest.contents[0]
         turn_s = TURN * delta.content_bytes / leader.uplink if leader and leader.uplink else 0.0
-        place = tags.index(tag_of(here.me)) + 1
+        place = tags.index(tag_of(context.me)) + 1
         turn = place.bit_length() - 1
         wanted = (tag_of(manifest.learner), *tags)[place - 2**turn]
         giver = next((peer for peer in self._peers.probable() if tag_of(peer) == wanted), "")
         if not giver or len(delta.pieces) > 1 or not 0 < turn_s < MAX_TURN_S:
             return "", -math.inf
-        self._turn_at = here.now() + turn * turn_s
+        self._turn_at = context.now() + turn * turn_s
         await asyncio.sleep(turn * turn_s)
-        return giver, here.now() + LOOK_S + min(turn_s, LOOK_S)
+        return giver, context.now() + LOOK_S + min(turn_s, LOOK_S)
 
     def _above(self, manifest_id: bytes, holder: str) -> tuple[str, ...]:
         """Return the peers to ask for the manifest before its holder, the upstream peer first.
 
         In a large swarm a second peer and a learner follow: so many upstream peers are late that the leader can't step in.
         """
-        peers, me, size = self._peers, self._here.me, self._peers.num_members()
-        learners = frozenset(self._here.rosters.learners())
+        peers = self._peers
+        me = self._context.me
+        size = self._peers.num_members()
+        learners = frozenset(self._context.rosters.learners())
         if me in learners:
             return ()  # learners are few, and one of them leads next: all must be up to date
-        known, others = self.manifests.reliable(peers.probable()), self.manifests.reliable(learners - {holder})
+        known = self.manifests.reliable(peers.probable())
+        others = self.manifests.reliable(learners - {holder})
         found = [upstream(manifest_id, holder, me, known - learners, size, others)]
         for rest in (known - learners - {*found}, ()) if size > LARGE and holder == self._versions.leader else ():
             found.append(upstream(manifest_id, holder, me, rest, size, others))
@@ -239,11 +264,16 @@ class Follower:
 
     async def _wait_for(self, following: asyncio.Task, candidate: Candidate) -> None:
         """Wait for `following`, or until the node rests. Raises Unreachable when it is slow and there is another head."""
-        here, versions, began = self._here, self._versions, self._here.now()
-        moved, moved_at = self._num_moved(), began
-        while not following.done() and (versions.is_applying or not here.pause.saves_traffic):
+        context = self._context
+        versions = self._versions
+        began = self._context.now()
+        moved = self._num_moved()
+        moved_at = began
+        while not following.done() and (versions.is_applying or not context.pause.saves_traffic):
             await asyncio.wait({following}, timeout=LOOK_S)
-            before, moved, now = moved, self._num_moved(), here.now()
+            before = moved
+            moved = self._num_moved()
+            now = context.now()
             reads_disk = any(transfer.reads_disk for transfer in versions.transfers.values())
             if moved != before or versions.is_applying or reads_disk or now < self._turn_at:
                 moved_at = now
@@ -254,7 +284,7 @@ class Follower:
                 raise Unreachable("sends its head slowly, and another head can be followed", peer=candidate.holder)
 
     def _num_moved(self) -> int:
-        received = self._here.transport.traffic().received
+        received = self._context.transport.traffic().received
         return received.get("weights", 0) + received.get("manifests", 0) + self.manifests.num_passed_over
 
     def _holders(self, first: str) -> tuple[str, ...]:
@@ -263,12 +293,13 @@ class Follower:
 
     def _below(self, upstream: str, holder: str) -> tuple[str, ...]:
         """Return the peers that get the weights from learners, as the whole swarm can't."""
-        asked = {holder, *self._here.rosters.learners()} - {upstream}
+        asked = {holder, *self._context.rosters.learners()} - {upstream}
         return tuple(peer for peer in self._holders(upstream) if peer not in asked)
 
     async def _mend(self) -> None:
         """Fetch damaged files again, or the preferred version, unless there is a new head."""
-        good, holders = self._versions.scores.preferred, lambda: self._holders(self._versions.leader)
+        good = self._versions.scores.preferred
+        holders = lambda: self._holders(self._versions.leader)
         if good is not None and good.step < self._joined_at:
             mending = asyncio.create_task(self._obtain_preferred(good, holders))
         elif self.weights.served.lost:
@@ -286,7 +317,7 @@ class Follower:
         try:
             await self.weights.obtain(good, holders)
         except PeerError as error:
-            self._here.log.warning("no peer has the last version on which two learners agree", why=str(error)[:200])
+            self._context.log.warning("no peer has the last version on which two learners agree", why=str(error)[:200])
         self._joined_at = 0
 
     async def _remake(self) -> None:
@@ -302,7 +333,7 @@ class Follower:
             versions.adopt(best)
         except PeerError as error:
             text = "can't rebuild the newest version from the deltas on this disk; it will be downloaded"
-            self._here.log.warning(text, why=str(error)[:200])
+            self._context.log.warning(text, why=str(error)[:200])
 
     async def _tidy(self) -> None:
         """Delete files that the new head made useless. Not for use while a head is followed."""
@@ -312,10 +343,10 @@ class Follower:
         self._tidied = self._versions.head_id
         try:
             await self.weights.collect()
-            self._here.log.clear("weights_kept")
+            self._context.log.clear("weights_kept")
         except StoreError as error:  # old files on the disk don't stop a node from following the next head
             fix = "allow this user to delete files there; the node tries again with each version"
-            self._here.log.notice("weights_kept", str(error), fix)
+            self._context.log.notice("weights_kept", str(error), fix)
         if abs(head.step - self._pruned_at) >= PRUNE_EVERY:  # last, since a full disk makes this fail
             self._pruned_at = head.step
             await self.history.thin()
@@ -335,7 +366,8 @@ def upstream(
         return blake3(manifest_id + peer.encode()).digest()
 
     below = sorted({me, *peers} - {holder}, key=place)
-    index, unknown = below.index(me), max(1.0, (num_members - 1) / len(below))  # members for each one that we know
+    index = below.index(me)
+    unknown = max(1.0, (num_members - 1) / len(below))  # members for each one that we know
     rank = index if unknown == 1 else int.from_bytes(place(me)[:8]) * (num_members - 1) >> 64
     position = (rank + (FAN_OUT - FIRST_FAN_OUT) * (num_members > LARGE)) // FAN_OUT
     if not position:

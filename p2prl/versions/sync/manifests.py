@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.records import Count, Manifest, Version, Wire
 from p2prl.runtime import codec
@@ -31,7 +31,8 @@ MAX_MANIFESTS = 4096  # in one stream; a longer chain takes several
 MANIFESTS_S = 300.0  # timeout for the manifests of one peer
 YIELD_EVERY = 32
 ITEM_S = 10.0  # timeout for one manifest
-NUM_NEAR, MAX_NEAR = 3, 64  # manifests of ours that the first question names, and those that may answer it
+NUM_NEAR = 3
+MAX_NEAR = 64  # manifests of ours that the first question names, and those that may answer it
 FAILED_S = 60.0
 UPSTREAM_S = 2.0  # a peer that is asked for a head before it knows that head waits so long for it
 
@@ -62,18 +63,19 @@ class Branch(NamedTuple):
 
 
 class ManifestExchange:
-    def __init__(self, here: Here, versions: Versions) -> None:
-        self._here, self._versions = here, versions
+    def __init__(self, context: NodeContext, versions: Versions) -> None:
+        self._context = context
+        self._versions = versions
         self._followed = codec.ZERO_HASH
         self._failed: dict[str, float] = {}  # upstream peers that failed, and until when they get no questions
         self.num_passed_over = 0  # upstream peers: going on to the next one is progress
         self._arrived = asyncio.Event()  # set for an instant when manifests were kept
-        self.chain_check = ChainCheck(here, versions)
-        here.transport.serve_stream("manifests", self._serve)
+        self.chain_check = ChainCheck(context, versions)
+        context.transport.serve_stream("manifests", self._serve)
 
     def reliable(self, peers: Set[str]) -> Set[str]:
         """Return those of `peers` that didn't fail lately."""
-        self._failed = {peer: until for peer, until in self._failed.items() if until > self._here.now()}
+        self._failed = {peer: until for peer, until in self._failed.items() if until > self._context.now()}
         return peers - self._failed.keys()
 
     async def fetch(self, head: bytes, peers: tuple[str, ...], upstream: tuple[str, ...] = ()) -> None:
@@ -88,7 +90,7 @@ class ManifestExchange:
                 request = ManifestsRequest(head, self._known(), None, True, True, may_refer=True)
                 await self._fetch(request, peers, lambda: head in tree, upstream)
             self._followed = head
-            self._here.log.clear("other_history")
+            self._context.log.clear("other_history")
             self._arrived.set()
             self._arrived.clear()
         finally:
@@ -99,7 +101,8 @@ class ManifestExchange:
 
     async def fetch_newest(self, peer: str) -> bytes:
         """Fetch the manifests that a peer has beyond our newest one, if it answers soon; return the newest one then."""
-        tree, newest = self._versions.tree, self._newest()
+        tree = self._versions.tree
+        newest = self._newest()
         request = ManifestsRequest(codec.ZERO_HASH, (newest,), None, False, True, MAX_NEAR, True, self._step(newest))
         try:
             async with asyncio.timeout(2 * UPSTREAM_S):
@@ -107,8 +110,8 @@ class ManifestExchange:
             await self._keep(found, request)
             await self.fetch(tree.best((newest, *found.ids[:1])), ())
         except (PeerError, TimeoutError) as error:
-            self._here.log.debug("a peer sends no newer manifests", peer=peer, why=str(error)[:200])
-            self._failed[peer] = self._here.now() + FAILED_S
+            self._context.log.debug("a peer sends no newer manifests", peer=peer, why=str(error)[:200])
+            self._failed[peer] = self._context.now() + FAILED_S
             await self.fetch(self._newest(), ())
         return self._followed
 
@@ -139,13 +142,13 @@ class ManifestExchange:
 
     def _stays(self, manifest_id: bytes) -> bool:
         """Whether every node keeps this manifest."""
-        return is_milestone(self._step(manifest_id)) or self._here.rosters.goes_on_from(manifest_id)
+        return is_milestone(self._step(manifest_id)) or self._context.rosters.goes_on_from(manifest_id)
 
     async def _fetch(
         self, request: ManifestsRequest, peers: tuple[str, ...], done: Callable[[], bool], upstream: Sequence[str] = ()
     ) -> None:
         failure: PeerError = Unreachable("no peer has the manifests of the head")
-        is_vouched = bool(peers) and self._here.rosters.may_learn(peers[0])
+        is_vouched = bool(peers) and self._context.rosters.may_learn(peers[0])
         for peer in dict.fromkeys([*upstream, *peers]):
             try:
                 near = msgspec.structs.replace(request, known=request.known[:NUM_NEAR], within=MAX_NEAR)
@@ -164,15 +167,18 @@ class ManifestExchange:
             except PeerError as error:
                 failure = error
             if peer in upstream:
-                self._failed[peer] = self._here.now() + FAILED_S
+                self._failed[peer] = self._context.now() + FAILED_S
                 self.num_passed_over += 1
         raise failure
 
     def _contradicts(self, branch: Branch) -> bool:
         """Whether the branch has another version at a step where our chain has a peer's version that counts."""
-        tree, theirs = self._versions.tree, dict(zip(branch.steps, branch.ids, strict=True))
+        tree = self._versions.tree
+        theirs = dict(zip(branch.steps, branch.ids, strict=True))
         return any(
-            theirs.get(link.version.step, link.id) != link.id and link.learner != self._here.me and tree.counts(link.id)
+            theirs.get(link.version.step, link.id) != link.id
+            and link.learner != self._context.me
+            and tree.counts(link.id)
             for link in tree.chain(self._versions.head_id)
         )
 
@@ -184,10 +190,10 @@ class ManifestExchange:
         except Unreachable:
             text = "peers follow other versions than those that this node verified, and can't show all of theirs"
             fix = (
-                f"if it lasts and you trust these peers, stop the node, move {self._here.home.database} away and join "
+                f"if it lasts and you trust these peers, stop the node, move {self._context.home.database} away and join "
                 "again. The node keeps its key, and forgets the versions of all swarms of this home"
             )
-            self._here.log.notice("other_history", text, fix)
+            self._context.log.notice("other_history", text, fix)
             raise
 
     async def _keep(self, branch: Branch, request: ManifestsRequest) -> None:
@@ -207,17 +213,25 @@ class ManifestExchange:
 
         They stay encoded, since a decoded manifest takes four times the memory, and they may be false.
         """
-        left, parent_id, step = MAX_BRANCH_BYTES, codec.ZERO_HASH, 0
-        found, ids, steps, num_whole = list[bytes](), list[bytes](), list[int](), 0
+        left = MAX_BRANCH_BYTES
+        parent_id = codec.ZERO_HASH
+        step = 0
+        found = list[bytes]()
+        ids = list[bytes]()
+        steps = list[int]()
+        num_whole = 0
         item_s = 2 * UPSTREAM_S if is_upstream else ITEM_S
-        rosters, is_past = self._here.rosters, False  # whether the founder's roster goes on from a later version
+        rosters = self._context.rosters
+        is_past = False  # whether the founder's roster goes on from a later version
         while True:
-            num_before, body = len(found), codec.encode(request)
-            stream = self._here.transport.stream(peer, "manifests", body, item_timeout_s=item_s, max_bytes=left)
+            num_before = len(found)
+            body = codec.encode(request)
+            stream = self._context.transport.stream(peer, "manifests", body, item_timeout_s=item_s, max_bytes=left)
             async for data in stream:
                 item = unpacked(data, found[-1] if len(found) > num_before else self._common(request))
                 sealed = self._unsealed(item)
-                version, is_past = sealed.record.version, is_past or rosters.goes_on_from(sealed.id)
+                version = sealed.record.version
+                is_past = is_past or rosters.goes_on_from(sealed.id)
                 if found and parent_id != sealed.id:
                     stays = is_milestone(version.step) or rosters.goes_on_from(sealed.id)
                     if not (request.may_skip and stays and milestone_before(step) <= version.step < step):
@@ -233,7 +247,9 @@ class ManifestExchange:
                 found.append(item)
                 ids.append(sealed.id)
                 steps.append(version.step)
-                left, parent_id, step = left - len(item), sealed.record.parent_id, version.step
+                left = left - len(item)
+                parent_id = sealed.record.parent_id
+                step = version.step
                 if len(found) - num_before > MAX_MANIFESTS:
                     raise BadRecord("sent more manifests than the limit", peer=peer)
             if len(found) - num_before < MAX_MANIFESTS or parent_id in self._versions.tree:
@@ -241,10 +257,11 @@ class ManifestExchange:
             request = ManifestsRequest(parent_id, request.known, may_pack=request.may_pack, may_refer=request.may_refer)
 
     def _unsealed(self, data: bytes) -> codec.Sealed[Manifest]:
-        return codec.unseal(data, Manifest, self._here.swarm, owner=lambda manifest: manifest.learner)
+        return codec.unseal(data, Manifest, self._context.swarm, owner=lambda manifest: manifest.learner)
 
     async def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
-        request, tree = codec.decode(body, ManifestsRequest), self._versions.tree
+        request = codec.decode(body, ManifestsRequest)
+        tree = self._versions.tree
 
         def is_here() -> bool:
             return self._step(self._newest()) > request.after if request.after else request.head in tree
@@ -258,7 +275,8 @@ class ManifestExchange:
         head = tree.find(request.version) if request.version else self._newest() if request.after else request.head
         if head is None or head not in tree:
             raise Unreachable("this node does not know that head")
-        wanted, before = self._wanted(head, request), self._common(request)
+        wanted = self._wanted(head, request)
+        before = self._common(request)
         for manifest_id in wanted if len(wanted) <= (request.within or len(wanted)) else ():
             sealed = self._versions.sealed(manifest_id)
             if sealed is None:
@@ -272,7 +290,9 @@ class ManifestExchange:
 
     def _wanted(self, head: bytes, request: ManifestsRequest) -> list[bytes]:
         """Return the manifests to send: all back to a known one, or the newest and milestones where that is far."""
-        tree, known, found = self._versions.tree, {*request.known}, list[bytes]()
+        tree = self._versions.tree
+        known = {*request.known}
+        found = list[bytes]()
         for manifest_id in islice(tree.ancestors(head), MAX_MANIFESTS):
             is_parent = not found or tree.link(found[-1]).version.step == tree.link(manifest_id).version.step + 1
             if not is_parent and not request.may_skip:

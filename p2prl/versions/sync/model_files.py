@@ -28,7 +28,8 @@ from p2prl.versions.transfer.transfer import MAX_CONTENT_BYTES, Surroundings, fe
 
 METHOD = "p2prl/model"
 LIST_NAME = "files.msgpack"
-MAX_LIST_BYTES, LIST_S = 4 * 2**20, 60.0
+MAX_LIST_BYTES = 4 * 2**20
+LIST_S = 60.0
 _KIND = "file"
 _DOMAIN = b"p2prl model files 1\0"
 
@@ -83,7 +84,8 @@ def serve_model(transport: MeteredTransport, served: ServedFiles, folder: Path, 
     served.model = {
         file.content.content_hash: ServedFile(folder / file.name, file.content.pieces) for file in files.files
     }
-    name, body = files.hash, codec.encode(files)
+    name = files.hash
+    body = codec.encode(files)
 
     async def answer(peer: str, wanted: bytes):
         if wanted != name:

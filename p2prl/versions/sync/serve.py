@@ -13,7 +13,7 @@ from pathlib import Path
 from threading import Lock
 from typing import NamedTuple
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.records import Hash
 from p2prl.versions.chain import routes
 from p2prl.versions.chain.contents import name_of_file
@@ -28,19 +28,21 @@ class ServedFile(NamedTuple):
 
 
 class ServedFiles:
-    def __init__(self, here: Here, versions: Versions) -> None:
-        self._here, self._versions, self._files = here, versions, versions.files
+    def __init__(self, context: NodeContext, versions: Versions) -> None:
+        self._context = context
+        self._versions = versions
+        self._files = versions.files
         self._anchors: dict[Hash, Hash] = {}  # the content hash of a state's file, by state, once the file was read
         self._looking = Lock()
         self.model: Mapping[Hash, ServedFile] = {}  # the base model's files, where the recipe names their hash
         self.lost: set[Hash] = set()  # contents that were damaged here and have not been fetched again
         self.partials = PieceServer(
-            here.transport,
-            here.clock,
-            lambda content_hash: self.find(content_hash) if here.pause.uploads else None,
+            context.transport,
+            context.clock,
+            lambda content_hash: self.find(content_hash) if context.pause.uploads else None,
             self._pieces,
             on_damage=self._on_damage,
-            spares=lambda: versions.leader == here.me,
+            spares=lambda: versions.leader == context.me,
             pulled=versions.uploads,
         ).partials
 
@@ -97,7 +99,7 @@ class ServedFiles:
         what = await asyncio.to_thread(self._drop_damaged, content_hash)
         if what:
             text = f"{what} was damaged on this disk; it is fetched again"
-            self._here.log.warning(text, fix="check the disk if this happens often")
+            self._context.log.warning(text, fix="check the disk if this happens often")
             self.lost.add(content_hash)
             self._versions.news.set()
 

@@ -17,7 +17,7 @@ from typing import NoReturn
 
 from blake3 import blake3
 
-from p2prl.core.context import Here
+from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, P2prlError, PeerError, StoreError, Unreachable
 from p2prl.records import Hash, Manifest, Version
@@ -51,8 +51,11 @@ class Applier:
         refuse: Callable[[WeightSource, str], NoReturn],
         made: Callable[[Hash], None],
     ) -> None:
-        self._files, self._base, self._base_path = files, base, base_path
-        self._refuse, self._made = refuse, made
+        self._files = files
+        self._base = base
+        self._base_path = base_path
+        self._refuse = refuse
+        self._made = made
 
     def apply(self, base: Version, sources: Sequence[WeightSource], is_wanted: Callable[[], bool]) -> None:
         """Apply all deltas until the result is no longer wanted (`is_wanted`). Raises PeerError or StoreError."""
@@ -70,7 +73,8 @@ class Applier:
 
     def _merge(self, base: Version, sources: Sequence[WeightSource], is_wanted: Callable[[], bool]) -> None:
         """Apply all deltas in one pass."""
-        target, staged = sources[-1].version, self._files.staged_state()
+        target = sources[-1].version
+        staged = self._files.staged_state()
         paths = [self._files.content_path(source.content.content_hash) for source in sources]
         try:
             delta.apply(self._state_path(base), paths, staged, expected=target.hash, is_wanted=is_wanted)
@@ -95,12 +99,14 @@ class Applier:
             base = target
 
     def _passes(self, sources: Sequence[WeightSource]) -> Iterable[Sequence[WeightSource]]:
-        begin, rewrites = 0, 0.0
+        begin = 0
+        rewrites = 0.0
         for end, source in enumerate(sources):
             more = self._rewrites(source)
             if end > begin and (rewrites + more > MAX_REWRITES or end - begin == delta.MAX_MERGED):
                 yield sources[begin:end]
-                begin, rewrites = end, 0.0
+                begin = end
+                rewrites = 0.0
             rewrites += more
         yield sources[begin:]
 
@@ -156,17 +162,19 @@ MAX_STATES = 4  # size limit of a path, in states; an honest path is an anchor a
 
 
 class WeightsFetcher:
-    def __init__(self, here: Here, versions: Versions) -> None:
-        self._here, self._versions, self._files = here, versions, versions.files
+    def __init__(self, context: NodeContext, versions: Versions) -> None:
+        self._context = context
+        self._versions = versions
+        self._files = versions.files
         self._max_path_bytes = MAX_STATES * versions.max_bytes
         self._bad: OrderedDict[routes.SourceId, None] = OrderedDict()  # sources that gave a wrong result
         self._unserved: dict[Hash, float] = {}  # contents that no peer served lately, and until when they are avoided
         self._in_work: frozenset[Hash] = frozenset()  # contents that are being downloaded or applied
-        self.served = ServedFiles(here, versions)
+        self.served = ServedFiles(context, versions)
         base_path = versions.state_path(versions.base)
         self._applier = Applier(versions.files, versions.base, base_path, self._refuse, self.served.made)
         self._surroundings = Surroundings(
-            clock=here.clock, blame=here.log.blame, partials=self.served.partials, running=versions.transfers
+            clock=context.clock, blame=context.log.blame, partials=self.served.partials, running=versions.transfers
         )
 
     # -- fetching ---------------------------------------------------------------------------------------------------
@@ -185,7 +193,7 @@ class WeightsFetcher:
             self._unserved.clear()  # perhaps it was our network that failed
         while len(failures) < MAX_PATHS and (path := self._served_path(target)) is not None:
             if failures:
-                self._here.log.blame(failures[-1])  # the caller handles the last failure
+                self._context.log.blame(failures[-1])  # the caller handles the last failure
             if path.num_bytes > self._max_path_bytes:  # all other paths are longer
                 what = f"the cheapest path to version {target} has {path.num_bytes} bytes"
                 failures.append(Unreachable(f"{what}, more than {MAX_STATES} times the size of a state"))
@@ -194,7 +202,7 @@ class WeightsFetcher:
                 await self._walk(path, holders, "" if failures else giver)
                 return
             except PeerError as error:
-                self._here.measures.not_applied(error.code)
+                self._context.measures.not_applied(error.code)
                 failures.append(error)
         raise failures[-1] if failures else Unreachable(f"there is no path to version {target} from the files here")
 
@@ -203,7 +211,7 @@ class WeightsFetcher:
 
         Peers delete the oldest deltas first, so where one is gone, those of earlier versions are tried only as a last resort.
         """
-        now = self._here.now()
+        now = self._context.now()
         self._unserved = {name: until for name, until in self._unserved.items() if now < until}
         if not self._unserved:
             return self.plan(target)
@@ -214,7 +222,8 @@ class WeightsFetcher:
         return self.plan(target, unserved | older) or self.plan(target, unserved)
 
     async def _walk(self, path: routes.Path, holders: Holders, giver: str) -> None:
-        sources, base = path.sources, path.base
+        sources = path.sources
+        base = path.base
         self._in_work = frozenset(source.content.content_hash for source in sources)
         try:
             with self._versions.reading(*([base] if base else []), *(source.version for source in sources)):
@@ -222,35 +231,38 @@ class WeightsFetcher:
                 self._versions.is_applying = True
                 if sources and base is None:
                     await asyncio.to_thread(self._take_anchor, sources[0])
-                    base, sources = sources[0].version, sources[1:]
+                    base = sources[0].version
+                    sources = sources[1:]
                 if sources:
                     assert base is not None, "a path begins at a state or an anchor"
                     await self._apply(base, sources)
         finally:
             for name in self._in_work:  # also files that were completed during a cancellation
                 self._files.found_content(name)
-            self._in_work, self._versions.is_applying = frozenset(), False
+            self._in_work = frozenset()
+            self._versions.is_applying = False
 
     async def _fetch(self, sources: Sequence[WeightSource], holders: Holders, giver: str = "") -> None:
-        here, gate = self._here, asyncio.Semaphore(MAX_FETCHES)
+        context = self._context
+        gate = asyncio.Semaphore(MAX_FETCHES)
 
         async def fetch_one(source: WeightSource) -> None:
             name = source.content.content_hash
-            seed = int.from_bytes(blake3(here.me.encode() + name).digest(length=8))  # repeatable in simulations
+            seed = int.from_bytes(blake3(context.me.encode() + name).digest(length=8))  # repeatable in simulations
             try:
                 async with gate:
                     options = Options(seed, PATIENCE_S if source.version == sources[-1].version else OLD_S, giver)
                     await fetch(
-                        here.transport,
+                        context.transport,
                         source.content,
                         holders,
-                        here.home.blobs,
+                        context.home.blobs,
                         options=options,
                         node=self._surroundings,
                     )
                 self._files.found_content(name)
             except PeerError:
-                self._unserved[name] = here.now() + UNSERVED_S
+                self._unserved[name] = context.now() + UNSERVED_S
                 raise
             finally:
                 self._files.found_part(name)
@@ -277,13 +289,14 @@ class WeightsFetcher:
                     await self._fetch([source], holders)
                 self.served.lost.discard(name)
             except PeerError as error:
-                self._here.log.debug("can't fetch a damaged file again yet", why=str(error)[:200])
+                self._context.log.debug("can't fetch a damaged file again yet", why=str(error)[:200])
 
     # -- in threads -------------------------------------------------------------------------------------------------
 
     def _take_anchor(self, source: WeightSource) -> None:
         """Check an anchor and make it the state file."""
-        content, path = source.content, self._files.content_path(source.content.content_hash)
+        content = source.content
+        path = self._files.content_path(source.content.content_hash)
         why = wrong_state(path, source.version.hash)
         if why and wrong_content(path, content.content_hash):
             self._files.drop_content(content.content_hash)
@@ -297,12 +310,13 @@ class WeightsFetcher:
         self.served.is_anchor(content.content_hash, source.version.hash)
 
     async def _apply(self, base: Version, sources: Sequence[WeightSource]) -> None:
-        began, is_over = self._here.now(), Event()
+        began = self._context.now()
+        is_over = Event()
         try:
             await asyncio.to_thread(self._applier.apply, base, sources, lambda: not is_over.is_set())
         finally:
             is_over.set()
-        self._here.measures.applied(self._here.now() - began)
+        self._context.measures.applied(self._context.now() - began)
 
     def _refuse(self, source: WeightSource, why: str) -> NoReturn:
         """Blame the publisher: the file has the right hash and gives the wrong weights. Raises BadRecord."""
@@ -347,22 +361,21 @@ class WeightsFetcher:
 
     async def collect(self) -> None:
         """Delete files that neither this node nor slower peers need. Not for use while a version is fetched."""
-        here, versions = self._here, self._versions
-        history, floor = (
-            [manifest for _, manifest in versions.history()],
-            versions.head.step - here.recipe.learner.max_age,
-        )
+        context = self._context
+        versions = self._versions
+        history = [manifest for _, manifest in versions.history()]
+        floor = versions.head.step - context.recipe.learner.max_age
         beside = [m for m in versions.beside() if m.version.step >= floor]  # one may be the next head
         if (good := versions.scores.preferred) and not versions.has_state(good) and (path := self.plan(good)):
             wanted = {source.version for source in path.sources}  # its download goes on between new heads
             beside += [manifest for manifest in history if manifest.version in wanted]
         needs = routes.Needs(
-            here.recipe.learner.max_age,
-            here.config.storage.cache,
+            context.recipe.learner.max_age,
+            context.config.storage.cache,
             states=frozenset((*versions.in_use, *versions.scores.kept)),
             contents=self._in_work,
-            pulled=versions.uploads.now(here.now()),
-            audits=here.recipe.sampling.is_dictated and here.can_learn,
+            pulled=versions.uploads.now(context.now()),
+            audits=context.recipe.sampling.is_dictated and context.can_learn,
         )
         garbage = routes.to_collect(history, self._files.held, needs, beside).without(versions.unread)
         named = {content.content_hash for manifest in (*history, *beside) for content in manifest.contents}

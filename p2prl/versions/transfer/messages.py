@@ -11,7 +11,8 @@ from msgspec import Meta
 
 from p2prl.records import PIECE_BYTES, Count, Hash, PeerId, Wire
 
-HAVE, PIECES = "have", "weights"
+HAVE = "have"
+PIECES = "weights"
 MAX_PIECES = 2**16  # in one content: 256 GiB
 MAX_REQUESTED = 64  # pieces in one stream
 MAX_NAMED = 16  # peers in one message

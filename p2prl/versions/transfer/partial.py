@@ -18,7 +18,8 @@ from p2prl.errors import StoreError
 from p2prl.records import PIECE_BYTES, Content, Hash
 from p2prl.versions.transfer.messages import piece_bytes
 
-PART, LIST = ".part", ".have"  # earlier releases kept a list of pieces beside each partial file
+PART = ".part"
+LIST = ".have"  # earlier releases kept a list of pieces beside each partial file
 BLOCK_BYTES = 512  # the unit of st_blocks
 _PART_NAME = re.compile(r"\.[0-9a-f]{64}\.(part|have|have\.new)")
 
@@ -126,7 +127,9 @@ class Partial:
         return self.target
 
     def _failure(self, error: OSError) -> StoreError:
-        name, folder, why = self.target.name[:16], self.target.parent.parent, error.strerror or error
+        name = self.target.name[:16]
+        folder = self.target.parent.parent
+        why = error.strerror or error
         return StoreError(f"can't store {name} in {folder}: {why}; free some space, or give this user the folder")
 
 

@@ -23,14 +23,20 @@ from p2prl.versions.transfer.messages import MAX_NAMED, MAX_REQUESTED, piece_byt
 
 MAX_HOLDERS = 1024
 NUM_HOLDERS = 12  # no more peers are asked once so many holders are known
-MAX_STREAMS, STREAMS_PER_PEER, STREAMS_PER_PIECE = 8, 2, 3
+MAX_STREAMS = 8
+STREAMS_PER_PEER = 2
+STREAMS_PER_PIECE = 3
 REFRESH_S = 0.5  # until a peer that lacks pieces is asked again what it has
 SILENT_S = 1.5  # without an answer or progress, until others are tried
 STALLED_S = 30.0  # without progress, until a stream is given up
-FAILURE_PAUSE_S, MAX_FAILURE_PAUSE_S = 0.5, 30.0  # doubled with each failure in a row
-REFUSAL_PAUSE_S, MAX_REFUSAL_PAUSE_S = 0.2, 1.0  # as long as the peer has refused before
-MAX_FAILURES, MAX_LATE = 3, 2  # failures in a row, or pieces that others delivered first, until a peer counts as slow
-LATE_FACTOR, LATE_S = 1.5, 0.3  # a piece is late when it needs so much longer than usual
+FAILURE_PAUSE_S = 0.5
+MAX_FAILURE_PAUSE_S = 30.0  # doubled with each failure in a row
+REFUSAL_PAUSE_S = 0.2
+MAX_REFUSAL_PAUSE_S = 1.0  # as long as the peer has refused before
+MAX_FAILURES = 3
+MAX_LATE = 2  # failures in a row, or pieces that others delivered first, until a peer counts as slow
+LATE_FACTOR = 1.5
+LATE_S = 0.3  # a piece is late when it needs so much longer than usual
 PAUSE_FACTOR = 3  # a stream that has paused for a time is expected to pause for so many times longer
 PATIENCE_S = 4.0  # without progress from any peer; less than `follow.STANDS_S`, so that another path is tried
 REFUSED_PATIENCE_S = 120.0  # the same while peers refuse, as they may serve us later
@@ -80,7 +86,8 @@ class PieceScheduler:
     """One download. The caller reports events, then does what `decide` returns."""
 
     def __init__(self, content: Content, have: Iterable[int], me: str, now: float, source: random.Random) -> None:
-        self._content, self._me = content, me
+        self._content = content
+        self._me = me
         self._missing = set(range(len(content.pieces))) - set(have)  # neither verified nor being verified
         self._verifying: set[int] = set()
         self.holders: dict[str, Holder] = {}
@@ -111,7 +118,9 @@ class PieceScheduler:
 
     def answered(self, peer: str, have: frozenset[int], now: float) -> None:
         holder = self.holders[peer]
-        holder.asked_at, holder.has_answered, holder.have = None, True, have
+        holder.asked_at = None
+        holder.has_answered = True
+        holder.have = have
         holder.ask_at = float("inf") if len(have) == len(self._content.pieces) else now + REFRESH_S
 
     def failed(self, peer: str, now: float) -> None:
@@ -126,7 +135,10 @@ class PieceScheduler:
         found = self._streams[stream]
         if index not in found.expected or index not in self._missing:
             return False
-        found.current, found.began, found.moved, found.num_bytes = index, now, now, 0
+        found.current = index
+        found.began = now
+        found.moved = now
+        found.num_bytes = 0
         return True
 
     def received(self, stream: int, num_bytes: int, now: float) -> bool:
@@ -158,8 +170,10 @@ class PieceScheduler:
     def verified(self, peer: str, index: int, now: float) -> None:
         self._verifying.discard(index)
         self._missing.discard(index)
-        holder, self._fed = self.holders[peer], now
-        holder.num_failures, holder.refuses_since = 0, None
+        holder = self.holders[peer]
+        self._fed = now
+        holder.num_failures = 0
+        holder.refuses_since = None
         for number, stream in self._streams.items():
             if index in stream.expected:
                 self.holders[stream.peer].num_late += 1
@@ -203,7 +217,8 @@ class PieceScheduler:
         return now - self._moved > (REFUSED_PATIENCE_S if may_serve_later else patience_s)
 
     def decide(self, now: float) -> list[Ask | Start | Stop]:
-        stops, self._stops = self._stops, []
+        stops = self._stops
+        self._stops = []
         unrequested = self._missing.difference(*(stream.expected for stream in self._streams.values()))
         return [*stops, *self._questions(len(unrequested), now), *self._starts(unrequested, now)]
 
@@ -278,7 +293,8 @@ class PieceScheduler:
         return max(by_rate, PAUSE_FACTOR * (now - stream.moved))
 
     def _start(self, holder: Holder, chosen: list[int], now: float) -> Start:
-        stream, self._num_started = self._num_started, self._num_started + 1
+        stream = self._num_started
+        self._num_started = self._num_started + 1
         self._streams[stream] = PieceStream(holder.peer, set(chosen), now, now)
         return Start(stream, holder.peer, tuple(chosen), tuple(self._useless_for(chosen, now)))
 

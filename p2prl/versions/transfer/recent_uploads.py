@@ -13,7 +13,8 @@ from collections import OrderedDict
 from p2prl.records import Hash
 
 MAX_CONTENTS = 256
-MIN_S, MAX_S = 5.0, 120.0  # after the last byte
+MIN_S = 5.0
+MAX_S = 120.0  # after the last byte
 MAX_IN_A_ROW_S = 24 * 3600.0
 
 

@@ -68,8 +68,12 @@ class PieceServer:
         item_bytes: Callable[[], int] | None = None,
         pulled: RecentUploads | None = None,
     ) -> None:
-        self._clock, self._find, self._expect, self._on_damage = clock, find, expect, on_damage
-        self._spares, self._item_bytes = spares, item_bytes or transport.up_item_bytes
+        self._clock = clock
+        self._find = find
+        self._expect = expect
+        self._on_damage = on_damage
+        self._spares = spares
+        self._item_bytes = item_bytes or transport.up_item_bytes
         self._recent = pulled or RecentUploads()
         self._policy = UploadPolicy(lambda peer: transport.is_new(peer))
         self.partials: dict[Hash, Partial] = {}
@@ -90,7 +94,9 @@ class PieceServer:
 
     async def _serve_pieces(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         request = codec.decode(body, PieceRequest)
-        name, policy, now = request.content_hash, self._policy, self._clock.monotonic
+        name = request.content_hash
+        policy = self._policy
+        now = self._clock.monotonic
         item_bytes = max(MIN_ITEM_BYTES, min(request.item_bytes, self._item_bytes(), MAX_ITEM_BYTES))
         pieces, have, is_small = await self._look_soon(name)
         if not pieces:

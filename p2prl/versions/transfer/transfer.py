@@ -91,9 +91,11 @@ async def fetch(
     Raises Unreachable when no peer serves the missing pieces, BadRecord for a content that contradicts itself, StoreError
     when our disk fails.
     """
-    options, node = options or Options(), node or Surroundings()
+    options = options or Options()
+    node = node or Surroundings()
     check_content(content, MAX_CONTENT_BYTES)
-    target, name = content_path(folder, content.content_hash), content.content_hash
+    target = content_path(folder, content.content_hash)
+    name = content.content_hash
     if await asyncio.to_thread(target.is_file):
         return target
     if name in node.running:
@@ -101,7 +103,8 @@ async def fetch(
     node.running[name] = progress = Progress(0, content.content_bytes, reads_disk=True)
     try:
         node.partials[name] = partial = await asyncio.to_thread(Partial.open, folder, content)
-        progress.num_bytes, progress.reads_disk = partial.num_bytes, False
+        progress.num_bytes = partial.num_bytes
+        progress.reads_disk = False
         await _Download(transport, partial, holders, options, node).run()
         progress.reads_disk = True
         return await asyncio.to_thread(partial.finish)
@@ -114,9 +117,14 @@ class _Download:
     def __init__(
         self, transport: MeteredTransport, partial: Partial, holders: Holders, options: Options, node: Surroundings
     ) -> None:
-        self._transport, self._partial, self._holders, self._node = transport, partial, holders, node
-        self._content, self._progress = partial.content, node.running[partial.content.content_hash]
-        self._random, now = random.Random(options.seed), self._now()
+        self._transport = transport
+        self._partial = partial
+        self._holders = holders
+        self._node = node
+        self._content = partial.content
+        self._progress = node.running[partial.content.content_hash]
+        self._random = random.Random(options.seed)
+        now = self._now()
         self._scheduler = PieceScheduler(partial.content, partial.have, transport.peer_id, now, self._random)
         self._scheduler.patience_s = options.patience_s
         for peer in sorted(peer for name, peer in node.corrupt if name == partial.content.content_hash):
@@ -157,17 +165,21 @@ class _Download:
 
     def _look_around(self) -> None:
         """Offer the current holders to the scheduler, and measure our rate."""
-        now, progress = self._now(), self._progress
+        now = self._now()
+        progress = self._progress
         if now >= self._offer_at:
             self._offer_at = now + OFFER_S
             holders = self._holders()
             self._scheduler.offer([*holders[:1], *self._random.sample(holders[1:], len(holders[1:]))])
-        progress.num_bytes, progress.num_peers = self._partial.num_bytes, self._scheduler.num_senders
-        span_s, before = now - self._measured_at, progress.bytes_per_s
+        progress.num_bytes = self._partial.num_bytes
+        progress.num_peers = self._scheduler.num_senders
+        span_s = now - self._measured_at
+        before = progress.bytes_per_s
         if span_s >= RATE_S:
             rate = self._num_received / span_s
             progress.bytes_per_s = 0.5 * (before + rate) if before else rate
-            self._measured_at, self._num_received = now, 0
+            self._measured_at = now
+            self._num_received = 0
         min_speed = min(MIN_SPEED, (self._transport.rates[1] or math.inf) / 3)
         self._scheduler.min_speed = min_speed / max(1, len(self._streams)) / len(self._node.running)
 
@@ -211,7 +223,8 @@ class _Download:
         try:
             await self._read_pieces(start)
         except PeerError as error:
-            self._last_error, failed = error, True
+            self._last_error = error
+            failed = True
         finally:
             del self._streams[start.stream]
             self._scheduler.ended(start.stream, self._now(), failed=failed)
@@ -219,7 +232,8 @@ class _Download:
                 self._offer_at = self._now()
 
     async def _read_pieces(self, start: Start) -> None:
-        scheduler, stream = self._scheduler, start.stream
+        scheduler = self._scheduler
+        stream = start.stream
         item_bytes = self._transport.down_item_bytes()
         request = PieceRequest(self._content.content_hash, start.indexes, item_bytes, start.without)
         max_bytes = len(start.indexes) * (PIECE_BYTES + MAX_HEAD_BYTES)

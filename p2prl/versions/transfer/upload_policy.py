@@ -21,7 +21,9 @@ import msgspec
 
 from p2prl.records import Hash
 
-MAX_PIECES, MAX_COPIES, MAX_REFUSED = 2**13, 16, 2**14
+MAX_PIECES = 2**13
+MAX_COPIES = 16
+MAX_REFUSED = 2**14
 
 
 class UploadRules(msgspec.Struct, frozen=True):
@@ -99,7 +101,8 @@ class UploadPolicy:
         uploads = self._uploads.setdefault((content, index), {})
         self._uploads.move_to_end((content, index))
         upload = Upload(peer, content, now if uploads.pop(peer, None) is None else -math.inf, now)
-        uploads[peer], self._running[upload] = upload, None
+        uploads[peer] = upload
+        self._running[upload] = None
         if len(uploads) > MAX_COPIES:
             del uploads[next(iter(uploads))]
         if len(self._uploads) > MAX_PIECES:

@@ -42,7 +42,7 @@ async def test_a_row_has_all_that_a_step_used(open_node_parts: MakeParts, tmp_pa
     parts = open_node_parts(config=config())
     report, given = step_of(5)
     home = make_home(tmp_path / "home")
-    assert parts.here.home.archive == home.archive
+    assert parts.context.home.archive == home.archive
     await keep(parts, [step_of(4), (report, two_versions(given))])
     result = export(home, tmp_path / "answers.parquet", "--json")
     assert result.exit_code == 0, result.output

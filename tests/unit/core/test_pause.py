@@ -10,7 +10,7 @@ from p2prl.node.parts import Parts
 
 
 def test_a_full_disk_is_told_once_and_until_there_is_room(parts: Parts, told) -> None:
-    pause, notices = parts.here.pause, parts.here.log.notices
+    pause, notices = parts.context.pause, parts.context.log.notices
     full, free = disk.judge(0, 0), disk.judge(2**40, 0)
     pause.disk(free.full, free.message, "free some space")
     assert pause.reason == "" and told == []
@@ -29,11 +29,11 @@ def test_a_full_disk_is_told_once_and_until_there_is_room(parts: Parts, told) ->
 
 
 def test_a_pause_and_limits_are_kept_over_a_restart_and_damaged_ones_stop_it(parts: Parts) -> None:
-    pause, file = parts.here.pause, parts.here.home.limits_file
+    pause, file = parts.context.pause, parts.context.home.limits_file
     pause.limit({"idle": "10m"})
     pause.pause("2h")
     assert pause.reason == "user" and pause.saves_traffic
-    again = Pause(parts.here.log, parts.here.clock, file)
+    again = Pause(parts.context.log, parts.context.clock, file)
     assert again.limits == pause.limits and again.reason == "user"
     with pytest.raises(ConfigError, match="no duration"):
         again.limit({"idle": "soon"})
@@ -43,4 +43,4 @@ def test_a_pause_and_limits_are_kept_over_a_restart_and_damaged_ones_stop_it(par
     assert again.reason == "in_use" and "doom" in again.report().rests
     file.write_text('{"idle": "so')
     with pytest.raises(ConfigError, match="Delete the file"):
-        Pause(parts.here.log, parts.here.clock, file)
+        Pause(parts.context.log, parts.context.clock, file)

@@ -31,7 +31,7 @@ def opened(tmp_path: Path) -> Iterator[list[Parts]]:
         for number, database in enumerate(databases)
     ]
     for node in nodes:
-        node.here.rosters.take(codec.seal(roster, FOUNDER, RECIPE.swarm_id))
+        node.context.rosters.take(codec.seal(roster, FOUNDER, RECIPE.swarm_id))
     yield nodes
     for database in databases:
         database.close()
@@ -48,19 +48,19 @@ def test_the_order_of_opinions_does_not_matter(opened: list[Parts]) -> None:
     for node, order in zip(opened, itertools.permutations(heard), strict=False):
         for each in order:
             node.opinions._on_opinion(*each)
-        roster = node.here.rosters.newest
+        roster = node.context.rosters.newest
         assert roster is not None and roster.go_on_from == bytes([20]) * 32
-        assert not node.here.rosters.may_learn(ACCUSED.peer_id)
+        assert not node.context.rosters.may_learn(ACCUSED.peer_id)
 
 
 def test_going_back_to_an_early_version_makes_no_learner_doubtful(opened: list[Parts]) -> None:
     """Such a version scores less than half of what later ones did, which were given up."""
     node = opened[0]
-    scores, newest = node.versions.scores, node.here.rosters.newest
+    scores, newest = node.versions.scores, node.context.rosters.newest
     assert newest is not None
     scores.measured(Head(bytes(32), Version(1, 90, bytes(32)), ACCUSED.peer_id), Evaluation(0.8, 0.02, 90))
     back = make_roster(newest, factories.NOW, go_on_from=bytes(range(32)))
-    node.here.rosters.take(codec.seal(back, FOUNDER, RECIPE.swarm_id))
+    node.context.rosters.take(codec.seal(back, FOUNDER, RECIPE.swarm_id))
     node.opinions._conclude()
     scores.measured(Head(bytes(32), Version(2, 100, bytes(32)), ACCUSED.peer_id), Evaluation(0.1, 0.02, 100))
     assert scores.doubtful == ()
@@ -70,7 +70,7 @@ def test_one_learner_that_is_sure_and_one_that_is_not_stop_nobody(opened: list[P
     node = opened[0]
     for each in (opinion(0, 9, 40), opinion(1, 2, 20), opinion(0, 9, 20)):
         node.opinions._on_opinion(*each)
-    assert node.here.rosters.may_learn(ACCUSED.peer_id) and "doubtful_versions" in node.here.log.notices
+    assert node.context.rosters.may_learn(ACCUSED.peer_id) and "doubtful_versions" in node.context.log.notices
 
 
 def test_only_learners_have_opinions_and_repeat_those_that_are_sure(opened: list[Parts]) -> None:
@@ -79,7 +79,7 @@ def test_only_learners_have_opinions_and_repeat_those_that_are_sure(opened: list
         opened[0].opinions._on_opinion(JUDGES[1].peer_id, sealed)
     for each in (0, 1):
         opened[0].opinions._on_opinion(JUDGES[2].peer_id, opinion(each, 3, 40)[1])
-    assert not opened[0].here.rosters.may_learn(ACCUSED.peer_id)
+    assert not opened[0].context.rosters.may_learn(ACCUSED.peer_id)
     stranger = factories.identity(9)
     record = Opinion(stranger.peer_id, ACCUSED.peer_id, 3, 0.1, bytes(32), 0, 0)
     with pytest.raises(BadRecord, match="judges versions"):

@@ -33,7 +33,7 @@ def test_several_nodes_try_a_version(memory_path: Path) -> None:
 
 async def test_a_false_report_is_its_senders_fault(parts: Parts) -> None:
     evaluator, peer = (
-        Evaluator(parts.here, parts.peers, parts.versions, parts.leadership),
+        Evaluator(parts.context, parts.peers, parts.versions, parts.leadership),
         factories.identity(1).peer_id,
     )
     for rewards in ((float("nan"),), (2.0,), ()):
@@ -46,9 +46,9 @@ async def test_a_false_report_is_its_senders_fault(parts: Parts) -> None:
 
 
 async def test_in_a_large_swarm_few_nodes_try_a_version_though_each_knows_few_others(parts: Parts) -> None:
-    evaluator = Evaluator(parts.here, parts.peers, parts.versions, parts.leadership)
+    evaluator = Evaluator(parts.context, parts.peers, parts.versions, parts.leadership)
     parts.peers.num_listed = 1000
-    wanted = parts.here.recipe.eval.nodes
+    wanted = parts.context.recipe.eval.nodes
     num_chosen = sum(evaluator._is_chosen(factories.version(step)) for step in range(10_000))
     assert 0.5 * wanted < num_chosen / 10 < 2 * wanted
 
@@ -62,14 +62,14 @@ def test_a_leader_that_evaluates_nothing_keeps_the_best_and_resting_nodes_are_pa
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         resting, _, leader = sorted(lives, key=lambda life: life.parts.leadership.leads)
         versions, scores = leader.parts.versions, dict[int, float]()
-        resting.here.pause.pause("")
+        resting.context.pause.pause("")
         await asyncio.sleep(15)
         first = versions.head.step // 5 * 5 + 5
         while versions.head.step < first + 30:
             await asyncio.sleep(1)
             scores |= scores_by_step(manifest for _, manifest in versions.history())
         assert scores.keys() >= set(range(first, first + 30, 5))
-        best = find_best(leader.here.home.states)
+        best = find_best(leader.context.home.states)
         assert best is not None and best.reward >= round(max(scores[step] for step in scores if step), 4)
 
         await leader.kill()
@@ -100,10 +100,10 @@ def test_a_version_that_the_founder_took_back_is_not_the_best(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        here, versions = lives[0].here, lives[0].parts.versions
-        assert find_best(here.home.states) is not None
+        context, versions = lives[0].context, lives[0].parts.versions
+        assert find_best(context.home.states) is not None
         monkeypatch.setattr(versions.tree, "counts", lambda manifest_id: False)
-        BestKeeper(here, versions).moved(versions.head)
-        assert find_best(here.home.states) is None and versions.state_path(versions.head).exists()
+        BestKeeper(context, versions).moved(versions.head)
+        assert find_best(context.home.states) is None and versions.state_path(versions.head).exists()
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, EvalSection(prompts=4, every=5))

@@ -31,7 +31,7 @@ def three_nodes_that_wait(folder: Path, check: Check) -> None:
 
 async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_database(parts: Parts) -> None:
     """SQLite would move its log at 4 MB, within a commit."""
-    groups, log = parts.groups, Path(f"{parts.here.home.database}-wal")
+    groups, log = parts.groups, Path(f"{parts.context.home.database}-wal")
     answer = Trajectory(factories.completion(*range(70_000, 74_095), factories.END_ID), 1.0)
     for counter in range(10):
         group = factories.group(counter=counter, trajectories=(answer,) * 16)
@@ -60,13 +60,13 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
 ) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leader = next(life for life in lives if life.parts.leadership.leads)
-        maker = next(life for life in lives if life.here.me not in leader.parts.leadership.judges())
+        maker = next(life for life in lives if life.context.me not in leader.parts.leadership.judges())
         match hindrance:
             case "upload cap":
-                maker.here.transport.set_rates(1e6, None)
+                maker.context.transport.set_rates(1e6, None)
             case "download cap":
                 for life in lives:
-                    life.here.transport.set_rates(None, 1e6)
+                    life.context.transport.set_rates(None, 1e6)
             case "large groups":
                 monkeypatch.setattr(exchange, "SMALL_BYTES", 10)
             case "older release":
@@ -78,8 +78,8 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
         before = maker.parts.groups.counts.admitted
         await asyncio.sleep(10)
         assert maker.parts.groups.counts.admitted >= before + 4
-        assert bool(heard[maker.here.me, exchange.DELIVER]) == (hindrance in ("none", "crowded out"))
-        assert bool(heard[leader.here.me, "group"]) == (hindrance != "none")
+        assert bool(heard[maker.context.me, exchange.DELIVER]) == (hindrance in ("none", "crowded out"))
+        assert bool(heard[leader.context.me, "group"]) == (hindrance != "none")
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=2, max_in_flight=2), check)
 
@@ -92,17 +92,17 @@ def test_a_false_delivery_is_blamed_on_its_sender_and_admits_nothing(memory_path
 
         async def deliver(maker: Life, data: bytes) -> None:
             header = GroupHeader(codec.content_hash(data), len(data), leader.parts.versions.head, 2, 0.5)
-            body = codec.encode(Delivery(Announcement(maker.here.me, (header,)), (data,)))
-            await liar.here.transport.call(leader.here.me, DELIVER, body)
+            body = codec.encode(Delivery(Announcement(maker.context.me, (header,)), (data,)))
+            await liar.context.transport.call(leader.context.me, DELIVER, body)
 
         for maker, data in (other, b"in another's name"), (liar, bytes(SMALL_BYTES + 1)):
             with pytest.raises(PeerError):
                 await deliver(maker, data)
         blamed: list[str] = []
-        leader.here.log.blame = lambda error, peer="": blamed.append(error.peer or peer)
+        leader.context.log.blame = lambda error, peer="": blamed.append(error.peer or peer)
         await deliver(liar, b"no group")
         await asyncio.sleep(5)
-        assert set(blamed) == {liar.here.me}
+        assert set(blamed) == {liar.context.me}
         assert {row.id for row in leader.parts.groups.to_train()} == waiting
 
     three_nodes_that_wait(memory_path, check)
@@ -126,14 +126,14 @@ def test_what_waits_is_announced_again(memory_path: Path) -> None:
 def test_an_announcement_that_was_lost_is_made_again_soon(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leadership, network = lives[0].parts.leadership, lives[0].world.network
-        maker = next(life for life in lives if life.here.me not in leadership.judges())
-        network.partition([maker.here.me], [place.peer for place in places if place.peer != maker.here.me])
+        maker = next(life for life in lives if life.context.me not in leadership.judges())
+        network.partition([maker.context.me], [place.peer for place in places if place.peer != maker.context.me])
         maker.parts.groups.announce_at = 0.0
         await asyncio.sleep(1)
         network.heal()
         heard.clear()
         await asyncio.sleep(9)
-        assert heard[maker.here.me, "announce"] == 2, "the leader and the standby wait for the next round"
+        assert heard[maker.context.me, "announce"] == 2, "the leader and the standby wait for the next round"
 
     three_nodes_that_wait(memory_path, check)
 
@@ -147,7 +147,7 @@ def test_only_the_leaders_refusal_makes_a_node_give_its_group_up(memory_path: Pa
 
         async def tell(sender: Life, group_id: bytes, reason: str) -> None:
             batch = codec.encode(VerdictBatch((Verdict(group_id, False, reason),)))
-            await sender.here.transport.call(maker.here.me, "verdicts", batch)
+            await sender.context.transport.call(maker.context.me, "verdicts", batch)
 
         await tell(bystander, kept.id, "wrong_reward")
         await tell(led, kept.id, "quarantined")

@@ -23,7 +23,7 @@ def test_every_node_shows_what_the_model_learned_from(memory_path: Path) -> None
         follower = next(life for life in lives if not life.parts.leadership.stands_by())
         for life in (leader, follower):
             found = await read(life)
-            assert (found.source, found.note, len(found.groups)) == (leader.here.me, "", 5)
+            assert (found.source, found.note, len(found.groups)) == (leader.context.me, "", 5)
             for shown in (group.shown for group in found.groups):
                 right = str(sum(map(int, shown.prompt.removesuffix("=").split("+"))))[::-1]
                 for answer in shown.answers:
@@ -47,7 +47,7 @@ def test_every_node_shows_what_the_model_learned_from(memory_path: Path) -> None
 
         await leader.kill()
         found = await read(follower)
-        assert "did not answer" in found.note and {group.maker for group in found.groups} == {follower.here.me}
+        assert "did not answer" in found.note and {group.maker for group in found.groups} == {follower.context.me}
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check)
 
@@ -59,11 +59,11 @@ def test_a_former_leader_shows_what_the_new_one_never_had(memory_path: Path, mon
         former = next(life for life in lives if life.parts.leadership.leads)
         before = (await read(former, "worst", limit=SAMPLE)).groups
         for life in [life for life in lives if life.parts.leadership.stands_by()]:  # the third has only its own groups
-            life.here.pause.pause("")
+            life.context.pause.pause("")
         await asyncio.sleep(30)  # virtual seconds
         leader = next(life for life in lives if life.parts.leadership.leads)
         assert leader is not former
-        old = next(group for group in before if group.maker != leader.here.me)
+        old = next(group for group in before if group.maker != leader.context.me)
         assert old in (await read(former, step=old.step, limit=SAMPLE)).groups
         assert (await read(former)).groups == (await read(leader)).groups, "the newest ones are the leader's"
         rewards = [group.reward_mean for group in (await read(former, "worst", limit=SAMPLE)).groups]

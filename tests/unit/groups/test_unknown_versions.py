@@ -38,7 +38,7 @@ def virtual_time():
 def test_groups_of_one_version_are_asked_about_together(parts: Parts, virtual_time) -> None:
     async def program() -> None:
         asked = Asked()
-        unknown = UnknownVersions(parts.here, asked.learn)
+        unknown = UnknownVersions(parts.context, asked.learn)
         await asyncio.gather(*(unknown.learn([version(1)], (peer,)) for peer in ("one", "other")))
         assert asked.calls == [(("one",), version(1))]
 
@@ -48,7 +48,7 @@ def test_groups_of_one_version_are_asked_about_together(parts: Parts, virtual_ti
 def test_the_newest_of_several_versions_goes_first(parts: Parts, virtual_time) -> None:
     async def program() -> None:
         asked = Asked()
-        await UnknownVersions(parts.here, asked.learn).learn([version(1), version(3), version(2)], ("peer",))
+        await UnknownVersions(parts.context, asked.learn).learn([version(1), version(3), version(2)], ("peer",))
         assert [asked_for.step for _, asked_for in asked.calls] == [3, 2, 1]
 
     virtual_time.run(program())
@@ -57,8 +57,8 @@ def test_the_newest_of_several_versions_goes_first(parts: Parts, virtual_time) -
 def test_a_peer_that_does_not_answer_is_asked_again_and_then_the_groups_go_on(parts: Parts, virtual_time) -> None:
     async def program() -> None:
         asked = Asked(failures=99)
-        await UnknownVersions(parts.here, asked.learn).learn([version(1)], ("peer",))
-        assert len(asked.calls) == ATTEMPTS and parts.here.log.faults.by_kind["unreachable"] == ATTEMPTS
+        await UnknownVersions(parts.context, asked.learn).learn([version(1)], ("peer",))
+        assert len(asked.calls) == ATTEMPTS and parts.context.log.faults.by_kind["unreachable"] == ATTEMPTS
 
     virtual_time.run(program())
 
@@ -68,7 +68,7 @@ def test_a_full_disk_while_a_branch_is_learnt_costs_no_place(parts: Parts, told,
         async def learn(peers: tuple[str, ...], version: Version) -> None:
             raise StoreError("the disk is full")
 
-        unknown = UnknownVersions(parts.here, learn)
+        unknown = UnknownVersions(parts.context, learn)
         await asyncio.wait_for(unknown.learn([version(1)], ("peer",)), 5)
         assert [event for _, event, _ in told] == [
             "can't fetch the versions that a group was drawn under"
@@ -80,7 +80,7 @@ def test_a_full_disk_while_a_branch_is_learnt_costs_no_place(parts: Parts, told,
 def test_made_up_versions_cost_little(parts: Parts, virtual_time) -> None:
     async def program() -> None:
         asked = Asked()
-        unknown = UnknownVersions(parts.here, asked.learn)
+        unknown = UnknownVersions(parts.context, asked.learn)
         await asyncio.gather(*(unknown.learn([version(number)], ("peer",)) for number in range(10 * MAX_VERSIONS)))
         assert len(asked.calls) == MAX_VERSIONS
         await unknown.stop()

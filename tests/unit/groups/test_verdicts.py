@@ -27,8 +27,8 @@ def test_makers_of_admitted_groups_take_turns(tmp_path: Path, monkeypatch: pytes
     async def program() -> None:
         parts = make_parts(tmp_path, database, clock=LoopClock())
         monkeypatch.setattr(Leadership, "leads", True)
-        monkeypatch.setattr(parts.here.transport, "call", call)
-        verdicts = Verdicts(parts.here, parts.peers, parts.leadership, parts.groups)
+        monkeypatch.setattr(parts.context.transport, "call", call)
+        verdicts = Verdicts(parts.context, parts.peers, parts.leadership, parts.groups)
         for number in range(NUM_MAKERS):
             verdicts.judged(f"maker {number}", admitted)
         verdicts.judged("maker 99", refused)

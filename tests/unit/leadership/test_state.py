@@ -23,7 +23,7 @@ from tests.sim.trace import Recorder
 
 def test_a_lease_that_another_peer_recorded_is_refused(parts: Parts) -> None:
     key = factories.identity(3)
-    lease = codec.seal(Lease(1, key.peer_id, 0, parts.versions.base, bytes(32), 0, 0), key, parts.here.swarm)
+    lease = codec.seal(Lease(1, key.peer_id, 0, parts.versions.base, bytes(32), 0, 0), key, parts.context.swarm)
     with pytest.raises(BadRecord, match="a lease of another leader") as failure:
         parts.leadership.on_lease(factories.identity(4).peer_id, lease)
     assert failure.value.peer == factories.identity(4).peer_id and parts.leadership.leader == ""
@@ -36,7 +36,7 @@ def test_a_node_takes_the_size_of_the_swarm_from_its_leader(parts: Parts) -> Non
     key = factories.identity(3)
     lease = Lease(1, key.peer_id, 0, parts.versions.base, bytes(32), 0, 0, num_nodes=3000)
     assert parts.peers.num_members() == 1
-    parts.leadership.on_lease(key.peer_id, codec.seal(lease, key, parts.here.swarm))
+    parts.leadership.on_lease(key.peer_id, codec.seal(lease, key, parts.context.swarm))
     assert parts.peers.num_members() == 3000
 
 

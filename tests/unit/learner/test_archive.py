@@ -30,10 +30,10 @@ def step_of(step: int, term: int = 1) -> tuple[StepReport, StepInput]:
 
 
 async def keep(parts: Parts, steps: Sequence[tuple[StepReport, StepInput]]) -> Path:
-    archive = Archive(parts.here)
+    archive = Archive(parts.context)
     for report, step in steps:
         await archive.keep(report, step)
-    return parts.here.home.archive
+    return parts.context.home.archive
 
 
 def versions_in(folder: Path, chain: dict[int, Version] | None = None) -> list[Version]:
@@ -75,12 +75,12 @@ async def test_without_the_setting_nothing_is_written(parts: Parts) -> None:
 
 async def test_a_disk_that_refuses_is_a_notice_and_stops_nobody(open_node_parts: MakeParts) -> None:
     parts = open_node_parts(config=config())
-    parts.here.home.archive.parent.write_text("a file where the folder should be")
+    parts.context.home.archive.parent.write_text("a file where the folder should be")
     await keep(parts, [step_of(1)])
-    assert "storage.archive" in parts.here.log.notices["archive"].fix
-    parts.here.home.archive.parent.unlink()
+    assert "storage.archive" in parts.context.log.notices["archive"].fix
+    parts.context.home.archive.parent.unlink()
     await keep(parts, [step_of(2)])
-    assert "archive" not in parts.here.log.notices
+    assert "archive" not in parts.context.log.notices
 
 
 async def test_a_damaged_file_is_named(open_node_parts: MakeParts) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from p2prl.core.gpu_lock import Turns
+from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError
 from p2prl.leadership.quota import Demand
 from p2prl.learner.batch import RHO_ON_GROUPS, NextBatch
@@ -34,7 +34,7 @@ def loop_of(parts: Parts) -> LearnerLoop:
     nothing: Any = None
     verdicts: Any = SimpleNamespace(is_new=lambda maker: False)
     return LearnerLoop(
-        parts.here,
+        parts.context,
         parts.versions,
         nothing,
         parts.leadership,
@@ -45,13 +45,13 @@ def loop_of(parts: Parts) -> LearnerLoop:
         nothing,
         nothing,
         1,
-        Turns(),
+        GpuLock(),
     )
 
 
 def next_batch_of(parts: Parts) -> NextBatch:
     verdicts: Any = SimpleNamespace(is_new=lambda maker: False)
-    return NextBatch(parts.here, parts.versions, parts.groups, verdicts, Demand(parts.here.recipe.learner))
+    return NextBatch(parts.context, parts.versions, parts.groups, verdicts, Demand(parts.context.recipe.learner))
 
 
 def made(parts: Parts, counter: int, version: Version, made_at: float = factories.NOW) -> bytes:

@@ -9,7 +9,7 @@ from tests.unit.learner.test_loop import TwoClocks
 def test_an_hour_without_different_rewards_is_a_notice(open_node_parts: MakeParts) -> None:
     clock = TwoClocks()
     parts = open_node_parts(clock=clock)
-    progress, notices = Progress(parts.here), parts.here.log.notices
+    progress, notices = Progress(parts.context), parts.context.log.notices
     progress.made({"equal_reward_groups": 4.0, "solved_groups": 0.0}, 4)
     assert "standstill" not in notices
     clock.now += STANDSTILL_S
@@ -24,7 +24,7 @@ def test_an_hour_without_different_rewards_is_a_notice(open_node_parts: MakePart
 
 
 def test_a_step_under_way_is_known_also_when_it_fails(parts: Parts) -> None:
-    progress, measures = Progress(parts.here), parts.here.measures
+    progress, measures = Progress(parts.context), parts.context.measures
     try:
         with progress.step():
             assert measures.step_began_at is not None

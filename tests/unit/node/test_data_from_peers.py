@@ -40,15 +40,15 @@ def recipe_for(swarm: Swarm, digest: str, name: str = "dataset:capitals.jsonl") 
 async def join(swarm: Swarm, recipe: Recipe, home: Home) -> list[str]:
     said: list[str] = []
     guest = MeteredTransport(swarm.network.transport("guest"), SystemClock())
-    await take_from_peers(recipe, home, guest, list(swarm.learner.here.transport.addresses()), said.append)
+    await take_from_peers(recipe, home, guest, list(swarm.learner.context.transport.addresses()), said.append)
     return said
 
 
 async def test_the_file_comes_and_the_users_own_of_that_name_stays(swarm: Swarm, tmp_path: Path) -> None:
     founder, guest = home_with(tmp_path / "founder", TEXT), home_with(tmp_path / "guest", "{}\n")
     recipe = recipe_for(swarm, data_hash(founder.datasets / "capitals.jsonl"))
-    await swarm.learner.here.transport.start()
-    serve_data(swarm.learner.here.transport, recipe, founder)
+    await swarm.learner.context.transport.start()
+    serve_data(swarm.learner.context.transport, recipe, founder)
     assert not missing(recipe, founder) and [*missing(recipe, guest)] == ["capitals.jsonl"]
     (line,) = await join(swarm, recipe, guest)
     assert line == "the data file capitals.jsonl came from a peer (0 kB)"
@@ -60,8 +60,8 @@ async def test_the_file_comes_and_the_users_own_of_that_name_stays(swarm: Swarm,
 async def test_another_file_than_the_recipes_is_not_kept(swarm: Swarm, tmp_path: Path) -> None:
     founder, guest = home_with(tmp_path / "founder", TEXT), home_with(tmp_path / "guest")
     recipe = recipe_for(swarm, data_hash(founder.datasets / "capitals.jsonl"))
-    await swarm.learner.here.transport.start()
-    serve_data(swarm.learner.here.transport, recipe, founder)
+    await swarm.learner.context.transport.start()
+    serve_data(swarm.learner.context.transport, recipe, founder)
     (founder.datasets / "capitals.jsonl").write_text("changed since")
     (line,) = await join(swarm, recipe, guest)
     assert line.endswith("sent another file than capitals.jsonl")
@@ -87,7 +87,7 @@ async def test_a_recipe_cannot_fill_the_disk(swarm: Swarm, tmp_path: Path, monke
     recipe = recipe_for(swarm, data_hash(founder.datasets / "capitals.jsonl"))
     more = recipe.environment.members[0].model_copy(update={"name": "dataset:more.jsonl"})
     recipe = recipe.model_copy(update={"eval": recipe.eval.model_copy(update={"sets": (more,)})})
-    await swarm.learner.here.transport.start()
-    serve_data(swarm.learner.here.transport, recipe, founder)
+    await swarm.learner.context.transport.start()
+    serve_data(swarm.learner.context.transport, recipe, founder)
     assert "over the limit" in (await join(swarm, recipe, guest))[-1]
     assert [*missing(recipe, guest)] == ["more.jsonl"]

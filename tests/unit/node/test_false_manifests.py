@@ -19,12 +19,12 @@ from tests.unit.version_nodes import Node, Swarm, holds, obtain
 
 def say(swarm: Swarm, stranger: Node, step: int, contents: Sequence[Content]) -> bytes:
     """Let the stranger publish that version too, with its own vote; return the id of its manifest, which it serves."""
-    me = stranger.here.me
+    me = stranger.context.me
     term = swarm.version(step).term
-    vote = codec.seal(Vote(term, me, me, (me,)), stranger.here.identity, swarm.recipe.swarm_id)
+    vote = codec.seal(Vote(term, me, me, (me,)), stranger.context.identity, swarm.recipe.swarm_id)
     honest = swarm.manifests[step - 1][2]
     made = msgspec.structs.replace(honest, learner=me, contents=tuple(contents), votes=(vote,))
-    data = codec.seal(made, stranger.here.identity, swarm.recipe.swarm_id)
+    data = codec.seal(made, stranger.context.identity, swarm.recipe.swarm_id)
     name = codec.sealed_id(data)
     stranger.versions.tree.add(name, made)
     stranger.versions.known[name] = Known(made, data)
@@ -50,15 +50,15 @@ async def test_an_honest_name_with_another_size_or_list_is_refused(
     swarm.grow(2, anchors=[1])
     node, stranger = await pair(swarm)
     honest = swarm.content(1, kind)
-    Partial.open(node.here.home.blobs, honest)
+    Partial.open(node.context.home.blobs, honest)
     false = say(swarm, stranger, 1, [msgspec.structs.replace(honest, **lie)])
     with pytest.raises(BadRecord, match="announces a content whose name .* does not match its pieces") as failure:
-        await node.follower.manifests.fetch(false, (stranger.here.me,))
-    assert failure.value.peer == stranger.here.me
+        await node.follower.manifests.fetch(false, (stranger.context.me,))
+    assert failure.value.peer == stranger.context.me
     assert false not in node.versions.tree and false not in node.versions.known
     await obtain(swarm, node, 2, stranger)
     assert holds(swarm, node, 2)
-    assert not node.fetcher._bad and node.here.log.faults.of(swarm.learner.here.me) == 0
+    assert not node.fetcher._bad and node.context.log.faults.of(swarm.learner.context.me) == 0
 
 
 async def test_a_strangers_own_content_is_tried_and_bars_itself_alone(swarm: Swarm, tmp_path: Path) -> None:
@@ -67,15 +67,18 @@ async def test_a_strangers_own_content_is_tried_and_bars_itself_alone(swarm: Swa
     node, stranger = await pair(swarm)
     (tmp_path / "lie").write_bytes(b"x")
     lie = content_of(tmp_path / "lie", "delta", swarm.base)
-    path = path_of(stranger.here.home.blobs, lie.content_hash)
+    path = path_of(stranger.context.home.blobs, lie.content_hash)
     path.parent.mkdir(parents=True)
     (tmp_path / "lie").rename(path)
     stranger.versions.files.look()
-    await node.follower.manifests.fetch(say(swarm, stranger, 1, [lie]), (stranger.here.me,))
+    await node.follower.manifests.fetch(say(swarm, stranger, 1, [lie]), (stranger.context.me,))
     await obtain(swarm, node, 2, stranger)
     assert holds(swarm, node, 2)
     assert [way[0] for way in node.fetcher._bad] == [lie.content_hash] and lie.content_hash not in node.contents()
-    assert node.here.log.faults.of(stranger.here.me) == 1 and node.here.log.faults.of(swarm.learner.here.me) == 0
+    assert (
+        node.context.log.faults.of(stranger.context.me) == 1
+        and node.context.log.faults.of(swarm.learner.context.me) == 0
+    )
     path = node.fetcher.plan(swarm.version(1))
     assert path is not None and [way.content for way in path.sources] == [swarm.content(1)]
 
@@ -84,13 +87,13 @@ async def test_what_came_of_an_honest_content_outlives_false_names_of_it(swarm: 
     swarm.grow(1)
     node, stranger = await pair(swarm)
     honest = swarm.content(1)
-    partial = Partial.open(node.here.home.blobs, honest)
+    partial = Partial.open(node.context.home.blobs, honest)
     assert partial.put(0, swarm.file(honest).read_bytes())
     node.versions.files.look()
     false = say(swarm, stranger, 1, [msgspec.structs.replace(honest, content_bytes=1)])
     with pytest.raises(BadRecord):
-        await node.follower.manifests.fetch(false, (stranger.here.me,))
-    assert part_bytes(node.here.home.blobs, honest.content_hash) == honest.content_bytes
+        await node.follower.manifests.fetch(false, (stranger.context.me,))
+    assert part_bytes(node.context.home.blobs, honest.content_hash) == honest.content_bytes
     await obtain(swarm, node, 1, stranger)
     assert holds(swarm, node, 1)
-    assert node.here.transport.traffic().received.get("weights", 0) == 0, "not fetched again"
+    assert node.context.transport.traffic().received.get("weights", 0) == 0, "not fetched again"

@@ -145,7 +145,7 @@ def test_a_body_larger_than_the_recipe_allows_is_not_asked_for(memory_path: Path
         await attacker.gossip("announce", Announcement(attacker.key.peer_id, (a_header(2, 1000),)))
         await asyncio.sleep(30)
         assert 0 < served <= 32 * 2**20
-        assert lives[0].here.log.faults.of(attacker.key.peer_id) > 0
+        assert lives[0].context.log.faults.of(attacker.key.peer_id) > 0
 
     beside_an_attacker(memory_path, check)
 
@@ -160,7 +160,7 @@ def test_makers_that_answer_nothing_do_not_hold_up_the_receive_loop(memory_path:
         for peer in silent:
             peer.transport.serve("verdicts", silence)
             await peer.join(places[0].address)
-        asked, groups, now = [], lives[0].parts.groups, lives[0].here.now
+        asked, groups, now = [], lives[0].parts.groups, lives[0].context.now
         to_pull = groups.to_pull
         groups.to_pull = lambda *limits: asked.append(now()) or to_pull(*limits)  # pyright: ignore
         for peer in silent:
@@ -198,12 +198,12 @@ def test_files_of_old_versions_go_also_where_versions_were_skipped(memory_path: 
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         network = attacker.world.network
         for _ in range(8):  # the follower hears of no version for a moment, then of the newest
-            network.partition([lives[1].here.me], [lives[0].here.me])
+            network.partition([lives[1].context.me], [lives[0].context.me])
             await asyncio.sleep(2)
             network.heal()
             await asyncio.sleep(6)
         for life in lives:
-            versions, home = life.parts.versions, life.here.home
+            versions, home = life.parts.versions, life.context.home
             assert versions.head.step > 60
             states = [path for path in home.states.rglob("*") if path.is_file()]
             assert len(states) <= routes.KEEP_ANCHORS + 2  # the head, and one that was read or made just now
@@ -230,17 +230,17 @@ class Suspicious(LogprobCheck):
 def test_who_claims_what_nobody_draws_is_out_for_hours_and_hears_it(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         leader, maker = lives[0].parts, lives[1].parts
-        lives[0].loops.verdicts.logprobs = Suspicious(maker.here.me)
+        lives[0].loops.verdicts.logprobs = Suspicious(maker.context.me)
         await asyncio.sleep(20)
-        assert leader.peers.is_quarantined(maker.here.me)
-        assert not [row for row in leader.groups.to_train() if row.maker == maker.here.me]
+        assert leader.peers.is_quarantined(maker.context.me)
+        assert not [row for row in leader.groups.to_train() if row.maker == maker.context.me]
         assert maker.groups.counts.refused["unlikely_draws"] >= 1
         before = leader.versions.head.step
         await asyncio.sleep(20)
         assert leader.versions.head.step > before, "the others train on"
         makers = lives[0]._place.database.run("SELECT maker FROM groups WHERE step > ?", (before,))
-        assert {maker for (maker,) in makers} == {leader.here.me}
-        standing = leader.peers._reputations.standing(maker.here.me)
-        assert not quarantined(standing, leader.here.unix() + 12 * 3600)
+        assert {maker for (maker,) in makers} == {leader.context.me}
+        standing = leader.peers._reputations.standing(maker.context.me)
+        assert not quarantined(standing, leader.context.unix() + 12 * 3600)
 
     beside_an_attacker(memory_path, check)

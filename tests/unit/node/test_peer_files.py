@@ -43,17 +43,17 @@ async def take(swarm: Swarm, host: Node, recipe: Recipe, home: Home) -> tuple[bo
     said: list[str] = []
     home.create()
     guest = MeteredTransport(swarm.network.transport("guest"), SystemClock())
-    return await take_from_peers(recipe, home, guest, list(host.here.transport.addresses()), said.append), said
+    return await take_from_peers(recipe, home, guest, list(host.context.transport.addresses()), said.append), said
 
 
 async def test_the_model_is_where_a_download_from_the_hub_would_be(swarm: Swarm, tmp_path: Path) -> None:
     digest, files = model(tmp_path / "model")
     host, home, recipe = swarm.learner, Home.locate(tmp_path / "home"), recipe_of(swarm, digest, files)
-    await host.here.transport.start()
+    await host.context.transport.start()
     assert is_wanted(recipe, home)
     taken, said = await take(swarm, host, recipe, home)
     assert not taken and "trying its source" in said[-1], "it serves no model yet"
-    serve_model(host.here.transport, host.fetcher.served, tmp_path / "model", list_files(tmp_path / "model"))
+    serve_model(host.context.transport, host.fetcher.served, tmp_path / "model", list_files(tmp_path / "model"))
     taken, said = await take(swarm, host, recipe, home)
     assert taken, said
     assert not is_wanted(recipe, home)
@@ -65,8 +65,8 @@ async def test_the_model_is_where_a_download_from_the_hub_would_be(swarm: Swarm,
 async def test_a_recipe_whose_hashes_contradict_each_other_is_refused(swarm: Swarm, tmp_path: Path) -> None:
     _, files = model(tmp_path / "model")
     host, home, recipe = swarm.learner, Home.locate(tmp_path / "home"), recipe_of(swarm, bytes(32), files)
-    await host.here.transport.start()
-    serve_model(host.here.transport, host.fetcher.served, tmp_path / "model", list_files(tmp_path / "model"))
+    await host.context.transport.start()
+    serve_model(host.context.transport, host.fetcher.served, tmp_path / "model", list_files(tmp_path / "model"))
     with pytest.raises(ConfigError, match="contradicts itself"):
         await take(swarm, host, recipe, home)
     assert is_wanted(recipe, home)

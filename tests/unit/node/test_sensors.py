@@ -40,26 +40,26 @@ def test_use_by_a_person_holds_until_the_machine_was_left_alone(
     (tmp_path / "loginctl").write_text(f"#!/bin/sh\ncat {said}\n")
     (tmp_path / "loginctl").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    sensors, limits = Sensors(parts.here), Limits(idle="10m")
+    sensors, limits = Sensors(parts.context), Limits(idle="10m")
     said.write_text("IdleHint=no\nIdleSinceHint=0\n")
-    parts.here.pause.limit({"idle": "10m"})
-    parts.here.pause.learn(sensors.read(limits))
-    assert parts.here.pause.reason == "in_use" and "somebody uses" in parts.here.pause.report().rests
-    said.write_text(f"IdleHint=yes\nIdleSinceHint={int((parts.here.unix() - 700) * 1e6)}\n")
-    facts = Sensors(parts.here).read(limits)
+    parts.context.pause.limit({"idle": "10m"})
+    parts.context.pause.learn(sensors.read(limits))
+    assert parts.context.pause.reason == "in_use" and "somebody uses" in parts.context.pause.report().rests
+    said.write_text(f"IdleHint=yes\nIdleSinceHint={int((parts.context.unix() - 700) * 1e6)}\n")
+    facts = Sensors(parts.context).read(limits)
     assert facts.sees_input and 699 < (facts.unused_s or 0) < 760
     assert sensors.read(Limits()).unused_s is None, "without the limit, nobody is watched"
 
 
 def test_traffic_is_counted_by_day_and_kept(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    sensors, traffic = Sensors(parts.here), parts.here.transport.traffic()
+    sensors, traffic = Sensors(parts.context), parts.context.transport.traffic()
     traffic.sent["group"], traffic.received["weights"] = 700, 300
-    monkeypatch.setattr(parts.here.transport, "traffic", lambda: traffic)
+    monkeypatch.setattr(parts.context.transport, "traffic", lambda: traffic)
     assert sensors.read(Limits()).day_bytes == 1000
     assert sensors.read(Limits()).month_bytes == 1000, "counted once"
     sensors.save()
     traffic.sent["group"], traffic.received["weights"] = 0, 5  # a new run
-    again = Sensors(parts.here)
+    again = Sensors(parts.context)
     assert again.read(Limits()).day_bytes == 1005
 
 

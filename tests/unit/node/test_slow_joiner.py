@@ -60,7 +60,7 @@ async def until_it_follows(swarm: Swarm, joiner: Node, each: Callable[[], None] 
             await grow(swarm)
             each()
             swarm.teach(joiner)
-            joiner.versions.heard_of(swarm.manifests[-1][0], swarm.learner.here.me)
+            joiner.versions.heard_of(swarm.manifests[-1][0], swarm.learner.context.me)
             await asyncio.sleep(STEP_S)
             if joiner.versions.head.step >= len(swarm.manifests) - 1:
                 break
@@ -82,7 +82,7 @@ async def begin(swarm: Swarm) -> Node:
     await swarm.connect(joiner)
     for _ in range(BEGAN):
         await grow(swarm)
-    joiner.here.transport.set_rates(None, RATE)
+    joiner.context.transport.set_rates(None, RATE)
     return joiner
 
 
@@ -106,7 +106,7 @@ def test_it_arrives_at_the_head_while_anchors_come_three_times_as_fast(memory_pa
         assert state_hash(joiner.versions.state_path(joiner.versions.head)) == swarm.version(newest).hash
         assert num_steps - began <= 14, "what it has to fetch is 1 + .36 + .13 + ... states"
         assert most_bytes <= budget
-        got = joiner.here.transport.traffic().received["weights"]
+        got = joiner.context.transport.traffic().received["weights"]
         deltas = sum(swarm.content(step).content_bytes for step in range(began, newest + 1))
         assert got < 1.05 * (STATE_BYTES + deltas), "one anchor, and the deltas since: nothing twice"
         await asyncio.sleep(200.0)
@@ -127,7 +127,7 @@ def test_a_joiner_that_is_cut_off_goes_on_with_what_it_has_half_of(memory_path: 
         swarm.teach(joiner)
         half = swarm.content(BEGAN, "anchor")
         obtaining = asyncio.create_task(
-            joiner.fetcher.obtain(swarm.version(BEGAN), lambda: (swarm.learner.here.me,)), name="obtain"
+            joiner.fetcher.obtain(swarm.version(BEGAN), lambda: (swarm.learner.context.me,)), name="obtain"
         )
         await asyncio.sleep(0.95 * STATE_BYTES / RATE)  # two of its pieces are here
         obtaining.cancel()
@@ -137,7 +137,7 @@ def test_a_joiner_that_is_cut_off_goes_on_with_what_it_has_half_of(memory_path: 
         await joiner.fetcher.collect()
         newest = BEGAN + ANCHOR_EVERY
         lost = frozenset(swarm.content(step).content_hash for step in range(1, BEGAN))
-        swarm.network.crash(joiner.here.me)
+        swarm.network.crash(joiner.context.me)
         for node in (joiner, swarm.node(1)):
             swarm.teach(node)
             path = node.fetcher.plan(swarm.version(newest), lost)

@@ -92,7 +92,7 @@ def test_downloads_are_reported(parts: Parts) -> None:
 
 async def test_rates_come_with_their_caps(parts: Parts) -> None:
     assert status_of(parts).rates.up_cap_bytes_per_s is None
-    parts.here.transport.set_rates(5e6, None)
+    parts.context.transport.set_rates(5e6, None)
     rates = status_of(parts).rates
     assert (rates.up_cap_bytes_per_s, rates.down_cap_bytes_per_s) == (5e6, None)
 

@@ -35,7 +35,7 @@ def test_a_swarm_without_a_learner_says_what_would_fit(open_node_parts: MakePart
     parts = open_node_parts(clock=clock, config=config)
     plan = make_plan(find("addition")[0], BUILTIN, Hardware(Machine("cpu", 10**9, frozenset()), 10**9))
     loops: Any = SimpleNamespace()
-    status, notices = StatusLoop(parts, loops, plan), parts.here.log.notices
+    status, notices = StatusLoop(parts, loops, plan), parts.context.log.notices
     status.look_for_learners()
     assert NONE_IS_ABLE not in notices, "peers are not known yet"
     clock.ahead_s = MEETING_S

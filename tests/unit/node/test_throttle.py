@@ -38,7 +38,7 @@ async def until_it_is(process: psutil.Process, stopped: bool) -> None:
 
 
 async def test_a_busy_child_gets_its_share_and_goes_on_afterwards(open_node_parts: MakeParts) -> None:
-    pause = open_node_parts().here.pause
+    pause = open_node_parts().context.pause
     child = Child("busy", (), Reply, environ={})
     child._process = await asyncio.create_subprocess_exec(sys.executable, "-c", BUSY, start_new_session=True)
     process = psutil.Process(child._process.pid)

@@ -44,7 +44,7 @@ async def newcomer(swarm: Swarm, config: NodeConfig | None = None) -> Node:
 
 
 def state_files(node: Node) -> int:
-    return sum(path.is_file() for path in node.here.home.states.rglob("*"))
+    return sum(path.is_file() for path in node.context.home.states.rglob("*"))
 
 
 async def test_steps_that_change_nothing_share_a_content(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,7 +111,7 @@ async def test_a_pass_that_nobody_waits_for_stops_and_the_next_attempt_goes_on(
     path = node.fetcher.plan(swarm.version(6))
     assert path is not None and path.base == swarm.version(2)
     await obtain(swarm, node, 6)
-    assert holds(swarm, node, 6) and not list(node.here.home.states.glob("*.staged"))
+    assert holds(swarm, node, 6) and not list(node.context.home.states.glob("*.staged"))
 
 
 async def test_finding_the_wrong_delta_of_a_long_path_leaves_one_state(swarm: Swarm) -> None:
@@ -126,8 +126,8 @@ async def test_finding_the_wrong_delta_of_a_long_path_leaves_one_state(swarm: Sw
         data[40:72] = version.hash
         made.write_bytes(data[:-32] + blake3(data[:-32]).digest())
         content = content_of(made, "delta", parent)
-        path_of(swarm.learner.here.home.blobs, content.content_hash).parent.mkdir(exist_ok=True)
-        made.rename(path_of(swarm.learner.here.home.blobs, content.content_hash))
+        path_of(swarm.learner.context.home.blobs, content.content_hash).parent.mkdir(exist_ok=True)
+        made.rename(path_of(swarm.learner.context.home.blobs, content.content_hash))
         return [content]
 
     swarm.grow(8, tell=lying)
@@ -143,7 +143,7 @@ async def test_an_anchor_that_rotted_before_it_was_used_is_nobodys_fault(swarm: 
     swarm.grow(1, anchors=[1], tell=lambda step, parent, version, contents: contents[1:])
     content = swarm.content(1, "anchor")
     node = await newcomer(swarm)
-    path = path_of(node.here.home.blobs, content.content_hash)
+    path = path_of(node.context.home.blobs, content.content_hash)
     path.parent.mkdir()
     path.write_bytes(bytes(content.content_bytes))
     node.versions.files.open()
@@ -151,7 +151,7 @@ async def test_an_anchor_that_rotted_before_it_was_used_is_nobodys_fault(swarm: 
         path.unlink()
     await obtain(swarm, node, 1)
     assert holds(swarm, node, 1)
-    assert not node.fetcher._bad and node.here.log.faults.of(swarm.learner.here.me) == 0
+    assert not node.fetcher._bad and node.context.log.faults.of(swarm.learner.context.me) == 0
 
 
 async def test_an_anchor_whose_state_is_made_again_is_compared_again(swarm: Swarm) -> None:
@@ -171,10 +171,10 @@ async def test_parts_of_what_is_not_wanted_any_more_go(swarm: Swarm) -> None:
     await obtain(swarm, node, 3)
     node.versions.adopt(swarm.manifests[2][0])
     for step in (2, 4):
-        Partial.open(node.here.home.blobs, swarm.content(step, "anchor"))
+        Partial.open(node.context.home.blobs, swarm.content(step, "anchor"))
     await node.fetcher.collect()
     ahead = swarm.content(4, "anchor").content_hash.hex()
-    assert {path.name[1:65] for path in left_over(node.here.home.blobs)} == {ahead}
+    assert {path.name[1:65] for path in left_over(node.context.home.blobs)} == {ahead}
 
 
 async def test_what_can_not_be_dropped_keeps_nobody_from_the_next_head(
@@ -185,10 +185,10 @@ async def test_what_can_not_be_dropped_keeps_nobody_from_the_next_head(
     with monkeypatch.context() as patch:
         patch.setattr(node.versions.files, "drop_parts", refuse)
         await node.follower._tidy()
-    assert node.here.log.notices["weights_kept"].message == "can't drop weights"
+    assert node.context.log.notices["weights_kept"].message == "can't drop weights"
     node.follower._tidied = b""
     await node.follower._tidy()
-    assert "weights_kept" not in node.here.log.notices
+    assert "weights_kept" not in node.context.log.notices
 
 
 def refuse(*_: object) -> None:

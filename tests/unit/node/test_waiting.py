@@ -13,9 +13,9 @@ def test_a_sampler_rests_evaluates_or_helps(open_node_parts: MakeParts) -> None:
     assert why_waiting(parts, "") == ""
     assert why_waiting(parts, ENOUGH) == "earlier answers still wait for the learner, so this node rests"
     assert why_waiting(parts, "evaluating").endswith("so this node evaluates a version")
-    parts.leadership.members = (tag_of(parts.here.me),)
+    parts.leadership.members = (tag_of(parts.context.me),)
     assert why_waiting(parts, ENOUGH).endswith("so this node helps to train the model")
-    parts.here.pause.drain()
+    parts.context.pause.drain()
     assert why_waiting(parts, "draining") == "it finishes its work before it stops"
 
 

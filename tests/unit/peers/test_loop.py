@@ -35,8 +35,8 @@ DEAD = "/memory/gone/p2p/12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
 
 
 def loop_of(parts: Parts, on_fatal: Callable[[P2prlError], None] | None = None) -> PeersLoop:
-    records = RecordExchange(parts.here, parts.peers, lambda: parts.versions.head, nobody, fail)
-    return PeersLoop(parts.here, parts.peers, records, on_fatal or fail)
+    records = RecordExchange(parts.context, parts.peers, lambda: parts.versions.head, nobody, fail)
+    return PeersLoop(parts.context, parts.peers, records, on_fatal or fail)
 
 
 async def nobody(address: str) -> Hello | None:
@@ -59,7 +59,7 @@ async def test_a_dead_address_is_told_once_with_what_to_check(open_node_parts: M
     assert values["fix"] == (
         "p2prl keeps dialling; check that a node runs there, that the address is right, and the firewalls between"
     )
-    assert parts.here.log.notices["no_peers"].message == event
+    assert parts.context.log.notices["no_peers"].message == event
 
 
 async def test_the_way_into_a_swarm_is_remembered_for_this_swarm(open_node_parts: MakeParts) -> None:
@@ -98,11 +98,11 @@ def test_a_node_that_was_dialled_has_joined(memory_path: Path) -> None:
         first, second = Place(world, 0), Place(world, 1)
         lonely = Life(world, first, (DEAD,))
         await asyncio.sleep(10)
-        assert not lonely.parts.peers.joined and "no_peers" in lonely.here.log.notices
+        assert not lonely.parts.peers.joined and "no_peers" in lonely.context.log.notices
         caller = Life(world, second, (first.address,))
         await asyncio.sleep(10)
         try:
-            assert lonely.parts.peers.joined and "no_peers" not in lonely.here.log.notices
+            assert lonely.parts.peers.joined and "no_peers" not in lonely.context.log.notices
         finally:
             for life, place in ((lonely, first), (caller, second)):
                 await life.kill()
@@ -119,13 +119,13 @@ def test_the_directory_is_read_rarely_and_a_new_peer_is_asked_for_its_record(mem
         world = world_in(memory_path)
         first, second = Place(world, 0), Place(world, 1)
         life, reads = Life(world, first, ()), list[float]()
-        get = life.here.transport.get
+        get = life.context.transport.get
 
         async def counted(key: str) -> dict[str, bytes]:
-            reads.append(life.here.now())
+            reads.append(life.context.now())
             return await get(key)
 
-        life.here.transport.get = counted  # pyright: ignore
+        life.context.transport.get = counted  # pyright: ignore
         await asyncio.sleep(200)
         assert len(reads) <= 4 + 200 / READ_S
         num_read = len(reads)
@@ -154,7 +154,7 @@ def test_a_release_without_a_common_wire_schema_is_left_out_until_one_is_updated
                 state = partial(with_schemas, schemas, getattr(other.parts.peers, name))
                 other_release.setattr(other.parts.peers, name, state)
             await asyncio.sleep(20)
-            told = life.here.log.notices
+            told = life.context.log.notices
             assert life.parts.peers.others() == [] and [each for each in Outdated if each in told] == [code]
             assert "update p2prl" in told[code].fix
         await other.kill()
@@ -186,14 +186,14 @@ def test_only_a_clock_that_never_was_right_ends_a_new_node(memory_path: Path, wa
             home, config = memory_path / str(number), NodeConfig(swarm=SwarmSection(join=tuple(addresses)))
             databases.append(database_of(home, clock))
             parts = make_parts(home, databases[-1], number=number, network=network, clock=clock, config=config)
-            await parts.here.transport.start()
-            addresses += parts.here.transport.addresses()
+            await parts.context.transport.start()
+            addresses += parts.context.transport.addresses()
             tasks.append(asyncio.create_task(loop_of(parts, fatal.append).run()))
         await asyncio.sleep(25)
         await end_tasks(tasks)
         for database in databases:
             database.close()
-        assert "clock_skew" in parts.here.log.notices and bool(fatal) != was_right
+        assert "clock_skew" in parts.context.log.notices and bool(fatal) != was_right
 
     with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
         runner.run(program())

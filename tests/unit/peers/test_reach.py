@@ -62,8 +62,8 @@ def test_a_node_asks_only_peers_outside_and_again_until_one_reaches_it(monkeypat
     peers: Any = SimpleNamespace(others=lambda: list(networks), reachability="unknown")
 
     async def program() -> None:
-        here: Any = SimpleNamespace(transport=transport)
-        watching = asyncio.create_task(reach.watch_reach(here, peers))
+        context: Any = SimpleNamespace(transport=transport)
+        watching = asyncio.create_task(reach.watch_reach(context, peers))
         await asyncio.wait_for(told.wait(), 10)
         await asyncio.sleep(0)
         watching.cancel()

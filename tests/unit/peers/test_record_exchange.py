@@ -44,25 +44,28 @@ def fail(failure: P2prlError) -> None:
 
 
 async def test_a_record_that_nobody_took_is_put_again(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    here, records = parts.here, RecordExchange(parts.here, parts.peers, lambda: parts.versions.head, nobody, fail)
+    context, records = (
+        parts.context,
+        RecordExchange(parts.context, parts.peers, lambda: parts.versions.head, nobody, fail),
+    )
     answers, num_put = [False, True], 0
 
     async def taken(key: str, value: bytes, *, ttl_s: float) -> bool:
         nonlocal num_put
-        codec.unseal(value, PeerInfo, here.swarm, owner=lambda info: info.peer_id)
+        codec.unseal(value, PeerInfo, context.swarm, owner=lambda info: info.peer_id)
         num_put += 1
         return answers[num_put - 1]
 
-    monkeypatch.setattr(here.transport, "put", taken)
+    monkeypatch.setattr(context.transport, "put", taken)
     for _ in range(4):
         await records.look()
     assert num_put == 2
 
 
 async def test_a_new_record_has_a_new_number_by_which_peers_notice_it(parts: Parts) -> None:
-    records = RecordExchange(parts.here, parts.peers, lambda: parts.versions.head, nobody, fail)
+    records = RecordExchange(parts.context, parts.peers, lambda: parts.versions.head, nobody, fail)
     for speed, sequence in ((0, 1), (0, 1), (500, 2)):
-        parts.here.measures.learn_speed = speed
+        parts.context.measures.learn_speed = speed
         await records.look()
         assert records.sequence == sequence
     info = parts.peers.describe(parts.versions.head, 1)

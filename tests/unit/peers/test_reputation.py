@@ -81,8 +81,8 @@ def test_a_forger_is_shut_out_once_also_after_a_restart(open_node_parts: MakePar
 def test_a_node_never_judges_itself(open_node_parts: MakeParts) -> None:
     parts = open_node_parts()
     for _ in range(5):
-        parts.peers.judged(parts.here.me, FORGED)
-    assert not parts.peers.is_quarantined(parts.here.me) and parts.peers.score(parts.here.me) == 0.8
+        parts.peers.judged(parts.context.me, FORGED)
+    assert not parts.peers.is_quarantined(parts.context.me) and parts.peers.score(parts.context.me) == 0.8
 
 
 def test_being_refused_in_quarantine_does_not_prolong_it() -> None:

@@ -32,7 +32,7 @@ def parts(tmp_path: Path, clock: HandClock):
 
 def notice(parts: Parts) -> tuple[str, str]:
     """Return level and text of the notice on the learners' time."""
-    found = parts.here.log.notices.get("roster_ends")
+    found = parts.context.log.notices.get("roster_ends")
     return (found.level, found.message) if found else ("", "")
 
 
@@ -40,16 +40,16 @@ def sign(parts: Parts, *peers: str, days: float, number: int = 1) -> None:
     now = factories.NOW
     made = make_roster(None, now, until=now + days * DAY_S, add=peers)
     data = codec.seal(Roster(number, made.learners), FOUNDER, RECIPE.swarm_id)
-    parts.here.rosters.take(data)
+    parts.context.rosters.take(data)
 
 
 def test_the_owner_hears_weeks_before_that_training_ends_and_when_it_has(parts: Parts, clock: HandClock) -> None:
-    exchange = RosterExchange(parts.here)
+    exchange = RosterExchange(parts.context)
     exchange.look()
-    assert "has no roster" in parts.here.log.notices["no_roster"].message
+    assert "has no roster" in parts.context.log.notices["no_roster"].message
     sign(parts, ME, OTHER, days=30)
     exchange.look()
-    assert notice(parts) == ("", "") and "no_roster" not in parts.here.log.notices
+    assert notice(parts) == ("", "") and "no_roster" not in parts.context.log.notices
     clock.now += 10 * DAY_S
     exchange.look()
     level, text = notice(parts)
@@ -63,37 +63,37 @@ def test_the_owner_hears_weeks_before_that_training_ends_and_when_it_has(parts: 
 def test_a_roster_signed_by_a_clock_that_is_hours_off_works(parts: Parts, clock: HandClock) -> None:
     sign(parts, ME, days=90)
     clock.now -= 8 * 3600
-    assert parts.here.can_learn
+    assert parts.context.can_learn
     clock.now += 16 * 3600
-    assert parts.here.can_learn
+    assert parts.context.can_learn
 
 
 def test_a_learner_hears_that_its_own_time_ends(parts: Parts) -> None:
     times = {ME: 9 * DAY_S, OTHER: 90 * DAY_S}
     learners = tuple(RosterLearner(peer, int(factories.NOW + for_s)) for peer, for_s in times.items())
-    parts.here.rosters.take(codec.seal(Roster(1, learners), FOUNDER, RECIPE.swarm_id))
-    RosterExchange(parts.here).look()
+    parts.context.rosters.take(codec.seal(Roster(1, learners), FOUNDER, RECIPE.swarm_id))
+    RosterExchange(parts.context).look()
     assert notice(parts) == ("warning", "this node's time as a learner ends on 2026-09-30")
 
 
 def test_two_rosters_with_one_number_are_told(parts: Parts) -> None:
-    exchange = RosterExchange(parts.here)
-    rosters = parts.here.rosters
+    exchange = RosterExchange(parts.context)
+    rosters = parts.context.rosters
     for peer in (ME, OTHER):
         made = make_roster(None, factories.NOW, until=factories.NOW + 90 * DAY_S, add=[peer])
         exchange._took(rosters.take(codec.seal(made, FOUNDER, RECIPE.swarm_id)))
-    assert "two different rosters with number 1" in parts.here.log.notices["roster_twice"].message
+    assert "two different rosters with number 1" in parts.context.log.notices["roster_twice"].message
     sign(parts, ME, days=90, number=2)
     exchange.look()
     exchange._took(rosters.take(codec.seal(Roster(3, ()), FOUNDER, RECIPE.swarm_id)))
-    assert "roster_twice" not in parts.here.log.notices
+    assert "roster_twice" not in parts.context.log.notices
 
 
 async def test_a_peer_that_names_a_newer_roster_and_has_none_is_blamed(parts: Parts, monkeypatch) -> None:
     async def answer(*call: object, **options: object) -> bytes:
         return b""
 
-    monkeypatch.setattr(parts.here.transport, "call", answer)
+    monkeypatch.setattr(parts.context.transport, "call", answer)
     with pytest.raises(BadRecord) as failure:
-        await RosterExchange(parts.here).compare(OTHER, b"\xff" * 40)
+        await RosterExchange(parts.context).compare(OTHER, b"\xff" * 40)
     assert failure.value.peer == OTHER

@@ -23,7 +23,7 @@ from p2prl.records import Completion, Group, Trajectory, Version
 from p2prl.rollout import messages
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.engine_process import Server, make_engine, prepare_plan
-from p2prl.rollout.sampler import Batch, Draw, Drawer, Origin, make_group, next_batch
+from p2prl.rollout.sampler import Batch, Draw, Origin, Sampler, make_group, next_batch
 from p2prl.runtime.paths import Home
 from tests import factories
 from tests.plugins import install
@@ -123,7 +123,7 @@ async def drawn(tmp_path_factory: pytest.TempPathFactory, environment: Environme
     def choose(under: Version, counters: Sequence[int]) -> Sequence[Draw]:
         return next_batch(MAKER, under, counters, None)
 
-    (batch,) = [batch async for batch in Drawer(client, environment, sums()).draw(range(6), choose, 4, seed=1)]
+    (batch,) = [batch async for batch in Sampler(client, environment, sums()).draw(range(6), choose, 4, seed=1)]
     await client.stop()
     return client, batch
 

@@ -8,7 +8,7 @@ from typing import cast
 import msgspec
 import pytest
 
-from p2prl.core.gpu_lock import Turns
+from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.evaluation.evaluator import Evaluator
@@ -122,9 +122,9 @@ async def make_loop(
     opened = open_environment(spec_of(recipe.environment, (), recipe.eval.sets))
     environment, swarm = ScriptedEnvironment(Pace(judge_s=0.0), opened), cast("GroupExchange", Swarm())
     ports = cast("ChildPort", engine), environment
-    evaluator = Evaluator(parts.here, parts.peers, parts.versions, parts.leadership)
+    evaluator = Evaluator(parts.context, parts.peers, parts.versions, parts.leadership)
     return RolloutLoop(
-        parts.here, parts.versions, parts.leadership, parts.groups, swarm, evaluator, *ports, 1, Turns()
+        parts.context, parts.versions, parts.leadership, parts.groups, swarm, evaluator, *ports, 1, GpuLock()
     ), parts
 
 
@@ -219,7 +219,7 @@ async def test_answers_over_a_change_of_version_make_groups_that_name_both(tmp_p
     groups = _groups(parts)
     assert {group.versions for group in groups} == {(parts.versions.base, later)}
     for group in groups:
-        assert group.prompt_index == prompt_index(parts.here.me, parts.versions.base, group.counter)
+        assert group.prompt_index == prompt_index(parts.context.me, parts.versions.base, group.counter)
         for trajectory in group.trajectories:
             assert trajectory.completion.segments[0].version == 0
     await _end(running, parts)
@@ -249,7 +249,7 @@ async def test_where_the_recipe_dictates_draws_each_group_is_drawn_by_its_own_nu
     await engine.until(lambda: len(engine.queue) == 1)
     await engine.answer()
     await _until(lambda: len(parts.groups.waiting()) == GROUPS_PER_BATCH)
-    expected = {numbers_of(parts.here.swarm, group, 0) for group in _groups(parts)}
+    expected = {numbers_of(parts.context.swarm, group, 0) for group in _groups(parts)}
     assert set(engine.requests[0].numbers) == expected and len(expected) == GROUPS_PER_BATCH
     await _end(running, parts)
 
@@ -264,7 +264,7 @@ async def test_a_leader_evaluates_on_held_out_prompts_after_its_first_groups(tmp
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 1)
     request = engine.requests[-1]
-    assert (len(request.prompts), request.num_answers) == (parts.here.recipe.eval.prompts, EVAL_ANSWERS)
+    assert (len(request.prompts), request.num_answers) == (parts.context.recipe.eval.prompts, EVAL_ANSWERS)
     await engine.answer()
     await engine.until(lambda: len(engine.queue) == 1)
     await engine.answer()  # to the second set
@@ -273,8 +273,8 @@ async def test_a_leader_evaluates_on_held_out_prompts_after_its_first_groups(tmp
     assert evaluation is not None
     assert evaluation.step == 0 and 0.3 < evaluation.score.reward < 0.7 and evaluation.score.error > 0
     assert evaluation.score.sets[0] is None and evaluation.score.sets[1] is not None
-    assert "evaluation set 'gone'" in parts.here.log.notices["eval_set_1"].message
-    assert "eval_set_2" not in parts.here.log.notices
+    assert "evaluation set 'gone'" in parts.context.log.notices["eval_set_1"].message
+    assert "eval_set_2" not in parts.context.log.notices
     await _until(lambda: len(parts.groups.waiting()) == GROUPS_PER_BATCH)
     await _end(running, parts)
 
@@ -285,7 +285,7 @@ async def test_draining_waits_for_the_batches_in_work(tmp_path: Path) -> None:
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 2)
-    parts.here.pause.drain()
+    parts.context.pause.drain()
     await engine.answer()
     await asyncio.sleep(0.05)
     assert loop.waiting != "draining"

@@ -18,7 +18,7 @@ from p2prl.models.char_tokenizer import END_ID
 from p2prl.recipe import Recipe, find
 from p2prl.records import Completion, Prompt, Segment, Version
 from p2prl.rollout import messages
-from p2prl.rollout.sampler import Answered, Batch, Draw, Drawer, Origin, make_group
+from p2prl.rollout.sampler import Answered, Batch, Draw, Origin, Sampler, make_group
 from tests import factories
 from tests.factories import completion, version
 
@@ -86,7 +86,7 @@ async def draw(engine: Engine, environment: Echo, max_turns: int, count: int = 1
     def choose(under: Version, counters: Sequence[int]) -> Sequence[Draw]:
         return [Draw(counter, 100 * under.step + counter, b"key %d" % counter) for counter in counters]
 
-    drawer = Drawer(engine, environment, conversing(max_turns))  # pyright: ignore[reportArgumentType]
+    drawer = Sampler(engine, environment, conversing(max_turns))  # pyright: ignore[reportArgumentType]
     batches = [batch async for batch in drawer.draw(range(count), choose, 2, seed=9)]
     return [[group for group, _ in batch.groups] for batch in batches]
 
@@ -206,7 +206,7 @@ def test_whatever_is_said_every_token_stays_and_the_record_is_admitted(scripts: 
         return [Draw(0, made.prompt_index)]
 
     async def drawn() -> list[Batch]:
-        drawer = Drawer(play, play, conversing())  # pyright: ignore[reportArgumentType]
+        drawer = Sampler(play, play, conversing())  # pyright: ignore[reportArgumentType]
         return [batch async for batch in drawer.draw([0], choose, 2, seed=0)]
 
     ((((group, judgement),), _),) = asyncio.run(drawn())

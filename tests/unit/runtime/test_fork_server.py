@@ -14,12 +14,12 @@ from p2prl.rollout.engine_client import engine_child
 from p2prl.rollout.messages import Setup
 from p2prl.runtime import fork_server as room
 from p2prl.runtime.children import KILLED, Child, ChildDied
-from p2prl.runtime.fork_server import Forked, WarmStart
+from p2prl.runtime.fork_server import Forked, ForkServer
 
 SETUP = Setup("builtin:addition", "", (END_ID,), PAD_ID)
 
 
-async def test_an_engine_starts_serves_and_ends(warm_start: WarmStart, tmp_path: Path) -> None:
+async def test_an_engine_starts_serves_and_ends(warm_start: ForkServer, tmp_path: Path) -> None:
     with (tmp_path / "log").open("ab", buffering=0) as log:
         first, second = engine_child(1, log), engine_child(1, log)
         ready, _ = await asyncio.gather(first.start(SETUP), second.start(SETUP))
@@ -45,9 +45,9 @@ async def test_a_child_starts_by_itself_where_the_warm_start_has_ended(
         await Child("p2prl.no_such_module", (), Reply, environ={}).start(None)
 
 
-def test_it_ends_with_its_owner(warm_start: WarmStart, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_ends_with_its_owner(warm_start: ForkServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(room.SOCKET)
-    other = WarmStart()
+    other = ForkServer()
     folder, process = Path(os.environ[room.SOCKET]).parent, other._process
     assert folder.stat().st_mode & 0o777 == 0o700, "nobody else may order processes"
     other.close()

@@ -8,7 +8,7 @@ import pytest
 
 from p2prl.learner.committee import leader
 from p2prl.learner.committee.leader import PROBATION
-from p2prl.learner.committee.member import Helper
+from p2prl.learner.committee.member import CommitteeMember
 from p2prl.step_records import StepInput
 from p2prl.trainer.parallel.messages import Lot
 from tests.sim import scripted_ports
@@ -89,14 +89,14 @@ def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytes
             (30.0, 0.0) if name in false else each for name, each in zip(lot.group_ids, honest(lot), strict=True)
         )
 
-    async def deliver(helper: Helper, lot: Lot, *more: Any) -> None:
+    async def deliver(helper: CommitteeMember, lot: Lot, *more: Any) -> None:
         groups = await helper.fetch(helper._leadership.leader, lot.group_ids)
         if not false and groups[0].maker != helper._leadership.leader:
             false.append(lot.group_ids[0])
         await delivers(helper, lot, *more)
 
-    delivers = Helper._deliver
-    monkeypatch.setattr(Helper, "_deliver", deliver)
+    delivers = CommitteeMember._deliver
+    monkeypatch.setattr(CommitteeMember, "_deliver", deliver)
     monkeypatch.setattr(scripted_ports, "log_ratios", log_ratios)
     monkeypatch.setattr(leader, "FIRST_PARTS", 0)
     monkeypatch.setattr(leader, "CHECKED_SHARE", 1e-9)

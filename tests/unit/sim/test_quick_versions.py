@@ -36,7 +36,7 @@ def test_nodes_ask_learners_once_their_peers_withhold_quick_versions(monkeypatch
     serve = ManifestExchange._serve
 
     async def withhold(exchange: ManifestExchange, peer: str, body: bytes) -> AsyncIterator[bytes]:
-        if exchange._here.can_learn or not codec.decode(body, ManifestsRequest).after:
+        if exchange._context.can_learn or not codec.decode(body, ManifestsRequest).after:
             async for item in serve(exchange, peer, body):
                 yield item
 
@@ -59,12 +59,12 @@ def test_a_large_swarm_spares_its_leader_when_upstream_peers_fail(
     serve, asked = ManifestExchange._serve, Counter[bool]()
 
     async def fail(exchange: ManifestExchange, peer: str, body: bytes) -> AsyncIterator[bytes]:
-        here = exchange._here
-        if not here.can_learn:
+        context = exchange._context
+        if not context.can_learn:
             await asyncio.sleep(silent_s)
             raise Unreachable("this node does not know that head")
-        if not here.rosters.may_learn(peer):
-            asked[exchange._versions.leader == here.me] += 1
+        if not context.rosters.may_learn(peer):
+            asked[exchange._versions.leader == context.me] += 1
         async for item in serve(exchange, peer, body):
             yield item
 

@@ -28,7 +28,7 @@ ROWS = st.lists(st.dictionaries(st.sampled_from(["a", "b"]), st.floats(-1e6, 1e6
 async def test_a_new_row_is_all_that_a_new_curve_needs(parts: Parts, monkeypatch) -> None:
     added = Figure("novelty", "Novelty", "share", "How new the answers are.", "%", metric="train_novelty")
     monkeypatch.setattr(figures, "FIGURES", (*figures.FIGURES, added))
-    metrics, supervisor = Metrics(), Supervisor(parts.here.clock, parts.here.log)
+    metrics, supervisor = Metrics(), Supervisor(parts.context.clock, parts.context.log)
     control = Control(parts, supervisor, lambda timeout_s: None)
     status = status_of(parts, {"novelty": 0.25})
     control.record(status)

@@ -20,8 +20,8 @@ DELTA_BYTES = 500
 
 async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "") -> None:
     """Publish versions as `node`, up to the step `until`."""
-    versions, here = node.versions, node.here
-    vote = here.seal(Vote(1, here.me, here.me, (here.me,)))
+    versions, context = node.versions, node.context
+    vote = context.seal(Vote(1, context.me, context.me, (context.me,)))
     has_files = until - versions.head.step <= WITH_FILES and versions.has_state(versions.head)
     for step in range(versions.head.step + 1, until + 1):
         history = (manifest for _, manifest in versions.history())
@@ -31,7 +31,7 @@ async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "")
         report = StepReport(Version(1, step, state), "", contents, 1.0, {}, 2, 10, 1.0, ())
         node.fetcher.register(report)
         groups = [
-            Trained(codec.content_hash(b"group %d %d" % (step, each)), 0.5, 8, maker or here.me)
+            Trained(codec.content_hash(b"group %d %d" % (step, each)), 0.5, 8, maker or context.me)
             for each in range(num_groups)
         ]
         versions.publish(report, groups, (vote,))
@@ -43,7 +43,7 @@ async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "")
 
 def _write(node: Node, step: int, wanted: routes.NextContents) -> tuple[bytes, tuple[Content, ...]]:
     """Write the files of a version, in which CHANGED words differ from the one before."""
-    home, versions = node.here.home, node.versions
+    home, versions = node.context.home, node.versions
     values = np.frombuffer(words(0), dtype="<u2").copy()
     blocks = values.size // CHANGED
     values += ((step - 1 - np.arange(values.size) % blocks) // blocks + 1).astype("<u2")

@@ -36,9 +36,9 @@ def test_a_newcomer_takes_milestones_and_has_them_after_a_restart(memory_path: P
         milestones = [1, 2, 4, 8, 16, 32, 64, 128]
         assert old_steps(newcomer) == milestones and all(map(is_milestone, milestones))
         assert newcomer.versions.num_groups == swarm.learner.versions.num_groups
-        swarm.network.crash(newcomer.here.me)
+        swarm.network.crash(newcomer.context.me)
         again = swarm.node(1)
-        restore(again.here, again.versions)
+        restore(again.context, again.versions)
         assert again.versions.head == newcomer.versions.head and old_steps(again) == milestones
         swarm.close()
 
@@ -58,7 +58,7 @@ def test_a_node_that_was_away_goes_on_from_its_newest_milestone(memory_path: Pat
         swarm.learner.versions.uploads = RecentUploads()  # it no longer remembers what the node took
         await lengthen(swarm.learner, LENGTH)
         await until_it_follows(latecomer, swarm.learner)
-        swarm.network.crash(swarm.learner.here.me)
+        swarm.network.crash(swarm.learner.context.me)
         await until_it_follows(away, latecomer)
         assert old_steps(away) == [*range(1, 65), 128]
         assert len(verified & set(away.versions.tree.ancestors(away.versions.head_id)) - {ZERO_HASH}) == 64
@@ -75,8 +75,8 @@ def test_a_chain_that_the_other_learners_do_not_have_is_refused(memory_path: Pat
         await lengthen(swarm.learner, LENGTH)
         await lengthen(liar, LENGTH + 50)
         await until_it_follows(follower, swarm.learner)
-        newcomer.versions.prefer(swarm.learner.here.me)
-        newcomer.versions.heard_of(liar.versions.head_id, liar.here.me)
+        newcomer.versions.prefer(swarm.learner.context.me)
+        newcomer.versions.heard_of(liar.versions.head_id, liar.context.me)
         await until_it_follows(newcomer, swarm.learner)
         assert liar.versions.head_id not in newcomer.versions.tree
         swarm.close()
@@ -96,21 +96,23 @@ def test_a_checkpoint_that_leader_and_standby_signed_stands_in_for_their_answers
         await (lengthen(signer, LENGTH) if "another" in second else until_it_follows(signer, leader))
         await until_it_follows(holder, leader)
         for node in nodes:
-            node.follower.manifests.chain_check.judges = lambda: {leader.here.me, signer.here.me}
+            node.follower.manifests.chain_check.judges = lambda: {leader.context.me, signer.context.me}
         for node in (leader, signer):
             await node.follower.manifests.chain_check.sign_when_due()
         await asyncio.sleep(1)
         assert len(holder.versions.table.checkpoints()) == 2
         for node in (leader, signer):
-            swarm.network.crash(node.here.me)
-        await newcomer.here.transport.start()
-        await newcomer.here.transport.join(holder.here.transport.addresses())
-        newcomer.here.rosters.may_learn = lambda peer: peer in {leader.here.me, second != "stranger" and signer.here.me}
+            swarm.network.crash(node.context.me)
+        await newcomer.context.transport.start()
+        await newcomer.context.transport.join(holder.context.transport.addresses())
+        newcomer.context.rosters.may_learn = lambda peer: (
+            peer in {leader.context.me, second != "stranger" and signer.context.me}
+        )
         if second == "standby":
             await until_it_follows(newcomer, holder)
         else:
             with pytest.raises(Unreachable, match="too few have signed"):
-                await newcomer.follower.manifests.fetch(holder.versions.head_id, (holder.here.me,))
+                await newcomer.follower.manifests.fetch(holder.versions.head_id, (holder.context.me,))
         swarm.close()
 
     virtual(program)

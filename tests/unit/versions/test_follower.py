@@ -25,7 +25,7 @@ from tests.unit.versions.transfer.transfers import content_of, data_of, virtual
 
 
 def saved_head(swarm: Swarm, node: Node) -> bytes:
-    rows = swarm._databases[-1].run(HEAD, (mark("head", node.here.swarm),))
+    rows = swarm._databases[-1].run(HEAD, (mark("head", node.context.swarm),))
     return rows[0][0]
 
 
@@ -50,7 +50,7 @@ async def test_a_head_that_stands_still_gives_way_to_other_news(swarm: Swarm, mo
     silent = swarm.network.transport(factories.identity(9).peer_id)
     await swarm.connect(node)
     await silent.start()
-    await silent.join(list(swarm.learner.here.transport.addresses()))
+    await silent.join(list(swarm.learner.context.transport.addresses()))
     swarm.teach(node)
 
     async def nothing(peer: str, body: bytes) -> bytes:
@@ -60,7 +60,7 @@ async def test_a_head_that_stands_still_gives_way_to_other_news(swarm: Swarm, mo
     silent.serve("have", nothing)
     node.versions.leader = silent.peer_id
     node.versions.heard_of(swarm.manifests[2][0], silent.peer_id)
-    node.versions.heard_of(swarm.manifests[1][0], swarm.learner.here.me)
+    node.versions.heard_of(swarm.manifests[1][0], swarm.learner.context.me)
     await follow(node, swarm.manifests[1][0])
     assert holds(swarm, node, 2)
 
@@ -79,7 +79,7 @@ async def test_reading_what_came_before_is_no_standstill(swarm: Swarm, monkeypat
         return real(folder, content)
 
     monkeypatch.setattr(Partial, "open", slowly)
-    learner = swarm.learner.here.me
+    learner = swarm.learner.context.me
     node.versions.leader = learner
     node.versions.heard_of(swarm.manifests[1][0], learner)
     node.versions.heard_of(swarm.manifests[0][0], factories.identity(9).peer_id)
@@ -92,7 +92,7 @@ async def test_a_newcomer_takes_manifests_and_weights_and_tidies_up(swarm: Swarm
     node = swarm.node(1)
     await swarm.connect(node)
     swarm.teach(node)  # no election here, so no mandates
-    node.versions.heard_of(swarm.manifests[-1][0], swarm.learner.here.me)
+    node.versions.heard_of(swarm.manifests[-1][0], swarm.learner.context.me)
     await follow(node, swarm.manifests[-1][0])
     assert holds(swarm, node, 20)
     assert saved_head(swarm, node) == swarm.manifests[-1][0]
@@ -110,19 +110,19 @@ def test_a_disk_that_fills_while_a_head_comes_stops_it_until_there_is_room(memor
         async def have(peer: str, body: bytes) -> bytes:
             return codec.encode(HaveReply(b"\x01" if serves else b""))
 
-        swarm.learner.here.transport.serve(HAVE, have)
+        swarm.learner.context.transport.serve(HAVE, have)
         running = asyncio.create_task(node.follower.run())
-        node.versions.heard_of(swarm.manifests[0][0], swarm.learner.here.me)
+        node.versions.heard_of(swarm.manifests[0][0], swarm.learner.context.me)
         await asyncio.sleep(2.0)
         assert node.versions.transfers
-        node.here.pause.disk_full = True
+        node.context.pause.disk_full = True
         await asyncio.sleep(2 * follow_room.LOOK_S)
         assert not node.versions.transfers
         serves = True
         await asyncio.sleep(60.0)
         assert not node.versions.transfers and node.versions.head.step == 0
-        assert not node.here.log.faults.of(swarm.learner.here.me), "that is nobody's fault"
-        node.here.pause.disk_full = False
+        assert not node.context.log.faults.of(swarm.learner.context.me), "that is nobody's fault"
+        node.context.pause.disk_full = False
         async with asyncio.timeout(10.0):
             await node.versions.adopted.wait()
         assert holds(swarm, node, 1)
@@ -142,10 +142,10 @@ async def test_a_way_of_many_states_is_not_begun(swarm: Swarm) -> None:
 
     swarm.grow(8, tell=huge)
     node = await swarm.newcomer(1)
-    before = swarm.learner.here.transport.traffic().received
+    before = swarm.learner.context.transport.traffic().received
     with pytest.raises(Unreachable, match=r"the cheapest path to version .* has \d+ bytes"):
         await obtain(swarm, node, 8)
-    assert swarm.learner.here.transport.traffic().received == before, "nobody was asked for any of it"
+    assert swarm.learner.context.transport.traffic().received == before, "nobody was asked for any of it"
 
 
 @pytest.mark.parametrize(("num_members", "num_known"), [(100, 100), (3000, 200), (3000, 10)])

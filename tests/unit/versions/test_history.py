@@ -30,7 +30,7 @@ def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def credit(node: Node) -> Credit:
-    return Credits(node.versions, node.here.me, node.here.home.own_manifests).read(node.here.unix())["ever"]
+    return Credits(node.versions, node.context.me, node.context.home.own_manifests).read(node.context.unix())["ever"]
 
 
 @pytest.mark.usefixtures("short_memory")
@@ -38,7 +38,7 @@ def credit(node: Node) -> Credit:
 def test_a_thinned_chain_and_its_credit_outlive_a_restart(memory_path: Path, is_corrupt: bool) -> None:
     async def program() -> None:
         swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
-        node, home = swarm.learner, swarm.learner.here.home
+        node, home = swarm.learner, swarm.learner.context.home
         await lengthen(node, 20)
         await lengthen(node, LENGTH, maker="another peer")
         assert old_steps(node) == MILESTONES
@@ -47,9 +47,9 @@ def test_a_thinned_chain_and_its_credit_outlive_a_restart(memory_path: Path, is_
         swarm.close()
         if is_corrupt:
             home.database.write_bytes(b"no database" * 1000)
-        swarm.network.crash(node.here.me)
+        swarm.network.crash(node.context.me)
         again = swarm.node(0)
-        restore(again.here, again.versions)
+        restore(again.context, again.versions)
         await again.follower.history.thin()
         assert again.versions.head == node.versions.head and old_steps(again) == MILESTONES
         assert credit(again) == Credit(40, 2 * LENGTH, 20)
@@ -64,7 +64,7 @@ def test_a_maker_that_was_away_for_long_keeps_its_credit(memory_path: Path) -> N
         swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
         maker = swarm.node(1)
         await swarm.connect(maker)
-        await lengthen(swarm.learner, 50, maker=maker.here.me)
+        await lengthen(swarm.learner, 50, maker=maker.context.me)
         await until_it_follows(maker, swarm.learner)
         swarm.learner.versions.uploads = RecentUploads()
         await lengthen(swarm.learner, LENGTH)
@@ -88,14 +88,14 @@ def test_only_a_whole_chain_displaces_a_verified_one(memory_path: Path, request,
         await lengthen(swarm.learner, 5)
         await until_it_follows(node, swarm.learner)
         await lengthen(rival, LENGTH)
-        fetching = node.follower.manifests.fetch(rival.versions.head_id, (rival.here.me,))
+        fetching = node.follower.manifests.fetch(rival.versions.head_id, (rival.context.me,))
         if has_gaps:
             with pytest.raises(Unreachable):
                 await fetching
         else:
             await fetching
         assert len(node.versions.tree) == 6 + (0 if has_gaps else LENGTH)
-        assert ("other_history" in node.here.log.notices) == has_gaps
+        assert ("other_history" in node.context.log.notices) == has_gaps
         swarm.close()
 
     virtual(program)
@@ -110,7 +110,7 @@ def test_a_chain_that_hides_a_milestone_is_refused(memory_path: Path, monkeypatc
         link, shown = liar.versions.tree.link, {*MILESTONES} - {4}
         monkeypatch.setattr(liar.follower.manifests, "_stays", lambda name: link(name).version.step in shown)
         with pytest.raises(BadRecord):
-            await node.follower.manifests.fetch(liar.versions.head_id, (liar.here.me,))
+            await node.follower.manifests.fetch(liar.versions.head_id, (liar.context.me,))
         swarm.close()
 
     virtual(program)
@@ -146,7 +146,7 @@ def test_100_000_versions_take_under_50_mb_and_are_joined_at_once(memory_path: P
         for until in range(1000, 100_001, 1000):
             await lengthen(node, until, 32, "another peer")
             await node.parts.groups.prune()
-            num_bytes = sum(path.stat().st_size for path in node.here.home.state.glob("node.*"))
+            num_bytes = sum(path.stat().st_size for path in node.context.home.state.glob("node.*"))
             print(f"{until} versions: {num_bytes / 1e6:.1f} MB, {len(node.versions.tree)} in the tree")
             assert num_bytes < 50e6
         began = asyncio.get_running_loop().time()

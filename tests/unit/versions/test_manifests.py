@@ -39,7 +39,7 @@ def grow(parts: Parts, num: int, *, parent: bytes = bytes(32), salt: str = "", a
         made = msgspec.structs.replace(
             plain, version=version, parent=before.version, parent_id=parent, contents=contents, num_groups=step
         )
-        sealed = parts.here.seal(made)
+        sealed = parts.context.seal(made)
         parent = codec.sealed_id(sealed)
         versions.tree.add(parent, made)
         versions.known[parent] = Known(made, sealed)
@@ -83,7 +83,7 @@ def test_what_peers_take_stays_in_memory_with_all_since(parts: Parts) -> None:
     ids = grow(parts, 300, anchors=range(250, 300, 20))
     parts.versions.head_id = ids[-1]
     taken = parts.versions.known[ids[150]].manifest.contents[0].content_hash
-    parts.versions.uploads.sent(taken, parts.here.now())
+    parts.versions.uploads.sent(taken, parts.context.now())
     parts.versions.prune()
     assert steps(parts.versions) == list(range(151, 301))
     parts.versions.uploads = RecentUploads()
@@ -127,7 +127,7 @@ def test_an_anchor_that_somebody_takes_slowly_stays_however_many_versions_come(p
     ids = grow(parts, 1300, anchors=range(50, 1300, 40))
     parts.versions.head_id = ids[-1]
     anchor = parts.versions.known[ids[49]].manifest.contents[-1].content_hash
-    parts.versions.uploads.sent(anchor, parts.here.now())
+    parts.versions.uploads.sent(anchor, parts.context.now())
     parts.versions.prune()
     assert steps(parts.versions) == list(range(50, 1301))
 
@@ -160,7 +160,7 @@ class Giver:
     def __init__(self, exchange: ManifestExchange, monkeypatch: pytest.MonkeyPatch) -> None:
         self.given: list[bytes] = []
         self.num_given = 0
-        monkeypatch.setattr(exchange._here.transport, "stream", self._stream)
+        monkeypatch.setattr(exchange._context.transport, "stream", self._stream)
 
     async def _stream(self, peer: str, name: str, body: bytes, *, item_timeout_s: float, max_bytes: int):
         for item in self.given:
@@ -171,7 +171,7 @@ class Giver:
 def stranger(parts: Parts, num: int, salt: str = "", **over: object) -> list[bytes]:
     """A branch from the base that another peer signed, oldest first; nothing of it is here."""
     key, before, parent, made = factories.identity(2), parts.versions.base, bytes(32), []
-    vote = codec.seal(Vote(1, key.peer_id, key.peer_id, (key.peer_id,)), key, parts.here.swarm)
+    vote = codec.seal(Vote(1, key.peer_id, key.peer_id, (key.peer_id,)), key, parts.context.swarm)
     for step in range(1, num + 1):
         digest = codec.content_hash(f"{salt} {step}".encode())
         manifest = factories.manifest(
@@ -179,7 +179,7 @@ def stranger(parts: Parts, num: int, salt: str = "", **over: object) -> list[byt
             contents=(factories.content(digest, 10, before),), group_ids=(digest,), group_rewards=(0.5,),
             group_answers=(2,), num_groups=step, votes=(vote,),
         )  # fmt: skip
-        made.append(codec.seal(msgspec.structs.replace(manifest, **over), key, parts.here.swarm))
+        made.append(codec.seal(msgspec.structs.replace(manifest, **over), key, parts.context.swarm))
         before, parent = manifest.version, codec.sealed_id(made[-1])
     return made
 
@@ -190,7 +190,7 @@ async def test_what_the_recipe_forbids_is_refused_at_its_first_manifest(
     """Not when hundreds of megabytes of it have come."""
     parts = open_node_parts(recipe=recipe_with(learners=(factories.identity(0).peer_id,)))
     branch = stranger(parts, 200)
-    exchange = ManifestExchange(parts.here, parts.versions)
+    exchange = ManifestExchange(parts.context, parts.versions)
     giver = Giver(exchange, monkeypatch)
     giver.given = branch[::-1]
     with pytest.raises(BadRecord, match="does not let this peer learn"):
@@ -201,7 +201,7 @@ async def test_what_the_recipe_forbids_is_refused_at_its_first_manifest(
 async def test_a_false_manifest_is_refused_before_the_next_one_comes(
     parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    exchange = ManifestExchange(parts.here, parts.versions)
+    exchange = ManifestExchange(parts.context, parts.versions)
     giver = Giver(exchange, monkeypatch)
     giver.given = stranger(parts, 200)[::-1]
     with pytest.raises(BadRecord, match="not requested"):
@@ -217,7 +217,7 @@ async def test_a_false_manifest_is_refused_before_the_next_one_comes(
 
 @pytest.mark.parametrize("num_turns", range(4))
 async def test_waiting_requests_that_are_cancelled_twice_block_no_fetch(parts: Parts, num_turns: int) -> None:
-    exchange = ManifestExchange(parts.here, parts.versions)
+    exchange = ManifestExchange(parts.context, parts.versions)
     request = codec.encode(ManifestsRequest(bytes([7]) * 32, ()))
     serving = [asyncio.ensure_future(anext(exchange._serve("peer", request))) for _ in range(3)]
     for turns in (5, num_turns):
@@ -233,7 +233,7 @@ async def test_waiting_requests_that_are_cancelled_twice_block_no_fetch(parts: P
 async def test_what_is_followed_stays_until_another_head_is(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
     """A newcomer's whole chain lies beside its head, and what else comes meanwhile must not cut it."""
     monkeypatch.setattr(store, "MAX_BESIDE", 10)
-    exchange = ManifestExchange(parts.here, parts.versions)
+    exchange = ManifestExchange(parts.context, parts.versions)
     giver = Giver(exchange, monkeypatch)
     followed, other, next_one = (stranger(parts, 100, salt) for salt in ("followed", "other", "next"))
     giver.given = followed[::-1]
@@ -263,7 +263,7 @@ def test_side_branches_that_are_too_old_to_win_are_forgotten(parts: Parts) -> No
     parts.versions.prune()
     assert all(other not in parts.versions.tree and other not in parts.versions.known for other in old)
     assert all(parts.versions.table.get(other) is None for other in old)
-    max_age = parts.here.recipe.learner.max_age
+    max_age = parts.context.recipe.learner.max_age
     assert all((parts.versions.age_of(version) or 0) > max_age for version in forgotten)
     assert {other: parts.versions.age_of(parts.versions.tree.link(other).version) for other in young} == ages
     assert all(other in parts.versions.known for other in young)
@@ -276,7 +276,7 @@ async def served(exchange: ManifestExchange, head: bytes, known: tuple[bytes, ..
 
 
 async def test_a_late_joiner_gets_also_what_is_only_in_the_store(parts: Parts) -> None:
-    exchange = ManifestExchange(parts.here, parts.versions)
+    exchange = ManifestExchange(parts.context, parts.versions)
     ids = grow(parts, 120, anchors=range(100, 120, 5))
     parts.versions.head_id = ids[-1]
     parts.versions.prune()
@@ -291,7 +291,7 @@ async def test_a_late_joiner_gets_also_what_is_only_in_the_store(parts: Parts) -
 
 
 async def test_a_short_question_is_answered_only_if_few_manifests_are_missing(parts: Parts) -> None:
-    exchange, ids = ManifestExchange(parts.here, parts.versions), grow(parts, 30)
+    exchange, ids = ManifestExchange(parts.context, parts.versions), grow(parts, 30)
     for known, answer in ((ids[25], ids[:25:-1]), (ids[3], [])):
         request = ManifestsRequest(ids[-1], (known,), may_skip=True, may_pack=True, within=10)
         items = [unpacked(item) async for item in exchange._serve("peer", codec.encode(request))]
@@ -299,7 +299,7 @@ async def test_a_short_question_is_answered_only_if_few_manifests_are_missing(pa
 
 
 async def test_a_manifest_is_sent_without_what_the_one_before_it_said(parts: Parts) -> None:
-    exchange, ids = ManifestExchange(parts.here, parts.versions), grow(parts, 2)
+    exchange, ids = ManifestExchange(parts.context, parts.versions), grow(parts, 2)
     requests = (ManifestsRequest(ids[-1], (), may_pack=True, may_refer=may_refer) for may_refer in (False, True))
     alone, together = [[item async for item in exchange._serve("peer", codec.encode(each))] for each in requests]
     assert unpacked(together[1], unpacked(together[0])) == unpacked(alone[1]) == parts.versions.sealed(ids[0])
@@ -321,7 +321,7 @@ def test_a_compressed_manifest_has_the_size_limit_of_any_other(data: bytes) -> N
 
 
 async def test_a_branch_forgotten_while_it_is_served_ends_quietly(parts: Parts) -> None:
-    exchange = ManifestExchange(parts.here, parts.versions)
+    exchange = ManifestExchange(parts.context, parts.versions)
     ids = grow(parts, 100)
     side = grow(parts, 10, parent=ids[0], salt="side")
     parts.versions.head_id = ids[-1]
@@ -362,7 +362,7 @@ def test_nobody_ends_elections_by_a_manifest_of_the_last_term(parts: Parts) -> N
 
 
 def test_a_manifest_trains_on_no_more_groups_than_the_recipe_says(parts: Parts) -> None:
-    num = parts.here.recipe.learner.groups_per_step + 1
+    num = parts.context.recipe.learner.groups_per_step + 1
     ids = tuple(bytes([number]) * 32 for number in range(num))
     manifest = factories.manifest(
         parent=parts.versions.base, group_ids=ids, group_rewards=(0.5,) * num, group_answers=(2,) * num, num_groups=num
@@ -374,7 +374,7 @@ def test_a_manifest_trains_on_no_more_groups_than_the_recipe_says(parts: Parts) 
 async def test_a_peer_that_is_asked_for_its_newest_version_can_only_add_true_ones(
     parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    exchange, branch = ManifestExchange(parts.here, parts.versions), stranger(parts, 6)
+    exchange, branch = ManifestExchange(parts.context, parts.versions), stranger(parts, 6)
     giver, ids = Giver(exchange, monkeypatch), [*map(codec.sealed_id, branch)]
     giver.given = branch[1::-1]
     await exchange.fetch(ids[1], ("giver",))

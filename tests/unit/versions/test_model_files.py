@@ -57,7 +57,7 @@ async def hosts(swarm: Swarm, num: int) -> list[Node]:
     nodes = [swarm.node(number) for number in range(1, num + 2)]
     await swarm.connect(*nodes)
     for node in nodes[1:]:
-        await nodes[0].here.transport.join(list(node.here.transport.addresses()))
+        await nodes[0].context.transport.join(list(node.context.transport.addresses()))
     return nodes
 
 
@@ -66,12 +66,12 @@ async def test_a_newcomer_has_the_same_files(swarm: Swarm, tmp_path: Path) -> No
     assert list_files(tmp_path / "model") == files
     assert [file.name for file in files.files] == ["config.json", "model.safetensors", "tokenizer.json"]
     newcomer, host = await hosts(swarm, 1)
-    serve_model(host.here.transport, host.fetcher.served, tmp_path / "model", files)
-    transport, errors = newcomer.here.transport, []
-    found = await fetch_list(transport, [swarm.learner.here.me, host.here.me], files.hash, errors.append)
+    serve_model(host.context.transport, host.fetcher.served, tmp_path / "model", files)
+    transport, errors = newcomer.context.transport, []
+    found = await fetch_list(transport, [swarm.learner.context.me, host.context.me], files.hash, errors.append)
     assert found == files
     assert len(errors) == 1, "the learner serves no model"
-    paths = await fetch_files(transport, found, [host.here.me], tmp_path / "new", Surroundings(blame=errors.append))
+    paths = await fetch_files(transport, found, [host.context.me], tmp_path / "new", Surroundings(blame=errors.append))
     for name, path in paths.items():
         assert path.read_bytes() == (tmp_path / "model" / name).read_bytes()
 
@@ -96,19 +96,19 @@ async def test_a_false_list_is_refused_and_the_next_peer_asked(swarm: Swarm, tmp
     async def lie(peer: str, wanted: bytes):
         yield codec.encode(change(files))
 
-    liar.here.transport.serve_stream(METHOD, lie)
-    serve_model(host.here.transport, host.fetcher.served, tmp_path / "model", files)
+    liar.context.transport.serve_stream(METHOD, lie)
+    serve_model(host.context.transport, host.fetcher.served, tmp_path / "model", files)
     errors: list[PeerError] = []
-    peers = [liar.here.me, host.here.me]
-    assert await fetch_list(newcomer.here.transport, peers, files.hash, errors.append) == files
-    assert [error.peer for error in errors] == [liar.here.me]
+    peers = [liar.context.me, host.context.me]
+    assert await fetch_list(newcomer.context.transport, peers, files.hash, errors.append) == files
+    assert [error.peer for error in errors] == [liar.context.me]
 
 
 async def test_a_false_piece_is_refused_and_its_peer_blamed(swarm: Swarm, tmp_path: Path) -> None:
     files = make_model(tmp_path / "model")
     newcomer, liar, host = await hosts(swarm, 2)
-    serve_model(host.here.transport, host.fetcher.served, tmp_path / "model", files)
-    serve_model(liar.here.transport, liar.fetcher.served, tmp_path / "model", files)
+    serve_model(host.context.transport, host.fetcher.served, tmp_path / "model", files)
+    serve_model(liar.context.transport, liar.fetcher.served, tmp_path / "model", files)
 
     async def lie(peer: str, body: bytes):
         request = codec.decode(body, PieceRequest)
@@ -119,20 +119,20 @@ async def test_a_false_piece_is_refused_and_its_peer_blamed(swarm: Swarm, tmp_pa
             for at in range(0, num_bytes, request.item_bytes):
                 yield bytes(min(request.item_bytes, num_bytes - at))
 
-    liar.here.transport.serve_stream(PIECES, lie)
+    liar.context.transport.serve_stream(PIECES, lie)
     errors: list[PeerError] = []
-    transport, peers = newcomer.here.transport, [liar.here.me, host.here.me]
+    transport, peers = newcomer.context.transport, [liar.context.me, host.context.me]
     paths = await fetch_files(transport, files, peers, tmp_path / "new", Surroundings(blame=errors.append))
     assert paths["model.safetensors"].read_bytes() == (tmp_path / "model" / "model.safetensors").read_bytes()
-    assert errors and {error.peer for error in errors} == {liar.here.me}
+    assert errors and {error.peer for error in errors} == {liar.context.me}
 
 
 async def test_the_recipes_hash_may_not_name_files_that_no_model_needs(swarm: Swarm, tmp_path: Path) -> None:
     files = renamed(make_model(tmp_path / "model"))
     newcomer, host = await hosts(swarm, 1)
-    serve_model(host.here.transport, host.fetcher.served, tmp_path / "model", files)
+    serve_model(host.context.transport, host.fetcher.served, tmp_path / "model", files)
     errors: list[PeerError] = []
     with pytest.raises(Unreachable, match="no peer has the model"):
-        await fetch_list(newcomer.here.transport, [host.here.me], files.hash, errors.append)
+        await fetch_list(newcomer.context.transport, [host.context.me], files.hash, errors.append)
     assert "no model needs" in str(errors[0])
     assert "../../.bashrc" not in SMALL_FILES

@@ -24,7 +24,7 @@ async def until_it_follows(node: Node, holder: Node, max_s: float = MAX_S) -> No
     try:
         while node.versions.head != head:
             assert now() - began < max_s
-            node.versions.heard_of(head_id, holder.here.me)
+            node.versions.heard_of(head_id, holder.context.me)
             node.versions.heard_of(holder.versions.tree.link(head_id).parent_id, other)
             await asyncio.sleep(0.25)
     finally:
@@ -41,7 +41,7 @@ def test_a_node_far_behind_follows_at_once(memory_path: Path, held: int) -> None
         if held:
             swarm.grow(held)
             swarm.teach(node)
-            await node.fetcher.obtain(swarm.version(held), lambda: (swarm.learner.here.me,))
+            await node.fetcher.obtain(swarm.version(held), lambda: (swarm.learner.context.me,))
             node.versions.adopt(swarm.manifests[held - 1][0])
             await asyncio.sleep(300.0)  # it is away, and nobody keeps deltas for it any more
         swarm.grow(NEWEST - held, anchors=ANCHORS)
@@ -66,7 +66,7 @@ def test_a_newcomer_follows_a_chain_of_any_length_when_its_oldest_nodes_are_gone
         await until_it_follows(latecomer, swarm.learner)
         await lengthen(swarm.learner, num)
         await until_it_follows(latecomer, swarm.learner)
-        swarm.network.crash(swarm.learner.here.me)
+        swarm.network.crash(swarm.learner.context.me)
         await until_it_follows(newcomer, latecomer)
         assert len(newcomer.versions.tree) < MAX_MANIFESTS
         swarm.close()

@@ -16,7 +16,7 @@ def test_the_chain_is_taken_up_at_its_head(swarm: Swarm) -> None:
     swarm.grow(3)
     again = swarm.node(0)
     assert again.versions.head_id == swarm.manifests[-1][0]
-    assert again.here.log.notices == {}
+    assert again.context.log.notices == {}
     assert again.parts.leadership._election.silent_until == 0.0
 
 
@@ -32,7 +32,7 @@ def test_weights_that_rotted_are_dropped_for_those_before(swarm: Swarm, damage: 
     again = swarm.node(0)
     assert again.versions.head_id == swarm.manifests[1][0]
     assert not path.exists()
-    assert ("weights_corrupt" in again.here.log.notices) == (damage != "gone")
+    assert ("weights_corrupt" in again.context.log.notices) == (damage != "gone")
 
 
 def test_a_manifest_under_another_id_does_not_count(swarm: Swarm) -> None:
@@ -48,13 +48,13 @@ def test_a_manifest_under_another_id_does_not_count(swarm: Swarm) -> None:
 def test_a_node_whose_database_rotted_keeps_its_chain_and_is_silent_for_a_while(swarm: Swarm) -> None:
     swarm.grow(3)
     swarm.close()
-    home = swarm.learner.here.home
+    home = swarm.learner.context.home
     for path in home.database.parent.glob("node.db*"):
         path.write_bytes(b"nothing like a database" * 500)
-    before = swarm.learner.here.now()
+    before = swarm.learner.context.now()
     again = swarm.node(0)
     assert again.versions.head_id == swarm.manifests[-1][0]
-    notice = again.here.log.notices["store_corrupt"]
+    notice = again.context.log.notices["store_corrupt"]
     assert notice.level == "warning" and "3 versions were restored from the journal." in notice.message
     assert again.parts.leadership._election.silent_until >= before + SILENT_S
 
@@ -107,7 +107,7 @@ async def test_a_home_that_runs_another_recipe_keeps_what_the_first_one_trained(
     await start(second)
     assert (second.versions.head.step, second.versions.files.held.states, second.contents()) == (0, {}, set())
     assert (second.parts.groups.waiting(), voted_term(second)) == ([], 0)
-    assert second.parts.groups._table.get(header.id) is None and "weights_unread" not in second.here.log.notices
+    assert second.parts.groups._table.get(header.id) is None and "weights_unread" not in second.context.log.notices
     again = run_recipe(swarm, rate)
     assert (again.versions.head.step, again.steps(), again.contents()) == (3, [1, 2, 3], contents)
     assert [row.id for row in again.parts.groups.waiting()] == [header.id] and voted_term(again) == 7
@@ -122,7 +122,7 @@ async def test_what_another_release_trained_is_kept_and_said(swarm: Swarm, monke
     await start(newer)
     assert (newer.versions.head.step, len(newer.versions.known)) == (0, 0)
     assert (newer.versions.files.held.states, newer.versions.files.held.contents) == (states, contents)
-    notice = newer.here.log.notices["weights_unread"]
+    notice = newer.context.log.notices["weights_unread"]
     assert notice.message.startswith("3 versions in the store can't be read") and "--unread" in notice.fix
     monkeypatch.undo()
     again = run_recipe(swarm, rate)
@@ -134,7 +134,7 @@ async def test_a_home_of_an_older_release_starts_and_says_what_it_can_not_read(
 ) -> None:
     """Weights in one folder for all recipes, manifests and groups of another schema."""
     swarm.grow(3, anchors=[3])
-    home, rate = swarm.learner.here.home, swarm.recipe.learner.learning_rate
+    home, rate = swarm.learner.context.home, swarm.recipe.learner.learning_rate
     groups = swarm.learner.parts.groups
     for counter in (1, 2):
         header = groups.made(factories.group(0, counter, versions=(swarm.base,)))
@@ -144,7 +144,7 @@ async def test_a_home_of_an_older_release_starts_and_says_what_it_can_not_read(
     monkeypatch.setattr(codec, "SIGNATURE_CONTEXT", b"/3\0")
     newer = run_recipe(swarm, rate)
     await start(newer)
-    assert "weights_unread" in newer.here.log.notices and newer.versions.head.step == 0
+    assert "weights_unread" in newer.context.log.notices and newer.versions.head.step == 0
     assert newer.parts.groups.waiting() == newer.parts.groups.to_train() == []
     assert len(list(home.of(b"").states.glob("??/*"))) == 3
 
@@ -152,7 +152,7 @@ async def test_a_home_of_an_older_release_starts_and_says_what_it_can_not_read(
 async def test_weights_of_a_home_of_an_older_release_move_to_their_swarm(swarm: Swarm) -> None:
     """Older releases had one folder for all recipes. Files of unknown versions stay there."""
     swarm.grow(3, anchors=[3])
-    home = swarm.learner.here.home
+    home = swarm.learner.context.home
     above = home.of(b"")
     to_older_folders(home)
     stranger = above.states / "ab" / ("ab" * 32)

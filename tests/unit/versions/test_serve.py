@@ -24,7 +24,7 @@ def flip(path: Path) -> None:
 
 def listen(node: Node) -> Told:
     told: Told = []
-    node.here.log._write = lambda level, event, values: told.append((level, event, values))
+    node.context.log._write = lambda level, event, values: told.append((level, event, values))
     return told
 
 
@@ -39,7 +39,7 @@ async def pair(swarm: Swarm, step: int) -> tuple[Node, Node]:
 
 
 async def take_from(holder: Node, wanting: Node, swarm: Swarm, step: int) -> None:
-    await asyncio.wait_for(wanting.fetcher.obtain(swarm.version(step), lambda: (holder.here.me,)), 60)
+    await asyncio.wait_for(wanting.fetcher.obtain(swarm.version(step), lambda: (holder.context.me,)), 60)
 
 
 async def taken_until_it_is_found(holder: Node, wanting: Node, swarm: Swarm, step: int) -> None:
@@ -53,7 +53,7 @@ async def taken_until_it_is_found(holder: Node, wanting: Node, swarm: Swarm, ste
 
 async def mended(swarm: Swarm, node: Node) -> None:
     """Wait until the node's own loop has fetched the damaged files again."""
-    node.versions.leader = swarm.learner.here.me
+    node.versions.leader = swarm.learner.context.me
     assert node.fetcher.served.lost
     node.versions.news.set()
     running = asyncio.create_task(node.follower.run())
@@ -72,7 +72,7 @@ async def test_a_delta_that_rotted_is_dropped_told_of_and_got_again(swarm: Swarm
     told, name = listen(holder), swarm.content(2).content_hash
     flip(holder.versions.files.content_path(name))
     await taken_until_it_is_found(holder, wanting, swarm, 2)
-    assert wanting.here.log.faults.of(holder.here.me) == 0, "nothing false came"
+    assert wanting.context.log.faults.of(holder.context.me) == 0, "nothing false came"
     assert not holder.versions.files.has_content(name)
     assert [event for level, event, _ in told if level == "warning"] == [
         f"the delta {name.hex()[:16]} was damaged on this disk; it is fetched again"
@@ -107,7 +107,7 @@ async def test_what_nobody_gives_any_more_is_asked_for_again_later(swarm: Swarm)
     await taken_until_it_is_found(holder, wanting, swarm, 1)
     await holder.fetcher.mend(tuple)
     assert holder.fetcher.served.lost == {name}
-    await holder.fetcher.mend(lambda: (swarm.learner.here.me,))
+    await holder.fetcher.mend(lambda: (swarm.learner.context.me,))
     assert holder.fetcher.served.lost == set() and holder.versions.files.has_content(name)
 
 

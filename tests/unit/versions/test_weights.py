@@ -34,7 +34,7 @@ async def test_a_follower_fetches_deltas_alone_and_a_newcomer_what_is_cheapest(s
     assert follower.contents() == {swarm.content(step).content_hash for step in (1, 2, 3)}
     assert holds(swarm, follower, 3)
     assert follower.steps() == [3], "what lies between is not written"
-    got = follower.here.transport.traffic().received["weights"]
+    got = follower.context.transport.traffic().received["weights"]
     assert got < sum(swarm.content(step).content_bytes for step in (1, 2, 3)) + 3000
     await obtain(swarm, newcomer, 20)
     assert holds(swarm, newcomer, 20)
@@ -58,8 +58,8 @@ async def test_a_newcomer_may_start_at_an_anchor_and_serves_it_then(swarm: Swarm
     await obtain(swarm, one, 4)
     assert holds(swarm, one, 3) and holds(swarm, one, 4)
     assert one.contents() == {swarm.content(4).content_hash}, "an anchor lies here once, as the state"
-    swarm.network.crash(swarm.learner.here.me)
-    await asyncio.wait_for(other.fetcher.obtain(swarm.version(4), lambda: (one.here.me,)), 60)
+    swarm.network.crash(swarm.learner.context.me)
+    await asyncio.wait_for(other.fetcher.obtain(swarm.version(4), lambda: (one.context.me,)), 60)
     assert holds(swarm, other, 4)
 
 
@@ -107,7 +107,7 @@ async def test_a_delta_that_gives_another_result_is_its_learners_fault(swarm: Sw
     def lying(step: int, parent: Version, version: Version, contents: list[Content]) -> list[Content]:
         if step != 3:
             return contents
-        blobs, made = swarm.learner.here.home.blobs, swarm.folder / "lie"
+        blobs, made = swarm.learner.context.home.blobs, swarm.folder / "lie"
         here = swarm.learner.versions.files.state_path
         if lie == "result":
             write_version(swarm.folder / "other", words(9))
@@ -128,14 +128,14 @@ async def test_a_delta_that_gives_another_result_is_its_learners_fault(swarm: Sw
     node = await swarm.newcomer(1)
     await obtain(swarm, node, 4)
     assert holds(swarm, node, 4), "over the anchor"
-    assert node.here.log.faults.of(swarm.learner.here.me) == 1
+    assert node.context.log.faults.of(swarm.learner.context.me) == 1
     bad = swarm.content(3).content_hash
     assert bad not in node.contents()
     assert [way[0] for way in node.fetcher._bad] == [bad]
     path = node.fetcher.plan(swarm.version(3))
     assert path is not None and path.sources == ()
-    assert not list(node.here.home.states.glob("*.staged")), "a wrong result is left nowhere"
-    assert b'weights_failures_total{reason="bad_record"} 1.0' in node.here.measures.metrics.text()
+    assert not list(node.context.home.states.glob("*.staged")), "a wrong result is left nowhere"
+    assert b'weights_failures_total{reason="bad_record"} 1.0' in node.context.measures.metrics.text()
 
 
 async def test_a_wrong_version_without_another_way_is_never_used(swarm: Swarm) -> None:
@@ -143,7 +143,7 @@ async def test_a_wrong_version_without_another_way_is_never_used(swarm: Swarm) -
         path = swarm.folder / "lie"
         path.write_bytes(b"nothing")
         content = content_of(path, "anchor" if step == 1 else "delta", None if step == 1 else parent)
-        target = path_of(swarm.learner.here.home.blobs, content.content_hash)
+        target = path_of(swarm.learner.context.home.blobs, content.content_hash)
         target.parent.mkdir(exist_ok=True)
         path.rename(target)
         return [content]
@@ -152,7 +152,7 @@ async def test_a_wrong_version_without_another_way_is_never_used(swarm: Swarm) -
     node = await swarm.newcomer(1)
     with pytest.raises(BadRecord, match="is wrong") as failure:
         await obtain(swarm, node, 1)
-    assert failure.value.peer == swarm.learner.here.me
+    assert failure.value.peer == swarm.learner.context.me
     assert node.versions.files.held.states == {} and node.contents() == set()
     assert node.fetcher.plan(swarm.version(1)) is None
     with pytest.raises(Unreachable, match="there is no path"):
@@ -168,7 +168,7 @@ async def test_a_good_delta_under_a_false_name_stays_good_under_its_own(swarm: S
     false = msgspec.structs.replace(honest, version=liar, learner=factories.identity(7).peer_id)
     node.versions.known[b"\x07" * 32] = Known(false, b"")
     with pytest.raises(BadRecord) as failure:
-        await asyncio.wait_for(node.fetcher.obtain(liar, lambda: (swarm.learner.here.me,)), 60)
+        await asyncio.wait_for(node.fetcher.obtain(liar, lambda: (swarm.learner.context.me,)), 60)
     assert failure.value.peer == false.learner
     assert node.versions.files.has_content(swarm.content(1).content_hash), "its own way still needs it"
     await obtain(swarm, node, 1)
@@ -196,14 +196,14 @@ async def test_what_rotted_here_is_got_again_and_nobody_is_blamed(swarm: Swarm) 
     node.versions.files.drop_state(swarm.version(3).hash)
     await obtain(swarm, node, 4)
     assert holds(swarm, node, 4)
-    assert node.here.log.faults.of(swarm.learner.here.me) == 0
+    assert node.context.log.faults.of(swarm.learner.context.me) == 0
 
 
 async def test_a_cache_deleted_under_a_node_is_filled_again(swarm: Swarm) -> None:
     swarm.grow(3)
     node = await swarm.newcomer(1)
     await obtain(swarm, node, 2)
-    for path in [*node.here.home.states.rglob("*"), *node.here.home.blobs.rglob("*")]:
+    for path in [*node.context.home.states.rglob("*"), *node.context.home.blobs.rglob("*")]:
         if path.is_file():
             path.unlink()
     await obtain(swarm, node, 3)
@@ -229,7 +229,7 @@ async def test_a_full_disk_is_ours_to_say(swarm: Swarm, monkeypatch: pytest.Monk
         patch.setattr("p2prl.versions.deltas.delta.apply", full)
         with pytest.raises(StoreError, match="No space left on device; free some space"):
             await obtain(swarm, node, 1)
-    assert node.here.log.faults.of(swarm.learner.here.me) == 0
+    assert node.context.log.faults.of(swarm.learner.context.me) == 0
     await obtain(swarm, node, 1)
     assert holds(swarm, node, 1)
 
@@ -266,10 +266,10 @@ async def test_a_node_that_starts_makes_its_newest_version_again_of_what_is_here
     await obtain(swarm, node, 1)
     await obtain(swarm, node, 3)
     await wrong_bits(node.versions.files.state_path(swarm.version(3).hash))
-    swarm.network.crash(node.here.me)
+    swarm.network.crash(node.context.me)
     again = swarm.node(1)
     assert again.versions.head == swarm.version(1)
-    assert "weights_corrupt" in again.here.log.notices
+    assert "weights_corrupt" in again.context.log.notices
     await again.follower._remake()
     assert again.versions.head == swarm.version(3) and holds(swarm, again, 3)
 
@@ -282,7 +282,7 @@ async def test_old_versions_go_and_what_is_read_or_may_be_followed_stays(swarm: 
     swarm.learner = swarm.node(0)
     swarm.grow(12, anchors=[3, 6, 9])
     node = swarm.learner
-    part, listed = part_paths(node.here.home.blobs, bytes(32))
+    part, listed = part_paths(node.context.home.blobs, bytes(32))
     part.parent.mkdir()
     for path in (part, listed):
         path.write_bytes(b"of no version here")
@@ -318,13 +318,13 @@ async def test_the_budget_leaves_the_head_alone(swarm: Swarm) -> None:
 
 async def test_a_discarded_step_leaves_no_file(swarm: Swarm) -> None:
     swarm.grow(2)
-    node, folders = swarm.learner, Folders(swarm.learner.here.home.states, swarm.learner.here.home.blobs)
+    node, folders = swarm.learner, Folders(swarm.learner.context.home.states, swarm.learner.context.home.blobs)
     bases = [DeltaBase(node.versions.head, str(node.versions.state_path(node.versions.head)))]
-    before = (node.versions.files.held, sorted(node.here.home.cache.rglob("*/*/*/*")))
+    before = (node.versions.files.held, sorted(node.context.home.cache.rglob("*/*/*/*")))
     made = store_version(lambda path: write_version(path, words(7)), folders, bases, anchor=True)
     report = StepReport(Version(1, 3, made.hash), str(made.path), made.contents, 1.0, {}, 1, 1, 1.0, ())
     node.fetcher.discard(report)
-    assert (node.versions.files.held, sorted(p for p in node.here.home.cache.rglob("*/*/*/*"))) == before
+    assert (node.versions.files.held, sorted(p for p in node.context.home.cache.rglob("*/*/*/*"))) == before
     known = swarm.manifests[-1][2]
     same = StepReport(known.version, "", known.contents, 1.0, {}, 1, 1, 1.0, ())
     node.fetcher.discard(same)
