@@ -36,4 +36,4 @@ tests/sim runs the same loops for fifty nodes in virtual time. The layer contrac
 import which.
 """
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

@@ -59,9 +59,11 @@ SUMMARIES = {
         "id": "Show the node's peer id and name.",
         "paths": "Show where the node keeps its files.",
         "version": "Show the versions of p2prl and its main packages.",
+        "bench": "Run a benchmark; needs a checkout.",
     },
 }
 COMMANDS = {
+    "bench": "p2prl.cli.bench:bench",
     "demo": "p2prl.cli.demo.command:demo",
     "swarms": "p2prl.cli.swarm.swarms:swarms",
     "run": "p2prl.cli.node.run:run",

@@ -26,14 +26,25 @@ def parse_amount(value: object, example: str) -> object:
     return parse_bytes(value, example) if isinstance(value, str) else value
 
 
+def parse_rate(value: object) -> object:
+    """Return the bytes a second in a text like "5MB/s"."""
+    return parse_amount(value, "5MB/s")
+
+
+def parse_size(value: object) -> object:
+    """Return the bytes in a text like "100GB"."""
+    found = parse_amount(value, "100GB")
+    return int(found) if isinstance(value, str) and isinstance(found, float) else found
+
+
 def check_address(value: str) -> str:
     if value in ("auto", "relay") or re.fullmatch(r"/(ip4|ip6|dns[46]?)/[^/\s]+/tcp/[1-9][0-9]{0,4}", value):
         return value
     raise ValueError("use auto, relay, or an address like /ip4/203.0.113.7/tcp/24420")
 
 
-Rate = Annotated[float, BeforeValidator(lambda value: parse_amount(value, "5MB/s")), Field(ge=0)]
-Size = Annotated[int, BeforeValidator(lambda value: parse_amount(value, "100GB")), Field(ge=0, le=2**53)]
+Rate = Annotated[float, BeforeValidator(parse_rate), Field(ge=0)]
+Size = Annotated[int, BeforeValidator(parse_size), Field(ge=0, le=2**53)]
 Port = Annotated[int, Field(ge=0, le=65535)]
 
 

@@ -45,7 +45,8 @@ class Findings(Wire, frozen=True):
 
 class DelegatedAudits:
     def __init__(
-        self, context: NodeContext, versions: Versions, leadership: Leadership, groups: Groups, verdicts: Verdicts, helper: CommitteeMember,
+        self, context: NodeContext, versions: Versions, leadership: Leadership, groups: Groups, verdicts: Verdicts,
+        helper: CommitteeMember,
         turns: GpuLock,
     ) -> None:  # fmt: skip
         self._context = context

@@ -1,24 +1,37 @@
 """Objectives: pure functions `(batch, logp, **options) -> (loss, metrics)`, and the effective sample size.
 
-    from p2prl.objectives import Batch, find_objective
+    from p2prl.objectives import OBJECTIVES, Batch
 
-    loss, metrics = find_objective("gepo_vcpo")(batch, logp, clip=0.2, baseline="min_variance")
+    loss, metrics = OBJECTIVES["gepo_vcpo"](batch, logp, clip=0.2, baseline="min_variance")
 
-A new objective is a function with the decorator `objective` in a new file of this folder, or in a package of its own
-(see `registry`). `batch` is what it sees; `objective` has the decorator, and sums that add up over parts of a batch.
+A new objective is a function with the decorator `objective`, in a file of this folder or in a package of its own (see
+`registry`).
 """
 
+import sys
+
 from p2prl.objectives.batch import Batch
-from p2prl.objectives.ess import EssState, lr_multiplier
+from p2prl.objectives.ess import EssState, ess_ratio, lr_multiplier
+from p2prl.objectives.gepo import gepo
+from p2prl.objectives.gepo_vcpo import gepo_vcpo
 from p2prl.objectives.objective import Objective, objective
-from p2prl.objectives.registry import BUILT_IN, find_objective
+from p2prl.objectives.registry import BUILT_IN, OBJECTIVES, find_objective
+
+# `p2prl.objectives.gepo` was the objective in 0.1.0 and its module in 0.2.0, so the objective has the module's names too.
+for _name, _value in vars(sys.modules["p2prl.objectives.gepo"]).items():
+    if not _name.startswith("_"):
+        vars(gepo).setdefault(_name, _value)
 
 __all__ = [
     "BUILT_IN",
+    "OBJECTIVES",
     "Batch",
     "EssState",
     "Objective",
+    "ess_ratio",
     "find_objective",
+    "gepo",
+    "gepo_vcpo",
     "lr_multiplier",
     "objective",
 ]

@@ -21,6 +21,7 @@ from p2prl.objectives.groups import all_equal, group_index, group_logsumexp, gro
 RATIO_LIMIT = 60.0
 # Bounds an answer's summed log-prob: times weights and advantages it must stay finite in float32.
 MAX_LOGPROB_SUM = 1e30
+LARGEST_SUM = MAX_LOGPROB_SUM  # its name in 0.1.0
 SEGMENT_TOKENS = 16
 _PREPARED: Any = None  # until `prepare` computes it
 

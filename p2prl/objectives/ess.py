@@ -64,6 +64,11 @@ class EssState(msgspec.Struct, frozen=True):
         return 1 / self.sum if self.n and self.sum > 0 and math.isfinite(self.max) else math.nan
 
 
+def ess_ratio(log_ratio: Tensor) -> float:
+    """Return the effective sample size over the batch size, of log importance ratios [B]; nan where it is undefined."""
+    return EssState.of(log_ratio).rho
+
+
 def lr_multiplier(rho: float, rho_on: float = 1.0, power: float = 0.5) -> float:
     """min(1, rho / rho_on) ** power; 0.0 (skip the step) when rho is not finite; an impossible rho_on counts as 1.
 

@@ -71,8 +71,21 @@ def band(batch: Batch, clip: float | None, age_band: bool) -> tuple[Tensor, Tens
     return max(1 - clip, 0.0) ** depth, (1 + clip) ** depth
 
 
-def is_clipped(batch: Batch, weight: Tensor, low: Tensor | float, high: Tensor | float) -> Tensor:
-    """bool [B]: the weight has left its band on the side of R - group mean, so the answer has no gradient left."""
+def is_clipped(
+    batch: Batch,
+    weight: Tensor,
+    low: Tensor | float | None = None,
+    high: Tensor | float | bool = False,
+    *,
+    clip: float | None = None,
+    age_band: bool = False,
+) -> Tensor:
+    """bool [B]: the weight has left its band on the side of the advantage, so the completion has no gradient left.
+
+    The band is `low` to `high`, or in the form of 0.1.0 the arguments of `band`: `(batch, weight, clip, age_band)`.
+    """
+    if low is None or isinstance(high, bool):
+        low, high = band(batch, clip if low is None else float(low), age_band or high is True)
     return ((batch.advantage > 0) & (weight > high)) | ((batch.advantage < 0) & (weight < low))
 
 

@@ -54,6 +54,10 @@ class Objective:
         batch = batch.prepare()
         return self._function(batch, checked_logp(batch, logp), **options)
 
+    def check(self, options: Options) -> None:
+        """Raise ConfigError for an unknown option, or a missing one."""
+        self._complete(options)
+
     def with_options(self, options: Options) -> "Objective":
         """Return the objective with these options as its defaults."""
         changed = copy.copy(self)
@@ -116,6 +120,16 @@ def require_one_of(choices: tuple[str, ...], **options: str) -> None:
     for name, value in options.items():
         if value not in choices:
             raise ConfigError(f"{name} is {value!r}; {nearest(str(value), list(choices))}")
+
+
+def positive(name: str, value: float | None) -> None:
+    """`require_positive` for one option."""
+    require_positive(**{name: value})
+
+
+def one_of(name: str, value: str, choices: tuple[str, ...]) -> None:
+    """`require_one_of` for one option."""
+    require_one_of(choices, **{name: value})
 
 
 def answer_mean(batch: Batch, terms: Tensor) -> Tensor:

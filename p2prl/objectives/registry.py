@@ -7,6 +7,7 @@ A package adds one with an entry point of the group `p2prl.objectives`; it is lo
 Invariant: a name means one objective; a package that takes a name twice is an error, not a choice.
 """
 
+from collections.abc import Iterator, Mapping
 from importlib import import_module
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
@@ -34,6 +35,25 @@ def find_objective(name: str) -> Objective:
         raise ConfigError(f"there is no objective {name!r}; {nearest(name, [*BUILT_IN, *others])}")
     loaded = others[name].load()
     return loaded if isinstance(loaded, Objective) else Objective(loaded)
+
+
+class Objectives(Mapping[str, Objective]):
+    """All objectives by name, built in or installed. An unknown name raises ConfigError."""
+
+    def __getitem__(self, name: str) -> Objective:
+        return find_objective(name)
+
+    def __contains__(self, name: object) -> bool:
+        return name in BUILT_IN or name in _installed()
+
+    def __iter__(self) -> Iterator[str]:
+        return iter([*BUILT_IN, *_installed()])
+
+    def __len__(self) -> int:
+        return len(BUILT_IN) + len(_installed())
+
+
+OBJECTIVES = Objectives()
 
 
 def _installed() -> dict[str, EntryPoint]:

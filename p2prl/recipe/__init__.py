@@ -1,7 +1,7 @@
 """Recipes: what all nodes of a swarm agree on, and the swarm id that follows from it.
 
 In: recipe TOML from disk, from the wheel or from a peer. Out: a checked `Recipe`. Its `swarm_id`, a hash of every key
-but the name (`recipe_values.canonical`), is in every topic, key and protocol name. No node can override a key.
+but the name (`values.canonical`), is in every topic, key and protocol name. No node can override a key.
 
 A text that names no schema always means schema UNSAID; `find` writes that into the text.
 """
@@ -21,16 +21,50 @@ from p2prl import __version__
 from p2prl.errors import ConfigError
 from p2prl.recipe.releases import UPDATE, too_old_for
 from p2prl.recipe.sections import (
+    MIXTURE,
     EnvironmentSection,
     EvalSection,
     LearnerSection,
+    LoraSection,
+    MixMember,
     ModelSection,
     ObjectiveSection,
+    Option,
     SamplingSection,
     WeightsSection,
 )
 from p2prl.recipe.values import SCHEMA, canonical, older_defaults
 from p2prl.runtime.toml_model import Section, explain
+
+__all__ = [
+    "MAX_ANSWER_TOKENS",
+    "MAX_RECIPE_BYTES",
+    "MIXTURE",
+    "NAME",
+    "SCHEMA",
+    "UNSAID",
+    "EnvironmentSection",
+    "EvalSection",
+    "LearnerSection",
+    "LoraSection",
+    "MixMember",
+    "ModelSection",
+    "ObjectiveSection",
+    "Option",
+    "Recipe",
+    "SamplingSection",
+    "Section",
+    "WeightsSection",
+    "available",
+    "data_folders",
+    "explain",
+    "find",
+    "load",
+    "parse",
+    "shipped",
+    "title_of",
+    "with_schema",
+]
 
 UNSAID = 4  # stays when SCHEMA rises: otherwise an update would move such a recipe into another swarm
 MAX_RECIPE_BYTES = 32 * 2**10
@@ -99,9 +133,13 @@ class Recipe(Section):
         """Whether the recipe lets this peer lead. `Rosters.may_learn` asks the founder's roster too."""
         return not self.learner.learners or peer_id in self.learner.learners
 
+    def canonical(self) -> bytes:
+        """Return the bytes whose hash is the swarm id."""
+        return canonical(self)
+
     @cached_property
     def swarm_id(self) -> bytes:
-        return blake3(canonical(self)).digest()
+        return blake3(self.canonical()).digest()
 
 
 def title_of(text: str) -> str:
@@ -145,10 +183,13 @@ def _load(path: Path) -> tuple[Recipe, str]:
 def find(name: str, folders: tuple[Path, ...] = ()) -> tuple[Recipe, str]:
     """Return a recipe and its text with its schema: a file, else one by name from `folders` or from p2prl's own."""
     if name.endswith(".toml") or os.path.isfile(name):  # unlike Path.is_file, takes any text
-        return _with_schema(*_load(Path(name)))
+        recipe, text = _load(Path(name))
+        return recipe, with_schema(recipe, text)
     known = available(folders)
     if name in known:
-        return _with_schema(parse(known[name][0], f"recipe {name}"), known[name][0])
+        text = known[name][0]
+        recipe = parse(text, f"recipe {name}")
+        return recipe, with_schema(recipe, text)
     near = difflib.get_close_matches(name, known, 1)
     hint = f"; did you mean {near[0]!r}?" if near else "."
     if os.path.isfile(f"{name}.toml"):
@@ -156,17 +197,17 @@ def find(name: str, folders: tuple[Path, ...] = ()) -> tuple[Recipe, str]:
     raise ConfigError(f"there is no recipe {name!r}{hint} There are: {', '.join(sorted(known))}")
 
 
-def _with_schema(recipe: Recipe, text: str) -> tuple[Recipe, str]:
+def with_schema(recipe: Recipe, text: str) -> str:
     """Write the schema into the text, so that later releases know what it meant. The swarm id stays the same."""
     with_it = f"schema = {recipe.schema_}\n{text}"
     keep = "schema" in tomllib.loads(text) or len(with_it.encode()) > MAX_RECIPE_BYTES
-    return recipe, text if keep else with_it
+    return text if keep else with_it
 
 
 def available(folders: tuple[Path, ...] = ()) -> dict[str, tuple[str, ...]]:
     """Return the texts of each recipe name, those in `folders` before p2prl's own."""
     found: dict[str, tuple[str, ...]] = {}
-    for folder in (*folders, _shipped("recipes")):
+    for folder in (*folders, shipped("recipes")):
         for path in sorted(folder.glob("*.toml")):
             try:
                 found[path.stem] = (*found.get(path.stem, ()), path.read_text("utf-8"))
@@ -177,10 +218,10 @@ def available(folders: tuple[Path, ...] = ()) -> dict[str, tuple[str, ...]]:
 
 def data_folders(folders: tuple[Path, ...] = ()) -> tuple[Path, ...]:
     """Return the folders in which environments find data files: the user's, then p2prl's own."""
-    return (*folders, _shipped("datasets"))
+    return (*folders, shipped("datasets"))
 
 
-def _shipped(kind: str) -> Path:
+def shipped(kind: str = "recipes") -> Path:
     """A folder of the installed package, or of the checkout."""
     inside = Path(__file__).parents[1] / kind
     return inside if inside.is_dir() else Path(__file__).parents[2] / "configs" / kind

@@ -19,6 +19,7 @@ MAX_FILLED = 8  # times as many groups as `groups_per_step`
 CONSOLATION = 0.25  # the most that tasks are taken to pay for a wrong answer
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 Name = Annotated[str, Field(max_length=64)]
+Option = Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool
 
 
 class ModelSection(Section):
@@ -160,9 +161,7 @@ class ObjectiveSection(Section):
     """The weight of that penalty."""
     prox: Literal["none", "a3po", "recompute"] = "none"
     """The proximal policy that decoupled_ppo and m2po need: interpolated by age, or a forward pass before the step."""
-    options: Annotated[
-        dict[Name, Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool], Field(max_length=32)
-    ] = {}
+    options: Annotated[dict[Name, Option], Field(max_length=32)] = {}
     """All other options of the objective, like { cap = 5.0, dual_clip = "none" }. They override `clip`, `baseline`."""
 
     def solved_from(self, best_reward: float) -> float:

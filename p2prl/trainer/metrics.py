@@ -15,8 +15,9 @@ from functools import reduce
 import torch
 from torch import Tensor
 
-from p2prl.objectives.batch import Batch, log_ratio, token_log_ratio
+from p2prl.objectives.batch import Batch, log_ratio
 from p2prl.objectives.ess import EssState
+from p2prl.objectives.kl import sampler_kl
 from p2prl.objectives.objective import Loss, Objective, Per
 from p2prl.recipe import Recipe
 from p2prl.trainer.collate import Rows
@@ -173,18 +174,6 @@ def step_metrics(part: Part, per: Per) -> dict[str, float]:
         "ess_ratio_weights": _finite(part.ess_weights.rho),
         "weight_top_share": _finite(part.ess.top_share),
     }
-
-
-@torch.no_grad()
-def sampler_kl(batch: Batch, logp: Tensor) -> Tensor:
-    """float64 [B, T]: how far the policy has moved from the sampler, in nats a token.
-
-    k3 = exp(p - q) - (p - q) - 1 has mean KL(q || p) over tokens drawn from q, is never negative and varies little. The
-    other direction, exp(q - p) on the same tokens, has mean chi^2 - KL and explodes.
-    """
-    # A single token that moved further than e^20 would dominate the mean.
-    difference = token_log_ratio(batch, logp).double().clamp(-20.0, 20.0)
-    return torch.where(batch.mask, torch.expm1(difference) - difference, 0.0)
 
 
 def _count(metric: str, answers: float, tokens: float) -> float:

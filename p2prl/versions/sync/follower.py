@@ -299,7 +299,10 @@ class Follower:
     async def _mend(self) -> None:
         """Fetch damaged files again, or the preferred version, unless there is a new head."""
         good = self._versions.scores.preferred
-        holders = lambda: self._holders(self._versions.leader)
+
+        def holders() -> tuple[str, ...]:
+            return self._holders(self._versions.leader)
+
         if good is not None and good.step < self._joined_at:
             mending = asyncio.create_task(self._obtain_preferred(good, holders))
         elif self.weights.served.lost:

@@ -1,0 +1,70 @@
+"""Every name that a release offered to programs can be imported from the same place."""
+
+import importlib
+import json
+import subprocess
+import sys
+
+import pytest
+
+PUBLIC = {
+    "p2prl": "__version__",
+    "p2prl.cli.main": "main",
+    "p2prl.config": "NodeConfig load parse_rate parse_size",
+    "p2prl.engines": "EngineKind Needs",
+    "p2prl.environments.protocol": "Answered Conversing Environment HELD_OUT_FROM Replaying Source",
+    "p2prl.errors": "ConfigError P2prlError",
+    "p2prl.groups.lottery": "Numbers",
+    "p2prl.models.inverse_draw": "",
+    "p2prl.models.load": "ModelFiles",
+    "p2prl.models.state": "state_hash",
+    "p2prl.objectives": "BUILT_IN Batch EssState OBJECTIVES Objective ess_ratio find_objective gepo gepo_vcpo "
+    "lr_multiplier objective",
+    "p2prl.objectives.a3po": "a3po decoupled_ppo",
+    "p2prl.objectives.baseline": "least_variance_advantage",
+    "p2prl.objectives.batch": "Batch LARGEST_SUM log_ratio token_ratio",
+    "p2prl.objectives.ess": "EssState ess_ratio lr_multiplier",
+    "p2prl.objectives.gepo": "gepo gepo_vcpo is_clipped log_weight",
+    "p2prl.objectives.gepo_vcpo": "gepo_vcpo",
+    "p2prl.objectives.kl": "sampler_kl",
+    "p2prl.objectives.objective": "Loss answer_mean objective one_of positive require_one_of require_positive token_mean",
+    "p2prl.objectives.ppo": "dapo dr_grpo grpo",
+    "p2prl.objectives.registry": "BUILT_IN OBJECTIVES find_objective",
+    "p2prl.objectives.sequence": "gspo mis reinforce tis vespo",
+    "p2prl.objectives.trust": "cispo dppo m2po minpro r2vpo",
+    "p2prl.objectives.trust_region": "cispo dppo m2po minpro r2vpo",
+    "p2prl.objectives.vcpo": "min_variance_advantage vcpo",
+    "p2prl.pipes": "BlockingPipe PipeClosed",
+    "p2prl.recipe": "EnvironmentSection EvalSection LearnerSection LoraSection MAX_RECIPE_BYTES MIXTURE MixMember "
+    "ModelSection ObjectiveSection Recipe SCHEMA SamplingSection WeightsSection available data_folders explain find "
+    "load parse shipped title_of with_schema",
+    "p2prl.records": "Completion Group Sampling Segment Version",
+    "p2prl.rollout.engine": "Engine",
+    "p2prl.rollout.messages": "Setup",
+    "p2prl.rollout.plan": "Plan",
+}
+
+
+@pytest.mark.parametrize("module", PUBLIC)
+def test_released_names_can_be_imported(module):
+    found = importlib.import_module(module)
+    assert [name for name in PUBLIC[module].split() if not hasattr(found, name)] == []
+
+
+def test_gepo_is_the_objective_of_0_1_and_the_module_of_0_2():
+    from p2prl.objectives import OBJECTIVES, gepo, gepo_vcpo
+
+    assert gepo is OBJECTIVES["gepo"] is gepo.gepo
+    assert gepo_vcpo is OBJECTIVES["gepo_vcpo"] is gepo.gepo_vcpo
+
+
+def test_bench_forwards_to_the_checkout():
+    done = subprocess.run(
+        [sys.executable, "-m", "p2prl", "bench", "--help"], capture_output=True, text=True, check=True
+    )
+    assert "staleness" in done.stdout
+
+
+def test_the_package_runs_as_a_module():
+    done = subprocess.run([sys.executable, "-m", "p2prl", "version", "--json"], capture_output=True, check=True)
+    assert json.loads(done.stdout)["p2prl"] == importlib.import_module("p2prl").__version__
