@@ -12,6 +12,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from p2prl.errors import ConfigError
+from p2prl.models.chat_template import Prompt, as_messages
 
 ALPHABET = "0123456789+-*= "
 VOCAB_SIZE = 2 + len(ALPHABET)
@@ -31,7 +32,9 @@ class CharTokenizer:
         self.hash: bytes = blake3(_RULE + ALPHABET.encode()).digest()
         self._id_of = {character: 2 + position for position, character in enumerate(ALPHABET)}
 
-    def encode_prompt(self, text: str) -> list[int]:
+    def encode_prompt(self, text: Prompt) -> list[int]:
+        """Encode the contents of messages with a space between them: the alphabet has no line break."""
+        text = " ".join(message["content"] for message in as_messages(text))
         unknown = next((character for character in text if character not in self._id_of), None)
         if unknown is not None:
             raise ConfigError(

@@ -23,6 +23,7 @@ from filelock import FileLock
 from p2prl.errors import BadRecord, ConfigError, StoreError
 from p2prl.models import builtin, gguf, hub
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
+from p2prl.models.chat_template import TemplateOptions
 from p2prl.models.state import state_hash
 from p2prl.models.tokenizer import FolderTokenizer, Tokenizer
 from p2prl.runtime.text import quote
@@ -148,9 +149,9 @@ def load_module(source: str, cache: Path, dtype: "torch.dtype") -> "torch.nn.Mod
     return _from_folder(files.folder, dtype).eval()
 
 
-def load_tokenizer(source: str, cache: Path) -> Tokenizer:
+def load_tokenizer(source: str, cache: Path, template_options: TemplateOptions | None = None) -> Tokenizer:
     files = None if source == "builtin:addition" else prepare(source, cache, lambda _: None)
-    return FolderTokenizer(files.folder) if files and files.folder else CharTokenizer()
+    return FolderTokenizer(files.folder, template_options) if files and files.folder else CharTokenizer()
 
 
 # -- the cache ------------------------------------------------------------------------------------------------------

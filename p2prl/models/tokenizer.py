@@ -1,9 +1,7 @@
 """The interface of tokenizers, and the one for Hugging Face folders.
 
-In: a prompt's text. Out: token ids as the model was trained to see them, and text back from answers.
-
-`hash` covers everything on which a group's maker and its receivers must agree: vocabulary, merges, special tokens, chat
-template, the rules that join them, and the encoding of a probe text. Library versions are not in it.
+`hash` covers everything on which a rollout worker and its receivers must agree: vocabulary, merges, special tokens, the
+chat template and its options, the rules that join them, and the encoding of a probe text. Library versions are not in it.
 """
 
 import json
@@ -14,6 +12,7 @@ from typing import Any, Protocol
 from blake3 import blake3
 
 from p2prl.errors import ConfigError
+from p2prl.models.chat_template import ChatTemplate, Prompt, TemplateOptions, TemplateRefused, as_messages, as_text
 
 _RULE = "p2prl chat prompt 1: one user message, then the generation prompt"
 _TURN_RULE = "p2prl chat turn 1: the answer as it was drawn, its end, one user message, the generation prompt"
@@ -33,8 +32,8 @@ class Tokenizer(Protocol):
     @property
     def hash(self) -> bytes: ...
 
-    def encode_prompt(self, text: str) -> list[int]:
-        """Raise ConfigError for text that the model can't read."""
+    def encode_prompt(self, text: Prompt) -> list[int]:
+        """Encode one user message, or a list of messages. Raises ConfigError for a prompt that the model can't read."""
         ...
 
     def encode_turn(self, text: str, last: int) -> list[int]:
@@ -50,10 +49,12 @@ class Tokenizer(Protocol):
 class FolderTokenizer:
     """A Hugging Face folder's tokenizer; prompts go through its chat template where it has one."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, template_options: TemplateOptions | None = None) -> None:
         from transformers import AutoTokenizer
 
         self._tokenizer: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+        self._options = dict(template_options or {})
+        self.template = ChatTemplate(self._tokenizer, self._options) if self._tokenizer.chat_template else None
         self._size = len(self._tokenizer)
         self.stop_ids: tuple[int, ...] = _stop_ids(folder, self._tokenizer)
         self._ends: list[str] = self._tokenizer.convert_ids_to_tokens(list(self.stop_ids))
@@ -61,39 +62,21 @@ class FolderTokenizer:
         self.pad_id: int = self.stop_ids[0] if pad_id is None else pad_id
         self.hash: bytes = self._fingerprint(folder)
 
-    def encode_prompt(self, text: str) -> list[int]:
-        if not self._tokenizer.chat_template:
-            return list(self._tokenizer(text)["input_ids"])
-        messages = [{"role": "user", "content": text}]
-        return list(self._tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False))
+    def encode_prompt(self, text: Prompt) -> list[int]:
+        if self.template is None:
+            return list(self._tokenizer(as_text(text))["input_ids"])
+        return self._plain(self.template.render(as_messages(text)))
 
     def encode_turn(self, text: str, last: int) -> list[int]:
-        if not self._tokenizer.chat_template:
+        if self.template is None:
             return self._plain(f"\n{text}\n")
-        after = self._after_answer(text)
+        after = _after_answer(self.template, text)
         if last in self.stop_ids:  # the answer has its end token already
-            head = self._after_answer(_SAID).partition(_SAID)[0]  # without `text`, which may look like an end token
+            head = _after_answer(self.template, _SAID).partition(_SAID)[0]  # `text` may look like an end token
             first = min((end for end in self._ends if end in head), key=head.find, default="")
             if first == self._ends[self.stop_ids.index(last)]:  # after another end token the template's own follows
                 after = after[head.find(first) + len(first) :]
         return self._plain(after)
-
-    def _after_answer(self, text: str) -> str:
-        """Return what the chat template writes between an answer and the next one."""
-        from jinja2 import TemplateError
-
-        said = ("?", _ANSWER, text)
-        messages = [{"role": role, "content": each} for role, each in zip(_ROLES, said, strict=True)]
-        try:
-            whole = self._tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
-        except TemplateError as error:
-            raise ConfigError(
-                f"the model's chat template can't take several turns: {error}; use another model"
-            ) from None
-        before, _, after = whole.partition(_ANSWER)
-        if before == whole:
-            raise ConfigError("the model's chat template leaves earlier answers out: no turns; use another model")
-        return after
 
     def _plain(self, text: str) -> list[int]:
         return list(self._tokenizer(text, add_special_tokens=False)["input_ids"])
@@ -113,6 +96,8 @@ class FolderTokenizer:
             "probe": self.encode_prompt(_PROBE),
             "turns": (_TURN_RULE, self._turn_probe()),
         }
+        if self._options:
+            parts["options"] = self._options
         return blake3(json.dumps(parts, sort_keys=True).encode()).digest()
 
     def _turn_probe(self) -> list[list[int]]:
@@ -121,6 +106,22 @@ class FolderTokenizer:
             return [self.encode_turn(_PROBE, last) for last in (*self.stop_ids, -1)]
         except ConfigError:
             return []
+
+
+def _after_answer(template: ChatTemplate, text: str) -> str:
+    """Return what the chat template writes between a completion and the next one."""
+    contents = ("?", _ANSWER, text)
+    messages = [{"role": role, "content": content} for role, content in zip(_ROLES, contents, strict=True)]
+    try:
+        whole = template.render(messages)
+    except TemplateRefused as error:
+        raise ConfigError(
+            f"the model's chat template can't take several turns: {error.reason}; use another model"
+        ) from None
+    before, _, after = whole.partition(_ANSWER)
+    if before == whole:
+        raise ConfigError("the model's chat template leaves earlier answers out: no turns; use another model")
+    return after
 
 
 def _merges(folder: Path) -> list[str]:

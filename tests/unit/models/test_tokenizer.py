@@ -90,3 +90,54 @@ def test_a_template_of_one_message_takes_one_turn_alone(tmp_path: Path, template
     assert tokenizer.encode_prompt("one")
     with pytest.raises(ConfigError, match=message):
         tokenizer.encode_turn("two", 1)
+
+
+ROLES = "{% for message in messages %}{{ message['role'] | replace('system', 'brief') | replace('assistant', 'bot') }} "
+WITH_SYSTEM = ROLES + "{{ message['content'] }} {% endfor %}bot"
+REFUSES_SYSTEM = "{% if messages[0]['role'] == 'system' %}{{ raise_exception('no system') }}{% endif %}" + WITH_SYSTEM
+DROPS_SYSTEM = WITH_SYSTEM.replace("in messages", "in messages if message['role'] != 'system'")
+FEW_SHOT = [
+    {"role": "system", "content": "be"},
+    {"role": "user", "content": "one"},
+    {"role": "assistant", "content": "two"},
+    {"role": "user", "content": "two"},
+]
+
+
+@pytest.mark.parametrize(
+    ("template", "expected"),
+    [
+        (WITH_SYSTEM, "brief be user one bot two user two bot"),
+        (REFUSES_SYSTEM, "user be one bot two user two bot"),
+        (DROPS_SYSTEM, "user be one bot two user two bot"),
+        (None, "be one two two"),
+    ],
+)
+def test_the_system_text_reaches_the_model_with_any_template(tmp_path, template, expected):
+    tokenizer = made(tmp_path, template)
+    assert tokenizer.encode_prompt(FEW_SHOT) == ids(expected)
+    assert tokenizer.encode_prompt([{"role": "user", "content": "one"}]) == tokenizer.encode_prompt("one")
+
+
+def test_the_character_tokenizer_takes_messages():
+    messages = [{"role": "system", "content": "1+1=2"}, {"role": "user", "content": "1+2="}]
+    assert CharTokenizer().encode_prompt(messages) == CharTokenizer().encode_prompt("1+1=2 1+2=")
+
+
+def test_messages_that_a_template_refuses_are_a_config_error(tmp_path):
+    with pytest.raises(ConfigError, match="refuses the prompt: only one message"):
+        made(tmp_path, ONE_MESSAGE).encode_prompt(FEW_SHOT)
+
+
+def test_templates_see_a_fixed_date(tmp_path):
+    tokenizer = made(tmp_path, "{{ strftime_now('%A %d %b %Y %H:%M %%b') }}")
+    assert tokenizer.template.render([{"role": "user", "content": "one"}]) == "Thursday 01 Jan 2026 00:00 %b"
+
+
+def test_template_options_change_the_prompt_and_the_hash(tmp_path):
+    plain = made(tmp_path, WITH_SYSTEM + "{% if enable_thinking is false %} brief{% endif %}")
+    brief = FolderTokenizer(tmp_path, {"enable_thinking": False})
+    assert brief.encode_prompt("one") == ids("user one bot brief")
+    assert brief.encode_turn("one", 4) == ids("user one bot brief")
+    assert len({plain.hash, brief.hash, FolderTokenizer(tmp_path, {"seen_later": 1}).hash}) == 3
+    assert FolderTokenizer(tmp_path, {}).hash == plain.hash

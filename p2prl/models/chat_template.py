@@ -1,0 +1,92 @@
+"""Render chat messages so that the text is the same on every machine and day.
+
+transformers gives templates the local clock, and some (Llama 3.2, SmolLM3, gpt-oss) print the date. Peers compare the
+tokens of prompts, so here the clock always shows `TEMPLATE_DATE`.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from functools import cached_property
+from typing import Any
+
+from p2prl.errors import ConfigError
+
+Message = Mapping[str, str]  # {"role": ..., "content": ...}
+Prompt = str | Sequence[Message]  # a text is one user message
+TemplateOptions = Mapping[str, Any]  # variables of the template, such as enable_thinking
+
+TEMPLATE_DATE = datetime(2026, 1, 1)  # changing it changes the prompts of running swarms
+_DATE_WORDS = {"%a": "Thu", "%A": "Thursday", "%b": "Jan", "%B": "January", "%p": "AM"}  # whatever the locale
+_SYSTEM_MARK = "p2prl-system"
+
+
+class ChatTemplate:
+    """The template of a transformers tokenizer that has one, with a recipe's options."""
+
+    def __init__(self, tokenizer: Any, options: TemplateOptions) -> None:
+        self._tokenizer = tokenizer
+        self._options = dict(options)
+
+    def render(self, messages: Sequence[Message]) -> str:
+        """Return the conversation and the generation prompt. Raises ConfigError with the template's complaint."""
+        if any(message["role"] == "system" for message in messages) and not self.has_system_role:
+            messages = fold_system(messages)
+        return self._apply(messages)
+
+    @cached_property
+    def has_system_role(self) -> bool:
+        """False where the template refuses a system message (Gemma 2) or silently leaves it out."""
+        try:
+            text = self._apply([{"role": "system", "content": _SYSTEM_MARK}, {"role": "user", "content": "?"}])
+        except ConfigError:
+            return False
+        return _SYSTEM_MARK in text
+
+    def _apply(self, messages: Sequence[Message]) -> str:
+        from jinja2 import TemplateError
+
+        try:
+            return self._tokenizer.apply_chat_template(
+                [dict(message) for message in messages],
+                add_generation_prompt=True,
+                tokenize=False,
+                strftime_now=_fixed_strftime,
+                **self._options,
+            )
+        except (TemplateError, TypeError, ValueError) as error:
+            raise TemplateRefused(str(error)[:300]) from None
+
+
+class TemplateRefused(ConfigError):
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f"the model's chat template refuses the prompt: {reason}; change the prompt's messages or "
+            "model.template_options, or use another model"
+        )
+        self.reason = reason
+
+
+def as_messages(prompt: Prompt) -> Sequence[Message]:
+    return [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+
+
+def as_text(prompt: Prompt) -> str:
+    """Return the prompt for a model without a chat template: the contents, joined by blank lines."""
+    return "\n\n".join(message["content"] for message in as_messages(prompt))
+
+
+def fold_system(messages: Sequence[Message]) -> list[Message]:
+    """Move the text of all system messages to the start of the first user message."""
+    system = [message for message in messages if message["role"] == "system"]
+    others = [message for message in messages if message["role"] != "system"]
+    for place, message in enumerate(others):
+        if message["role"] == "user":
+            others[place] = {"role": "user", "content": as_text([*system, message])}
+            return others
+    return [{"role": "user", "content": as_text(system)}, *others]
+
+
+def _fixed_strftime(pattern: str) -> str:
+    in_english = re.sub("%.", lambda match: _DATE_WORDS.get(match[0], match[0]), pattern)
+    return TEMPLATE_DATE.strftime(in_english)
