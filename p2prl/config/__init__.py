@@ -34,7 +34,7 @@ def parse_rate(value: object) -> object:
 def parse_size(value: object) -> object:
     """Return the bytes in a text like "100GB"."""
     found = parse_amount(value, "100GB")
-    return int(found) if isinstance(value, str) and isinstance(found, float) else found
+    return int(found) if isinstance(value, str) and isinstance(found, float) and found <= 2**53 else found
 
 
 def check_address(value: str) -> str:

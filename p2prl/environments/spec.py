@@ -20,7 +20,7 @@ from p2prl.environments.mixture import Mixture, converses
 from p2prl.environments.protocol import Environment
 from p2prl.environments.registry import full_name, load_environment
 from p2prl.errors import ConfigError
-from p2prl.recipe.releases import UPDATE, too_old_for
+from p2prl.runtime.releases import UPDATE, too_old_for
 from p2prl.runtime.text import quote
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 In: `Parts`, `Ports`. Out: running loops under one supervisor.
 
-Invariant: no process and no socket is created context, so that a simulation runs the same loops over its own ports.
+Invariant: no process and no socket is created here, so that a simulation runs the same loops over its own ports.
 """
 
 import asyncio

@@ -10,7 +10,7 @@ An unsolicited call never changes a notice.
 
 import asyncio
 import random
-from collections.abc import Callable, Collection, Iterable, Set
+from collections.abc import Callable, Iterable
 from typing import Annotated
 
 import msgspec
@@ -19,13 +19,13 @@ from msgspec import Meta
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, P2prlError, PeerError, PreflightFailed, StoreError, Unreachable
 from p2prl.network.transport import JoinReport
-from p2prl.peers import skew
+from p2prl.peers import neighbours, skew
 from p2prl.peers.record_exchange import RecordExchange
 from p2prl.peers.roster_exchange import RosterExchange
 from p2prl.peers.store import Peers
-from p2prl.recipe.releases import NOTICES
 from p2prl.records import Count, Hello, Version, Wire
 from p2prl.runtime import codec
+from p2prl.runtime.releases import NOTICES
 
 # Detect that every bootstrap belongs to another swarm.
 #
@@ -57,38 +57,6 @@ def wrong_network(answers: Iterable[Answer], bootstraps: Iterable[str], own: byt
         f"({first.swarm.hex()[:8]}), this node {recipe!r} ({own.hex()[:8]}). "
         "Check the address, or run that swarm's recipe: an invite has both"
     )
-
-
-# Choose the peers that a node calls in each round if it does not vote: a few neighbours, one after the other.
-#
-# Pure.
-#
-# In a large swarm, calls to all peers would cost a node more than its work. Each neighbour is called often enough to count as
-# live, and one that is gone is replaced by another peer, chosen at random. Learners are neighbours only where others are few:
-# all nodes join through them, and hear of them anyway.
-
-NUM = 6
-EVERY = 2  # rounds between two calls, so each neighbour is called every 24 s
-TRIED = 3  # new peers in a round
-
-
-def to_call(
-    met: Collection[str],
-    live: Set[str],
-    others: Set[str],
-    round_number: int,
-    source: random.Random,
-    learners: Set[str] = frozenset(),
-) -> tuple[str, ...]:
-    known = sorted((peer for peer in met if peer in live), key=learners.__contains__)
-    near = known[:NUM]
-    is_off = round_number % EVERY > 0
-    new = sorted(others - {*near} - learners) if sum(peer not in learners for peer in near) < NUM else []
-    if new and not (near and is_off):  # in between, those that answer are called, as the new ones may all be gone
-        return tuple(source.sample(new, min(TRIED, len(new))))
-    if not near or (is_off and not new):
-        return ()
-    return (near[round_number // EVERY % len(near)],)
 
 
 ROUND_S = 2.0
@@ -162,7 +130,7 @@ class PeersLoop:
 
     def _has_neighbours(self) -> bool:
         """Whether this node needs no further peers. A voter must meet every other voter."""
-        return not self._context.rosters.may_learn(self._context.me) and len(self._met) >= NUM
+        return not self._context.rosters.may_learn(self._context.me) and len(self._met) >= neighbours.NUM
 
     async def dial(self) -> None:
         """Try every known address; `reports` say what became of each."""
@@ -233,13 +201,13 @@ class PeersLoop:
         live = self._peers.live()
         self._offsets = {peer: offset_s for peer, offset_s in self._offsets.items() if peer in live}
         if context.rosters.may_learn(context.me):
-            newest = list(self._offsets.items())[-NUM:]  # voters answer in each round, others rarely
+            newest = list(self._offsets.items())[-neighbours.NUM :]  # voters answer in each round, others rarely
             self._offsets = {peer: each for peer, each in newest if not context.rosters.may_learn(peer)}
             greeted = self._voters_to_greet(connected - known)
         else:
             others = connected | known - live
             learners = frozenset(context.rosters.learners())
-            greeted = to_call(self._met, live, others, self._round, self._random, learners)
+            greeted = neighbours.to_call(self._met, live, others, self._round, self._random, learners)
         if self._tells_roster():
             others = self._peers.others()
             greeted = (*greeted, *self._random.sample(others, min(TOLD, len(others))))

@@ -18,8 +18,8 @@ from enum import StrEnum
 import msgspec
 
 from p2prl.network.addresses import LAN
-from p2prl.recipe import releases
 from p2prl.records import PeerInfo, Version
+from p2prl.runtime import releases
 
 COUNT_S = 1.0  # between two counts of the new peers
 JUDGED_AGAIN = 64  # new peers for each count, which may have proven themselves: judging all takes milliseconds

@@ -15,7 +15,7 @@ from blake3 import blake3
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, P2prlError, PeerError, PreflightFailed
-from p2prl.peers import loop
+from p2prl.peers import neighbours
 from p2prl.peers.membership import Recorded
 from p2prl.peers.store import Peers
 from p2prl.records import Hello, PeerInfo, Version
@@ -81,7 +81,7 @@ class RecordExchange:
             return min(self._read_pause_s, READ_S)
         if context.rosters.may_learn(context.me):
             return self._read_pause_s
-        least = RARELY if len(self._peers.live()) >= loop.NUM else 1.0
+        least = RARELY if len(self._peers.live()) >= neighbours.NUM else 1.0
         return self._read_pause_s * max(least, _place(context.me) * self._peers.num_members() / MAX_LISTED)
 
     def _is_listed(self) -> bool:

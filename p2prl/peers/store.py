@@ -13,10 +13,10 @@ from p2prl.network.addresses import LAN, to_publish
 from p2prl.peers import reputation
 from p2prl.peers.membership import Member, Membership, Recorded
 from p2prl.peers.reputation import Reputations, Standing, TrainedKeys, VerdictCounts
-from p2prl.recipe.releases import Outdated
 from p2prl.records import WIRE_SCHEMAS, Hello, PeerInfo, Verdict, Version
 from p2prl.runtime.accelerator import accelerator_bytes
 from p2prl.runtime.database import Database, mark
+from p2prl.runtime.releases import Outdated
 
 MAX_ADDRESSES = 256
 NEW_GROUPS = 10  # good ones, until a peer is no longer new

@@ -19,7 +19,6 @@ from pydantic import Field, ValidationError, model_validator
 
 from p2prl import __version__
 from p2prl.errors import ConfigError
-from p2prl.recipe.releases import UPDATE, too_old_for
 from p2prl.recipe.sections import (
     MIXTURE,
     EnvironmentSection,
@@ -34,6 +33,7 @@ from p2prl.recipe.sections import (
     WeightsSection,
 )
 from p2prl.recipe.values import SCHEMA, canonical, older_defaults
+from p2prl.runtime.releases import UPDATE, too_old_for
 from p2prl.runtime.toml_model import Section, explain
 
 __all__ = [

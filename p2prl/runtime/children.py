@@ -52,6 +52,11 @@ def describe_exit_code(code: int) -> str:
 
 
 NO_MEMORY = "memory ran out; free some, or run a recipe with a smaller model"
+NAMES = {  # for messages
+    "p2prl.environments.process": "the environment process",
+    "p2prl.environments.rewards.process": "the reward process",
+    "p2prl.trainer.process": "the learner process",
+}
 NOTICES = ("Beat", "Planned")  # names of records that answer no request
 MAX_LOG_BYTES = 8 * 2**20
 MAX_LATE = 10  # times its timeout, for a child that gets little of the processor
@@ -86,7 +91,7 @@ class Child:
         self.module = module
         self._args = tuple(args)
         self._reply_type = reply_type
-        self._name = "the " + module.rpartition(".")[2].replace("_", " ")  # for messages
+        self._name = NAMES.get(module) or "the " + module.rpartition(".")[2].replace("_", " ")
         self._environ = dict(environ)
         self._stderr = stderr
         self._patience_s = patience_s

@@ -8,7 +8,7 @@ import re
 import shutil
 
 COMMANDS = (
-    "COMMAND|answers|chat|config|credit|data|demo|doctor|env|export|generate|id|invite|limits|logs|paths|pause|peers|plan|recipe|"
+    "COMMAND|answers|bench|chat|config|credit|data|demo|doctor|env|export|generate|id|invite|limits|logs|paths|pause|peers|plan|recipe|"
     "resume|run|service|status|stop|swarm|swarms|track|version|weights|web"
 )
 _WRITTEN = re.compile(rf"(?<![\w./-])p2prl(?= (?:{COMMANDS})\b)")

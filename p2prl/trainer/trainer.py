@@ -25,6 +25,7 @@ from p2prl.runtime.accelerator import is_out_of_memory
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.audits import check_draws
+from p2prl.trainer.changes import ChangeFinder
 from p2prl.trainer.collate import BadGroups, Rows, collate
 from p2prl.trainer.logprobs import OldWeights
 from p2prl.trainer.metrics import Part, by_group, with_log_ratios
@@ -33,7 +34,7 @@ from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.parallel import partials
 from p2prl.trainer.protocol import has_after
 from p2prl.trainer.step import Step, apply_part, compute_part, measure_rho_on
-from p2prl.trainer.version_files import ChangeFinder, Folders, StoredVersion, store_version
+from p2prl.trainer.version_files import Folders, StoredVersion, store_version
 
 T = TypeVar("T")
 NO_MEMORY = "the learner's memory ran out; free some, or run with --role rollout"

@@ -13,8 +13,6 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
-import torch
-from torch import Tensor
 
 from p2prl.errors import BadRecord, DeltaError, StoreError
 from p2prl.records import Content, Hash
@@ -22,9 +20,6 @@ from p2prl.step_records import DeltaBase
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.chain.routes import ANCHOR, DELTA
 from p2prl.versions.deltas import delta
-from p2prl.versions.deltas.delta_chunk import Changes, changes_of
-from p2prl.versions.deltas.delta_format import CHUNK_WORDS
-from p2prl.versions.deltas.delta_positions import LOWEST_BF16, NUM_CLASSES
 from p2prl.versions.weight_files import commit, path_of, staged_path
 
 MAX_DELTA_SHARE = 0.9  # of the state's bytes
@@ -144,55 +139,3 @@ def _write_delta(
         return [content], info
     finally:
         staged.unlink(missing_ok=True)
-
-
-# Find what a step changed where the weights lie, so that only the changes leave a GPU.
-#
-# Invariant: it is the one that `versions.deltas` makes of the two files, byte for byte.
-
-
-class ChangeFinder:
-    """`parent`: the state hash of the tensors before the step."""
-
-    def __init__(self, parent: Hash) -> None:
-        self._parent = parent
-        self._found: list[Changes] = []
-        self._waiting: list[Tensor] = []  # [2, N], before and after, for the chunk that is not full yet
-        self._num_waiting = 0
-        self._num_parameters = 0
-
-    @torch.no_grad()
-    def add(self, before: Tensor, after: Tensor) -> None:
-        pair = torch.stack([each.detach().bfloat16().flatten().view(torch.int16) for each in (before, after)])
-        self._num_parameters += pair.shape[1]
-        while pair.shape[1]:
-            room = CHUNK_WORDS - self._num_waiting
-            self._waiting.append(pair[:, :room])
-            self._num_waiting += self._waiting[-1].shape[1]
-            pair = pair[:, room:]
-            if self._num_waiting == CHUNK_WORDS:
-                self._end_chunk()
-
-    def write(self, parent: Hash, child: Hash, out: Path) -> delta.DeltaInfo | None:
-        """Write the delta to `child`, once all tensors were added; return None where it starts from another parent."""
-        if parent != self._parent:
-            return None
-        if self._waiting:
-            self._end_chunk()
-        return delta.write(out, self._found, parent, child, self._num_parameters)
-
-    def _end_chunk(self) -> None:
-        pair = torch.cat(self._waiting, 1)
-        self._waiting = []
-        self._num_waiting = 0
-        places = (pair[0] != pair[1]).nonzero().flatten()
-        exponents = ((pair[0].int() >> 7) & 0xFF).clamp_(LOWEST_BF16, LOWEST_BF16 + NUM_CLASSES - 1)
-        order = torch.argsort(exponents, stable=True)
-        ranks = torch.empty_like(order)
-        ranks[order] = torch.arange(len(order), device=order.device)
-        ranks = ranks[places].sort().values  # by class, and in each by place
-        places = order[ranks]
-        classes = torch.arange(NUM_CLASSES, device=order.device) + LOWEST_BF16
-        firsts = torch.searchsorted(exponents[order], classes.int())
-        old, new = (each[places].cpu().numpy().view("<u2") for each in pair)
-        self._found.append(changes_of(ranks.cpu().numpy(), firsts.cpu().numpy(), old, new))

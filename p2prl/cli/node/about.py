@@ -13,7 +13,7 @@ import click
 from p2prl import __version__
 from p2prl.cli.options import choose_recipe, daemon_of, home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
-from p2prl.recipe import releases
+from p2prl.runtime import releases
 from p2prl.telemetry.status import PeerRow
 
 PACKAGES = ("torch", "transformers", "hivemind")

@@ -259,14 +259,15 @@ def test_usage_errors_and_interrupts_have_their_codes(home: Path, monkeypatch: p
 
 def test_help_fits_on_a_screen_and_every_command_exists(home: Path) -> None:
     lines = p2prl(home, "--help").output.splitlines()
-    assert len(lines) <= 50 and max(map(len, lines)) <= 80
+    assert len(lines) <= 55 and max(map(len, lines)) <= 80
     for name in COMMANDS:
         assert any(line.startswith(f"  {name} ") for line in lines), name
         assert p2prl(home, name, "--help").exit_code == 0, name
 
 
 def test_reading_commands_load_nothing_heavy(home: Path) -> None:
-    code = "import sys; from p2prl.cli import main, status, peers, logs, stop, web, invite, about, doctor; "
+    code = "import sys; from p2prl.cli import main; from p2prl.cli.swarm import invite; "
+    code += "from p2prl.cli.node import status, logs, stop, about, doctor; "
     code += f"print([name for name in {HEAVY} if name in sys.modules])"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert ran.stdout.strip() == "[]"

@@ -135,7 +135,7 @@ def test_c_code_that_no_alarm_interrupts_ends_the_process() -> None:
     """A single call into C code that works for minutes; the daemon continues without it in the next process."""
     code = """
 import hashlib
-from p2prl.environments import child_limits
+from p2prl.environments.isolation import limits as child_limits
 child_limits._GRACE_S = 0.3
 work = lambda: hashlib.pbkdf2_hmac("sha256", b"", b"", 10**9)
 child_limits.LimitGuard(child_limits.Limits(call_s=0.2))(work)
@@ -147,7 +147,7 @@ child_limits.LimitGuard(child_limits.Limits(call_s=0.2))(work)
 def test_code_that_swallows_every_alarm_ends_with_its_process() -> None:
     code = """
 import time
-from p2prl.environments import child_limits
+from p2prl.environments.isolation import limits as child_limits
 child_limits._GRACE_S = 0.6
 def work():
     while True:

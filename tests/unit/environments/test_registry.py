@@ -62,7 +62,7 @@ def test_something_is_always_nearest() -> None:
 def test_a_process_for_addition_loads_nothing_heavy() -> None:
     code = """
 import sys
-from p2prl.environments import env_tools, environment_process, registry
+from p2prl.environments import inspection, process, registry
 registry.load_environment("addition", {})
 raise SystemExit(bool({"torch", "transformers", "reasoning_gym", "pydantic"} & sys.modules.keys()))
 """

@@ -17,9 +17,9 @@ from p2prl.node.parts import Parts
 from p2prl.peers.loop import WELL_KNOWN, PeersLoop
 from p2prl.peers.record_exchange import READ_S, RecordExchange
 from p2prl.recipe import find
-from p2prl.recipe.releases import Outdated
 from p2prl.records import Hello, PeerInfo
 from p2prl.runtime.clock import LoopClock
+from p2prl.runtime.releases import Outdated
 from tests import factories
 from tests.bench.loop_calls import Still, founded, name_as_learner, peer
 from tests.parts import database_of, make_parts

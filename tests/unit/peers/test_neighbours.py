@@ -1,6 +1,6 @@
 import random
 
-from p2prl.peers.loop import EVERY, NUM, to_call
+from p2prl.peers.neighbours import EVERY, NUM, to_call
 
 PEERS = frozenset(f"peer {number}" for number in range(1000))
 

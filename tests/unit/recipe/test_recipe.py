@@ -7,8 +7,8 @@ import pytest
 
 from p2prl import recipe
 from p2prl.errors import ConfigError
-from p2prl.recipe import releases
 from p2prl.recipe.values import canonical
+from p2prl.runtime import releases
 
 MINIMAL = """
 name = "tiny"

@@ -7,7 +7,7 @@ import torch
 
 from p2prl.models.tensors import write_tensors
 from p2prl.trainer import version_files
-from p2prl.trainer.version_files import ChangeFinder
+from p2prl.trainer.changes import ChangeFinder
 from p2prl.versions.deltas import delta
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from p2prl.recipe import releases
-from p2prl.recipe.releases import Outdated, newer, outdated
 from p2prl.records import WIRE_SCHEMAS
+from p2prl.runtime import releases
+from p2prl.runtime.releases import Outdated, newer, outdated
 
 
 @pytest.mark.parametrize(
