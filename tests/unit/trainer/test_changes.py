@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from p2prl.models.tensors import write_tensors
-from p2prl.trainer import version_files
+from p2prl.trainer import changes
 from p2prl.trainer.changes import ChangeFinder
 from p2prl.versions.deltas import delta
 
@@ -29,4 +29,4 @@ def test_it_is_the_delta_between_the_files(tmp_path: Path, moved: float) -> None
     assert finder.write(bytes(32), child, tmp_path / "none") is None, "it knows the way from one parent only"
     assert finder.write(parent, child, tmp_path / "of memory") == info
     assert (tmp_path / "of memory").read_bytes() == (tmp_path / "of files").read_bytes()
-    assert info.num_parameters > version_files.CHUNK_WORDS, "tensors share chunks"
+    assert info.num_parameters > changes.CHUNK_WORDS, "tensors share chunks"
