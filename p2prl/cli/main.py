@@ -170,12 +170,23 @@ def _fail(message: str, exit_code: int) -> NoReturn:
     sys.exit(exit_code)
 
 
+def _install(ctx: click.Context, _: click.Parameter, extras: str | None) -> None:
+    if extras is not None:
+        from p2prl.runtime import installer
+
+        ctx.exit(installer.main(extras))
+
+
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--home", envvar="P2PRL_HOME", metavar="DIR", help="Keep the node's files in this folder.")
 @click.option("-v", "--verbose", count=True, help="Let the node log more.")
 @click.option("-q", "--quiet", count=True, help="Let the node log less.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 @click.option("--no-color", is_flag=True, help="Print no colours.")
+@click.option(
+    "--install", metavar="[EXTRA]", is_flag=False, flag_value="", expose_value=False, callback=_install,
+    help="Add optional packages, or list them.",
+)  # fmt: skip
 @click.version_option(__version__, prog_name="p2prl", hidden=True)
 @click.pass_context
 def group(ctx: click.Context, home: str | None, verbose: int, quiet: int, as_json: bool, no_color: bool) -> None:

@@ -18,7 +18,7 @@ from p2prl.errors import ConfigError
 from p2prl.runtime.toml_model import Section, explain
 
 ENV_PREFIX = "P2PRL_"
-NOT_CONFIG = {"P2PRL_HOME", "P2PRL_COMMAND"}
+NOT_CONFIG = {"P2PRL_HOME", "P2PRL_COMMAND", "P2PRL_INSTALLER", "P2PRL_INVITE"}
 
 
 def parse_amount(value: object, example: str) -> object:

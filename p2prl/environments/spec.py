@@ -20,6 +20,7 @@ from p2prl.environments.mixture import Mixture, converses
 from p2prl.environments.protocol import Environment
 from p2prl.environments.registry import full_name, load_environment
 from p2prl.errors import ConfigError
+from p2prl.runtime.program import install_command
 from p2prl.runtime.releases import UPDATE, too_old_for
 from p2prl.runtime.text import quote
 
@@ -126,7 +127,7 @@ def _check_sameness(member: Member, environment: Environment, same_python: str) 
     if member.version and member.version != environment.version:
         advice = "p2prl does not know what the recipe wants: install it only if you trust its author"
         if member.version in PINNED:
-            advice = f"Install it: bin/p2prl --install {PINNED[member.version]}"
+            advice = f"Install it: {install_command(PINNED[member.version])}"
         elif member.version.startswith("p2prl==") and too_old_for(member.version.removeprefix("p2prl==")):
             advice = f"To run it, {UPDATE}"
         elif member.version.startswith("p2prl=="):

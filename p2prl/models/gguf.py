@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from p2prl.errors import ConfigError
+from p2prl.runtime.program import install_command
 from p2prl.runtime.text import quote
 
 _PACKAGE = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,98}[A-Za-z0-9])?==[0-9][A-Za-z0-9.+!]{0,60}")
@@ -80,7 +81,7 @@ def convert(gguf: Path, folder: Path, progress: Callable[[str], None]) -> Any:
         import gguf as _  # noqa: F401  # transformers' reader needs it, and its own message is less clear
     except ImportError as error:
         raise ConfigError(
-            "reading a GGUF model needs the package gguf; install it with: bin/p2prl --install tasks"
+            f"reading a GGUF model needs the package gguf; install it with: {install_command('tasks')}"
         ) from error
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer

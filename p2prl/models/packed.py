@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from p2prl.errors import ConfigError
 from p2prl.models.lora import is_conv1d
+from p2prl.runtime.program import install_command
 
 INT8_BLOCK = 32
 NF4_BLOCK = 64
@@ -62,7 +63,7 @@ def _pack(weight: Tensor, precision: str) -> tuple[Tensor, Tensor]:
         try:
             from bitsandbytes.functional import quantize_4bit  # pyright: ignore[reportMissingImports]
         except ImportError:
-            raise ConfigError("nf4 needs bitsandbytes; install it: bin/p2prl --install 4bit") from None
+            raise ConfigError(f"nf4 needs bitsandbytes; install it: {install_command('4bit')}") from None
         codes, state = quantize_4bit(weight.bfloat16(), blocksize=NF4_BLOCK, quant_type=NF4)
         return codes, state.absmax
     blocks = weight.float().reshape(-1, INT8_BLOCK)

@@ -45,8 +45,13 @@ def gpus() -> dict[str, GpuMemory]:
     return {name: found.get(name, largest) for name in chosen.split(",") if name in found or name.startswith("GPU-")}
 
 
+def nvidia_smi() -> str | None:
+    """WSL keeps it in a folder that services and SSH logins don't have on their PATH."""
+    return shutil.which("nvidia-smi") or shutil.which("/usr/lib/wsl/lib/nvidia-smi")
+
+
 def _nvidia() -> list[GpuMemory]:
-    program = shutil.which("nvidia-smi")
+    program = nvidia_smi()
     if program is None:
         return []
     query = [program, "--query-gpu=memory.total,memory.free", "--format=csv,noheader,nounits"]

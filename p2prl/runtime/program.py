@@ -1,15 +1,18 @@
 """The command by which the user called this program, for messages that say what to type.
 
-In: messages with commands such as `p2prl status`. Out: the same with `bin/p2prl status`, where the user typed that.
+Messages are written with `p2prl status`. They are shown with `bin/p2prl status`, where the user typed that.
 """
 
 import os
 import re
+import shlex
 import shutil
+import sys
+from pathlib import Path
 
 COMMANDS = (
-    "COMMAND|answers|bench|chat|config|credit|data|demo|doctor|env|export|generate|id|invite|limits|logs|paths|pause|peers|plan|recipe|"
-    "resume|run|service|status|stop|swarm|swarms|track|version|weights|web"
+    "COMMAND|answers|bench|chat|config|credit|data|demo|doctor|env|export|generate|id|invite|limits|logs|paths|pause|peers|"
+    "plan|recipe|resume|run|service|status|stop|swarm|swarms|track|version|weights|web|--install"
 )
 _WRITTEN = re.compile(rf"(?<![\w./-])p2prl(?= (?:{COMMANDS})\b)")
 
@@ -23,3 +26,16 @@ def program() -> str:
 
 def as_typed(text: str) -> str:
     return _WRITTEN.sub(lambda _: program(), text)
+
+
+def install_command(extra: str) -> str:
+    """Return the command that adds an extra to this installation, be it a checkout's, pip's or uv's.
+
+    An environment that is not activated gets its script's whole path, since `p2prl` would be another one, or none.
+    """
+    script = Path(sys.executable).with_name("p2prl")
+    on_path = shutil.which("p2prl")
+    is_on_path = on_path is not None and Path(on_path).resolve() == script.resolve()
+    if os.environ.get("P2PRL_COMMAND") or is_on_path or not script.exists():
+        return f"{shlex.quote(program())} --install {extra}"
+    return f"{shlex.quote(str(script))} --install {extra}"

@@ -14,6 +14,7 @@ from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo, size
 from p2prl.errors import ConfigError
 from p2prl.records import Trajectory, Version
+from p2prl.runtime.program import install_command
 from p2prl.step_records import StepInput
 
 if TYPE_CHECKING:
@@ -94,7 +95,9 @@ def write_parquet(file: Path, steps: Iterator[tuple[Version, StepInput]], versio
         import pyarrow
         import pyarrow.parquet
     except ImportError:
-        raise ConfigError("Parquet files need the package pyarrow; install it with: bin/p2prl --install data") from None
+        raise ConfigError(
+            f"Parquet files need the package pyarrow; install it with: {install_command('data')}"
+        ) from None
     from p2prl.models.load import load_tokenizer
 
     num_steps = num_rows = num_tokens = 0

@@ -18,6 +18,7 @@ from p2prl.cli.options import home_of
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import install_command
 from p2prl.telemetry.figures import FIGURES, values
 from p2prl.telemetry.status import Status, StepRow
 
@@ -111,7 +112,7 @@ def open_tracker(kind: str, run: Run) -> Tracker:
     try:
         return TRACKERS[kind](run)
     except ImportError as error:
-        raise ConfigError(f"{kind} is not installed here ({error}); get it with: bin/p2prl --install {kind}") from None
+        raise ConfigError(f"{kind} is not installed here ({error}); get it with: {install_command(kind)}") from None
 
 
 POLL_S = 5.0

@@ -27,6 +27,7 @@ from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, NoDaemon
 from p2prl.runtime.accelerator import GpuMemory, gpu_memory
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import install_command
 from p2prl.runtime.text import escape
 from p2prl.telemetry.status import Check, DoctorReport
 
@@ -68,7 +69,7 @@ def check_gpu() -> Check:
         found = msgspec.json.decode(said.stdout.splitlines()[-1], type=Torch)
     except (OSError, subprocess.SubprocessError, msgspec.MsgspecError, IndexError) as error:
         return Check(
-            level="warn", name="gpu", message=f"torch does not answer: {error}", fix="Run: bin/p2prl --install"
+            level="warn", name="gpu", message=f"torch does not answer: {error}", fix=f"Run: {install_command('tasks')}"
         )
     has_compiler = bool(shutil.which("cc") or shutil.which("gcc") or shutil.which("clang"))
     has_compiler &= Path(sysconfig.get_path("include"), "Python.h").is_file()
@@ -83,7 +84,7 @@ def judge(torch: Torch, memory: GpuMemory, *, has_vllm: bool, has_compiler: bool
 
     if not torch.cuda:
         text = f"torch {torch.version} is built for CPUs, so the GPU is not used"
-        return warn(text, "Run: rm -r .venv && bin/p2prl --install vllm")
+        return warn(text, f"Run: {install_command('vllm')}")
     if "driver" in torch.why.lower():
         text = f"the NVIDIA driver does not work with torch for CUDA {torch.cuda}: {torch.why}"
         return warn(text, "Update the driver (on Ubuntu: sudo ubuntu-drivers install) and restart the machine")
@@ -151,7 +152,7 @@ def _packages() -> Check:
     missing = [name for name in PACKAGES if not installed(name)]
     if missing:
         text = f"{', '.join(missing)} can't be found"
-        return Check(level="fail", name="packages", message=text, fix="Install again: bin/p2prl --install tasks")
+        return Check(level="fail", name="packages", message=text, fix=f"Install again: {install_command('tasks')}")
     return Check(name="packages", message=", ".join(f"{name} {installed(name)}" for name in PACKAGES))
 
 

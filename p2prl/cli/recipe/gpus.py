@@ -12,6 +12,7 @@ import msgspec
 
 from p2prl.cli.recipe.plan import about, imagine
 from p2prl.errors import ConfigError
+from p2prl.runtime.program import install_command
 
 if TYPE_CHECKING:
     from p2prl.models.shape import Shape
@@ -130,7 +131,7 @@ def fit_text(found: Fit) -> str:
     if found.num_learners == 1:
         lines.append("  Only one of them can train: while it is away, the others wait.")
     if found.is_rounded:
-        lines.append("  The model has 4 bits, to fit. On computers that train, run: bin/p2prl --install 4bit")
+        lines.append(f"  The model has 4 bits, to fit. On computers that train, run: {install_command('4bit')}")
     return "\n".join(lines)
 
 

@@ -29,6 +29,6 @@ def invite(ctx: click.Context, as_json: bool) -> None:
     if wants_json(ctx, as_json):
         print_json({"schema": 1, "invite": text, "swarm": swarm.id, "recipe": swarm.recipe})
     else:
-        echo("Send this line to your friends. They get p2prl as you did, and type: bin/p2prl run 'LINE'", err=True)
+        echo("Send this line to your friends. They get p2prl as you did, and type: p2prl run 'LINE'", err=True)
         echo(text)
         echo(REACH.get(swarm.reachability, REACH["unknown"]), err=True)

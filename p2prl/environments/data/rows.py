@@ -15,6 +15,7 @@ from blake3 import blake3
 
 from p2prl.environments.protocol import nearest
 from p2prl.errors import ConfigError
+from p2prl.runtime.program import install_command
 from p2prl.runtime.text import quote
 
 DATA_ENDINGS = (".jsonl", ".parquet", ".arrow")
@@ -117,7 +118,7 @@ def _table(path: Path) -> list[Row]:
         import pyarrow.parquet
     except ImportError as error:
         raise ConfigError(
-            f"{path.name} needs the package pyarrow; install it with: bin/p2prl --install data"
+            f"{path.name} needs the package pyarrow; install it with: {install_command('data')}"
         ) from error
     try:
         if path.suffix == ".parquet":

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from p2prl.environments.graders.text import Grader
 from p2prl.errors import ConfigError
+from p2prl.runtime.program import install_command
 
 # Compare how far two expressions of equal value are worked out.
 #
@@ -117,7 +118,7 @@ class MathGrader(Grader):
             import math_verify
         except ImportError as error:
             raise ConfigError(
-                "the grader math needs the package math-verify; install it with: bin/p2prl --install tasks"
+                f"the grader math needs the package math-verify; install it with: {install_command('tasks')}"
             ) from error
         self._parse = math_verify.parse
         self._verify = math_verify.verify

@@ -14,17 +14,20 @@ import datetime
 import enum
 import random
 import re
+import sys
 import types
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, NoReturn, Union, get_args, get_origin, get_type_hints
 
 from p2prl.environments.graders.extract import MISSING, checked_rule, extract, wrap
 from p2prl.environments.protocol import HELD_OUT_FROM, nearest, package_version, refuse_unknown
 from p2prl.environments.split import held_out
 from p2prl.errors import ConfigError
+from p2prl.runtime.program import install_command
 from p2prl.runtime.text import quote
 
 _MAX_DRAWS = 64
@@ -121,10 +124,22 @@ def last_integer(text: str) -> int | None:
 def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:
     if not (version := package_version("reasoning-gym")):
         return []
+    about = {"composite": "several data sets at once; needs the parameter datasets"} | UNSAFE
+    return [(name, version, about.get(name, "")) for name in sorted(_datasets())]
+
+
+def _datasets() -> Mapping[str, Any]:
+    """Import reasoning-gym, also without pycosat: that needs a C compiler, and only zebra_puzzles calls it."""
+    if "pycosat" not in sys.modules and find_spec("pycosat") is None:
+        sys.modules["pycosat"] = _WithoutPycosat("pycosat")
     from reasoning_gym.factory import DATASETS
 
-    about = {"composite": "several data sets at once; needs the parameter datasets"} | UNSAFE
-    return [(name, version, about.get(name, "")) for name in sorted(DATASETS)]
+    return DATASETS
+
+
+class _WithoutPycosat(types.ModuleType):
+    def itersolve(self, clauses: object) -> NoReturn:
+        raise ConfigError(f"zebra_puzzles needs the package pycosat; install it with: {install_command('puzzles')}")
 
 
 def parameters(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -155,14 +170,14 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Reaso
 
 def _config(name: str) -> Any:
     try:
-        from reasoning_gym.factory import DATASETS
+        datasets = _datasets()
     except ImportError as error:
         raise ConfigError(
-            f"reasoning_gym:{name} needs the package reasoning-gym; install it with: bin/p2prl --install tasks"
+            f"reasoning_gym:{name} needs the package reasoning-gym; install it with: {install_command('tasks')}"
         ) from error
-    if name not in DATASETS:
-        raise ConfigError(f"reasoning-gym has no data set {name!r}; did you mean {nearest(name, DATASETS)!r}?")
-    return DATASETS[name][1]
+    if name not in datasets:
+        raise ConfigError(f"reasoning-gym has no data set {name!r}; did you mean {nearest(name, datasets)!r}?")
+    return datasets[name][1]
 
 
 def _own_params(params: Mapping[str, Any], owner: str) -> dict[str, str]:

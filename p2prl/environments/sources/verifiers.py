@@ -28,6 +28,7 @@ from p2prl.environments.protocol import nearest, package_version, refuse_unknown
 from p2prl.environments.sources.plugins import described, source_name
 from p2prl.environments.split import Split
 from p2prl.errors import ConfigError
+from p2prl.runtime.program import install_command
 from p2prl.runtime.text import quote
 
 MAX_TASKS = 100_000
@@ -139,7 +140,7 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Tasks
     """Raises ConfigError for a task set that is missing, can't be made, or can't be played here."""
     owner = f"environment verifiers:{name}"
     if find_spec("verifiers") is None:
-        raise ConfigError(f"{owner} needs the package verifiers; install it with: bin/p2prl --install verifiers")
+        raise ConfigError(f"{owner} needs the package verifiers; install it with: {install_command('verifiers')}")
     refuse_foreign_code(name, params)
     from verifiers.v1.utils import loaders
 
