@@ -25,6 +25,12 @@ def test_the_search_finds_what_it_should() -> None:
         assert not FROM_PYPI.search(text), text
 
 
+def test_no_message_names_the_script_of_a_checkout() -> None:
+    """An installed package has no such file. `program.as_typed` puts it in where the user typed it."""
+    files = [path for path in (ROOT / "p2prl").rglob("*") if path.suffix in TEXTS and path.is_file()]
+    assert [path.name for path in files if "bin/p2prl" in path.read_text("utf-8")] == ["program.py"]
+
+
 def test_commands_print_through_render_echo() -> None:
     """`echo` escapes control characters, which a peer or a recipe may have sent."""
     found = {path.name for path in (ROOT / "p2prl" / "cli").rglob("*.py") if "click.echo(" in path.read_text()}

@@ -38,4 +38,4 @@ def test_the_command_runs_through_links_without_gnu_tools(tmp_path: Path) -> Non
     found = subprocess.run(
         [tmp_path / "p2prl", "--install"], capture_output=True, text=True, check=False, env={"PATH": path}, cwd="/"
     )
-    assert found.returncode == 2 and "usage: bin/p2prl --install EXTRA" in found.stderr
+    assert found.returncode == 2 and "p2prl --install EXTRA" in found.stderr

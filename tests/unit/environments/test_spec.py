@@ -84,7 +84,7 @@ def test_a_doctored_recipe_gets_no_package_recommended(hostile: str) -> None:
 
 
 def test_what_this_release_pins_is_recommended_by_its_extra() -> None:
-    with pytest.raises(ConfigError, match="Install it: bin/p2prl --install tasks"):
+    with pytest.raises(ConfigError, match="Install it: .*p2prl --install tasks"):
         open_environment(Spec((Member("addition", GYM),)))
     extras = tomllib.loads(Path("pyproject.toml").read_text())["project"]["optional-dependencies"]
     assert all(package in extras[extra] for package, extra in PINNED.items())

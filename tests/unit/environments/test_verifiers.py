@@ -385,5 +385,5 @@ def test_environments_that_can_not_be_played_are_refused_with_the_reason(
 def test_without_the_package_a_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("verifiers", "verifiers.v1", "verifiers.v1.utils", "verifiers.v1.utils.loaders"):
         monkeypatch.setitem(sys.modules, name, None)
-    with pytest.raises(ConfigError, match="bin/p2prl --install verifiers"):
+    with pytest.raises(ConfigError, match="p2prl --install verifiers"):
         load("doubles", {}, ())
