@@ -75,7 +75,7 @@ def test_long_lines_break_between_words_below_their_text() -> None:
 def test_messages_name_the_command_that_the_user_typed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PRL_COMMAND", "bin/p2prl")
     assert as_typed("see `p2prl logs`; p2prl knows bin/p2prl run") == "see `bin/p2prl logs`; p2prl knows bin/p2prl run"
-    assert sorted([*COMMANDS, "COMMAND"]) == sorted(program.COMMANDS.split("|")), "all commands are known"
+    assert sorted([*COMMANDS, "COMMAND", "--install"]) == sorted(program.COMMANDS.split("|")), "all commands are known"
 
 
 def test_a_degraded_node_names_its_fault_and_not_what_it_waits_for() -> None:
