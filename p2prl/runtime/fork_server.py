@@ -41,6 +41,7 @@ LOADED = (
 )
 MAX_ORDER_BYTES = 2**17
 ORDER_S = 5.0  # timeout for an order, once a node has connected
+PIDFD_OPEN = 434  # the system call, on x86-64 and ARM
 MALLOPT = {"MALLOC_MMAP_THRESHOLD_": -3, "MALLOC_TRIM_THRESHOLD_": -1}  # numbers of these settings for `mallopt`
 
 
@@ -158,8 +159,16 @@ def serve(listener: socket.socket, owner: int) -> tuple[Order, list[int]] | None
                     for file in files:
                         os.close(file)
                     _tell(connection, pid)
-                    children[descriptor := os.pidfd_open(pid)] = pid, connection
+                    children[descriptor := _pidfd_open(pid)] = pid, connection
                     selector.register(descriptor, selectors.EVENT_READ)
+
+
+def _pidfd_open(pid: int) -> int:
+    """The Pythons of conda and uv are built against an old glibc, and lack `os.pidfd_open`."""
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open")
+    return descriptor
 
 
 def _take(listener: socket.socket) -> tuple[socket.socket, Order, list[int]] | None:
