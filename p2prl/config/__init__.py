@@ -13,9 +13,9 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationError
 
 from p2prl import engines
-from p2prl.config.limits import parse_bytes
+from p2prl.config.units import MIN_PLAIN_BYTES, parse_bytes
 from p2prl.errors import ConfigError
-from p2prl.runtime.toml_model import Section, explain
+from p2prl.runtime.toml_model import Section, decode_toml, explain
 
 ENV_PREFIX = "P2PRL_"
 NOT_CONFIG = {"P2PRL_HOME", "P2PRL_COMMAND", "P2PRL_INSTALLER", "P2PRL_INVITE"}
@@ -23,6 +23,8 @@ NOT_CONFIG = {"P2PRL_HOME", "P2PRL_COMMAND", "P2PRL_INSTALLER", "P2PRL_INVITE"}
 
 def parse_amount(value: object, example: str) -> object:
     """Return the bytes in a text like `example`; leave a value of another type to pydantic."""
+    if isinstance(value, int | float) and 0 < value < MIN_PLAIN_BYTES:  # TOML and --set make numbers of bare digits
+        raise ConfigError(f"{value} has no unit. Write it like {example}")
     return parse_bytes(value, example) if isinstance(value, str) else value
 
 
@@ -174,10 +176,10 @@ def _validate(values: dict[str, dict[str, Any]], origin: str) -> NodeConfig:
 
 def _from_file(path: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(path.read_text("utf-8"))
+        return tomllib.loads(decode_toml(path.read_bytes()))
     except FileNotFoundError:
         return {}
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+    except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(f"can't read {path}: {error}") from None
 
 
@@ -205,5 +207,5 @@ def _value(text: str) -> Any:
     """Read the text as TOML where it is TOML (numbers, true, lists); else return it as it is."""
     try:
         return tomllib.loads(f"v = {text}")["v"]
-    except tomllib.TOMLDecodeError:
+    except (ValueError, RecursionError):
         return text

@@ -1,30 +1,16 @@
-"""Decide whether a node may work, by the limits that its user set.
-
-In: `Limits`, as typed by the user; `Facts` about the machine; unix seconds. Out: None to work, or a `Rest` with its reason
-in words. Pure, except for the time zone.
-"""
+"""Decide whether a node may work, by the limits that its user set. Pure, except for the time zone."""
 
 import re
-from collections.abc import Sequence
 from datetime import datetime, timedelta, tzinfo
-from functools import lru_cache
-from typing import NamedTuple
 
 import msgspec
 
+from p2prl.config.hours import WEEK, Span, is_open, opens_at, parse_hours
+from p2prl.config.units import parse_bytes, parse_clock, parse_duration
 from p2prl.errors import ConfigError
 
 FOREVER = 2.0**53  # the end of a pause that only the user ends
 MAX_PAUSE_S = 366 * 86400.0
-DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
-SPAN = re.compile(
-    r"(?:(?P<first>[a-z]{3})(?:-(?P<last>[a-z]{3}))?)? ?(?:(?P<start>\d\d?(?::\d\d)?)-(?P<end>\d\d?(?::\d\d)?))?"
-)
-DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)")
-AMOUNT = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([kMGT]i?)?B?(/s)?\s*")
-UNITS = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40}
-MIN_PLAIN_BYTES = 1000  # fewer without a unit are a unit forgotten
-SECONDS = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 OFF = ("", "off")
 
 
@@ -84,7 +70,7 @@ def decide(limits: Limits, facts: Facts, now: float, zone: tzinfo | None = None)
         until = limits.paused_until if limits.paused_until < FOREVER else None
         return Rest("user", f"your pause lasts{_until(until, now, zone) or ' until you resume it'}", until)
     if limits.hours and not is_open(spans := parse_hours(limits.hours), now, zone):
-        until = _opens_at(spans, int(now // 60), zone)
+        until = opens_at(spans, int(now // 60), zone)
         return Rest("hours", f"outside of its working hours{_until(until, now, zone)}", until)
     if facts.on_battery and limits.battery != "work":
         return Rest("on_battery", "this machine runs on battery")
@@ -111,7 +97,14 @@ def changed(limits: Limits, changes: dict[str, str]) -> Limits:
     made = msgspec.structs.replace(
         limits, **{name: "" if text.lower() in OFF else text for name, text in texts.items()}
     )
-    made = msgspec.structs.replace(made, hours=made.hours.lower(), battery=made.battery.lower() or "work")
+    made = msgspec.structs.replace(
+        made,
+        hours=made.hours.lower(),
+        battery=made.battery.lower() or "work",
+        temperature=re.sub(r"(?<=\d) ?(?:[°º]|degrees)? ?(?:c|celsius)?$", "", made.temperature.lower()),
+    )
+    if "hours" in changes:
+        parse_hours(made.hours, strict=True)
     check(made)
     for name in sorted(changes.keys() & {"daily_traffic", "monthly_traffic"}):
         if (text := getattr(made, name)) and not parse_bytes(text):
@@ -121,13 +114,13 @@ def changed(limits: Limits, changes: dict[str, str]) -> Limits:
 
 def paused(limits: Limits, time: str, now: float, zone: tzinfo | None = None) -> Limits:
     """Return the limits with a pause: "2h", "until 22:00", or "" until the user resumes. Raises ConfigError."""
-    text = " ".join(time.split())
-    clock = text.removeprefix("until ")
+    text = " ".join(time.lower().split()).removeprefix("for ")
+    clock = re.sub(r"^(?:until|till) ", "", text)
     if not clock:
         until = FOREVER
-    elif ":" in clock or clock != text:
-        start = _minutes(clock)
-        until = _opens_at((Span(frozenset(range(7)), start, start + 1),), int(now // 60), zone) or FOREVER
+    elif clock != text or re.search(r":|[ap]\.?m\.?$", clock):
+        start = parse_clock(clock)
+        until = opens_at((Span(WEEK, start, start + 1),), int(now // 60), zone) or FOREVER
     else:
         until = now + parse_duration(clock)
     if clock and until > now + MAX_PAUSE_S:
@@ -159,16 +152,6 @@ def check(limits: Limits) -> None:
         )
 
 
-def parse_duration(text: str) -> float:
-    """Return the seconds of 90s, 10m, 2h or 1d; 0 for "". Raises ConfigError."""
-    if not text:
-        return 0.0
-    found = DURATION.fullmatch(text.lower())
-    if found is None or float(found[1]) == 0:
-        raise ConfigError(f"{text!r} is no duration. Write it like 30m, 2h or 1d")
-    return float(found[1]) * SECONDS[found[2]]
-
-
 def parse_share(text: str) -> float:
     """Return 0.5 for 50%, and 1.0 for "". Raises ConfigError."""
     if not text:
@@ -177,80 +160,6 @@ def parse_share(text: str) -> float:
     if found is None or not 10 <= int(found[1]) <= 100:
         raise ConfigError(f"a share is from 10% to 100%, not {text!r}")
     return int(found[1]) / 100
-
-
-def parse_bytes(text: str, example: str = "20GB") -> float:
-    """Return the bytes in a text like `example`. Raises ConfigError."""
-    found = AMOUNT.fullmatch(text)
-    if found is None or (found[3] and "/s" not in example):
-        raise ConfigError(f"{text!r} is not understood. Write it like {example}")
-    if not found[2] and 0 < float(found[1]) < MIN_PLAIN_BYTES:
-        raise ConfigError(f"{text!r} has no unit. Write it like {example}")
-    return float(found[1]) * UNITS[found[2] or ""]
-
-
-# -- hours of the week ------------------------------------------------------------------------------------------------
-
-
-class Span(NamedTuple):
-    """A time on some days, in minutes since midnight. It ends the next day where `end` is over 24 hours."""
-
-    days: frozenset[int]
-    start: int
-    end: int
-
-
-@lru_cache(maxsize=16)
-def parse_hours(text: str) -> tuple[Span, ...]:
-    """Read spans like "mon-fri 22:00-07:00, sat-sun"; a span belongs to the day on which it starts. Raises ConfigError."""
-    return tuple(_span(part.strip()) for part in text.split(",")) if text else ()
-
-
-def _span(text: str) -> Span:
-    found = SPAN.fullmatch(text)
-    first, last = (found["first"], found["last"]) if found and text else (None, None)
-    if found is None or not text or not {first or "mon", last or "mon"} <= set(DAYS):
-        raise ConfigError(
-            f"{text!r} is no time of the week. Write it like 22:00-07:00 or mon-fri 18:00-23:30 or sat-sun"
-        )
-    begin = DAYS.index(first) if first else 0
-    length = (DAYS.index(last or first) - begin) % 7 + 1 if first else 7
-    days = frozenset((begin + number) % 7 for number in range(length))
-    if found["start"] is None:
-        return Span(days, 0, 1440)
-    start = _minutes(found["start"])
-    end = _minutes(found["end"])
-    if start == end:
-        raise ConfigError(f"{text!r} has no length: the node would never work then. For whole days, leave the time out")
-    return Span(days, start, end if end > start else end + 1440)
-
-
-def _minutes(text: str) -> int:
-    hours, _, minutes = text.partition(":")
-    if not re.fullmatch(r"\d\d?(:\d\d)?", text) or int(minutes or 0) > 59 or 60 * int(hours) + int(minutes or 0) > 1440:
-        raise ConfigError(f"{text!r} is no time of day. Write it like 22:00")
-    return 60 * int(hours) + int(minutes or 0)
-
-
-def is_open(spans: Sequence[Span], now: float, zone: tzinfo | None = None) -> bool:
-    """Whether the clock on the wall is within a span."""
-    wall = datetime.fromtimestamp(now, zone)
-    minute = 60 * wall.hour + wall.minute
-    today = wall.weekday()
-    yesterday = (wall.weekday() - 1) % 7
-    return any(
-        (today in span.days and span.start <= minute < span.end)
-        or (yesterday in span.days and span.start <= minute + 1440 < span.end)
-        for span in spans
-    )
-
-
-@lru_cache(maxsize=4)
-def _opens_at(spans: tuple[Span, ...], minute: int, zone: tzinfo | None) -> float | None:
-    """Return when the next span begins. Tried minute by minute, which is right on days when the clock changes too."""
-    return next(
-        (60.0 * later for later in range(minute + 1, minute + 8 * 1440) if is_open(spans, 60.0 * later, zone)), None
-    )
 
 
 def _day_end(now: float, zone: tzinfo | None) -> float:

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 
 from p2prl.config import limits
+from p2prl.config.hours import describe_hours, parse_hours
 from p2prl.config.limits import Facts, Limits, Rest
 from p2prl.errors import ConfigError, StoreError
 from p2prl.runtime.clock import Clock
@@ -123,7 +124,7 @@ class Pause:
 
 def report(made: Limits, facts: Facts = Facts(), rest: Rest | None = None) -> LimitsReport:
     """Describe the limits for the page and the command line."""
-    notes = dict[str, str]()
+    notes = {"hours": f"the node works {describe_hours(parse_hours(made.hours))}"} if made.hours else {}
     if facts.sees_input is False:
         notes["idle"] = "this system does not tell when somebody types: only other programs count"
     if made.temperature and facts.celsius is None:

@@ -1,9 +1,7 @@
-"""An invite: the swarm's id and peers to join it through.
-
-In: `p2prl://SWARM_ID?peer=MULTIADDR&peer=...`. Out: an `Invite` with checked addresses, or ConfigError.
-"""
+"""An invite, `p2prl://SWARM_ID?peer=MULTIADDR&peer=...`: the swarm's id and peers to join it through."""
 
 import re
+import unicodedata
 from urllib.parse import parse_qs, quote, urlsplit
 
 import msgspec
@@ -25,7 +23,28 @@ def invite_text(invite: Invite) -> str:
     return f"{SCHEME}{invite.swarm_id.hex()}" + (f"?{peers}" if peers else "")
 
 
-def parse_invite(text: str) -> Invite:
+def is_invite(text: str) -> bool:
+    """Whether the user meant an invite, be it whole or not."""
+    return SCHEME in text.lower()
+
+
+def unwrap(pasted: str) -> str:
+    """Return the invite without what chats and mails put around and into it: quotes, words, line breaks, escapes."""
+    visible = "".join(char for char in pasted if unicodedata.category(char) != "Cf")
+    joined = re.sub(r"\n[\s>]*|\s|\\", "", visible).replace("&amp;", "&")
+    found = re.search(rf"{SCHEME}([\w/:.?=&%-]*)", joined, re.IGNORECASE | re.ASCII)
+    if found is None:
+        return pasted
+    body = found[1]
+    if ended := re.match(r".*?12D3KooW\w{44}(?![&/%])", body):  # a peer id has 52 characters; a sentence may follow
+        body = ended[0]
+    swarm, mark, query = body.partition("?")
+    return SCHEME + swarm.lower() + mark + query
+
+
+def parse_invite(pasted: str) -> Invite:
+    """Raises ConfigError."""
+    text = unwrap(pasted)
     try:
         parts = urlsplit(text.strip())
         query = parse_qs(parts.query, max_num_fields=64)

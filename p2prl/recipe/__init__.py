@@ -34,7 +34,7 @@ from p2prl.recipe.sections import (
 )
 from p2prl.recipe.values import SCHEMA, canonical, older_defaults
 from p2prl.runtime.releases import UPDATE, too_old_for
-from p2prl.runtime.toml_model import Section, explain
+from p2prl.runtime.toml_model import Section, decode_toml, explain
 
 __all__ = [
     "MAX_ANSWER_TOKENS",
@@ -174,7 +174,7 @@ def load(path: Path) -> Recipe:
 
 def _load(path: Path) -> tuple[Recipe, str]:
     try:
-        text = path.read_text("utf-8")
+        text = decode_toml(path.read_bytes())
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"can't read the recipe {path}: {getattr(error, 'strerror', error)}") from None
     return parse(text, str(path)), text
@@ -210,7 +210,7 @@ def available(folders: tuple[Path, ...] = ()) -> dict[str, tuple[str, ...]]:
     for folder in (*folders, shipped("recipes")):
         for path in sorted(folder.glob("*.toml")):
             try:
-                found[path.stem] = (*found.get(path.stem, ()), path.read_text("utf-8"))
+                found[path.stem] = (*found.get(path.stem, ()), decode_toml(path.read_bytes()))
             except (OSError, UnicodeDecodeError):
                 continue  # a broken file must not hide the others
     return found

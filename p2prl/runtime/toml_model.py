@@ -1,5 +1,6 @@
 """Sections of TOML files as strict pydantic models, and their errors in words. Shared by recipes and config.toml."""
 
+import codecs
 import difflib
 from typing import get_args
 
@@ -14,6 +15,12 @@ class Section(BaseModel):
     """Refuses unknown keys, infinity and NaN. The text below a key is its documentation."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True, allow_inf_nan=False)
+
+
+def decode_toml(data: bytes) -> str:
+    """Return a file's text, also with the byte order mark of Notepad or PowerShell. Raises UnicodeDecodeError."""
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return data.decode("utf-16" if is_utf16 else "utf-8-sig").replace("\r\n", "\n")
 
 
 def explain(error: ValidationError, model: type[BaseModel]) -> str:

@@ -269,7 +269,7 @@ class LimitRow(Record, frozen=True, kw_only=True):
     value: str = ""
     text: str = ""
     example: str = ""
-    note: str = ""  # where this machine does not tell enough for it
+    note: str = ""  # how it was understood, or that this machine does not tell enough for it
 
 
 class LimitsReport(Record, frozen=True, kw_only=True):

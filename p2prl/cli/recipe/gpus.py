@@ -25,11 +25,19 @@ LONGEST_S = 3600.0  # to train one version
 NO_GPU = "cpu"
 RAM_BYTES = 16 * 10**9
 THREADS = 4  # a computer without a GPU, as we imagine it
-GIGABYTES = {  # of well-known cards, by the last word of their names; the smaller one where there are two
-    "2060": 6, "2070": 8, "2080": 8, "3050": 8, "3060": 12, "3070": 8, "3080": 10, "3090": 24, "4060": 8, "4070": 12,
-    "4080": 16, "4090": 24, "5060": 8, "5070": 12, "5080": 16, "5090": 32, "t4": 16, "l4": 24, "l40s": 48, "a10": 24,
-    "a100": 40, "h100": 80, "h200": 141,
+GIGABYTES = {  # of well-known desktop cards; the smaller one where there are two, but for the usual RTX 3060
+    "1660": 6, "1660 ti": 6, "1660 super": 6, "2060": 6, "2060 super": 8, "2070": 8, "2070 super": 8, "2080": 8,
+    "2080 super": 8, "2080 ti": 11, "3050": 8, "3060": 12, "3060 ti": 8, "3070": 8, "3070 ti": 8, "3080": 10, "3080 ti": 12,
+    "3090": 24, "3090 ti": 24, "4060": 8, "4060 ti": 8, "4070": 12, "4070 super": 12, "4070 ti": 12, "4070 ti super": 16,
+    "4080": 16, "4080 super": 16, "4090": 24, "5060": 8, "5060 ti": 8, "5070": 12, "5070 ti": 16, "5080": 16, "5090": 32,
+    "t4": 16, "l4": 24, "l40s": 48, "a10": 24, "a40": 48, "a6000": 48, "a100": 40, "h100": 80, "h200": 141,
 }  # fmt: skip
+BRANDS = re.compile(r"nvidia|geforce|tesla|rtx|gtx")
+MEMORY = re.compile(r"(?:^|(?<=[\s(])|(?<=\w-))\d+(?:\.\d+)? ?g(?:i?b)?\b", re.IGNORECASE)
+COUNTED = re.compile(
+    r"(?:(?P<before>\d{1,4}(?= ?[x×*](?! ?\d{1,3}$))|\d{1,3}(?= (?!g(?:i?b)?\b)))[ x×*]+)?(?P<name>.+?)(?: [x×*] ?(?P<after>\d{1,3}))?",  # noqa: RUF001
+    re.IGNORECASE,
+)
 SIZES = (8, 12, 16, 24, 32, 48, 80, 141)  # of graphics cards, in GB
 LESS: Mapping[str, object] = {"gradient_checkpointing": True, "compute": "bfloat16"}
 Way = tuple[Mapping[str, object], bool]  # to train, and whether the model has 4 bits
@@ -66,21 +74,20 @@ def parse_cards(text: str) -> list[Card]:
     from p2prl.planning.machine import Hardware
 
     found = []
-    for word in filter(None, (each.strip() for each in text.split(","))):
-        parts = re.fullmatch(r"(?:(\d{1,4}) ?[x*] ?)?(.+)", word, re.IGNORECASE)
+    for word in filter(None, (" ".join(each.split()) for each in re.split(r"[,;+&]|\band\b", text))):
+        parts = COUNTED.fullmatch(word)
         assert parts is not None
-        number = int(parts[1] or 1)
-        name = parts[2]
+        number = int(parts["before"] or 1) * int(parts["after"] or 1)
+        name = parts["name"]
         if not 1 <= number <= MAX_NUMBER:
             raise ConfigError(f"{word!r}: write at most {MAX_NUMBER} of a kind")
-        if name.lower() == NO_GPU:
+        if name.lower() in (NO_GPU, "cpus", "no gpu"):
             machine = Machine("cpu", int(0.8 * RAM_BYTES), frozenset({TRANSFORMERS.name}))
             found.append(Card("no GPU", number, Hardware(machine, int(0.9 * RAM_BYTES), THREADS)))
             continue
-        last = re.sub(r"(?<=\d{4})[ -]?(ti|super)\b.*", "", name.lower()).split()[-1]
-        memory = f"{GIGABYTES[last]}GB" if last in GIGABYTES else name
+        memory = _memory_of(name)
         try:
-            found.append(Card(name if memory == name else f"{name} ({memory})", number, imagine(memory)))
+            found.append(Card(name if memory in name else f"{name} ({memory})", number, imagine(memory)))
         except ConfigError:
             raise ConfigError(
                 f"{name!r} is no graphics card that we know. Write its memory instead, like 12GB, or {NO_GPU} for a "
@@ -89,6 +96,14 @@ def parse_cards(text: str) -> list[Card]:
     if not 1 <= len(found) <= MAX_KINDS:
         raise ConfigError(f"write at least one computer and at most {MAX_KINDS} kinds, like RTX 3060, 24GB, {NO_GPU}")
     return found
+
+
+def _memory_of(name: str) -> str:
+    """Return the size that the name states, else that of the card, else the name: it may be a number of bytes."""
+    if stated := MEMORY.search(name):
+        return stated[0]
+    model = " ".join(re.findall(r"ti|super|[a-z]?\d+s?\b|\d+|[a-z]+", BRANDS.sub(" ", name.lower())))
+    return f"{GIGABYTES[model]}GB" if model in GIGABYTES else name
 
 
 def fit(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit:

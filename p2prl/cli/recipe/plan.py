@@ -12,7 +12,7 @@ import msgspec
 
 from p2prl.cli.options import choose_recipe, home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo, size, span, table
-from p2prl.config.limits import parse_bytes
+from p2prl.config.units import parse_bytes
 from p2prl.errors import ConfigError
 
 if TYPE_CHECKING:

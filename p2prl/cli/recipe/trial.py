@@ -21,6 +21,7 @@ from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.recipe.generate import run
 from p2prl.cli.render import echo, span
 from p2prl.errors import ConfigError, P2prlError
+from p2prl.runtime.toml_model import decode_toml
 
 if TYPE_CHECKING:
     from p2prl.environments.display import Answer, Shown
@@ -238,7 +239,7 @@ def write_into(file: Path, proposals: Sequence[Proposal]) -> None:
     """Change these settings of a recipe's file, and keep its comments."""
     import tomlkit
 
-    document = tomlkit.parse(file.read_text("utf-8"))
+    document = tomlkit.parse(decode_toml(file.read_bytes()))
     for key, value, _ in proposals:
         section, _, name = key.partition(".")
         document.setdefault(section, {})[name] = value

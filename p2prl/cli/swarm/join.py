@@ -23,7 +23,7 @@ from p2prl.errors import ConfigError, P2prlError, PeerError
 from p2prl.network.addresses import check, is_public, tcp_endpoint
 from p2prl.network.transport import Transport
 from p2prl.peers import recipe_exchange
-from p2prl.peers.invites import SCHEME, Invite, parse_invite
+from p2prl.peers.invites import Invite, is_invite, parse_invite
 from p2prl.peers.reach import MAX_ASKED, describe_reach
 from p2prl.recipe import Recipe
 from p2prl.records import Roster
@@ -80,7 +80,7 @@ def check_swarm(home: Home, name: str) -> None:
 
 def find_way(home: Home, name: str) -> Way | None:
     """Return the way into the swarm that the user means; None for a recipe of this machine."""
-    if name.startswith(SCHEME):
+    if is_invite(name):
         return Way(parse_invite(name))
     if "@" in name and not Path(name).is_file():
         from p2prl.cli.swarm.swarms import known_cards
@@ -193,7 +193,7 @@ def peers_outside(home: Home, through: str | None) -> tuple[str, ...]:
     from p2prl.cli.swarm.swarms import known_cards
 
     if through:
-        return parse_invite(through).peers if through.startswith(SCHEME) else (check(through),)
+        return parse_invite(through).peers if is_invite(through) else (check(through),)
     return tuple(filter(is_public, (each.card.addresses[0] for each in known_cards(home))))[:MAX_ASKED]
 
 

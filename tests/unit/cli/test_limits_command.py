@@ -21,8 +21,8 @@ def test_the_running_node_is_told(home: Path, node: Served) -> None:
     assert (node.node.set.battery, node.node.set.idle) == ("work", "10m") and node.node.set.paused_until
     assert p2prl(home, "resume").output == "The node works again.\n"
     assert "your pause lasts until you resume it" in json.loads(p2prl(home, "pause", "--json").output)["rests"]
-    wrong = p2prl(home, "pause", "until", "noon")
-    assert wrong.exit_code == 2 and "'noon' is no time of day" in wrong.stderr
+    wrong = p2prl(home, "pause", "until", "later")
+    assert wrong.exit_code == 2 and "'later' is no time of day" in wrong.stderr
 
 
 def test_without_a_node_the_next_start_obeys(home: Path) -> None:
@@ -44,3 +44,5 @@ def test_limits_can_be_set_before_the_first_start(tmp_path: Path) -> None:
     assert "never work" in runner.invoke(group, ["limits", "--daily-traffic", "0"]).stderr
     assert runner.invoke(group, ["limits", "--hours", "22-7"]).exit_code == 0
     assert "22-7" in runner.invoke(group, ["limits"]).output
+    said = runner.invoke(group, ["limits", "--hours", "mon,wed,fri 10pm-7am"]).output
+    assert "the node works Mon, Wed, Fri from 22:00 to 07:00 of the next day" in said

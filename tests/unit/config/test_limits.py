@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.config.limits import DAYS, FOREVER, Facts, Limits, changed, decide, paused, resumed
+from p2prl.config.hours import DAYS
+from p2prl.config.limits import FOREVER, Facts, Limits, changed, decide, paused, resumed
 from p2prl.errors import ConfigError
 
 BERLIN = ZoneInfo("Europe/Berlin")  # the clock goes forward on 2026-03-29 at 2:00, and back on 2026-10-25 at 3:00
@@ -118,7 +119,9 @@ def test_limits_that_make_no_sense_are_refused_with_a_sentence(changes: dict[str
     assert changed(Limits(hours="22:00-07:00"), {"hours": "off"}) == Limits()
 
 
-@pytest.mark.parametrize("time", ["2 weeks", "until noon", "400d", "99999999999999d", "until 2h", "until 25:00", "0m"])
+@pytest.mark.parametrize(
+    "time", ["2 months", "until later", "400d", "99999999999999d", "until 2h", "until 25:00", "0m"]
+)
 def test_a_pause_that_makes_no_sense_is_refused(time: str):
     with pytest.raises(ConfigError):
         paused(Limits(), time, 0.0)

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import ConfigError
-from p2prl.peers.invites import parse_invite
+from p2prl.peers.invites import is_invite, parse_invite
 
 PEER = "/ip4/127.0.0.1/tcp/4000/p2p/12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
 SWARM = "ab" * 32
@@ -36,3 +36,34 @@ def test_a_bad_invite_is_refused(text: str) -> None:
 def test_any_other_text_is_a_config_error(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_invite("p2prl://" + text)
+
+
+LINE = f"p2prl://{SWARM}?peer={PEER}&peer={PEER}"
+
+
+@pytest.mark.parametrize(
+    "pasted",
+    [
+        *(f"{left}{LINE}{right}" for left, right in ("''", '""', "``", "<>", "()", "[]", "**", "“”", "  ", " .", " ,")),
+        f"Join us: {LINE} and have fun!",
+        f"p2prl run '{LINE}'",
+        f"[our swarm]({LINE}).",
+        f"```\n{LINE}\n```",
+        f"> {LINE[:70]}\r\n> {LINE[70:150]}\n>   {LINE[150:]}\n> Bye",
+        f"\ufeff{LINE[:99]}\u200b{LINE[99:]}\u00a0",
+        LINE.replace("&", "&amp;"),
+        LINE.replace("?", "\\?").replace("&", "\\&"),
+        LINE.replace("?", "/?"),
+        LINE.replace("p2prl", "P2prl").replace(SWARM, SWARM.upper()),
+        LINE.replace(PEER, PEER.replace("/", "%2F")),
+    ],
+)
+def test_a_pasted_invite_is_found(pasted: str) -> None:
+    assert is_invite(pasted) and parse_invite(pasted) == parse_invite(LINE)
+
+
+def test_a_relayed_address_stays_whole_and_a_shortened_invite_is_refused() -> None:
+    relayed = f"{PEER}/p2p-circuit/p2p/{PEER[-52:]}"
+    assert parse_invite(f"p2prl://{SWARM}?peer={relayed}.").peers == (relayed,)
+    with pytest.raises(ConfigError):
+        parse_invite(LINE[:-9] + "…")

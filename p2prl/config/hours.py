@@ -1,0 +1,147 @@
+"""Working hours of the week: read them as people type them, say how they were understood, and tell when they begin."""
+
+import re
+from collections.abc import Sequence
+from datetime import datetime, tzinfo
+from functools import lru_cache
+from typing import NamedTuple
+
+from p2prl.config.units import parse_clock
+from p2prl.errors import ConfigError
+
+DAY_NAMES = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
+DAYS = tuple(name[:3] for name in DAY_NAMES)
+WEEK = frozenset(range(7))
+WEEKEND = frozenset({5, 6})
+PHRASES = (
+    (r"\s*[\u2010-\u2015\u2212-]\s*| (?:to|until|till|through) ", "-"),
+    (r"\bweekdays?\b", "mon-fri"),
+    (r"\bweekends?\b", "sat-sun"),
+    (r"\b(?:daily|every ?day)\b", "mon-sun"),
+    (r"\ball day\b", "0-24"),
+    (r"\b(?:from|on) ", ""),
+    (r",? and | ?[&+/] ?", ", "),
+)
+TIME = r"(?:\d[\d:.]*(?: ?[ap]\.?m\.?)?|noon|midnight)"
+ITEM = re.compile(rf"(?:(?P<first>[a-z]+)(?:-(?P<last>[a-z]+))?:?)?? ?(?:(?P<start>{TIME})-(?P<end>{TIME}))?")
+
+
+class Span(NamedTuple):
+    """A time on some days, in minutes since midnight. It ends the next day where `end` is over 24 hours."""
+
+    days: frozenset[int]
+    start: int
+    end: int
+
+
+@lru_cache(maxsize=16)
+def parse_hours(text: str, strict: bool = False) -> tuple[Span, ...]:
+    """Read spans like "mon,wed 22:00-07:00, sat-sun"; a span belongs to the day on which it starts. Raises ConfigError.
+
+    A time counts for the list of days before it; a semicolon ends such a list. Two forms have a second reading: a range
+    of days before other days with a time ("mon-wed, fri 22-7"), and a time without days after one with days ("mon 1-2,
+    5-6"). `strict`, for what is being typed, refuses them. A saved limit means whole days there, and every day.
+    """
+    words = " ".join(text.lower().split())
+    for pattern, meaning in PHRASES:
+        words = re.sub(pattern, meaning, words)
+    return tuple(span for part in words.split(";") for span in _spans(part, strict)) if words else ()
+
+
+def _spans(text: str, strict: bool) -> list[Span]:
+    spans: list[Span] = []
+    listed = frozenset[int]()  # days that have no time yet
+    names: list[str] = []
+    for item in text.split(","):
+        found = ITEM.fullmatch(item.strip())
+        if found is None or not item.strip():
+            raise _no_time_of_week(item.strip())
+        days = _days(found["first"], found["last"]) if found["first"] else WEEK
+        if found["start"] is None:
+            listed |= days
+            names.append(item.strip())
+            continue
+        if strict and not found["first"] and not listed and any(span.days != WEEK for span in spans):
+            raise ConfigError(f"on which days is {item.strip()}? Write them before it, or 'daily'")
+        has_range = "-" in "".join(names) or bool(found["last"])
+        if listed and not found["first"] and not (has_range and item.startswith(" ")):
+            days = listed
+        is_weekend_apart = listed == WEEKEND and days == WEEK - WEEKEND
+        shares_time = not is_weekend_apart and (not has_range or not item.startswith(" "))
+        if listed and not shares_time:
+            if strict and not is_weekend_apart:
+                before = ",".join(names)
+                raise ConfigError(
+                    f"does the time of {item.strip()!r} count for {before} too? If so, write '{before},{item.strip()}'. "
+                    f"If not, write '{before} all day, {item.strip()}'"
+                )
+            spans.append(Span(listed, 0, 1440))
+        spans.append(Span(days | listed if shares_time else days, *_times(found["start"], found["end"])))
+        listed = frozenset()
+        names = []
+    return [*spans, Span(listed, 0, 1440)] if listed else spans
+
+
+def _days(first: str, last: str | None) -> frozenset[int]:
+    begin = _day(first)
+    length = (_day(last or first) - begin) % 7 + 1
+    return frozenset((begin + number) % 7 for number in range(length))
+
+
+def _day(word: str) -> int:
+    for number, name in enumerate(DAY_NAMES):
+        if len(word) >= 3 and f"{name}s".startswith(word):
+            return number
+    raise _no_time_of_week(word)
+
+
+def _no_time_of_week(text: str) -> ConfigError:
+    return ConfigError(f"{text!r} is no time of the week. Write it like 22:00-07:00 or mon-fri 18:00-23:30 or sat-sun")
+
+
+def _times(first: str, last: str) -> tuple[int, int]:
+    start = parse_clock(first)
+    end = parse_clock(last)
+    for bare, other in ((first, last), (last, first)):
+        if re.search(r"[ap]\.?m", other) and re.fullmatch(r"(?:[1-9]|1[0-2])(?:[:.]\d\d)?", bare):
+            raise ConfigError(f"in {first}-{last}, is {bare} am or pm? Write it behind both times")
+    if start == end:
+        raise ConfigError(
+            f"{first}-{last} has no length: the node would never work then. For whole days, leave the time out"
+        )
+    return start, end if end > start else end + 1440
+
+
+def describe_hours(spans: Sequence[Span]) -> str:
+    """Say it in words that have one reading: "Mon, Wed from 22:00 to 07:00 of the next day; Sat all day"."""
+
+    def clock(minute: int) -> str:
+        return f"{minute // 60 % 24:02}:{minute % 60:02}"
+
+    parts = []
+    for span in spans:
+        days = "every day" if span.days == WEEK else ", ".join(DAYS[day].title() for day in sorted(span.days))
+        times = f"from {clock(span.start)} to {clock(span.end)}" + " of the next day" * (span.end >= 1440)
+        parts.append(f"{days} {'all day' if (span.start, span.end) == (0, 1440) else times}")
+    return "; ".join(parts)
+
+
+def is_open(spans: Sequence[Span], now: float, zone: tzinfo | None = None) -> bool:
+    """Whether the clock on the wall is within a span."""
+    wall = datetime.fromtimestamp(now, zone)
+    minute = 60 * wall.hour + wall.minute
+    today = wall.weekday()
+    yesterday = (wall.weekday() - 1) % 7
+    return any(
+        (today in span.days and span.start <= minute < span.end)
+        or (yesterday in span.days and span.start <= minute + 1440 < span.end)
+        for span in spans
+    )
+
+
+@lru_cache(maxsize=4)
+def opens_at(spans: tuple[Span, ...], minute: int, zone: tzinfo | None) -> float | None:
+    """Return when the next span begins. Tried minute by minute, which is right on days when the clock changes too."""
+    return next(
+        (60.0 * later for later in range(minute + 1, minute + 8 * 1440) if is_open(spans, 60.0 * later, zone)), None
+    )
