@@ -15,7 +15,9 @@ from p2prl.config import limits
 from p2prl.config.hours import describe_hours, parse_hours
 from p2prl.config.limits import Facts, Limits, Rest
 from p2prl.errors import ConfigError, StoreError
+from p2prl.runtime import wsl
 from p2prl.runtime.clock import Clock
+from p2prl.runtime.program import as_typed
 from p2prl.telemetry.node_log import NodeLog
 from p2prl.telemetry.status import LimitRow, LimitsReport, rfc3339
 
@@ -125,7 +127,9 @@ class Pause:
 def report(made: Limits, facts: Facts = Facts(), rest: Rest | None = None) -> LimitsReport:
     """Describe the limits for the page and the command line."""
     notes = {"hours": f"the node works {describe_hours(parse_hours(made.hours))}"} if made.hours else {}
-    if facts.sees_input is False:
+    if made.idle and wsl.wsl_version():
+        notes["idle"] = as_typed(wsl.IDLE)
+    elif facts.sees_input is False:
         notes["idle"] = "this system does not tell when somebody types: only other programs count"
     if made.temperature and facts.celsius is None:
         notes["temperature"] = "no thermometer was found"

@@ -47,7 +47,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import WIRE_SCHEMAS, Hello
 from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_children
 from p2prl.runtime import codec
-from p2prl.runtime.accelerator import accelerator_bytes
+from p2prl.runtime.accelerator import accelerator_bytes, hide_unusable_gpus, hinted_vendor, probe, trouble
 from p2prl.runtime.children import Child, open_log
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.database import Database, open_database
@@ -256,7 +256,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
             await take_from_peers(recipe, home, transport, config.swarm.join)
         model = await prepare_base(recipe, home, learns=config.node.role in ("full", "learner"), runs=True)
         disk.check_room(home, model.weights.stat().st_size)
-        await asyncio.to_thread(accelerator_bytes)  # slow; the result is cached
+        await asyncio.to_thread(hide_unusable_gpus)  # the probe is slow, and its result is kept
         plan = await asyncio.to_thread(_plan, config, recipe, home)
         config = config if plan is None else keep_to(plan, config)
         metrics = Metrics(__version__, environment=recipe.environment.name, refusals=tuple(REASONS))
@@ -276,6 +276,8 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         context = make_context(
             home, config, recipe, identity, clock, connect, events=events, metrics=metrics, cpu=thread_time
         )
+        if unused := trouble(probe(), hinted_vendor()):
+            context.log.found("gpu_unused", *unused)
         database = open_database(home.database, clock.unix())
         parts = open_parts(context, database, model.weights)
         web_socket = listen(config.web.host, config.web.port)

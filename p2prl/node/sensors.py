@@ -23,6 +23,8 @@ import psutil
 from p2prl.config.limits import Facts, Limits
 from p2prl.core.context import NodeContext
 from p2prl.node import disk
+from p2prl.runtime.accelerator import nvidia_smi
+from p2prl.runtime.wsl import wsl_version
 
 LOOK_S = 1.0
 CPU_S = 5.0  # over which the load of other programs is measured
@@ -97,6 +99,8 @@ class Sensors:
         if table and (name := busy_on_gpu(table, self._cpu.ours | measure_cpu().ours)) is not None:
             self._used_at = now
             self._used_by = f"{name} uses the GPU"
+        if wsl_version():  # its login manager knows only terminals
+            return False
         idle_since = input_ended_at(_output("loginctl", "show-session", "-p", "IdleHint", "-p", "IdleSinceHint"))
         if idle_since is None:
             return False
@@ -175,7 +179,7 @@ def _read_days(context: NodeContext) -> dict[str, int]:
 
 def _output(*command: str) -> str:
     """Return what a program of the system says; "" where it is missing or fails."""
-    program = shutil.which(command[0])
+    program = nvidia_smi() if command[0] == "nvidia-smi" else shutil.which(command[0])
     if program is None:
         return ""
     try:

@@ -52,7 +52,7 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
 class Machine(msgspec.Struct, frozen=True):
     """The best device there is, its memory, and the engines that are installed. `total_bytes`: 0 for a CPU's.
 
-    `num_gpus`: how many like this one an engine may use.
+    `num_gpus`: how many like this one an engine may use. `dtypes`: those that it computes in natively.
     """
 
     device: Literal["cpu", "cuda", "mps"]
@@ -60,6 +60,7 @@ class Machine(msgspec.Struct, frozen=True):
     engines: frozenset[str]
     total_bytes: int = 0
     num_gpus: int = 1
+    dtypes: tuple[str, ...] = WIDE
 
 
 class Model(msgspec.Struct, frozen=True):
@@ -133,6 +134,8 @@ def decide(wish: Wish, machine: Machine, model: Model) -> Plan:
         attempts += [(kind, FALLBACK, 1) for kind in choices if FALLBACK in kind.precisions and kind.on]
     for kind, asked, num_gpus in attempts:
         dtype = kind.on[machine.device].dtype if asked == AUTO and machine.device in kind.on else asked
+        if asked == AUTO and dtype in WIDE and dtype not in machine.dtypes:
+            dtype = "float32"
         obstacle = _obstacle(kind, dtype, wish, machine, model)
         if not obstacle and not kind.on:
             return Plan(kind.name, machine.device, why=why)
@@ -159,6 +162,8 @@ def _obstacle(kind: EngineKind, dtype: str, wish: Wish, machine: Machine, model:
         return f"{kind.name} can't run the built-in policy; set rollout.engine = transformers"
     if kind.on and dtype not in kind.precisions:
         return f"{kind.name} can't generate in {dtype}; set rollout.engine = transformers"
+    if kind.needs_native_dtype and dtype not in machine.dtypes:
+        return f"{kind.name} can't generate in {dtype} on this GPU, which is too old for it; set rollout.dtype = auto"
     if kind.on and dtype not in wish.precisions:
         return f"this recipe takes no answers drawn in {dtype}; set rollout.dtype to {' or '.join(wish.precisions)}"
     return ""

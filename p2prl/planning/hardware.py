@@ -13,6 +13,7 @@ from p2prl.models.builtin import HIDDEN_SIZE, MAX_POSITIONS, NUM_HEADS, NUM_LAYE
 from p2prl.models.load import ModelFiles
 from p2prl.models.state import open_state
 from p2prl.planning.engine import Machine, Model
+from p2prl.runtime.accelerator import look
 
 CGROUP = Path("/sys/fs/cgroup")
 
@@ -21,10 +22,11 @@ def measure(device: str = "auto", splits: bool = False) -> Machine:
     """Raise ConfigError when `device` is "cuda" and no GPU answers. `splits`: measure all GPUs, not only the first."""
     import torch
 
-    if device != "cpu" and torch.cuda.is_available():
-        num_gpus = torch.cuda.device_count() if splits else 1
-        free_bytes, total_bytes = min(map(torch.cuda.mem_get_info, range(num_gpus)))
-        return Machine("cuda", free_bytes, installed(), total_bytes, num_gpus)
+    cards = () if device == "cpu" else look(None if splits else 1).cards
+    if cards and not any(card.error for card in cards):
+        smallest = min(cards, key=lambda card: card.free_bytes)
+        dtypes = min((card.dtypes for card in cards), key=len)
+        return Machine("cuda", smallest.free_bytes, installed(), smallest.total_bytes, len(cards), dtypes)
     if device == "cuda":
         raise ConfigError("the GPU that generated here is gone: look at nvidia-smi and the system's log, then restart")
     # On an Apple GPU, which shares the processor's memory, this is untested.

@@ -29,7 +29,7 @@ from p2prl.planning.trainer import (
     num_trained,
 )
 from p2prl.recipe import Recipe
-from p2prl.runtime.accelerator import gpu_memory, gpus
+from p2prl.runtime.accelerator import first_gpu, gpus
 
 GPU_OVERHEAD = GIB
 CPU_OVERHEAD = GIB // 2  # of a process with torch, apart from its model
@@ -39,6 +39,8 @@ CHECKPOINT_BYTES = 12  # a trained parameter in a checkpoint: its master and Ada
 KEPT_CHECKPOINTS = 3
 BUS_BYTES = 10e9  # a second between RAM and GPU
 PUBLISH_S = 4.0  # for each GB of a version: hashes and a delta, with two threads
+USUAL_LEARNER_BYTES = 24 * 10**9
+MIN_VERSION_S = 5.0
 Fitted = tuple[int, Parts, Parts, str]
 
 
@@ -106,6 +108,10 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     needed_bytes: int  # free memory with which any machine could learn
     learn_speed: int  # tokens a second, 0 where it can't learn
     only_helps: bool = False  # in a committee: there is no memory for the optimiser
+    model_bytes: int = 0
+    version_s: float = 0.0  # between versions, as the daily figures assume it: the pace of one RTX 4090 that learns
+    daily_download_bytes: int = 0
+    daily_write_bytes: int = 0  # by a follower: each version's delta and its state
 
     @property
     def role(self) -> str:
@@ -117,12 +123,13 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
 
 def measure_machine(config: NodeConfig) -> Hardware:
     """Look at this machine, without torch."""
-    gpu = gpu_memory()
+    gpu = first_gpu()
     free_bytes = free_memory()
     num_gpus = max(1, len(gpus()))
     machine = Machine("cpu", free_bytes, installed())
     if gpu.total_bytes:
-        machine = Machine("cuda", gpu.free_bytes, installed(), num_gpus=num_gpus if config.rollout.gpus == "all" else 1)
+        num_engines = num_gpus if config.rollout.gpus == "all" else 1
+        machine = Machine("cuda", gpu.free_bytes, installed(), num_gpus=num_engines, dtypes=gpu.dtypes)
     if (world_size := torchrun_world_size()) > 1:
         num_gpus = world_size
     elif config.learner.gpus != "all":
@@ -196,6 +203,9 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     version_bytes = WEIGHT_BYTES * trained
     turn_s = 2 * (resting.total + engine.weights_bytes) / BUS_BYTES if resting.total else 0.0
     learn_s = 0.0 if no_learner else _learn_s(recipe, shape, hardware, pass_tokens) + turn_s
+    usual = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)
+    version_s = max(MIN_VERSION_S, _learn_s(recipe, shape, usual, pass_tokens))
+    delta_bytes = int(DELTA_SHARE[recipe.learner.training] * version_bytes)
     return MachinePlan(
         recipe=recipe.name,
         num_parameters=shape.size,
@@ -214,13 +224,17 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         learn_s=learn_s,
         turn_s=turn_s,
         version_bytes=version_bytes,
-        delta_bytes=int(DELTA_SHARE[recipe.learner.training] * version_bytes),
+        delta_bytes=delta_bytes,
         disk_bytes=WEIGHT_BYTES * shape.size
         + floor_bytes(version_bytes)
         + KEPT_CHECKPOINTS * CHECKPOINT_BYTES * trained,
         needed_bytes=needed + GPU_OVERHEAD,
         learn_speed=int(_num_tokens(recipe) / learn_s) if learn_s else 0,
         only_helps=only_helps,
+        model_bytes=WEIGHT_BYTES * shape.size,
+        version_s=version_s,
+        daily_download_bytes=int(86400 / version_s * delta_bytes),
+        daily_write_bytes=int(86400 / version_s * (delta_bytes + version_bytes)),
     )
 
 

@@ -27,6 +27,7 @@ from p2prl.planning.engine import Plan, decide
 from p2prl.rollout import messages
 from p2prl.rollout.engine import Engine
 from p2prl.rollout.messages import Generate, Load, Reply, Request, Setup, Sleep
+from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.children import NO_MEMORY, run_child
 
 NICENESS = 5
@@ -56,6 +57,7 @@ def prepare_plan(setup: Setup) -> tuple[Plan, ModelFiles] | None:
     from p2prl.planning.hardware import describe, measure
 
     files = prepare(setup.source, Path(setup.models_cache), lambda _: None)
+    forbid_spilling()
     return decide(setup, measure(setup.device, setup.splits), describe(files)), files
 
 

@@ -254,7 +254,8 @@ class TransformersEngine(Engine):
 
 def float32_logits(head: torch.nn.Linear, hidden: Tensor) -> Tensor:
     """Run an output layer in bf16 with a float32 result, as vLLM does with `head_dtype` and the learner always."""
-    if hidden.is_cuda:  # without a float32 copy of the weight
+    # Without a float32 copy of the weight. torch refuses that for bfloat16 before NVIDIA's compute capability 8.0.
+    if hidden.is_cuda and torch.cuda.is_bf16_supported(including_emulation=False):
         logits = torch.mm(hidden.flatten(0, -2), head.weight.t(), out_dtype=torch.float32).unflatten(
             0, hidden.shape[:-1]
         )

@@ -1,81 +1,180 @@
-"""Find the memory of this machine's GPUs, and recognise that memory ran out, without loading torch.
+"""The one probe of this machine's GPUs: torch is asked, since torch is what computes.
 
-In: `nvidia-smi`; for AMD's GPUs the kernel's files, where torch is the build for them; CUDA_VISIBLE_DEVICES. Out: bytes of
-each GPU that a program may use, and of the largest.
+`look` runs in a process that has torch. The daemon and the commands have none, and run it in a child through `probe`.
+nvidia-smi and the kernel's files only hint that there is a card to ask about.
 """
 
+import json
 import os
 import shutil
 import subprocess
+import sys
 from functools import cache
-from importlib.metadata import version
 from pathlib import Path
 from typing import NamedTuple
 
-SYSTEM = Path("/sys/class/drm")
+from p2prl.runtime.program import install_command
+from p2prl.runtime.wsl import wsl_version
+
+ROOT = Path("/")
 VISIBLE = "CUDA_VISIBLE_DEVICES"
+PROBE_S = 180.0  # torch's first import from a slow disk
+BFLOAT16_FROM = 80  # NVIDIA's compute capability 8.0, the RTX 30 series
+MIN_AMD_BYTES = 3 * 10**9  # below it, graphics in the processor
+WINDOWS_BYTES = 2**30  # of a GPU's memory, left to the desktop of Windows
+OUT_OF_MEMORY = ("allocate memory", "out of memory", "_alloc_failed", "outofmemory")
 
 
-class GpuMemory(NamedTuple):
-    """Zeros without a GPU."""
+class Gpu(NamedTuple):
+    """`capability`: 75 for NVIDIA's 7.5. `dtypes`: those that it computes in natively. `error`: why torch can't use it."""
 
+    name: str = ""
     total_bytes: int = 0
     free_bytes: int = 0
+    capability: int = 0
+    dtypes: tuple[str, ...] = ()
+    error: str = ""
+
+
+class Report(NamedTuple):
+    """`build` of torch: "CUDA 13.0", "ROCm 7.2", or "" for CPUs. `cards` are in torch's order; `error`: why there is none."""
+
+    torch: str = ""
+    build: str = ""
+    cards: tuple[Gpu, ...] = ()
+    error: str = ""
+
+
+def look(most: int | None = None) -> Report:
+    """Ask torch in this process about the first `most` GPUs. Each one that is asked holds some memory from then on."""
+    import torch
+
+    hip = torch.version.hip
+    build = f"ROCm {hip}" if hip else f"CUDA {torch.version.cuda}" if torch.version.cuda else ""
+    try:
+        if build and not torch.cuda.is_available():
+            torch.cuda.init()  # raises the reason
+    except (RuntimeError, AssertionError) as error:
+        return Report(torch=torch.__version__, build=build, error=_first_line(error))
+    cards = []
+    for index in range(torch.cuda.device_count() if torch.cuda.is_available() else 0)[:most]:
+        card = Gpu(name=f"GPU {index}")
+        try:
+            major, minor = torch.cuda.get_device_capability(index)
+            card = Gpu(name=torch.cuda.get_device_name(index), capability=10 * major + minor)
+            torch.ones(1, device=f"cuda:{index}").sum().item()  # a card without kernels counts as available too
+            free_bytes, total_bytes = torch.cuda.mem_get_info(index)
+            dtypes = ("float32", "bfloat16") if hip or card.capability >= BFLOAT16_FROM else ("float32",)
+            cards.append(card._replace(total_bytes=total_bytes, free_bytes=free_bytes, dtypes=dtypes))
+        except RuntimeError as error:
+            cards.append(card._replace(error=_first_line(error)))
+    return Report(torch=torch.__version__, build=build, cards=tuple(cards))
 
 
 @cache
+def probe() -> Report:
+    """Return what `look` finds in a child. That takes seconds, so a machine without any card is not asked."""
+    if not hinted_vendor() or os.environ.get(VISIBLE) in ("", "-1"):
+        return Report()
+    try:
+        done = subprocess.run([sys.executable, "-P", "-m", __name__], capture_output=True, timeout=PROBE_S, check=True)
+        torch, build, cards, error = json.loads(done.stdout.splitlines()[-1])
+    except (OSError, subprocess.SubprocessError, ValueError, IndexError) as failure:
+        return Report(error=f"torch does not answer: {_first_line(failure)}")
+    found = (Gpu(*card) for card in cards)
+    return Report(torch, build, tuple(card._replace(dtypes=tuple(card.dtypes)) for card in found), error)
+
+
+def gpus() -> dict[str, Gpu]:
+    """Return the GPUs that work, by their names in CUDA_VISIBLE_DEVICES. Engine and learner use the first one."""
+    return {name: card for name, card in _named_cards().items() if not card.error}
+
+
+def first_gpu() -> Gpu:
+    """Return the GPU that engine and learner use; one without memory where there is none."""
+    return next(iter(gpus().values()), Gpu())
+
+
 def accelerator_bytes() -> int:
-    """Return the memory of the largest GPU in bytes, 0 without one."""
-    return gpu_memory().total_bytes
+    return first_gpu().total_bytes
 
 
-def gpu_memory() -> GpuMemory:
-    return max([*gpus().values(), GpuMemory()])
+def hide_unusable_gpus() -> None:
+    """Keep child processes off the GPUs that the probe could not use, so that they work where the plan says."""
+    named = _named_cards()
+    if probe().error or named != gpus():
+        os.environ[VISIBLE] = ",".join(gpus())
 
 
-def gpus() -> dict[str, GpuMemory]:
-    """Return the GPUs that a program may use, by their names in CUDA_VISIBLE_DEVICES."""
-    found = {
-        str(number): each for number, each in enumerate(_nvidia() or (_amd() if "rocm" in version("torch") else []))
-    }
-    chosen = os.environ.get(VISIBLE)
-    if chosen is None:
-        return found
-    largest = max(found.values(), default=GpuMemory())  # for one that is chosen by its long name
-    return {name: found.get(name, largest) for name in chosen.split(",") if name in found or name.startswith("GPU-")}
+def _named_cards() -> dict[str, Gpu]:
+    cards = probe().cards
+    names = _chosen().split(",") if _chosen() else map(str, range(len(cards)))
+    return dict(zip(map(str.strip, names), cards, strict=False))
+
+
+@cache
+def _chosen() -> str:
+    """Return the user's choice of GPUs, as it was before any was hidden."""
+    return os.environ.get(VISIBLE, "")
+
+
+def trouble(report: Report, vendor: str) -> tuple[str, str] | None:
+    """Return why a card of this machine is not used, and the remedy; None where all are."""
+    broken = next((card for card in report.cards if card.error), None)
+    if broken is None and (report.cards or report == Report()):
+        return None
+    if report.torch and not report.build.startswith("ROCm" if vendor == "amd" else "CUDA"):
+        message = f"torch {report.torch} is built for {report.build or 'CPUs'}, so the GPU is not used"
+        return message, f"Run: {install_command('amd' if vendor == 'amd' else 'vllm')}"
+    if broken is not None and "kernel image" in broken.error:
+        return (
+            f"{broken.name} is too old for torch {report.torch}, and is not used",
+            "It takes the RTX 20 series or newer",
+        )
+    why = broken.error if broken else report.error
+    if "driver" in why.lower() and vendor == "nvidia":
+        where = "in Windows, never inside WSL" if wsl_version() else "on Ubuntu: sudo ubuntu-drivers install"
+        message = f"the NVIDIA driver does not work with torch for {report.build}: {why}"
+        return message, f"Update the driver ({where}) and restart the machine"
+    tool = "rocm-smi" if vendor == "amd" else "nvidia-smi"
+    return f"torch can't use the GPU: {why}", f"See what {tool} says; if it fails too, restart the machine"
+
+
+def hinted_vendor() -> str:
+    """Return "nvidia" or "amd" where the system shows a sign of such a card, else ""."""
+    if nvidia_smi() or (ROOT / "dev/nvidiactl").exists():
+        return "nvidia"
+    for file in ROOT.glob("sys/class/drm/card*/device/mem_info_vram_total"):
+        try:
+            if int(file.read_text()) >= MIN_AMD_BYTES:
+                return "amd"
+        except (OSError, ValueError):  # the card was taken away, or sleeps
+            continue
+    return "amd" if any(Path(sys.prefix).glob("lib/*/site-packages/torch-*rocm*")) else ""
 
 
 def nvidia_smi() -> str | None:
     """WSL keeps it in a folder that services and SSH logins don't have on their PATH."""
-    return shutil.which("nvidia-smi") or shutil.which("/usr/lib/wsl/lib/nvidia-smi")
+    return shutil.which("nvidia-smi") or shutil.which(ROOT / "usr/lib/wsl/lib/nvidia-smi")
 
 
-def _nvidia() -> list[GpuMemory]:
-    program = nvidia_smi()
-    if program is None:
-        return []
-    query = [program, "--query-gpu=memory.total,memory.free", "--format=csv,noheader,nounits"]
-    try:
-        found = subprocess.run(query, capture_output=True, text=True, timeout=10, check=True).stdout
-        pairs = [line.split(",") for line in found.splitlines() if line.strip()]
-        return [GpuMemory(int(total) * 2**20, int(free) * 2**20) for total, free in pairs]
-    except (OSError, subprocess.SubprocessError, ValueError):  # a driver that does not answer: this node counts as CPU
-        return []
+def forbid_spilling() -> None:
+    """Bound torch's memory on the current GPU in WSL. Its driver spills into RAM instead of failing, which is very slow."""
+    import torch
 
-
-def _amd() -> list[GpuMemory]:
-    found = []
-    for file in SYSTEM.glob("card*/device/mem_info_vram_total"):
-        try:
-            total = int(file.read_text())
-            used = int(file.with_name("mem_info_vram_used").read_text())
-        except (OSError, ValueError):  # the card was taken away, or sleeps
-            continue
-        found.append(GpuMemory(total, total - used))
-    return found
+    if wsl_version() and torch.cuda.is_available():
+        total_bytes = torch.cuda.mem_get_info()[1]
+        torch.cuda.set_per_process_memory_fraction(max(0.5, 1 - WINDOWS_BYTES / total_bytes))
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Recognise it by its type on a GPU, and by torch's words on a CPU."""
-    words = str(error).lower()
-    return isinstance(error, MemoryError) or "allocate memory" in words or "out of memory" in words
+    """Recognise it by the words of torch, cuBLAS, cuDNN and HIP."""
+    return isinstance(error, MemoryError) or any(words in str(error).lower() for words in OUT_OF_MEMORY)
+
+
+def _first_line(error: BaseException) -> str:
+    return str(error).strip().partition("\n")[0][:300]
+
+
+if __name__ == "__main__":
+    print(json.dumps(look()))

@@ -21,6 +21,7 @@ from pydantic import ValidationError
 from p2prl.errors import LearnerError, P2prlError
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.recipe import Recipe
+from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
@@ -47,6 +48,7 @@ def start(setup: protocol.Setup) -> tuple[Learner, protocol.Ready]:
     team = cluster.find()
     if device == "cuda":
         torch.cuda.set_device(team.gpu if team else setup.rank)
+        forbid_spilling()
     # One after the other, since a model takes twice its memory while it is read.
     with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
         policy = Policy.load(recipe, Path(setup.models_cache), device, rests=setup.shares_gpu, ranks=ranks)

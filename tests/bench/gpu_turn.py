@@ -236,7 +236,8 @@ async def timed(work: Any) -> tuple[float, Any]:
 
 def used_bytes() -> dict[str, int]:
     """Return what all processes use of each GPU."""
-    return {name: each.total_bytes - each.free_bytes for name, each in gpus().items()}
+    memory = (torch.cuda.mem_get_info(index) for index in range(torch.cuda.device_count()))
+    return {str(index): total - free for index, (free, total) in enumerate(memory)}
 
 
 @contextlib.asynccontextmanager

@@ -1,23 +1,20 @@
 """`p2prl doctor`: find problems on this machine and say how to fix them.
 
-In: checks of this machine, and the daemon's own report where one runs. Out: a line for each check; exit 6 when one
-fails, 4 with --check when one is a warning.
+It prints a line for each check, with the daemon's own where one runs. Exit code 6: one fails; 4 with --check: one warns.
 """
 
 import os
 import platform
+import re
 import resource
 import shlex
 import shutil
 import socket
-import subprocess
 import sys
-import sysconfig
-from importlib.util import find_spec
 from pathlib import Path
 
 import click
-import msgspec
+import psutil
 
 from p2prl.cli.client import Daemon, decode
 from p2prl.cli.node.about import PACKAGES, installed
@@ -25,82 +22,13 @@ from p2prl.cli.node.run import NUM_FILES
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, NoDaemon
-from p2prl.runtime.accelerator import GpuMemory, gpu_memory
+from p2prl.runtime import wsl
+from p2prl.runtime.accelerator import Report, hinted_vendor, probe, trouble
+from p2prl.runtime.installer import has_compiler
 from p2prl.runtime.paths import Home
 from p2prl.runtime.program import install_command
 from p2prl.runtime.text import escape
 from p2prl.telemetry.status import Check, DoctorReport
-
-# Checks of `p2prl doctor` for machines with an NVIDIA GPU, each with the command that helps.
-
-ASK = """
-import json, warnings
-warnings.simplefilter("ignore")
-import torch
-why, card, capability = "", "", 0
-try:
-    if torch.version.cuda:
-        card = torch.cuda.get_device_name()
-        major, minor = torch.cuda.get_device_capability()
-        capability = 10 * major + minor
-except Exception as error:
-    why = str(error).strip().splitlines()[0]
-oldest = min((int(name[3:].rstrip("af")) for name in torch.cuda.get_arch_list() if name.startswith("sm_")), default=0)
-print(json.dumps([torch.__version__, torch.version.cuda or "", card, capability, oldest, why]))
-"""
-TIMEOUT_S = 60.0
-
-
-class Torch(msgspec.Struct, frozen=True, array_like=True):
-    """`cuda`: the CUDA release that torch was built for, "" for none. `capability`, `oldest`: as 75 for sm_75."""
-
-    version: str
-    cuda: str
-    card: str = ""
-    capability: int = 0
-    oldest: int = 0
-    why: str = ""
-
-
-def check_gpu() -> Check:
-    """Ask torch, which takes seconds."""
-    try:
-        said = subprocess.run([sys.executable, "-P", "-c", ASK], capture_output=True, timeout=TIMEOUT_S, check=True)
-        found = msgspec.json.decode(said.stdout.splitlines()[-1], type=Torch)
-    except (OSError, subprocess.SubprocessError, msgspec.MsgspecError, IndexError) as error:
-        return Check(
-            level="warn", name="gpu", message=f"torch does not answer: {error}", fix=f"Run: {install_command('tasks')}"
-        )
-    has_compiler = bool(shutil.which("cc") or shutil.which("gcc") or shutil.which("clang"))
-    has_compiler &= Path(sysconfig.get_path("include"), "Python.h").is_file()
-    return judge(found, gpu_memory(), has_vllm=find_spec("vllm") is not None, has_compiler=has_compiler)
-
-
-def judge(torch: Torch, memory: GpuMemory, *, has_vllm: bool, has_compiler: bool) -> Check:
-    """`has_compiler`: a C compiler and Python's headers, with which vLLM builds parts of itself at its start."""
-
-    def warn(message: str, fix: str) -> Check:
-        return Check(level="warn", name="gpu", message=message, fix=fix)
-
-    if not torch.cuda:
-        text = f"torch {torch.version} is built for CPUs, so the GPU is not used"
-        return warn(text, f"Run: {install_command('vllm')}")
-    if "driver" in torch.why.lower():
-        text = f"the NVIDIA driver does not work with torch for CUDA {torch.cuda}: {torch.why}"
-        return warn(text, "Update the driver (on Ubuntu: sudo ubuntu-drivers install) and restart the machine")
-    if torch.why:
-        return warn(f"torch can't use the GPU: {torch.why}", "Run nvidia-smi; if it fails too, restart the machine")
-    if torch.capability < torch.oldest:
-        text = f"{torch.card} is too old for torch {torch.version}"
-        return warn(text, "Let the CPU work: start the node with CUDA_VISIBLE_DEVICES= before the command")
-    if has_vllm and not has_compiler:
-        text = f"{torch.card}; vLLM can't start without a C compiler and Python's headers"
-        return warn(text, "On Debian and Ubuntu: sudo apt install gcc python3-dev")
-    if memory.free_bytes < memory.total_bytes / 2:
-        text = f"{torch.card}; {memory.free_bytes / 1e9:.1f} of {memory.total_bytes / 1e9:.1f} GB are free"
-        return warn(text, "nvidia-smi lists the programs that use it; a node of your own may be one of them")
-    return Check(name="gpu", message=f"{torch.card}, {memory.total_bytes / 1e9:.1f} GB, torch {torch.version}")
-
 
 UNHEALTHY = 4
 FAILED = 6
@@ -117,7 +45,8 @@ def doctor(ctx: click.Context, check: bool, as_json: bool) -> None:
     checks = [
         _python(),
         _packages(),
-        _gpu(),
+        check_gpu(),
+        *_wsl(home),
         _disk(home),
         _folders(home),
         _open_files(),
@@ -143,9 +72,9 @@ def doctor(ctx: click.Context, check: bool, as_json: bool) -> None:
 
 def _python() -> Check:
     text = f"{platform.python_version()} on {platform.system()} {platform.machine()}"
-    if (3, 11) <= sys.version_info[:2] <= (3, 13):
+    if (3, 11) <= sys.version_info[:2] <= (3, 14):
         return Check(name="python", message=text)
-    return Check(level="fail", name="python", message=text, fix="Use Python 3.11, 3.12 or 3.13")
+    return Check(level="fail", name="python", message=text, fix="Use Python 3.11 to 3.14")
 
 
 def _packages() -> Check:
@@ -153,14 +82,63 @@ def _packages() -> Check:
     if missing:
         text = f"{', '.join(missing)} can't be found"
         return Check(level="fail", name="packages", message=text, fix=f"Install again: {install_command('tasks')}")
-    return Check(name="packages", message=", ".join(f"{name} {installed(name)}" for name in PACKAGES))
+    text = ", ".join(f"{name} {installed(name)}" for name in PACKAGES)
+    if not installed("reasoning-gym"):
+        text += "; most shipped recipes lack their tasks"
+        return Check(level="warn", name="packages", message=text, fix=f"Run: {install_command('tasks')}")
+    return Check(name="packages", message=text)
 
 
-def _gpu() -> Check:
-    num_found = len(list(Path("/proc/driver/nvidia/gpus").glob("*")))  # importing torch would take seconds
-    if num_found:
-        return check_gpu()
-    return Check(name="gpu", message="no NVIDIA GPU found, so the CPU generates and trains")
+def check_gpu() -> Check:
+    return judge_gpu(probe(), hinted_vendor(), has_vllm=bool(installed("vllm")), has_compiler=has_compiler())
+
+
+def judge_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: bool) -> Check:
+    """`has_compiler`: a C compiler and Python's headers, with which vLLM builds parts of itself at its start."""
+
+    def warn(message: str, fix: str) -> Check:
+        return Check(level="warn", name="gpu", message=message, fix=fix)
+
+    if unused := trouble(report, vendor):
+        return warn(*unused)
+    if not report.cards and sys.platform == "darwin":
+        return Check(name="gpu", message="Apple's GPU generates, and the CPU trains")
+    if not report.cards:
+        return Check(name="gpu", message="no GPU of NVIDIA or AMD is visible, so the CPU generates and trains")
+    card = report.cards[0]
+    if has_vllm and not has_compiler:
+        text = f"{card.name}; vLLM can't start without a C compiler and Python's headers"
+        return warn(text, "On Debian and Ubuntu: sudo apt install gcc python3-dev")
+    if card.free_bytes < card.total_bytes / 2:
+        text = f"{card.name}; {card.free_bytes / 1e9:.1f} of {card.total_bytes / 1e9:.1f} GB are free"
+        lister = "Windows' Task Manager" if wsl.wsl_version() else "rocm-smi" if vendor == "amd" else "nvidia-smi"
+        return warn(text, f"{lister} lists the programs that use it; a node of your own may be one of them")
+    text = f"{card.name}, {card.total_bytes / 1e9:.1f} GB, {' and '.join(card.dtypes)}, torch {report.torch}"
+    return Check(name="gpu", message=text + f"; the first of {len(report.cards)} GPUs" * (len(report.cards) > 1))
+
+
+def _wsl(home: Home) -> list[Check]:
+    if wsl.wsl_version() == 0:
+        return []
+    if wsl.wsl_version() == 1:
+        fix = "In Windows: wsl --set-version DISTRIBUTION 2"
+        return [Check(level="fail", name="wsl", message="WSL 1 has no Linux kernel and no GPU", fix=fix)]
+    settings = "Write {} below [wsl2] in %UserProfile%\\.wslconfig in Windows, then: wsl --shutdown"
+    memory = f"WSL has {psutil.virtual_memory().total / 1e9:.0f} GB of RAM, by default half of the machine's"
+    network = (
+        "by default, peers reach a node in WSL only through relays. To change that, open its port in Windows' firewall"
+    )
+    checks = [
+        Check(name="wsl", message=wsl.keep_alive_advice()),
+        Check(name="wsl idle", message=wsl.IDLE),
+        Check(name="wsl memory", message=memory, fix=settings.format("memory=24GB")),
+        Check(name="wsl network", message=network, fix=settings.format("networkingMode=mirrored")),
+    ]
+    for folder in (home.state, Path(sys.prefix)):
+        if re.match(r"/mnt/[a-z]/", str(folder)):
+            text = f"{folder} is on a drive of Windows, which is slow and has no rights of files"
+            checks.append(Check(level="warn", name="wsl disk", message=text, fix="Keep p2prl and its home below ~"))
+    return checks
 
 
 def _disk(home: Home) -> Check:

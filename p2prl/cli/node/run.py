@@ -39,7 +39,7 @@ Exit codes of all commands:
 
 
 @click.command(epilog=EXIT_CODES)
-@click.argument("recipe", required=False)
+@click.argument("recipe", required=False, envvar="P2PRL_INVITE")
 @click.option(
     "--role",
     type=click.Choice(ROLES),
@@ -50,17 +50,18 @@ Exit codes of all commands:
 )
 @click.option("--join", multiple=True, metavar="ADDRESS", help="Join through this peer. May be repeated.")
 @click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Change a setting of `p2prl config show`.")
+@click.option("-y", "--yes", is_flag=True, help="Join a public swarm without being offered limits.")
 @click.option("--parent-pipe", type=int, hidden=True, help="End, and remove the home, when this descriptor closes.")
 @click.pass_context
 def run(
     ctx: click.Context, recipe: str | None, role: str | None, engine: str | None, join: tuple[str, ...],
-    overrides: tuple[str, ...], parent_pipe: int | None,
+    overrides: tuple[str, ...], yes: bool, parent_pipe: int | None,
 ) -> None:  # fmt: skip
     """Start a node: join a swarm, or begin one.
 
     RECIPE is an invite (p2prl://...), a swarm of `p2prl swarms` (NAME@FOUNDER), the name of a recipe (`p2prl recipe show`
     lists them), or a recipe file. Without it, the node goes on with the recipe that it ran last. At its first start, it
-    shows the public swarms that live, and you choose one.
+    shows the public swarms that live, and you choose one. The variable P2PRL_INVITE can stand for RECIPE.
     """
     from p2prl.cli.swarm.join import set_up
     from p2prl.network.addresses import check
@@ -77,7 +78,7 @@ def run(
     overrides += tuple(f"{key}={value}" for key, value in options.items() if value)
     if join:
         overrides += (f"swarm.join={[check(address) for address in join]}",)
-    setup = set_up(home, recipe or "", overrides)
+    setup = set_up(home, recipe or "", overrides, may_ask=not yes)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < NUM_FILES:
         resource.setrlimit(resource.RLIMIT_NOFILE, (NUM_FILES if hard < 0 else min(NUM_FILES, hard), hard))

@@ -7,6 +7,7 @@ starts the node again when it fails. `remove` takes away all that `install` made
 import getpass
 import os
 import plistlib
+import re
 import shutil
 import subprocess
 import sys
@@ -23,11 +24,16 @@ from p2prl.cli.options import home_of
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, NoDaemon, P2prlError
 from p2prl.runtime.paths import Home
+from p2prl.runtime.wsl import keep_alive_advice, wsl_version
 
 HOPELESS = "2 5 7"  # exit codes after which a new start would fail too
 STOP_S = 90  # a node finishes its work within 60 s
 START_S = 60.0  # a slow machine loads libraries for half a minute
-FOLDERS = ("XDG_CONFIG_HOME", "XDG_STATE_HOME", "XDG_CACHE_HOME")  # the service has no shell that sets them
+# The service has no shell that sets these: folders, the choice of GPUs, the Hub's settings and the node's own.
+KEPT = re.compile(
+    r"XDG_(CONFIG|STATE|CACHE)_HOME|(CUDA|HIP|ROCR)_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|HSA_\w+|HF_\w+|P2PRL_\w+__\w+"
+)
+SECRET = re.compile(r"HF_\w*TOKEN")  # other users can read a unit's command line
 UNIT = """\
 [Unit]
 Description=p2prl, a node that trains language models with others
@@ -41,6 +47,8 @@ RestartSec=10
 RestartPreventExitStatus={hopeless}
 TimeoutStopSec={stop_s}
 KillMode=mixed
+# When the kernel kills an engine or a learner for memory, the node goes on and starts it with less.
+OOMPolicy=continue
 Nice=10
 NoNewPrivileges=yes
 
@@ -74,6 +82,10 @@ def install(ctx: click.Context) -> None:
     if not wait_for_node(home, manager):
         message += f"\nThe node is still starting, after {START_S:.0f} s."
     echo(message)
+    if kept_variables():
+        echo(f"It keeps these variables as they are now: {', '.join(kept_variables())}")
+    if any(map(SECRET.fullmatch, os.environ)):
+        echo("It does not get the Hub's token of this shell. For gated models, run: hf auth login")
     echo(
         f"  what it does:   {home.command} status\n"
         f"  when it works:  {home.command} limits\n"
@@ -114,8 +126,13 @@ def command_of(home: Home) -> tuple[str, ...]:
     """Return the command that starts the node, with absolute paths."""
     typed = shutil.which(os.environ.get("P2PRL_COMMAND", "")) or ""
     start = (str(Path(typed).absolute()),) if typed else (sys.executable, "-P", "-m", "p2prl")
-    folders = [f"{name}={value}" for name in FOLDERS if (value := os.environ.get(name))]
-    return (*(("/usr/bin/env", *folders) if folders else ()), *start, *home.options, "run")
+    variables = [f"{name}={os.environ[name]}" for name in kept_variables()]
+    return (*(("/usr/bin/env", *variables) if variables else ()), *start, *home.options, "run")
+
+
+def kept_variables() -> list[str]:
+    """An empty one counts too: CUDA_VISIBLE_DEVICES= keeps the node off all GPUs."""
+    return sorted(name for name in os.environ if KEPT.fullmatch(name) and not SECRET.fullmatch(name))
 
 
 def manager_of(home: Home) -> "Manager":
@@ -175,12 +192,13 @@ class Systemd(Manager):
             self._made_linger.touch()  # also when an administrator has to do it, as the message below says
         self._control("daemon-reload")
         self._control("enable", "--now", str(self.file))  # by its path: systemd may know another XDG_CONFIG_HOME
-        if self._lingers():
-            return "The node starts with this machine from now on."
-        return (
-            "The node starts when you log in, and stops when you log out. To let it run always, an administrator must type: "
-            f"sudo loginctl enable-linger {getpass.getuser()}"
-        )
+        message = f"The node starts with {'WSL' if wsl_version() else 'this machine'} from now on."
+        if not self._lingers():
+            message = (
+                "The node starts when you log in, and stops when you log out. To let it run always, an administrator must "
+                f"type: sudo loginctl enable-linger {getpass.getuser()}"
+            )
+        return f"{message}\n{keep_alive_advice()}" if wsl_version() else message
 
     def stop(self) -> None:
         self._control("stop", self.name, check=False)  # fails where no systemd of this user runs, and so no service
@@ -249,7 +267,11 @@ class Launchd(Manager):
 
 def quote(word: str) -> str:
     """Return a word as ExecStart reads it back."""
-    return '"' + word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$") + '"'
+    return (
+        '"'
+        + word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$").replace("\n", "\\n")
+        + '"'
+    )
 
 
 def _run(*command: str, check: bool = True) -> str:

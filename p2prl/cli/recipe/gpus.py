@@ -35,7 +35,8 @@ GIGABYTES = {  # of well-known desktop cards; the smaller one where there are tw
 BRANDS = re.compile(r"nvidia|geforce|tesla|rtx|gtx")
 MEMORY = re.compile(r"(?:^|(?<=[\s(])|(?<=\w-))\d+(?:\.\d+)? ?g(?:i?b)?\b", re.IGNORECASE)
 COUNTED = re.compile(
-    r"(?:(?P<before>\d{1,4}(?= ?[x×*](?! ?\d{1,3}$))|\d{1,3}(?= (?!g(?:i?b)?\b)))[ x×*]+)?(?P<name>.+?)(?: [x×*] ?(?P<after>\d{1,3}))?",  # noqa: RUF001
+    r"(?:(?P<before>\d{1,4}(?= ?[x*](?! ?\d{1,3}$))|\d{1,3}(?= (?!g(?:i?b)?\b)))[ x*]+)?"  # not 4090 x2, nor 24 GB
+    r"(?P<name>.+?)(?: [x*] ?(?P<after>\d{1,3}))?",
     re.IGNORECASE,
 )
 SIZES = (8, 12, 16, 24, 32, 48, 80, 141)  # of graphics cards, in GB
@@ -75,7 +76,7 @@ def parse_cards(text: str) -> list[Card]:
 
     found = []
     for word in filter(None, (" ".join(each.split()) for each in re.split(r"[,;+&]|\band\b", text))):
-        parts = COUNTED.fullmatch(word)
+        parts = COUNTED.fullmatch(word.replace("\N{MULTIPLICATION SIGN}", "x"))
         assert parts is not None
         number = int(parts["before"] or 1) * int(parts["after"] or 1)
         name = parts["name"]

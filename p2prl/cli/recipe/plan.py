@@ -118,6 +118,8 @@ def plan_text(made: "MachinePlan") -> str:
     lines += [
         f"a new version is a download of about {size(made.delta_bytes)}, and of {size(made.version_bytes)} after a pause",
         f"the disk needs about {size(made.disk_bytes)}",
+        f"at a version every {span(made.version_s)}, the pace of an RTX 4090, a node downloads about "
+        f"{size(made.daily_download_bytes)} a day, and its disk writes {size(made.daily_write_bytes)} a day",
     ]
     return "\n".join(lines)
 

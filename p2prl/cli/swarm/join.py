@@ -17,6 +17,7 @@ from p2prl import config as configs
 from p2prl import recipe as recipes
 from p2prl.cli.options import choose_recipe
 from p2prl.cli.render import echo
+from p2prl.cli.swarm.consent import inform
 from p2prl.cli.swarm.founder import helpers
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError, P2prlError, PeerError
@@ -51,12 +52,15 @@ class Setup(NamedTuple):
     text: str
 
 
-def set_up(home: Home, name: str, overrides: tuple[str, ...]) -> Setup:
-    """Find the swarm or recipe that `name` means, "" for the last one, and make the home ready for it."""
+def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool = False) -> Setup:
+    """Find the swarm or recipe that `name` means, "" for the last one, and make the home ready for it.
+
+    `may_ask`: whether a user in a terminal is offered limits before the first work for a public swarm.
+    """
     settings, origins = configs.load(home.config_file, os.environ, overrides)
     name = name or settings.node.recipe
     if way := find_way(home, name):
-        name = join_swarm(home, way, settings)
+        name = join_swarm(home, way, settings, may_ask=may_ask)
         overrides += (f"swarm.join={[*settings.swarm.join, *way.invite.peers]}",)
         settings, origins = configs.load(home.config_file, os.environ, overrides)
     recipe, text = choose_recipe(home, name)
@@ -130,7 +134,7 @@ def create_home(home: Home) -> None:
         )
 
 
-def join_swarm(home: Home, way: Way, settings: NodeConfig) -> str:
+def join_swarm(home: Home, way: Way, settings: NodeConfig, *, may_ask: bool = False) -> str:
     """Return the file of the swarm's recipe. Before the first join, say what the user gets into."""
     invite = way.invite
     reach = "not known yet"
@@ -145,6 +149,8 @@ def join_swarm(home: Home, way: Way, settings: NodeConfig) -> str:
     if not path.exists():
         echo(introduce(recipe, home, settings, reach), err=True)
     create_home(home)
+    if recipe.learner.founder and not path.exists():
+        inform(recipe, home, settings, may_ask=may_ask)
     home.recipes.mkdir(parents=True, exist_ok=True)
     path.write_text(found, "utf-8")
     return str(path)

@@ -12,6 +12,7 @@ only advances them. Addresses still differ (`id`, the order of a set of plain ob
 gets within its limits. Then an answer may earn another reward elsewhere, and its group is refused there.
 """
 
+import ctypes
 import os
 import platform
 import shutil
@@ -145,7 +146,10 @@ def run_program(program: str, stdin: bytes, limits: SandboxLimits = SandboxLimit
 
 
 def _memory_file(content: bytes = b"") -> BinaryIO:
-    file = os.fdopen(os.memfd_create("p2prl"), "w+b", buffering=0)
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"p2prl", 1)  # MFD_CLOEXEC; conda's `os` lacks it
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "memfd_create")
+    file = os.fdopen(descriptor, "w+b", buffering=0)
     file.write(content)
     file.seek(0)
     return file

@@ -1,27 +1,26 @@
 import pytest
 
-from p2prl.cli.node.doctor import Torch, judge
-from p2prl.runtime.accelerator import GpuMemory
-
-GOOD = Torch("2.13.0", "13.0", "RTX 4090", 89, 75)
-FREE, BUSY = GpuMemory(24 * 10**9, 23 * 10**9), GpuMemory(24 * 10**9, 5 * 10**9)
+from p2prl.cli.node.doctor import judge_gpu
+from p2prl.runtime.accelerator import look
+from tests.pretended_cards import GTX_1080, OLD_DRIVER, RTX_4090, T4, pretend_cards
 
 
 @pytest.mark.parametrize(
-    ("torch", "memory", "has_compiler", "says", "helps"),
+    ("cards", "torch", "vendor", "has_compiler", "says", "helps"),
     [
-        (Torch("2.13.0+cpu", ""), FREE, True, "built for CPUs", "--install vllm"),
-        (Torch("2.13.0", "13.0", why="The NVIDIA driver is too old"), FREE, True, "CUDA 13.0", "ubuntu-drivers"),
-        (Torch("2.13.0", "13.0", why="unknown error"), FREE, True, "unknown error", "restart"),
-        (Torch("2.13.0", "13.0", "GTX 1080", 61, 75), FREE, True, "GTX 1080 is too old", "CUDA_VISIBLE_DEVICES="),
-        (GOOD, FREE, False, "C compiler", "apt install gcc"),
-        (GOOD, BUSY, True, "5.0 of 24.0 GB", "nvidia-smi"),
-        (GOOD, FREE, True, "RTX 4090, 24.0 GB", ""),
+        ((), {"cuda": None}, "nvidia", True, "built for CPUs", "--install vllm"),
+        ((), {"error": "Found no NVIDIA driver"}, "amd", True, "built for CUDA 13.0", "--install amd"),
+        ((), {"error": OLD_DRIVER}, "nvidia", True, "CUDA 13.0", "ubuntu-drivers"),
+        ((), {"error": "unknown error"}, "nvidia", True, "unknown error", "restart"),
+        ((GTX_1080,), {}, "nvidia", True, "GTX 1080 is too old", "RTX 20"),
+        ((RTX_4090,), {}, "nvidia", False, "C compiler", "apt install gcc"),
+        ((RTX_4090._replace(free_share=0.25),), {}, "nvidia", True, "6.0 of 24.0 GB", "nvidia-smi"),
+        ((RTX_4090,), {}, "nvidia", True, "RTX 4090, 24.0 GB, float32 and bfloat16", ""),
+        ((T4,), {}, "nvidia", True, "T4, 16.0 GB, float32, ", ""),
     ],
 )
-def test_trouble_has_a_name_and_a_command(
-    torch: Torch, memory: GpuMemory, has_compiler: bool, says: str, helps: str
-) -> None:
-    found = judge(torch, memory, has_vllm=True, has_compiler=has_compiler)
+def test_trouble_has_a_name_and_a_command(monkeypatch, cards, torch, vendor, has_compiler, says, helps) -> None:
+    pretend_cards(monkeypatch, *cards, **torch)
+    found = judge_gpu(look(), vendor, has_vllm=True, has_compiler=has_compiler)
     assert says in found.message and helps in found.fix
     assert found.level == ("warn" if helps else "ok")

@@ -86,6 +86,29 @@ def test_a_service_is_installed_and_removed_without_a_trace(tmp_path: Path, call
     assert "no service is installed" in p2prl(home, "service", "remove").stderr
 
 
+def test_the_service_keeps_the_choice_of_gpus_and_outlives_a_killed_child(
+    tmp_path: Path, calls: Path, monkeypatch
+) -> None:
+    variables = {"CUDA_VISIBLE_DEVICES": "", "HF_HOME": "/big/hf", "P2PRL_WEB__PORT": "8421"}
+    for name, value in (variables | {"HF_TOKEN": "hf_secret"}).items():
+        monkeypatch.setenv(name, value)
+    assert "hf auth login" in p2prl(ran_once(tmp_path / "home"), "service", "install").output
+    (unit,) = (file.read_text() for file in (tmp_path / "user").rglob("*.service"))
+    assert all(f'"{name}={value}"' in unit for name, value in variables.items())
+    assert "\nOOMPolicy=continue\n" in unit and "hf_secret" not in unit
+
+
+def test_in_wsl_it_says_what_windows_must_do(tmp_path: Path, calls: Path, monkeypatch) -> None:
+    monkeypatch.setattr("platform.release", lambda: "6.6.87.2-microsoft-standard-WSL2")
+    monkeypatch.setenv("WSL_DISTRO_NAME", "Ubuntu")
+    home = ran_once(tmp_path / "home")
+    said = p2prl(home, "service", "install").output
+    assert "wsl.exe -d Ubuntu --exec sleep infinity" in said and "starts with this machine" not in said
+    assert "can't see Windows' keyboard" in p2prl(home, "limits", "--idle", "10m").output
+    said = p2prl(home, "doctor").output
+    assert all(words in said for words in ("shell:startup", "networkingMode=mirrored", "memory=", "while you play"))
+
+
 def test_launchd_gets_an_agent(tmp_path: Path, calls: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service.sys, "platform", "darwin")
     home = ran_once(tmp_path / "home")

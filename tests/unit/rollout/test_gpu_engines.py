@@ -6,6 +6,7 @@ from p2prl.config import NodeConfig, RolloutSection
 from p2prl.rollout.engine_client import GpuEngines, engine_child, engine_children
 from p2prl.runtime.accelerator import VISIBLE
 from p2prl.runtime.children import Child
+from tests.pretended_cards import RTX_4090, pretend_cards
 
 
 def test_their_plans_are_told_once_and_what_memory_ran_out_always() -> None:
@@ -23,13 +24,10 @@ def names(children: list[Child]) -> list[str]:
 
 
 def test_each_gpu_has_an_engine_or_each_few_where_one_is_too_small(tmp_path: Path, monkeypatch) -> None:
-    program = tmp_path / "nvidia-smi"
-    program.write_text("#!/bin/sh\nfor gpu in 0 1 2 3; do echo 24564, 20000; done\n")
-    program.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:/bin:/usr/bin")
+    pretend_cards(monkeypatch, *[RTX_4090] * 4)
     every = NodeConfig(rollout=RolloutSection(gpus="all"))
     assert names(engine_children(NodeConfig(), None)) == ["all"]
     assert names(engine_children(every, None)) == ["0", "1", "2", "3"]
     assert names(engine_children(every, None, gpus_each=2)) == ["0,1", "2,3"]
-    monkeypatch.setenv(VISIBLE, "1,3")
+    pretend_cards(monkeypatch, RTX_4090, RTX_4090, visible="1,3")
     assert names(engine_children(every, None)) == ["1", "3"]

@@ -1,0 +1,102 @@
+"""Before a node's first work for a public swarm: say what it will use, and offer limits in a terminal."""
+
+import os
+import select
+import sys
+
+import click
+
+from p2prl.cli.render import echo, size, span
+from p2prl.config import NodeConfig, limits
+from p2prl.config.limits import Limits
+from p2prl.core.pause import read_limits, report, save_limits
+from p2prl.errors import ConfigError, HubUnreachable
+from p2prl.recipe import Recipe
+from p2prl.runtime import wsl
+from p2prl.runtime.accelerator import first_gpu
+from p2prl.runtime.paths import Home
+
+ANSWER_S = 120.0  # a script that was started in a terminal goes on after this
+CHOICES = {  # key -> words, limits
+    "i": ("only when this machine is idle", {"idle": "10m"}),
+    "n": ("only at night, 22:00-07:00", {"hours": "22:00-07:00"}),
+    "h": ("half of the time: less heat and noise", {"share": "50%"}),
+    "t": ("at most 2 GB of traffic a day", {"daily_traffic": "2GB"}),
+}
+
+
+def inform(recipe: Recipe, home: Home, settings: NodeConfig, *, may_ask: bool) -> None:
+    """Say what the node will use. Raises click.Abort where the user declines."""
+    current = read_limits(home.limits_file)
+    echo(describe_use(recipe, home, settings, current), err=True)
+    if may_ask and has_person():
+        chosen = ask(current)
+        if chosen != current:
+            save_limits(home.limits_file, chosen)
+            echo(f"The node works {describe_limits(chosen)}.", err=True)
+    echo(f"To change when it works: {home.command} limits --help", err=True)
+
+
+def describe_use(recipe: Recipe, home: Home, settings: NodeConfig, current: Limits) -> str:
+    from p2prl.models.shape import find_shape
+    from p2prl.planning.machine import keep_to, plan_node
+    from p2prl.planning.resources import child_threads
+
+    gpu = first_gpu()
+    threads = f"{child_threads(settings)} of {os.cpu_count()} processor threads"
+    device = f"the GPU ({gpu.name}) and {threads}" if gpu.total_bytes else threads
+    rows = {"computes with": "nothing" if settings.node.role == "relay" else f"{device}, at full load"}
+    try:
+        plan = plan_node(settings, recipe, find_shape(recipe.model.source, home.models))
+    except (ConfigError, HubUnreachable) as error:
+        rows["memory, disk, traffic"] = f"not known yet: {error}"
+    else:
+        role = keep_to(plan, settings).node.role
+        memory = size(plan.engine_memory.total if role in ("full", "rollout") else 0)
+        rows["memory"] = f"about {memory} of {'GPU memory' if gpu.total_bytes else 'RAM'} to generate"
+        if role in ("full", "learner") and not plan.no_learner:
+            rows["memory"] += f"; {size(plan.learner_memory.total)} to train, if the founder names this node"
+        rows["disk"] = f"about {size(plan.disk_bytes)}, and {size(plan.daily_write_bytes)} written a day"
+        rows["traffic"] = (
+            f"{size(plan.model_bytes)} for the model, then about {size(plan.daily_download_bytes)} a day at a version every "
+            f"{span(plan.version_s)}; as much again for each peer that downloads from this node"
+        )
+    rows["works"] = describe_limits(current)
+    return "What it takes of this machine:\n" + "\n".join(f"  {name + ':':<20} {text}" for name, text in rows.items())
+
+
+def describe_limits(current: Limits) -> str:
+    rows = [row for row in report(current).limits if row.value and row.name != "battery"]
+    listed = ", ".join(f"{row.name.replace('_', '-')} {row.value}" for row in rows)
+    return f"within your limits: {listed}" if rows else "around the clock, until you pause or stop it"
+
+
+def has_person() -> bool:
+    """Whether this process is in the foreground of a terminal. One in the background is stopped when it reads."""
+    try:
+        return sys.stdin.isatty() and sys.stderr.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except (OSError, ValueError):
+        return False
+
+
+def ask(current: Limits) -> Limits:
+    """Return the limits that the user chooses, on top of those that are set."""
+    choices = {key: choice for key, choice in CHOICES.items() if key != "i" or not wsl.wsl_version()}
+    lines = [f"  {key}      {words}" for key, (words, _) in choices.items()]
+    echo("\n".join(["When may it work?", "  Enter  as above", *lines, "  q      not at all: don't join"]), err=True)
+    while True:
+        echo(f"Your choice, such as h or nt (Enter by itself in {ANSWER_S:.0f} s): ", err=True, nl=False)
+        if not select.select([sys.stdin], [], [], ANSWER_S)[0]:
+            echo("", err=True)
+            return current
+        line = sys.stdin.readline()
+        answer = line.strip().lower()
+        if not line or answer in ("q", "quit", "no"):
+            echo("This node has not joined.", err=True)
+            raise click.Abort
+        keys = set("" if answer in ("y", "yes") else answer) - set(", ")
+        if keys <= choices.keys():
+            try:
+                return limits.changed(current, {name: text for key in keys for name, text in choices[key][1].items()})
+            except ConfigError as error:  # it contradicts a limit that is set
+                echo(str(error), err=True)

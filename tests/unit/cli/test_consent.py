@@ -1,0 +1,71 @@
+"""The first join of a public swarm says what it takes, and asks only a person in a terminal."""
+
+import contextlib
+import os
+import pty
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from p2prl import recipe
+from p2prl.config.limits import Limits
+from p2prl.core.pause import read_limits
+from p2prl.runtime.paths import Home
+from tests.factories import identity
+
+TEXT = recipe.find("addition")[1].replace("[learner]", f'[learner]\nfounder = "{identity(0).peer_id}"')
+JOIN = """
+import fcntl, sys, termios
+from p2prl.cli.swarm import consent, join
+from p2prl.runtime.paths import Home
+home, text, mode = sys.argv[1:]
+if sys.stdin.isatty() and mode != "background":
+    fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+if mode == "unattended":
+    consent.ANSWER_S = 0
+join.recipe_exchange.known_recipe = lambda *_: text
+join.set_up(Home.locate(home), f"p2prl://{'ab' * 32}?peer=/ip4/127.0.0.1/tcp/1/p2p/%s", (), may_ask=mode != "yes")
+"""
+
+
+def join(home: Path, typed: str | None, mode: str = "") -> tuple[int, str]:
+    """Join in a terminal where `typed` waits, or without one for None. Returns the exit code and what was said."""
+    command = [sys.executable, "-c", JOIN % identity(1).peer_id, str(home), TEXT, mode]
+    if typed is None:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        return done.returncode, done.stderr
+    ours, theirs = pty.openpty()
+    os.write(ours, typed.encode())
+    process = subprocess.Popen(command, stdin=theirs, stderr=theirs, start_new_session=True)
+    os.close(theirs)
+    said = b""
+    with open(ours, "rb", buffering=0) as terminal, contextlib.suppress(OSError):  # at the end of the output
+        while part := terminal.read(4096):
+            said += part
+    return process.wait(), " ".join(said.decode().split())
+
+
+def test_a_service_is_told_once_and_never_asked(tmp_path: Path) -> None:
+    code, said = join(tmp_path, None)
+    assert code == 0 and "When may it work" not in said, said
+    assert all(
+        words in said for words in ("processor threads", "of RAM", "written a day", "traffic", "around the clock")
+    )
+    assert "What it takes" not in join(tmp_path, None)[1]
+
+
+def test_a_person_can_decline_and_later_choose_limits(tmp_path: Path) -> None:
+    home = Home.locate(tmp_path)
+    code, said = join(tmp_path, "q\n")
+    assert code and "has not joined" in said and not home.last_recipe.exists()
+    code, said = join(tmp_path, "what?\ni t\n")
+    assert code == 0 and "only when this machine is idle" in said, said
+    assert read_limits(home.limits_file) == Limits(idle="10m", daily_traffic="2GB")
+
+
+@pytest.mark.parametrize("mode", ["yes", "background", "unattended"])
+def test_a_script_in_a_terminal_is_not_held_up(tmp_path: Path, mode: str) -> None:
+    code, said = join(tmp_path, "", mode)
+    assert code == 0 and "around the clock" in said and ("When may it work" in said) == (mode == "unattended")
