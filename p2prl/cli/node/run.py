@@ -17,7 +17,6 @@ import click
 
 from p2prl import engines
 from p2prl.cli.options import home_of, invocation
-from p2prl.cli.recipe.plan import short_text
 from p2prl.cli.render import echo
 from p2prl.errors import P2prlError
 from p2prl.runtime.paths import Home
@@ -95,6 +94,7 @@ def run(
 
 async def _serve(home: Home, setup: "Setup", parent_pipe: int | None) -> str:
     """Run the node. Returns the swarm that its user wants to join next, or ""."""
+    from p2prl.cli.recipe.plan import short_text
     from p2prl.cli.swarm.founder import describe
     from p2prl.cli.swarm.join import check_swarm, joined_recipe, list_swarms
     from p2prl.node.node import open_node
