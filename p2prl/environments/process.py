@@ -4,7 +4,7 @@ In: an inherited socket, a model source (for its tokenizer), the recipe's enviro
 reply to each request, until the socket closes. It needs PYTHONHASHSEED=0, without which some data sets differ between
 machines:
 
-    python -m p2prl.environments.process FD SOURCE CACHE SPEC_JSON [STOP_STRINGS_JSON]
+    python -m p2prl.environments.process FD SOURCE CACHE SPEC_JSON [STOP_STRINGS_JSON [TEMPLATE_OPTIONS_JSON]]
 
 Invariant: before environments are loaded, the process loses the right to read the user's files; before it reads peers'
 answers, that to use the network.
@@ -32,14 +32,14 @@ from p2prl.runtime import confine
 from p2prl.runtime.text import escape_output
 
 
-def main(fd: int, source: str, cache: Path, spec_json: str, stop_json: str = "[]") -> int:
+def main(fd: int, source: str, cache: Path, spec_json: str, stop_json: str = "[]", options_json: str = "{}") -> int:
     """Return 0 when the daemon closes the pipe, 1 if the process could not start (`Failed` says why)."""
     # Ctrl-C reaches the whole process group; the daemon drains, then closes the pipe.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     pipe: BlockingPipe[Request] = BlockingPipe.inherited(fd, Request)
     try:
         try:
-            judge, ready = _start(source, cache, spec_json, stop_json, restrict)
+            judge, ready = _start(source, cache, spec_json, stop_json, restrict, options_json)
             confine.refuse_calls({"socket"})
         except (P2prlError, ImportError, OSError) as error:
             pipe.send(Failed(str(error)))
@@ -52,14 +52,19 @@ def main(fd: int, source: str, cache: Path, spec_json: str, stop_json: str = "[]
 
 
 def _start(
-    source: str, cache: Path, spec_json: str, stop_json: str, confined: Callable[[Spec], None] = lambda spec: None
+    source: str,
+    cache: Path,
+    spec_json: str,
+    stop_json: str,
+    confined: Callable[[Spec], None] = lambda spec: None,
+    options_json: str = "{}",
 ) -> tuple[Judge, Ready]:
     if os.environ.get("PYTHONHASHSEED") != "0":
         raise P2prlError(
             "the environment process was started without PYTHONHASHSEED=0: its rewards could differ; set it"
         )
     spec = decode(spec_json)
-    tokenizer = load_tokenizer(source, cache)
+    tokenizer = load_tokenizer(source, cache, msgspec.json.decode(options_json))
     confined(spec)
     environment = open_environment(spec)
     stop = msgspec.json.decode(stop_json, type=tuple[str, ...])

@@ -30,9 +30,11 @@ from p2prl.learner.audits import DelegatedAudits
 from p2prl.learner.batch import NextBatch
 from p2prl.learner.committee.leader import Committee, with_parts
 from p2prl.learner.committee.member import CommitteeMember
+from p2prl.learner.engine_check import EngineCheck
 from p2prl.learner.standby import Standby
 from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime.children import ChildDied
+from p2prl.runtime.text import quote
 from p2prl.step_records import StepInput, StepReport
 from p2prl.trainer import protocol
 from p2prl.versions.chain.manifest import Trained
@@ -156,6 +158,7 @@ class LearnerLoop:
         self._holds: bytes | None = None  # the manifest whose weights the learner process has
         self._was_killed = False  # by the system
         self._suspects = Suspects()
+        self._engines = EngineCheck()
         self._archive = Archive(context)
         self._demand = Demand(context.recipe.learner)
         self._next = NextBatch(context, versions, groups, verdicts, self._demand)
@@ -318,7 +321,21 @@ class LearnerLoop:
         if (culprit := self._suspects.worked(step.group_ids)) is not None:
             self._refuse(culprit)
         self._committee.suspicion.judge(step, receipts, report.log_ratios)
+        self._check_engines(step, report)
         return True
+
+    def _check_engines(self, step: StepInput, report: StepReport) -> None:
+        self._engines.add(step, report.log_ratios)
+        worst = sorted(self._engines.disagreeing.items(), key=lambda item: -item[1])[:3]
+        if not worst:
+            self._context.log.clear("engine_disagrees")
+            return
+        named = ", ".join(f"{quote(engine)} (KL {kl:.2g} a token)" for engine, kl in worst)
+        self._context.log.notice(
+            "engine_disagrees",
+            f"fresh rollouts disagree with the learner's policy: those of {named}",
+            "nodes with that engine should run `p2prl recipe check`, or set rollout.engine to another one",
+        )
 
     async def _train(self, step: StepInput):
         """Return the step as it was made, with receipts for its parts, and the learner's reply: None for a lost round."""

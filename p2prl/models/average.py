@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy
 
-from p2prl.models.state import Payload, open_state, require_tensors, write_payloads
+from p2prl.models.state import BF16, Payload, copy_of, open_state, require_like, write_payloads
 
 _SLICE = 2**16  # values at once
 
@@ -22,12 +22,13 @@ def write_average(states: Sequence[Path], target: Path) -> bytes:
     with ExitStack() as stack:
         files = [stack.enter_context(open_state(path)) for path in states]
         places = files[0][0]
-        shapes = {place.name: place.shape for place in places}
         for path, (others, _) in zip(states, files, strict=True):
-            require_tensors(others, shapes, f"the weights {path.name[:16]} are of another model than the first")
+            require_like(others, places, f"the weights {path.name[:16]} are of another model than the first")
 
         def mean(number: int) -> Payload:
             place = places[number]
+            if place.dtype != BF16:  # a buffer, which training leaves alone
+                return copy_of(place, files[0][1])
 
             def read() -> memoryview:
                 found = numpy.empty(math.prod(place.shape), "<u2")

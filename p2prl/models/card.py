@@ -64,7 +64,7 @@ class Facts(msgspec.Struct, frozen=True):
     """The exported folder. `kind`: whole, merged or adapter; `licence` of the base model, "" when unknown."""
 
     kind: str
-    weights_hash: str  # hex, of the folder's bf16 tensors as p2prl hashes them; the version's own where kind is whole
+    weights_hash: str  # hex, of the folder's model as p2prl hashes it; the version's own where kind is whole
     licence: str
     has_char_tokenizer: bool
     software: str

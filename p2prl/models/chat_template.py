@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import Any
 
 from p2prl.errors import ConfigError
+from p2prl.recipe.sections import NO_TEMPLATE_OPTIONS
 
 Message = Mapping[str, str]  # {"role": ..., "content": ...}
 Prompt = str | Sequence[Message]  # a text is one user message
@@ -19,6 +20,8 @@ TemplateOptions = Mapping[str, Any]  # variables of the template, such as enable
 TEMPLATE_DATE = datetime(2026, 1, 1)  # changing it changes the prompts of running swarms
 _DATE_WORDS = {"%a": "Thu", "%A": "Thursday", "%b": "Jan", "%B": "January", "%p": "AM"}  # whatever the locale
 _SYSTEM_MARK = "p2prl-system"
+_SWITCHES = ("enable_thinking", "thinking")
+_OPEN_THOUGHT = re.compile(r"(<think>|\[THINK\])(?!\s*(</think>|\[/THINK\]))")  # an empty thought turns thinking off
 
 
 class ChatTemplate:
@@ -42,6 +45,33 @@ class ChatTemplate:
         except ConfigError:
             return False
         return _SYSTEM_MARK in text
+
+    @cached_property
+    def variables(self) -> frozenset[str]:
+        """The names that the template reads and a recipe can set."""
+        from jinja2 import Environment, meta
+
+        source = re.sub(
+            r"{%-?\s*(end)?generation\s*-?%}", "", self._tokenizer.get_chat_template()
+        )  # transformers' own tag
+        environment = Environment(extensions=["jinja2.ext.loopcontrols"])
+        read = meta.find_undeclared_variables(environment.parse(source))
+        return frozenset(read - {*NO_TEMPLATE_OPTIONS, "raise_exception", *self._tokenizer.SPECIAL_TOKENS_ATTRIBUTES})
+
+    @cached_property
+    def thinking_switch(self) -> str:
+        """The variable that turns thinking on and off, or "" if there is none."""
+        return next((name for name in _SWITCHES if self._ask({name: True}) != self._ask({name: False})), "")
+
+    @property
+    def thinks(self) -> bool:
+        """Whether the model reasons before it answers, with these options, as far as its template shows."""
+        if self.thinking_switch:
+            return self._ask({}) != self._ask({self.thinking_switch: False})
+        return "reasoning_effort" in self.variables or _OPEN_THOUGHT.search(self._ask({})) is not None
+
+    def _ask(self, options: TemplateOptions) -> str:
+        return ChatTemplate(self._tokenizer, self._options | dict(options)).render(as_messages("?"))
 
     def _apply(self, messages: Sequence[Message]) -> str:
         from jinja2 import TemplateError

@@ -5,15 +5,16 @@ or {"error", "exit_code"}; progress on stderr.
 
     python -m p2prl.models.export < REQUEST
 
-Invariants: the folder appears whole or not at all, and never replaces one that is not empty; the weights written have
-the version's hash; at most a few tensors are in memory at once.
+Invariants: the folder appears whole or not at all, and never replaces one that is not empty; the weights written are
+the version's, laid out as the base model is published; at most one layer is in memory at once.
 """
 
 import os
 import re
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,20 +22,31 @@ import msgspec
 
 from p2prl import __version__
 from p2prl.errors import ConfigError, P2prlError, StoreError
-from p2prl.models import builtin
+from p2prl.models import architecture, builtin
 from p2prl.models.card import Facts, Training, card
 from p2prl.models.char_tokenizer import write_char_tokenizer
+from p2prl.models.hub import PROCESSOR_FILES
 from p2prl.models.load import (
     RECEIPT_NAME,
     WEIGHTS_NAME,
     ModelFiles,
     load_tokenizer,
+    original_files,
     parse_source,
     prepare,
     require_hash,
 )
-from p2prl.models.lora_rule import Lora
-from p2prl.models.state import Payload, TensorPlace, open_state, require_tensors, state_hash, sync, write_payloads
+from p2prl.models.lora_rule import FEED_FORWARD, Lora, is_stack_of_experts
+from p2prl.models.state import (
+    Payload,
+    copy_of,
+    hash_payloads,
+    open_state,
+    require_like,
+    state_hash,
+    sync,
+    write_payloads,
+)
 from p2prl.runtime.text import escape_output
 
 FACTS_NAME = "p2prl.json"
@@ -91,13 +103,9 @@ def export(request: Request, progress: Callable[[str], None]) -> Written:
     try:
         staged.mkdir(parents=True)
         if request.adapter:
-            kind = _write_adapter(request, files, staged)
+            kind = _write_adapter(request, files, staged, progress)
         else:
-            progress("writing the configuration and the tokenizer")
-            skeleton = _write_config(files, staged)
-            _write_tokenizer(request, files, staged, skeleton.config)
-            progress("writing the weights")
-            kind, weights_hash = _write_weights(request, files, state, skeleton, staged / WEIGHTS_NAME)
+            kind, weights_hash = _write_model(request, files, state, staged, progress)
         _write_card(request, staged, kind, weights_hash)
         for path in (*staged.iterdir(), staged):
             sync(path)
@@ -116,38 +124,55 @@ def export(request: Request, progress: Callable[[str], None]) -> Written:
 # -- weights --------------------------------------------------------------------------------------------------------
 
 
-def _write_weights(request: Request, files: ModelFiles, state: Path, skeleton: Any, target: Path) -> tuple[str, str]:
-    """Return the kind of the export and the hash of its weights."""
-    lora = request.lora
-    if lora is None or not request.state:
-        with open_state(files.weights) as (wanted, _), open_state(state) as (places, data):
-            shapes = {place.name: place.shape for place in wanted}
-            require_tensors(places, shapes, f"the weights {state.name[:16]} are of another model than the recipe's")
-            return "whole", write_payloads(target, [_payload(place, data) for place in places], _FORMAT).hex()
+def _write_model(
+    request: Request, files: ModelFiles, state: Path, staged: Path, progress: Callable[[str], None]
+) -> tuple[str, str]:
+    """Write config, tokenizer and weights. Returns the kind of the export, and the state hash of its weights."""
+    from p2prl.models.published_layout import left_towers_out, published, with_towers
 
-    import torch
+    skeleton = _skeleton_of(files)
+    origin = original_files(request.source)
+    is_merged = request.lora is not None and bool(request.state)
+    with open_state(files.weights) as (base, base_data), open_state(state) as (places, data):
+        if is_merged:
+            payloads = _merged(request, skeleton, [copy_of(place, base_data) for place in base], state)
+        else:
+            require_like(places, base, f"the weights {state.name[:16]} are of another model than the recipe's")
+            payloads = [copy_of(place, data) for place in places]
+        whole = None
+        config_folder = origin["config.json"].parent if origin else files.folder
+        if config_folder is not None and left_towers_out(skeleton, config_folder):
+            whole = with_towers(skeleton, payloads, origin) if origin else None
+            if whole is None:
+                progress("the base model's original files are not on this machine: exporting its text model alone")
+        skeleton, written = whole or (skeleton, published(skeleton, payloads))
+        progress("writing the configuration and the tokenizer")
+        _write_config(files, staged, skeleton, origin)
+        _write_tokenizer(request, files, staged, skeleton.config)
+        progress("writing the weights")
+        digest = write_payloads(staged / WEIGHTS_NAME, written, _FORMAT)
+        if {(each.name, each.shape) for each in written} != {(each.name, each.shape) for each in payloads}:
+            digest = hash_payloads(payloads)
+    return "merged" if is_merged else "whole", digest.hex()
 
+
+def _merged(request: Request, skeleton: Any, base: Sequence[Payload], adapters: Path) -> list[Payload]:
     from p2prl.models.lora import find_targets, merge, read_pairs
-    from p2prl.models.tensors import payload_of
+    from p2prl.models.tensors import payload_of, tensor_of
 
+    lora = request.lora
+    assert lora is not None
     targets = find_targets(skeleton, lora.targets)
-    pairs = read_pairs(state, targets, lora.rank)
+    pairs = read_pairs(adapters, targets, lora.rank)
 
-    def merged(place: TensorPlace, data: Any) -> Payload:
-        def read() -> memoryview:
-            content = bytearray(data[place.begin : place.end])
-            base = torch.frombuffer(content, dtype=torch.bfloat16).reshape(place.shape)
-            whole = merge(base, pairs[place.name], lora.scale, targets[place.name].transposed)
-            return payload_of(place.name, whole).read()
+    def read(matrix: Payload) -> memoryview:
+        whole = merge(tensor_of(matrix), pairs[matrix.name], lora.scale, targets[matrix.name].transposed)
+        return payload_of(matrix.name, whole).read()
 
-        return Payload(place.name, place.shape, read)
-
-    with open_state(files.weights) as (places, data):
-        payloads = [merged(place, data) if place.name in pairs else _payload(place, data) for place in places]
-        return "merged", write_payloads(target, payloads, _FORMAT).hex()
+    return [Payload(each.name, each.shape, partial(read, each)) if each.name in pairs else each for each in base]
 
 
-def _write_adapter(request: Request, files: ModelFiles, staged: Path) -> str:
+def _write_adapter(request: Request, files: ModelFiles, staged: Path, progress: Callable[[str], None]) -> str:
     from p2prl.models.lora import find_targets, read_pairs
     from p2prl.models.peft_folder import write_peft
 
@@ -157,13 +182,13 @@ def _write_adapter(request: Request, files: ModelFiles, staged: Path) -> str:
         )
     if not request.state:
         raise ConfigError("version 0 is the base model, without adapters; leave --adapter out")
-    targets = find_targets(_skeleton_of(files), request.lora.targets)
+    skeleton = _skeleton_of(files)
+    targets = find_targets(skeleton, request.lora.targets)
+    has_experts = any(is_stack_of_experts(name, each.shape) for name, each in skeleton.named_parameters())
+    if has_experts and any(name.split(".")[-2] in FEED_FORWARD for name in targets):
+        progress("peft takes the feed-forward adapters of this model for its experts' and drops them; export it merged")
     write_peft(staged, request.lora, targets, read_pairs(Path(request.state), targets, request.lora.rank))
     return "adapter"
-
-
-def _payload(place: TensorPlace, data: Any) -> Payload:
-    return Payload(place.name, place.shape, lambda: memoryview(data[place.begin : place.end]))
 
 
 # -- configuration, tokenizer, card ---------------------------------------------------------------------------------
@@ -172,26 +197,25 @@ def _payload(place: TensorPlace, data: Any) -> Payload:
 def _skeleton_of(files: ModelFiles) -> Any:
     """Return the architecture without weights."""
     import torch
-    from transformers import AutoConfig, AutoModelForCausalLM
 
+    if files.folder is not None:
+        return architecture.skeleton(files.folder)
     with torch.device("meta"):
-        if files.folder is None:
-            return builtin.make_builtin()
-        config = AutoConfig.from_pretrained(files.folder, local_files_only=True, trust_remote_code=False)
-        return AutoModelForCausalLM.from_config(config)
+        return builtin.make_builtin()
 
 
-def _write_config(files: ModelFiles, staged: Path) -> Any:
+def _write_config(files: ModelFiles, staged: Path, skeleton: Any, origin: Mapping[str, Path]) -> None:
     import torch
 
     if files.folder is not None:
         skip = shutil.ignore_patterns(WEIGHTS_NAME, RECEIPT_NAME)
         shutil.copytree(files.folder, staged, ignore=skip, dirs_exist_ok=True)
-    skeleton = _skeleton_of(files)
+    if architecture.is_multimodal(skeleton.config):
+        for name in origin.keys() & PROCESSOR_FILES:
+            shutil.copyfile(origin[name], staged / name)
     skeleton.config.architectures = [type(skeleton).__name__]
     skeleton.config.dtype = torch.bfloat16
     skeleton.config.save_pretrained(staged)
-    return skeleton
 
 
 def _write_tokenizer(request: Request, files: ModelFiles, staged: Path, config: Any) -> None:

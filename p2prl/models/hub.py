@@ -2,8 +2,9 @@
 
 In: `OWNER/NAME@COMMIT`. Out: links to the files in the cache of huggingface_hub, whose tokens and settings count here too.
 
-Invariants: only files with known names are fetched, so neither code nor pickles; the config is checked before the weights
-are fetched. A download that ended early continues where it stopped, also in another process.
+Invariants: only small files with known names and the safetensors files that the checkpoint's index names are fetched, so
+neither code nor pickles; the config is checked before the weights are fetched. A download that ended early continues
+where it stopped, also in another process.
 """
 
 import hashlib
@@ -30,7 +31,9 @@ SMALL_FILES = (
 )  # fmt: skip
 MAX_SMALL_BYTES = 64 * 2**20
 INDEX = "model.safetensors.index.json"
-_WEIGHTS = re.compile(r"model(-\d{5}-of-\d{5})?\.safetensors")
+SINGLE = "model.safetensors"
+PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json")  # for exports
+_WEIGHTS = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,200}\.safetensors")
 _PART = r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,94}[A-Za-z0-9_])?"
 _REPOSITORY = re.compile(rf"(?:{_PART}/)?{_PART}")
 _REVISION = re.compile(r"[A-Za-z0-9][A-Za-z0-9_./-]{0,99}")
@@ -89,13 +92,11 @@ def fetch(
 
     repository = parse_repository(target)
     sizes = _list_files(repository)
-    weights = {name: size for name, size in sizes.items() if _WEIGHTS.fullmatch(name)}
-    if not weights:
-        raise ConfigError(f"{repository} has no model.safetensors; other formats may run code, so use another model")
-    for name in sizes.keys() - weights.keys():
-        _link(_fetch_file(repository, name), folder / name)
+    for name in sizes:
+        if not _WEIGHTS.fullmatch(name):
+            _link(_fetch_file(repository, name), folder / name)
     check_config(folder)
-    _check_index(repository, folder / INDEX, weights)
+    weights = {name: sizes[name] for name in _weight_names(repository, folder / INDEX, sizes)}
     missing = sum(size for name, size in weights.items() if not _is_cached(repository, name))
     room([(Path(HF_HUB_CACHE), missing), (folder, sum(weights.values()))])
     if missing:
@@ -110,15 +111,24 @@ def fetch_config(target: str) -> Path:
     return _fetch_file(parse_repository(target), "config.json")
 
 
+def cached_folder(target: str) -> Path | None:
+    """Return the folder of a pinned model in the cache of huggingface_hub, without asking the hub."""
+    from huggingface_hub import try_to_load_from_cache
+
+    repository = parse_repository(target)
+    config = try_to_load_from_cache(repository.name, "config.json", revision=repository.revision)
+    return Path(config).parent if isinstance(config, str) else None
+
+
 def _list_files(repository: Repository) -> dict[str, int]:
-    """Return the sizes of the files to fetch."""
+    """Return the sizes of the small files to fetch, and of all safetensors files."""
     from huggingface_hub import HfApi
     from huggingface_hub.hf_api import RepoFile
 
     with _explained(repository):  # mirrors know the tree of a commit, and not always the commit itself
         tree = list(HfApi().list_repo_tree(repository.name, revision=repository.revision or None))
     sizes = {each.path: each.size for each in tree if isinstance(each, RepoFile)}
-    small = {name: size for name, size in sizes.items() if name in (*SMALL_FILES, INDEX)}
+    small = {name: size for name, size in sizes.items() if name in (*SMALL_FILES, *PROCESSOR_FILES, INDEX)}
     if too_large := [name for name, size in small.items() if size > MAX_SMALL_BYTES]:
         raise ConfigError(f"{too_large[0]} of {repository} has {small[too_large[0]]} bytes; use another model")
     if "config.json" not in small:
@@ -126,16 +136,21 @@ def _list_files(repository: Repository) -> dict[str, int]:
     return small | {name: size for name, size in sizes.items() if _WEIGHTS.fullmatch(name)}
 
 
-def _check_index(repository: Repository, index: Path, weights: dict[str, int]) -> None:
-    """Refuse an index that leads to other files than those fetched."""
-    if not index.exists():
-        return
-    try:
-        named = set(json.loads(index.read_text("utf-8"))["weight_map"].values())
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        named = {""}
-    if not named <= weights.keys():
+def _weight_names(repository: Repository, index: Path, sizes: dict[str, int]) -> set[str]:
+    """Return the files that transformers reads the weights from. Refuses an index that leads anywhere else."""
+    named = set[str]()
+    if index.exists():
+        try:
+            named = set(json.loads(index.read_text("utf-8"))["weight_map"].values())
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            named = {""}
+    if not all(name in sizes and _WEIGHTS.fullmatch(name) for name in named):
         raise ConfigError(f"the index of {repository} names files that it does not have; use another revision")
+    if SINGLE in sizes:
+        return {SINGLE}
+    if not named:
+        raise ConfigError(f"{repository} has no {SINGLE}; other formats may run code, so use another model")
+    return named
 
 
 def _link(cached: Path, path: Path) -> None:

@@ -18,8 +18,11 @@ import torch
 from torch import Tensor, nn
 
 from p2prl.errors import BadRecord, ConfigError
+from p2prl.models.architecture import text_layers
+from p2prl.models.lora_rule import all_linear, target_names
 from p2prl.models.state import open_state, require_tensors
 from p2prl.models.tensors import read_state
+from p2prl.recipe.sections import ALL_LINEAR
 
 HALVES = (".lora_a", ".lora_b")
 _BLOCK = 2**22  # elements of a float64 temporary
@@ -29,10 +32,11 @@ Pair = tuple[Tensor, Tensor]  # A [rank, d_in], B [d_out, rank]
 
 @dataclass(frozen=True)
 class Target:
-    """A linear layer to adapt; `transposed`: its weight is [d_in, d_out]."""
+    """A linear layer to adapt; `transposed`: its weight is [d_in, d_out]. `peft_name`: selects it and no untargeted layer."""
 
     layer: nn.Module
     transposed: bool
+    peft_name: str
 
     @property
     def weight(self) -> nn.Parameter:
@@ -50,17 +54,39 @@ class Target:
 
 
 def find_targets(module: nn.Module, names: Sequence[str]) -> dict[str, Target]:
-    """Return the linear layers named in `names`, by their weight's name. Raises ConfigError for a name without one."""
-    found: dict[str, Target] = {}
+    """Return the linear layers that `names` means, by their weight's name. Raises ConfigError for a name without one.
+
+    Of a multimodal model only the text part is adapted.
+    """
     uses = Counter(id(parameter) for _, parameter in module.named_parameters(remove_duplicate=False))
-    for name, layer in module.named_modules():
-        if name.rpartition(".")[2] in names and (type(layer) is nn.Linear or is_conv1d(layer)):
-            target = found[f"{name}.weight"] = Target(layer, is_conv1d(layer))
-            if uses[id(target.weight)] > 1:
-                raise ConfigError(f"{name} shares its weight with another layer; take it out of learner.lora.targets")
-    if missing := set(names) - {name.split(".")[-2] for name in found}:
-        raise ConfigError(f"this model has no linear layer named {min(missing)!r}; correct learner.lora.targets")
+    of_text = text_layers(module)
+    linear = {name: layer for name, layer in module.named_modules() if type(layer) is nn.Linear or is_conv1d(layer)}
+    elsewhere = {_last(name) for name, layer in module.named_modules() if layer not in of_text or name not in linear}
+    linear = {name: layer for name, layer in linear.items() if layer in of_text}
+    output = getattr(module, "get_output_embeddings", lambda: None)()
+    inner = {_last(name) for name, layer in linear.items() if layer is not output}
+    wanted = target_names(
+        names, inner, all_linear(inner, {name: each.shape for name, each in module.named_parameters()})
+    )
+    if missing := wanted - set(map(_last, linear)):
+        raise ConfigError(
+            f"this model has no linear layer named {min(missing)!r}; correct learner.lora.targets. It has "
+            f'{", ".join(sorted(inner))}, and ["{ALL_LINEAR}"] means all of them'
+        )
+    found: dict[str, Target] = {}
+    for name, layer in linear.items():
+        if _last(name) not in wanted:
+            continue
+        target = Target(layer, is_conv1d(layer), name if _last(name) in elsewhere else _last(name))
+        if uses[id(target.weight)] == 1:
+            found[f"{name}.weight"] = target
+        elif _last(name) in names:
+            raise ConfigError(f"{name} shares its weight with another layer; take it out of learner.lora.targets")
     return found
+
+
+def _last(name: str) -> str:
+    return name.rpartition(".")[2]
 
 
 def is_conv1d(layer: nn.Module) -> bool:

@@ -1,11 +1,12 @@
 """The recipe's LoRA settings, for the processes that load adapters. No torch."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-if TYPE_CHECKING:
-    from p2prl.recipe.sections import LearnerSection
+from p2prl.recipe.sections import ALL_LINEAR, LINEAR_LAYERS, LearnerSection
+
+FEED_FORWARD = frozenset(("gate_proj", "up_proj", "down_proj", "w1", "w2", "w3"))
 
 
 class Lora(msgspec.Struct, frozen=True):
@@ -20,7 +21,31 @@ class Lora(msgspec.Struct, frozen=True):
         return self.alpha / self.rank
 
 
-def lora_of(learner: "LearnerSection") -> Lora | None:
+def all_linear(linear_names: Collection[str], shapes: Mapping[str, Sequence[int]]) -> set[str]:
+    """Return the names that "all-linear" means, of a model's inner linear layers. `shapes`: of all its parameters.
+
+    It leaves out what would not train well or not load in peft: routers; the feed-forward layers of a model with stacked
+    experts, which peft takes for the experts; and the `out_proj` of Mamba layers, which their fused kernels never call.
+    """
+    left_out = {"gate", "router"}
+    if any(is_stack_of_experts(name, shape) for name, shape in shapes.items()):
+        left_out |= FEED_FORWARD
+    if any(name.endswith(".D") for name in shapes):
+        left_out.add("out_proj")
+    return set(linear_names) - left_out
+
+
+def is_stack_of_experts(name: str, shape: Sequence[int]) -> bool:
+    return len(shape) == 3 and "expert" in name
+
+
+def target_names(targets: Sequence[str], linear_names: Collection[str], automatic: Collection[str]) -> set[str]:
+    """Return the layer names that a recipe's targets mean. `automatic`: the model's `all_linear`."""
+    default_misses = set(targets) == set(LINEAR_LAYERS) and not set(targets) <= set(linear_names)
+    return set(automatic) if ALL_LINEAR in targets or default_misses else set(targets)
+
+
+def lora_of(learner: LearnerSection) -> Lora | None:
     """Return None where all weights are trained."""
     if learner.training != "lora":
         return None

@@ -39,7 +39,7 @@ class PackedWeight(nn.Module):
         self.shape = weight.shape
         self._precision = precision
         for name, value in zip(("codes", "scales"), _pack(weight, precision), strict=True):
-            self.register_buffer(name, value)
+            self.register_buffer(name, value, persistent=False)  # no part of a version
 
     def copy_(self, weight: Tensor) -> None:
         """Pack another matrix of the same shape, on the device of this one."""

@@ -29,6 +29,6 @@ def write_peft(folder: Path, lora: Lora, targets: Mapping[str, Target], pairs: M
         "lora_dropout": 0.0,
         "bias": "none",
         "fan_in_fan_out": any(target.transposed for target in targets.values()),
-        "target_modules": sorted({name.removesuffix(".weight").rpartition(".")[2] for name in pairs}),
+        "target_modules": sorted({targets[name].peft_name for name in pairs}),
     }
     (folder / "adapter_config.json").write_text(json.dumps(config, indent=2) + "\n", "utf-8")

@@ -1,28 +1,56 @@
-"""Read the shape of a model from its config.json, and find that config for a model source. No torch, no weights.
+"""The shape of a model, for planning memory and time, without loading its weights.
 
-In: a config as transformers writes it; a source and the cache folder. Out: a `Shape`, with the number of parameters that
-follows from it.
+The tensors of a prepared model are in its state file's header, so a node needs no torch for this. For a model that is not
+here yet, the shape of a plain decoder follows from its config; any other is built on torch's meta device.
 """
 
 import json
-from collections.abc import Mapping
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from p2prl.errors import BadRecord, ConfigError, StoreError
-from p2prl.models import builtin, hub
+from p2prl.models import architecture, builtin, hub
 from p2prl.models.char_tokenizer import VOCAB_SIZE
 from p2prl.models.load import ROUNDED, WEIGHTS_NAME, model_folder, parse_source
+from p2prl.models.lora_rule import all_linear, is_stack_of_experts
 from p2prl.models.state import open_state
+from p2prl.recipe.sections import LINEAR_LAYERS
 from p2prl.runtime.text import quote
 
 HEAD_NORMS = ("qwen3", "gemma3_text", "olmo2", "olmo3")
+_ALIASES = {  # other families' keys for the same thing
+    "num_hidden_layers": ("n_layer", "n_layers", "num_layers", "decoder_layers"),
+    "num_attention_heads": ("n_head", "n_heads", "num_heads", "decoder_attention_heads"),
+    "hidden_size": ("n_embd", "n_embed", "d_model"),
+    "intermediate_size": ("n_inner", "ffn_dim", "ffn_hidden_size"),
+    "max_position_embeddings": ("n_positions", "max_seq_len"),
+    "num_experts_per_tok": ("experts_per_token", "top_k_experts", "moe_k", "moe_topk"),
+}
+_PLAIN = ("llama", "mistral", "qwen2", "qwen3")  # whose tensors are just those of `Shape.matrices`: a quick way only
+_IN_BLOCK = re.compile(r".*\.\d+\.(?:.*\.)?(\w+)\.weight")
+_TOWER = re.compile(r"vision|visual|audio|multi_modal")
+
+
+class Linear(NamedTuple):
+    """`number` linear layers of one name and size."""
+
+    name: str
+    inputs: int
+    outputs: int
+    number: int
 
 
 class Shape(msgspec.Struct, frozen=True, kw_only=True):
-    """A decoder of the usual kind: attention with grouped heads, and a gated layer of `intermediate` units."""
+    """A decoder with grouped attention heads and a gated layer of `intermediate` units, or the nearest such one.
+
+    The key-value cache of a hybrid model is planned as if all its layers had attention.
+    """
 
     num_layers: int
     hidden: int
@@ -36,6 +64,18 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     has_head_norms: bool = False  # queries and keys are normalised, as in Qwen3
     num_parameters: int = 0  # 0: as `matrices` has them
     is_rounded: bool = False  # matrices in layers have values of 4 bits
+    linear: tuple[Linear, ...] = ()  # the linear layers of the blocks; (): as `matrices` has them
+    all_linear: tuple[str, ...] = LINEAR_LAYERS  # the names of those that LoRA adapts by itself
+    num_in_experts: int = 0  # parameters of stacked experts, which are no linear layers
+    num_idle: int = 0  # parameters that a token does not use: those of the experts that it is not routed to
+
+    @property
+    def linear_layers(self) -> tuple[Linear, ...]:
+        return self.linear or tuple(Linear(name, *sides, self.num_layers) for name, sides in self.matrices.items())
+
+    @property
+    def num_active(self) -> int:
+        return self.size - self.num_idle
 
     @property
     def matrices(self) -> dict[str, tuple[int, int]]:
@@ -90,30 +130,58 @@ MODELS = {
 }
 
 
-def parse_config(config: Mapping[str, Any], name: str) -> Shape:
-    """Return the shape that a config.json describes. Raises ConfigError for models of another kind."""
-    config = config.get("text_config") or config
+def parse_config(config: Mapping[str, Any], name: str, tensors: Mapping[str, Sequence[int]] = {}) -> Shape:
+    """Return the shape that a config.json describes, with the `tensors` of its state if given. Raises ConfigError."""
+    text = config.get("text_config") or config
+
+    def value(key: str, default: int | None = None) -> Any:
+        found = next((text[each] for each in (key, *_ALIASES.get(key, ())) if text.get(each)), default)
+        if found is None:
+            raise LookupError(f"its config has no {key}")
+        return max(found) if isinstance(found, list) else found  # one for each layer
+
     try:
-        heads = config["num_attention_heads"]
-        hidden = config["hidden_size"]
+        hidden = value("hidden_size")
+        heads = value("num_attention_heads", 1 if tensors else None)  # a state-space model has none
         found = {
-            "num_layers": config["num_hidden_layers"],
+            "num_layers": value("num_hidden_layers"),
             "hidden": hidden,
-            "intermediate": config["intermediate_size"],
+            "intermediate": value("intermediate_size", 4 * hidden),
             "num_heads": heads,
-            "num_kv_heads": config.get("num_key_value_heads") or heads,
-            "head_dim": config.get("head_dim") or hidden // heads,
-            "vocab_size": config["vocab_size"],
-            "max_positions": config.get("max_position_embeddings") or 2048,
-            "is_tied": config.get("tie_word_embeddings", False),
-            "has_head_norms": config.get("model_type") in HEAD_NORMS,
+            "num_kv_heads": value("num_key_value_heads", heads),
+            "head_dim": max(value("head_dim", hidden // heads), value("global_head_dim", 0)),
+            "vocab_size": value("vocab_size"),
+            "max_positions": max(0, value("max_position_embeddings", 0)) or 2048,
+            "is_tied": bool(text.get("tie_word_embeddings", False)),
+            "has_head_norms": text.get("model_type") in HEAD_NORMS,
         }
-        if config.get("num_experts") or config.get("num_local_experts"):
-            raise ValueError("a mixture of experts")
-        return msgspec.convert(found, Shape)
+        shape = msgspec.convert(found, Shape)
+        return _with_tensors(shape, tensors, value("num_experts_per_tok", 0)) if tensors else shape
     except (LookupError, TypeError, ValueError, ArithmeticError) as error:  # msgspec's errors are ValueErrors
-        kind = config.get("model_type", "unknown")
+        kind = str(text.get("model_type", "unknown"))
         raise ConfigError(f"can't tell the memory of {name}, a model of the kind {quote(kind)}: {error}") from None
+
+
+def _with_tensors(shape: Shape, tensors: Mapping[str, Sequence[int]], experts_per_token: int) -> Shape:
+    of_text = {name: tuple(sizes) for name, sizes in tensors.items() if not _TOWER.search(name)}
+    matrices = Counter(
+        (match[1], sizes[1], sizes[0])
+        for name, sizes in of_text.items()
+        if len(sizes) == 2 and (match := _IN_BLOCK.fullmatch(name))
+    )
+    experts = [sizes for name, sizes in of_text.items() if is_stack_of_experts(name, sizes)]
+    num_in_experts = sum(map(prod, experts))
+    num_routed = sum(prod(sizes[1:]) * min(sizes[0], experts_per_token or sizes[0]) for sizes in experts)
+    return msgspec.structs.replace(
+        shape,
+        intermediate=max(shape.intermediate, num_routed // (3 * shape.hidden * shape.num_layers)),
+        is_tied=list(of_text.values()).count((shape.vocab_size, shape.hidden)) < 2,
+        num_parameters=sum(map(prod, tensors.values())),
+        linear=tuple(Linear(*key, number) for key, number in matrices.items()),
+        all_linear=tuple(sorted(all_linear({name for name, _, _ in matrices}, of_text))),
+        num_in_experts=num_in_experts,
+        num_idle=num_in_experts - num_routed,
+    )
 
 
 def find_shape(source: str, cache: Path) -> Shape:
@@ -129,25 +197,48 @@ def find_shape(source: str, cache: Path) -> Shape:
 def _find(source: str, kind: str, target: str, cache: Path) -> Shape:
     folder = model_folder(source, cache)
     if (folder / WEIGHTS_NAME).is_file():
-        shape = _read(folder / "config.json", source)
         try:
-            with open_state(folder / WEIGHTS_NAME) as (places, _):
-                count = sum((place.end - place.begin) // 2 for place in places)
+            return prepared_shape(folder, quote(source))
         except (BadRecord, StoreError):  # damaged: it will be converted again
-            return shape
-        return msgspec.structs.replace(shape, num_parameters=count)
+            return _unprepared_shape(folder, quote(source))
     if kind == "hf":
-        return _read(hub.fetch_config(target), source)
+        return _unprepared_shape(hub.fetch_config(target).parent, quote(source))
     if kind == "folder":
-        return _read(Path(target) / "config.json", source)
+        return _unprepared_shape(Path(target), quote(source))
     raise ConfigError(f"{quote(source)} is not on this machine yet, so its size is not known; run `p2prl recipe check`")
 
 
-def _read(path: Path, source: str) -> Shape:
+def prepared_shape(folder: Path, name: str) -> Shape:
+    """Return the shape of a model in the cache. Raises ConfigError, or BadRecord or StoreError for damaged weights."""
+    with open_state(folder / WEIGHTS_NAME) as (places, _):
+        tensors = {place.name: place.shape for place in places}
     try:
-        config = json.loads(path.read_text("utf-8"))
+        return parse_config(_read(folder, name), name, tensors)
+    except ConfigError:  # the config leaves a size to transformers' defaults, or has its own key for it
+        return parse_config(_resolved(architecture.read_config(folder, name)), name, tensors)
+
+
+def _unprepared_shape(folder: Path, name: str) -> Shape:
+    config = _read(folder, name)
+    if config.get("model_type") in _PLAIN:
+        return parse_config(config, name)
+    skeleton = architecture.skeleton(folder, name)
+    tensors = dict(skeleton.named_parameters()) | architecture.stored_buffers(skeleton)
+    return parse_config(_resolved(skeleton.config), name, {key: tensor.shape for key, tensor in tensors.items()})
+
+
+def _resolved(config: Any) -> dict[str, Any]:
+    """Return the text part of a transformers config with its defaults, and under the usual keys."""
+    text = config.get_text_config()
+    values = text.to_dict()
+    return {usual: values.get(own) for usual, own in text.attribute_map.items()} | values
+
+
+def _read(folder: Path, name: str) -> dict[str, Any]:
+    try:
+        config = json.loads((folder / "config.json").read_text("utf-8"))
     except (OSError, ValueError, RecursionError) as error:
-        raise ConfigError(f"can't read the config of {quote(source)}: {str(error)[:200]}") from None
+        raise ConfigError(f"can't read the config of {name}: {str(error)[:200]}") from None
     if not isinstance(config, dict):
-        raise ConfigError(f"the config of {quote(source)} is not a JSON object")
-    return parse_config(config, quote(source))
+        raise ConfigError(f"the config of {name} is not a JSON object")
+    return config

@@ -1,6 +1,6 @@
-"""The state file of a version: a safetensors file of bf16 tensors, its checks and its hash. No torch.
+"""The state file of a version: a safetensors file, its checks and its hash. No torch.
 
-In: a path, possibly to bytes that a hostile peer sent. Out: tensor places, the 32-byte state hash, or an error.
+Parameters are bf16; a stored buffer has another type where bf16 would change it. A file may come from a hostile peer.
 
 Invariants: the whole header is checked before it is used (size, names, types, shapes, offsets that cover the data
 exactly once); the hash depends on names, types, shapes and bytes alone, never on the file's layout or metadata; memory
@@ -48,15 +48,21 @@ class TensorPlace(msgspec.Struct, frozen=True):
 
 
 class Payload(msgspec.Struct, frozen=True):
-    """A bf16 tensor to write: `read` returns its 2 * prod(shape) bytes."""
+    """A tensor to write: `read` returns its bytes."""
 
     name: str
     shape: tuple[int, ...]
     read: Callable[[], memoryview]
+    dtype: str = BF16
 
     @property
     def num_bytes(self) -> int:
-        return 2 * prod(self.shape)
+        return _DTYPE_BYTES[self.dtype] * prod(self.shape)
+
+
+def copy_of(place: TensorPlace, data: mmap.mmap) -> Payload:
+    """Return a tensor of an open state file, to write it unchanged."""
+    return Payload(place.name, place.shape, lambda: memoryview(data[place.begin : place.end]), place.dtype)
 
 
 # -- reading --------------------------------------------------------------------------------------------------------
@@ -126,8 +132,10 @@ def open_state(path: Path) -> Iterator[tuple[list[TensorPlace], mmap.mmap]]:
         ) from error
 
 
-def require_tensors(places: Sequence[TensorPlace], wanted: Mapping[str, Sequence[int]], what: str) -> None:
-    """Raise BadRecord unless the file has exactly the wanted shapes, in bf16. `what` begins the message."""
+def require_tensors(
+    places: Sequence[TensorPlace], wanted: Mapping[str, Sequence[int]], what: str, dtypes: Mapping[str, str] = {}
+) -> None:
+    """Raise BadRecord unless the file has exactly the wanted shapes, in `dtypes` or else bf16. `what` begins the message."""
     held = {place.name for place in places}
     missing = sorted(wanted.keys() - held)
     unexpected = sorted(held - wanted.keys())
@@ -138,8 +146,15 @@ def require_tensors(places: Sequence[TensorPlace], wanted: Mapping[str, Sequence
         )
     for place in places:
         shape = tuple(wanted[place.name])
-        if place.shape != shape or place.dtype != BF16:
-            raise BadRecord(f"{what}: {place.name!r} is {place.dtype} {list(place.shape)}, not {BF16} {list(shape)}")
+        dtype = dtypes.get(place.name, BF16)
+        if place.shape != shape or place.dtype != dtype:
+            raise BadRecord(f"{what}: {place.name!r} is {place.dtype} {list(place.shape)}, not {dtype} {list(shape)}")
+
+
+def require_like(places: Sequence[TensorPlace], model: Sequence[TensorPlace], what: str) -> None:
+    """Raise BadRecord unless the file has the names, shapes and types of `model`."""
+    shapes = {place.name: place.shape for place in model}
+    require_tensors(places, shapes, what, {place.name: place.dtype for place in model})
 
 
 def _frame(name: str, dtype: str, shape: Sequence[int], num_bytes: int) -> bytes:
@@ -168,7 +183,7 @@ def _header(payloads: Sequence[Payload], metadata: Mapping[str, str]) -> bytes:
     begin = 0
     for payload in payloads:
         end = begin + payload.num_bytes
-        tree[payload.name] = {"dtype": BF16, "shape": list(payload.shape), "data_offsets": [begin, end]}
+        tree[payload.name] = {"dtype": payload.dtype, "shape": list(payload.shape), "data_offsets": [begin, end]}
         begin = end
     text = json.dumps(tree, separators=(",", ":")).encode()
     return text + b" " * (-len(text) % 8)  # data starts at a multiple of 8, as safetensors' own writer does
@@ -177,7 +192,7 @@ def _header(payloads: Sequence[Payload], metadata: Mapping[str, str]) -> bytes:
 def write_payloads(
     path: Path, payloads: Sequence[Payload], metadata: Mapping[str, str] | None = None, durable: bool = True
 ) -> bytes:
-    """Write bf16 tensors atomically and return the state hash; the order of `payloads` doesn't matter.
+    """Write tensors atomically and return the state hash; the order of `payloads` doesn't matter.
 
     `metadata` is for other software; a version's file has none. Without `durable` the file may be lost in a power cut.
     """
@@ -193,7 +208,7 @@ def write_payloads(
             for payload in ordered:
                 content = payload.read().cast("B")
                 assert content.nbytes == payload.num_bytes, payload.name
-                digest.update(_frame(payload.name, BF16, payload.shape, payload.num_bytes))
+                digest.update(_frame(payload.name, payload.dtype, payload.shape, payload.num_bytes))
                 digest.update(content)
                 file.write(content)
         (commit if durable else os.replace)(staged, path)
@@ -201,6 +216,15 @@ def write_payloads(
         raise StoreError(f"can't write the weights {path}: {error.strerror or error}; free some disk space") from error
     finally:
         staged.unlink(missing_ok=True)
+    return digest.digest()
+
+
+def hash_payloads(payloads: Sequence[Payload]) -> bytes:
+    """Return the state hash that `write_payloads` would, without writing."""
+    digest = blake3(_DOMAIN, max_threads=blake3.AUTO)
+    for payload in sorted(payloads, key=lambda payload: payload.name):
+        digest.update(_frame(payload.name, payload.dtype, payload.shape, payload.num_bytes))
+        digest.update(payload.read().cast("B"))
     return digest.digest()
 
 

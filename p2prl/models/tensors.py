@@ -1,12 +1,11 @@
-"""The bf16 state of a torch module: written to and read from state files, exactly.
+"""The state of a torch module, written to and read from state files exactly.
 
-In: a module or a state file. Out: a state file and its hash, tensors, or a module that carries the file's weights.
-
-Invariants: parameters only, a tied one once, under the name `named_parameters` gives it; float32 masters are rounded to
-bf16 (to nearest even) on the way out and never on the way in; `load_into` applies all of a file or none of it.
+A state is the whole model: the parameters (a tied one once, under the name that `named_parameters` gives it) and the buffers
+that checkpoints store. Parameters are rounded to bf16, to nearest even, on the way out and never on the way in. Buffers are
+never rounded. `load_into` applies all of a file or none of it.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from mmap import mmap
 from pathlib import Path
 from typing import Any
@@ -14,12 +13,29 @@ from typing import Any
 import torch
 
 from p2prl.errors import BadRecord
-from p2prl.models.state import BF16, Payload, TensorPlace, open_state, require_tensors, write_payloads
+from p2prl.models.architecture import stored_buffers
+from p2prl.models.state import BF16, Payload, TensorPlace, copy_of, open_state, require_tensors, write_payloads
+
+DTYPES = {  # by their names in safetensors
+    BF16: torch.bfloat16, "F16": torch.float16, "F32": torch.float32, "F64": torch.float64, "BOOL": torch.bool,
+    "U8": torch.uint8, "I8": torch.int8, "I16": torch.int16, "I32": torch.int32, "I64": torch.int64,
+    "U16": torch.uint16, "U32": torch.uint32, "U64": torch.uint64,
+    "F8_E4M3": torch.float8_e4m3fn, "F8_E5M2": torch.float8_e5m2,
+}  # fmt: skip
+_DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 
 
 def write_state(module: torch.nn.Module, path: Path) -> bytes:
-    """Write the bf16 rounding of all parameters atomically; returns the state hash."""
-    return write_tensors(dict(module.named_parameters()), path)
+    """Write the module's state atomically; returns the state hash."""
+    parameters = [payload_of(name, tensor) for name, tensor in module.named_parameters()]
+    buffers = [exact_payload(name, _narrowest(tensor)) for name, tensor in stored_buffers(module).items()]
+    return write_payloads(path, [*parameters, *buffers])
+
+
+def _narrowest(buffer: torch.Tensor) -> torch.Tensor:
+    """Return the buffer in bf16 where that loses nothing, so that its hash doesn't depend on how it was loaded."""
+    fits = buffer.is_floating_point() and torch.equal(buffer.bfloat16().to(buffer.dtype), buffer)
+    return buffer.bfloat16() if fits else buffer
 
 
 def write_tensors(tensors: Mapping[str, torch.Tensor], path: Path) -> bytes:
@@ -35,41 +51,67 @@ def payload_of(name: str, tensor: torch.Tensor) -> Payload:
     return Payload(name, tuple(tensor.shape), read)
 
 
+def exact_payload(name: str, tensor: torch.Tensor) -> Payload:
+    """Return a tensor to be written in its own dtype."""
+
+    def read() -> memoryview:
+        return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
+
+    return Payload(name, tuple(tensor.shape), read, _DTYPE_NAMES[tensor.dtype])
+
+
+def tensor_of(payload: Payload) -> torch.Tensor:
+    """Return a copy of the payload's tensor."""
+    content = bytearray(payload.read())
+    dtype = DTYPES[payload.dtype]
+    flat = torch.frombuffer(content, dtype=dtype) if content else torch.empty(0, dtype=dtype)
+    return flat.reshape(payload.shape)
+
+
 def read_state(path: Path) -> dict[str, torch.Tensor]:
-    """Return copies of the file's tensors in bf16, by name."""
+    """Return copies of the tensors of a file without buffers, by name. Raises BadRecord unless all are bf16."""
     with open_state(path) as (places, data):
+        for place in places:
+            if place.dtype != BF16:
+                raise BadRecord(f"weights are bf16, but {place.name!r} is {place.dtype}; fetch them from another peer")
         return dict(_tensors(places, data))
 
 
 def map_state(path: Path) -> dict[str, torch.Tensor]:
-    """Return the file's bf16 tensors without reading them: the system loads what is used, and can drop it again."""
+    """Return the file's tensors without reading them: the system loads what is used, and can drop it again."""
     with open_state(path) as (places, _):
         content = torch.from_file(str(path), shared=False, size=path.stat().st_size, dtype=torch.uint8)
-        return {place.name: content[place.begin : place.end].view(torch.bfloat16).view(place.shape) for place in places}
+    tensors = {}
+    for place in places:
+        dtype = DTYPES[place.dtype]
+        raw = content[place.begin : place.end]
+        aligned = raw.clone() if place.begin % dtype.itemsize else raw
+        tensors[place.name] = aligned.view(dtype).view(place.shape)
+    return tensors
 
 
 def _tensors(places: list[TensorPlace], data: mmap) -> Iterator[tuple[str, torch.Tensor]]:
-    for place in places:
-        if place.dtype != BF16:
-            raise BadRecord(f"weights are bf16, but {place.name!r} is {place.dtype}; fetch them from another peer")
-        content = bytearray(data[place.begin : place.end])
-        flat = torch.frombuffer(content, dtype=torch.bfloat16) if content else torch.empty(0, dtype=torch.bfloat16)
-        yield place.name, flat.reshape(place.shape)
+    return ((place.name, tensor_of(copy_of(place, data))) for place in places)
 
 
 def load_into(module: torch.nn.Module, path: Path, packed: Mapping[str, Any] = {}) -> None:
-    """Copy the file's weights into the module (any dtype, any device). Raises BadRecord unless it fits exactly.
+    """Copy the file's state into the module (any dtype, any device). Raises BadRecord unless it fits exactly.
 
     `packed`: matrices that are no parameters, see `models.packed`.
     """
-    parameters = dict(module.named_parameters()) | dict(packed)
+    buffers = stored_buffers(module)
+    targets = dict(module.named_parameters()) | buffers | dict(packed)
+    shapes = {name: target.shape for name, target in targets.items()}
     with torch.no_grad():
-        for name, tensor in checked_tensors(path, {name: parameter.shape for name, parameter in parameters.items()}):
-            parameters[name].copy_(tensor)
+        for name, tensor in checked_tensors(path, shapes, buffers):
+            targets[name].copy_(tensor)
 
 
-def checked_tensors(path: Path, shapes: Mapping[str, torch.Size]) -> Iterator[tuple[str, torch.Tensor]]:
+def checked_tensors(
+    path: Path, shapes: Mapping[str, torch.Size], any_dtype: Collection[str] = ()
+) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield the file's tensors one by one. Raises BadRecord before the first unless they have these shapes."""
     with open_state(path) as (places, data):
-        require_tensors(places, shapes, "these weights are of another model than the recipe's")
+        dtypes = {place.name: place.dtype for place in places if place.name in any_dtype}
+        require_tensors(places, shapes, "these weights are of another model than the recipe's", dtypes)
         yield from _tensors(places, data)

@@ -64,7 +64,7 @@ class FolderTokenizer:
 
     def encode_prompt(self, text: Prompt) -> list[int]:
         if self.template is None:
-            return list(self._tokenizer(as_text(text))["input_ids"])
+            return self.encode_text(as_text(text))
         return self._plain(self.template.render(as_messages(text)))
 
     def encode_turn(self, text: str, last: int) -> list[int]:
@@ -77,6 +77,10 @@ class FolderTokenizer:
             if first == self._ends[self.stop_ids.index(last)]:  # after another end token the template's own follows
                 after = after[head.find(first) + len(first) :]
         return self._plain(after)
+
+    def encode_text(self, text: str) -> list[int]:
+        """Encode the start of a document, without the chat template."""
+        return list(self._tokenizer(text)["input_ids"])
 
     def _plain(self, text: str) -> list[int]:
         return list(self._tokenizer(text, add_special_tokens=False)["input_ids"])

@@ -15,6 +15,7 @@ from p2prl.errors import ConfigError, HubUnreachable, P2prlError, PreflightFaile
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
 
+_PREPARE = "p2prl.node.prepare_process"
 _KNOWN = ("gepo_vcpo", "gepo")  # these work with default options, so that torch is not needed to try them
 _FAILURES: dict[int, type[P2prlError]] = {kind.exit_code: kind for kind in (PreflightFailed, HubUnreachable)}
 
@@ -58,19 +59,20 @@ async def prepare_base(
 
 async def prepare_model(source: str, home: Home, progress: int | None = None, *more: str) -> PreparedModel:
     """Prepare any model source. `more`: further arguments of the child process. Raises ConfigError."""
-    answer = await _ask(f"the model {source}", source, str(home.models), *more, progress=progress)
+    answer = await ask_child(f"the model {source}", _PREPARE, source, str(home.models), *more, progress=progress)
     weights = Path(answer["weights"])
     return PreparedModel(answer["source"], weights, answer["hash"], answer["files"], answer["vocab_size"])
 
 
 async def try_objective(recipe: Recipe) -> None:
     """Raise ConfigError when the recipe's objective can't be used for training."""
-    await _ask(f"the objective {recipe.objective.name}", "", "", recipe.model_dump_json(by_alias=True))
+    await ask_child(f"the objective {recipe.objective.name}", _PREPARE, "", "", recipe.model_dump_json(by_alias=True))
 
 
-async def _ask(what: str, *arguments: str, progress: int | None = None) -> dict:
+async def ask_child(what: str, module: str, *arguments: str, progress: int | None = None) -> dict:
+    """Run a module that prints one line of JSON, and return that. Raises the error that it names."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", "-m", "p2prl.node.prepare_process", *arguments,
+        sys.executable, "-P", "-m", module, *arguments,
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=progress,
     )  # fmt: skip
     output, _ = await process.communicate()

@@ -11,6 +11,7 @@ from p2prl.engines import installed
 from p2prl.errors import ConfigError
 from p2prl.models.builtin import HIDDEN_SIZE, MAX_POSITIONS, NUM_HEADS, NUM_LAYERS
 from p2prl.models.load import ModelFiles
+from p2prl.models.shape import BUILTIN, Shape, prepared_shape
 from p2prl.models.state import open_state
 from p2prl.planning.engine import Machine, Model
 from p2prl.runtime.accelerator import look
@@ -50,23 +51,21 @@ def free_memory(cgroup: Path = CGROUP) -> int:
 
 
 def describe(files: ModelFiles) -> Model:
+    if files.folder is not None:
+        return model_of(prepared_shape(files.folder, f"the model in {files.folder}"))
     with open_state(files.weights) as (places, _):
         num_parameters = sum((place.end - place.begin) // 2 for place in places)
-    if files.folder is None:
-        return Model(num_parameters, NUM_LAYERS, NUM_HEADS, HIDDEN_SIZE // NUM_HEADS, MAX_POSITIONS, False)
-    from transformers import AutoConfig
+    return Model(num_parameters, NUM_LAYERS, NUM_HEADS, HIDDEN_SIZE // NUM_HEADS, MAX_POSITIONS, False)
 
-    config = AutoConfig.from_pretrained(files.folder, local_files_only=True, trust_remote_code=False).get_text_config()
-    heads = config.num_attention_heads
-    tied = getattr(config, "tie_word_embeddings", False)
-    embedded = config.vocab_size * config.hidden_size
+
+def model_of(shape: Shape) -> Model:
     return Model(
-        num_parameters,
-        config.num_hidden_layers,
-        getattr(config, "num_key_value_heads", None) or heads,
-        getattr(config, "head_dim", None) or config.hidden_size // heads,
-        getattr(config, "max_position_embeddings", 2048),
-        True,
-        embedded if tied else 0,
-        embedded if tied else 2 * embedded,
+        num_parameters=shape.size,
+        num_layers=shape.num_layers,
+        num_kv_heads=shape.num_kv_heads,
+        head_dim=shape.head_dim,
+        max_positions=shape.max_positions,
+        is_folder=shape != BUILTIN,
+        num_shared=shape.num_embedded if shape.is_tied else 0,
+        num_embedded=shape.num_outside + shape.num_in_experts,
     )

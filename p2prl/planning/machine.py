@@ -15,9 +15,9 @@ import psutil
 from p2prl.config import NodeConfig
 from p2prl.engines import GIB, WIDE, installed
 from p2prl.errors import ConfigError
-from p2prl.models.shape import BUILTIN, Shape
+from p2prl.models.shape import Shape
 from p2prl.planning.engine import MIN_PROMPT, Machine, Model, Plan, Wish, decide
-from p2prl.planning.hardware import CGROUP, free_memory
+from p2prl.planning.hardware import CGROUP, free_memory, model_of
 from p2prl.planning.resources import DELTA_SHARE, child_threads, floor_bytes, torchrun_world_size
 from p2prl.planning.trainer import (
     GRADIENT_BYTES,
@@ -181,9 +181,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         dictated=recipe.sampling.is_dictated,
         precisions=recipe.sampling.precisions,
     )
-    sizes = shape.size, shape.num_layers, shape.num_kv_heads, shape.head_dim, shape.max_positions
-    shared = shape.num_embedded if shape.is_tied else 0
-    model = Model(*sizes, is_folder=shape != BUILTIN, num_shared=shared, num_embedded=shape.num_outside)
+    model = model_of(shape)
     engine, no_engine = _fit_engine(wish, model, hardware)
     needed = learner_parts(shape, recipe.learner, _least_pass(recipe, shape), norms=needs_norms(recipe.objective)).total
     engine_limit = 0
@@ -312,7 +310,7 @@ def _draw_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) -> f
     cache_bytes = engine.cache_bytes / max(1, engine.batch_tokens) * at_once * length / 2  # half full on average
     widened = 0 if engine.dtype in WIDE else 2 * WEIGHT_BYTES * shape.size  # written and read for each token
     reading = (engine.weights_bytes + widened + cache_bytes) / speed.bytes_per_s
-    reckoning = 2 * shape.size * at_once / engine.num_gpus / speed.flops
+    reckoning = 2 * shape.num_active * at_once / engine.num_gpus / speed.flops
     return _num_tokens(recipe) / at_once * max(reading, reckoning) / DRAW_SHARE / num_engines
 
 
@@ -321,7 +319,7 @@ def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int)
     learner = recipe.learner
     passes = 3 + learner.gradient_checkpointing - (learner.training == "lora")
     flops = hardware.num_gpus * LEARN_SHARE * hardware.speed.flops
-    training_s = 2 * passes * shape.size * _num_tokens(recipe) / flops
+    training_s = 2 * passes * shape.num_active * _num_tokens(recipe) / flops
     if hardware.num_gpus > 1:  # each round of passes fetches the weights twice, and sends the gradient
         sent = 2 * WEIGHT_BYTES * shape.size + GRADIENT_BYTES * num_trained(shape, learner)
         training_s += -(-_num_tokens(recipe) // (pass_tokens * hardware.num_gpus)) * sent / BUS_BYTES

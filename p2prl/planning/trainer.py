@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from p2prl.engines import PRECISIONS
+from p2prl.models.lora_rule import target_names
 from p2prl.models.shape import Shape
 from p2prl.recipe.sections import LearnerSection, ObjectiveSection
 
@@ -50,9 +51,9 @@ def num_trained(shape: Shape, learner: LearnerSection) -> int:
     """Return how many parameters get gradients."""
     if learner.training == "full":
         return shape.size
-    matrices = shape.matrices
-    rank = learner.lora.rank
-    return shape.num_layers * sum(rank * sum(matrices[name]) for name in learner.lora.targets if name in matrices)
+    layers = shape.linear_layers
+    names = target_names(learner.lora.targets, {layer.name for layer in layers}, shape.all_linear)
+    return sum(learner.lora.rank * (each.inputs + each.outputs) * each.number for each in layers if each.name in names)
 
 
 def may_share_prompts(learner: LearnerSection, trained: int) -> bool:
@@ -87,11 +88,13 @@ def learner_parts(
     lasting, passing = _activation_bytes(shape, learner, norms)
     logits = _logit_bytes(shape, learner, num_drawn or num_tokens)
     weights = WEIGHT_BYTES * shape.size
-    in_layers = shape.size - shape.num_outside
+    in_layers = shape.size - shape.num_outside - shape.num_in_experts
     if learner.training == "lora" and shape.is_rounded:
         weights -= int((WEIGHT_BYTES - PRECISIONS["nf4"]) * in_layers)
     elif num_gpus > 1:
-        weights = weights // num_gpus + WEIGHT_BYTES * (shape.num_outside + 2 * in_layers // shape.num_layers)
+        whole = shape.num_outside + 2 * in_layers // shape.num_layers + shape.num_in_experts
+        weights = (weights - WEIGHT_BYTES * shape.num_in_experts) // num_gpus + WEIGHT_BYTES * whole
+    weights += WEIGHT_BYTES * shape.num_in_experts  # they are held in float32, and whole on each GPU
     if learner.training == "lora":
         weights += WEIGHT_BYTES * trained
     activations = num_tokens * lasting + max(0, num_tokens * passing - logits)  # logits come before the layers' turn

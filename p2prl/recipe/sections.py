@@ -18,6 +18,12 @@ MIXTURE = "mixture"
 MAX_FILLED = 8  # times as many groups as `groups_per_step`
 CONSOLATION = 0.25  # the most that tasks are taken to pay for a wrong answer
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
+NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and what p2prl gives a template
+    "self", "conversation", "conversations", "messages", "chat_template", "add_generation_prompt", "tokenize", "padding",
+    "continue_final_message", "truncation", "max_length", "return_tensors", "return_dict", "tokenizer_kwargs",
+    "return_assistant_tokens_mask", "strftime_now",
+)  # fmt: skip
+ALL_LINEAR = "all-linear"  # as in peft
 Name = Annotated[str, Field(max_length=64)]
 Option = Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool
 
@@ -30,6 +36,16 @@ class ModelSection(Section):
     """blake3 of version 0's bf16 state in canonical order, in hex. `p2prl recipe new --model` fills it in."""
     files: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
     """Hash of the model's files with those of its config and tokenizer. With it, peers pass the model on to newcomers."""
+    template_options: Params = {}
+    """Variables of the model's chat template, like { enable_thinking = false }. They are part of the tokenizer's hash."""
+
+    @field_validator("template_options")
+    @classmethod
+    def _template_variables(cls, options: dict[str, object]) -> dict[str, object]:
+        for name in options:
+            if not name.isidentifier() or name in NO_TEMPLATE_OPTIONS:
+                raise ValueError(f"{name!r} is not a variable of a chat template that a recipe can set")
+        return options
 
     @field_validator("source")
     @classmethod
@@ -177,7 +193,8 @@ class LoraSection(Section):
     alpha: Annotated[float, Field(gt=0, le=65536)] = 32.0
     """The update is alpha / rank times B A."""
     targets: Annotated[tuple[Name, ...], Field(min_length=1, max_length=32)] = LINEAR_LAYERS
-    """Names of linear layers, as in the model's code."""
+    """Names of linear layers, as in the model's code, or ["all-linear"] for all but the output layer.
+    The default means all of them too, in a model whose layers have other names."""
 
 
 class LearnerSection(Section):

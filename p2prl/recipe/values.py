@@ -41,6 +41,7 @@ OLDER_DEFAULTS: dict[int, dict[str, Any]] = {  # by the schema that ended them
         "learner.versions": 0,
         "learner.fill_step": False,
         "model.files": "",
+        "model.template_options": {},
         "learner.founder": "",
         "learner.part_share": 0.01,
         "learner.part_bits": 4,

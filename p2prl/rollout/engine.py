@@ -8,7 +8,7 @@ neighbours are of different versions.
 
 import math
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -55,6 +55,13 @@ class Engine(Protocol):
     def sleep(self) -> None:
         """Leave the device's memory until the next `load`; may be called within `between`, too."""
         raise EngineError(f"{self.name} can't share a GPU with the learner; run with --role rollout")
+
+    def configurations(self) -> Iterator[str]:
+        """Set the engine up for a probe in each of its ways to generate, the fastest first; yield what is switched off."""
+        yield ""
+
+    def keep_configuration(self) -> None:
+        """Generate from now on in the way that `configurations` set up last."""
 
     def generate(
         self,

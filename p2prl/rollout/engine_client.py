@@ -2,7 +2,9 @@
 
 In: config, recipe, prompts. Out: completions; the plan in the log; `engine.json` in the home.
 
-Where "auto" chose vLLM and it does not start, transformers takes its place until the node restarts.
+Where "auto" chose vLLM and it does not start, transformers takes its place until the node restarts. An engine is probed
+against plain transformers when it has loaded its first version, and again after its first weight update. One that fails is
+replaced by the other built-in engine, whoever chose it.
 
 Invariants: when memory runs out, a lower bound on cache positions is saved for this model, engine, device and precision, and
 never raised. An engine that ran on a GPU is not restarted on the CPU: the node continues without one and reports why.
@@ -17,8 +19,8 @@ import msgspec
 
 from p2prl.config import NodeConfig
 from p2prl.core.ports import ChildPort
-from p2prl.engines import AUTO, TRANSFORMERS
-from p2prl.errors import P2prlError
+from p2prl.engines import AUTO, BUILT_IN, TRANSFORMERS, installed
+from p2prl.errors import ConfigError, P2prlError
 from p2prl.groups.lottery import Numbers
 from p2prl.models.lora_rule import lora_of
 from p2prl.planning.engine import Plan, Wish, after_kill
@@ -33,6 +35,8 @@ from p2prl.runtime.paths import Home
 MODULE = "p2prl.rollout.engine_process"
 START_TIMEOUT_S = 600.0  # a large model from a slow disk, GPU kernels that are compiled
 LOAD_TIMEOUT_S = 120.0
+PROBE_TIMEOUT_S = 600.0  # a large model's reference runs on the CPU
+NUM_PROBES = 2  # versions after each start
 SILENCE_TIMEOUT_S = 45.0  # an engine at work gives a sign of life every few seconds
 
 
@@ -75,6 +79,9 @@ class EngineClient:
         self._log = log
         self._sampling = recipe.sampling.record()
         self._wish = Wish()
+        self._tokens: tuple[Sequence[int], int] = ((), 0)  # the stop tokens and the padding of the last start
+        self._probed: set[Version] = set()  # since the last start
+        self.probe: messages.Probed | None = None  # the last one that passed
         self.config = config
         self.plan = Plan()
         self.ready = messages.Ready("")
@@ -100,6 +107,8 @@ class EngineClient:
         recipe = self._recipe
         self.version = None
         self.is_asleep = False
+        self._tokens = (stop_ids, pad_id)
+        self._probed = set()
         setup = self._wish = messages.Setup(
             source=recipe.model.source,
             models_cache=str(self._home.models),
@@ -137,11 +146,49 @@ class EngineClient:
         await self._child.stop(patience_s)
 
     async def load(self, weights: Path, version: Version) -> None:
-        """Switch to other weights; answers in work go on under them."""
+        """Switch to other weights; rollouts in work go on under them. Raises ConfigError if no engine passes the probe."""
+        fault = await self._load(weights, version)
+        if not fault:
+            return
+        first = self.plan.engine
+        faults = f"{first} fails the probe ({fault})"
+        asked = self._engine
+        for other in sorted(BUILT_IN.keys() & installed() - {first}):
+            self._log.warning("the engine fails the probe", engine=first, why=fault, instead=other)
+            self._engine = other
+            try:
+                await self.start(*self._tokens)
+                again = await self._load(weights, version)
+            except P2prlError as error:
+                again = str(error)
+            if not again:
+                return
+            faults += f", and so does {other} ({again})"
+        self._engine = asked
+        await self.stop()
+        raise ConfigError(f"no engine here runs this model correctly: {faults}; use another model")
+
+    async def _load(self, weights: Path, version: Version) -> str:
+        """Load a version, and probe the engine if that is due. Returns why it fails the probe, or ""."""
         path = str(weights)
+        is_due = self.ready.can_probe and len(self._probed) < NUM_PROBES and version not in self._probed
         await self._child.request(lambda number: messages.Load(number, path, version), timeout_s=LOAD_TIMEOUT_S)
         self.version = version
         self.is_asleep = False
+        if is_due:
+            try:
+                probe = await self._child.request(
+                    lambda number: messages.Probe(number, path, version), timeout_s=PROBE_TIMEOUT_S
+                )
+            except P2prlError as error:
+                if was_killed(error):
+                    raise
+                return str(error)[:400]
+            self._probed.add(version)
+            self.probe = probe
+            if probe.note:
+                self._log.warning("a shortcut of the engine fails the probe", engine=self.plan.engine, why=probe.note)
+        return ""
 
     async def sleep(self) -> None:
         """Leave the GPU until the next `load`; answers in work go on then."""

@@ -13,8 +13,10 @@ import pkgutil
 import select
 import sys
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -22,11 +24,11 @@ import msgspec
 from p2prl import engines
 from p2prl.errors import EngineError
 from p2prl.models.load import ModelFiles
-from p2prl.pipes import BlockingPipe
+from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.planning.engine import Plan, decide
 from p2prl.rollout import messages
 from p2prl.rollout.engine import Engine
-from p2prl.rollout.messages import Generate, Load, Reply, Request, Setup, Sleep
+from p2prl.rollout.messages import Generate, Load, Probe, Reply, Request, Setup, Sleep
 from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.children import NO_MEMORY, run_child
 
@@ -40,13 +42,20 @@ def start(pipe: BlockingPipe[Request]) -> tuple[messages.Ready, Callable[[], Non
     if not isinstance(setup, Setup):
         raise EngineError(f"the first message was a {type(setup).__name__}, not a Setup")
     plan = None
+    files = None
     if found := prepare_plan(setup):
         plan, files = found
         pipe.send(messages.Planned(plan))
         if serve := engines.find(plan.engine).serve:
             pkgutil.resolve_name(serve)(pipe.detach(), setup, plan, files)
     engine = make_engine(setup, plan)
-    return messages.Ready(engine.name, engine.vocab_size, context=engine.context), Server(engine, pipe, plan).serve
+    server = Server(engine, pipe, plan)
+    if plan is not None and files is not None and files.folder is not None:
+        from p2prl.rollout.probe import Prober  # needs torch, unlike an engine without a model
+
+        server.probe = partial(Prober(setup, files, plan.dtype, engine.context).run, engine)
+    ready = messages.Ready(engine.name, engine.vocab_size, context=engine.context, can_probe=server.probe is not None)
+    return ready, server.serve
 
 
 def prepare_plan(setup: Setup) -> tuple[Plan, ModelFiles] | None:
@@ -85,6 +94,7 @@ class Server:
         self._clock = clock
         self._queue: deque[Request] = deque()
         self._beaten_at = 0.0
+        self.probe: Callable[[Probe], messages.Probed] | None = None
 
     def serve(self) -> None:
         """Answer requests until PipeClosed."""
@@ -105,12 +115,19 @@ class Server:
                     return messages.Asleep(id)
                 case Generate():
                     return self._generate(request)
+                case Probe() if self.probe is not None:
+                    return self.probe(request)
                 case _:
                     raise EngineError(f"a {type(request).__name__} is out of place here")
         except EngineError as error:
             return messages.Failed(str(error), number)
         except MemoryError:
             return messages.Failed(NO_MEMORY, number)
+        except PipeClosed:
+            raise
+        except Exception as error:  # noqa: BLE001  # model code raises errors of every kind, and the user needs the reason
+            traceback.print_exception(error)
+            return messages.Failed(f"{type(error).__name__}: {str(error)[:300]}", number)
 
     def _generate(self, request: Generate) -> Reply:
         engine = self.engine

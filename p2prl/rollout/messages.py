@@ -62,6 +62,22 @@ class Generate(msgspec.Struct, frozen=True, tag=True):
     numbers: tuple[Numbers, ...] = ()
 
 
+class Probe(msgspec.Struct, frozen=True, tag=True):
+    """Compare the engine with plain transformers under `version`, which is loaded from `path`. `Failed` if they differ."""
+
+    id: int
+    path: str
+    version: Version
+
+
+class Probed(msgspec.Struct, frozen=True, tag=True):
+    """The engine passed. `gap`: the mean difference of log-probs. `note` names a shortcut that it had to switch off."""
+
+    id: int
+    gap: float
+    note: str = ""
+
+
 class Planned(msgspec.Struct, frozen=True, tag=True):
     """Announces what the engine is about to load; sent again with a lower `batch_tokens` when memory ran out.
 
@@ -76,6 +92,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
 
     `num_answers`: the engine works on so many at once, of any number of requests; 0: on one request after the other.
     `context`: the longest prompt and answer together. `num_engines`: so many like this one work side by side.
+    `can_probe`: it answers a `Probe`.
     """
 
     name: str
@@ -83,6 +100,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
     num_answers: int = 0
     context: int = ANY_LENGTH
     num_engines: int = 1
+    can_probe: bool = False
 
 
 class Loaded(msgspec.Struct, frozen=True, tag=True):
@@ -122,8 +140,8 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
     id: int = -1
 
 
-Request = Setup | Load | Sleep | Generate
-Reply = Planned | Ready | Loaded | Asleep | Generated | Outdated | Beat | Failed
+Request = Setup | Load | Sleep | Generate | Probe
+Reply = Planned | Ready | Loaded | Asleep | Generated | Outdated | Probed | Beat | Failed
 
 
 def generated(id: int, drawn: Drawn, wall_s: float) -> Generated:

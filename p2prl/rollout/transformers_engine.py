@@ -6,17 +6,20 @@ Prompts are answered in batches, token by token over a key-value cache. A prompt
 are the tokens with which several of them begin; finished answers leave the batch. When the weights change, the cache is made
 anew from all tokens so far, so that each further token is drawn from the new version alone.
 
+Some models get padding, a prompt in several parts, or a cache wrong. The probe finds out, and switches that off.
+
 In float32 (the weights are bf16-valued) the log-probs agree with the learner's, in bf16 up to its rounding; the logits are
 always float32. One seed, one batch, one torch version and one number of threads give one result. Runs on the CPU and CUDA;
 MPS is untested.
 """
 
+import inspect
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from types import MethodType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import transformers
@@ -48,6 +51,22 @@ from p2prl.runtime.accelerator import is_out_of_memory
 BATCH_TOKENS = 2**16  # cache positions of one batch: rows x (longest prompt + longest answer)
 FILL_FLOPS = {"cpu": 2**40, "cuda": 2**46}  # of one forward over prompts: some seconds, then a sign of life
 FILL_POSITIONS = 2**13  # at most in one such forward: bounds the memory of activations
+
+
+class Shortcuts(NamedTuple):
+    pads: bool = True  # prompts of unequal length share a batch
+    splits: bool = True  # a long prompt fills the cache in several passes
+    caches: bool = True  # else each token takes a pass over the whole text
+
+
+CONFIGURATIONS = {  # fastest first, with what each switches off
+    Shortcuts(): "",
+    Shortcuts(splits=False): "prefill in several passes is",
+    Shortcuts(pads=False): "padding is",
+    Shortcuts(pads=False, splits=False): "padding and prefill in several passes are",
+    Shortcuts(pads=False, splits=False, caches=False): "the key-value cache is",
+}
+PROBE_FILL_POSITIONS = 32  # so that the probe's short prompts are split
 
 
 def open_engine(setup: Setup, plan: Plan) -> Engine:
@@ -86,8 +105,24 @@ class TransformersEngine(Engine):
         self.name = f"transformers {transformers.__version__} torch {torch.__version__} {weights.precision}"
         self.version = None
         self.batch_tokens = batch_tokens
-        self.context = getattr(self._module.config, "max_position_embeddings", self.context)
-        self.vocab_size = self._module.config.vocab_size
+        config = self._module.config.get_text_config()
+        self.context = max(0, getattr(config, "max_position_embeddings", None) or 0) or self.context
+        self.vocab_size = config.vocab_size
+        self._arguments = inspect.signature(self._module.forward).parameters.keys()
+        self._shortcuts = Shortcuts()
+        self._is_probed = False
+
+    def configurations(self) -> Iterator[str]:
+        kept = self._shortcuts
+        self._is_probed = True
+        for shortcuts in list(CONFIGURATIONS)[list(CONFIGURATIONS).index(kept) :]:
+            self._shortcuts = shortcuts
+            yield CONFIGURATIONS[shortcuts]
+        self._shortcuts = kept
+        self._is_probed = False
+
+    def keep_configuration(self) -> None:
+        self._is_probed = False
 
     def sleep(self) -> None:
         self._cache = None
@@ -130,6 +165,8 @@ class TransformersEngine(Engine):
                 needed = [num_answers * (len(prompts[place]) + sampling.max_new_tokens) for place in left]  # rising
                 size = sum(number * each <= self.batch_tokens for number, each in enumerate(needed, 1))
                 batch = [prompts[place] for place in islice(left, max(1, size))]
+                if not self._shortcuts.pads:
+                    batch = [prompt for prompt in batch if len(prompt) == len(batch[0])]
                 if numbers:
                     of_prompts = [numbers[place] for place in islice(left, len(batch))]
                     given = self._numbers(of_prompts, num_answers, sampling.max_new_tokens)
@@ -206,7 +243,7 @@ class TransformersEngine(Engine):
             before = texts // logits.shape[1]
             tokens = texts[:, None] % logits.shape[1]
             if self._cache is not None and before.tolist() != list(range(len(mask))):
-                self._cache.batch_select_indices(before)
+                self._cache.reorder_cache(before)
                 mask = mask[before]
             del logits, likely  # an engine that sleeps leaves little behind
             between(len(versions) < MAX_VERSIONS)
@@ -227,10 +264,11 @@ class TransformersEngine(Engine):
         """Make the cache of these tokens. Return the mask [R, T] of their left padding, and the logits [R, V] after them."""
         self._cache = None  # the old one goes first
         longest = max(map(len, texts))
-        cache = DynamicCache(config=self._module.config)
+        cache = DynamicCache(config=self._module.config) if self._shortcuts.caches else None
         ids = torch.tensor([[self._pad_id] * (longest - len(text)) + list(text) for text in texts], device=self._device)
         mask = torch.tensor([[0] * (longest - len(text)) + [1] * len(text) for text in texts], device=self._device)
-        width = max(1, self._fill_positions // len(ids))
+        positions = PROBE_FILL_POSITIONS if self._is_probed else self._fill_positions
+        width = max(1, positions // len(ids)) if self._shortcuts.splits else longest
         logits = ids
         for begin in range(0, longest, width):
             if begin:
@@ -239,15 +277,18 @@ class TransformersEngine(Engine):
         self._cache = cache
         return mask, logits
 
-    def _forward(self, ids: Tensor, mask: Tensor, padded: bool, cache: DynamicCache) -> Tensor:
-        positions = (mask.cumsum(1)[:, -ids.shape[1] :] - 1).clamp(min=0)
+    def _forward(self, ids: Tensor, mask: Tensor, padded: bool, cache: DynamicCache | None) -> Tensor:
+        optional = {
+            "position_ids": (mask.cumsum(1)[:, -ids.shape[1] :] - 1).clamp(min=0),
+            "past_key_values": cache,
+            "cache_params": cache,  # its name in state-space models
+            "logits_to_keep": 1,
+        }
         output = self._module(
             input_ids=ids,
             attention_mask=mask if padded else None,
-            position_ids=positions,
-            past_key_values=cache,
-            use_cache=True,
-            logits_to_keep=1,
+            use_cache=cache is not None,
+            **{name: value for name, value in optional.items() if name in self._arguments},
         )
         return output.logits[:, -1]
 

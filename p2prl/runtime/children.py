@@ -296,6 +296,9 @@ def run_child(fd: int, messages: Any, start: Start, *, niceness: int = 0) -> int
         except MemoryError:
             pipe.send(messages.Failed(id=-1, message=NO_MEMORY))
             return 1
+        except Exception as error:  # its traceback goes to the log, and the daemon gets more than an exit code
+            pipe.send(messages.Failed(id=-1, message=f"{type(error).__name__}: {str(error)[:300]}"))
+            raise
         pipe.send(ready)
         serve()
     except PipeClosed:

@@ -58,7 +58,7 @@ def start(setup: protocol.Setup) -> tuple[Learner, protocol.Ready]:
         learner.pass_size.halve()
     unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""
     notes = (f"steps are slow: score norms take one backward pass an answer, since {unknown}",) if unknown else ()
-    return learner, protocol.Ready(policy.version, device, notes)
+    return learner, protocol.Ready(policy.version, device, (*policy.notes, *notes))
 
 
 def main(fd: int) -> int:

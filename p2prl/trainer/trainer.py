@@ -241,7 +241,9 @@ class Learner:
                 write = policy.write_weights
                 given = (self._folders, step.bases, step.anchor, self._threads)
                 has_parent = not policy.adapters or policy.version.step > 0  # whose tensors are those of the version
-                if has_parent and policy.device.type != "cpu":
+                if (
+                    has_parent and not policy.fixed and policy.device.type != "cpu"
+                ):  # the finder sees trained values alone
                     finder = ChangeFinder(policy.version.hash)
                     stored = store_version(partial(write, look=finder.add), *given, finder.write)
                 else:

@@ -44,7 +44,7 @@ def chat(ctx: click.Context, step: int | None) -> None:
     version = versions.version(versions.preferred() if step is None else step)
     settings, _ = configs.load(home.config_file, os.environ, [])
     base = base_of(versions)  # the engine needs it for any version
-    tokenizer = load_tokenizer(versions.recipe.model.source, home.models)
+    tokenizer = load_tokenizer(versions.recipe.model.source, home.models, versions.recipe.model.template_options)
     with (
         tempfile.TemporaryDirectory(dir=home.scratch) as folder,
         open_log(home) as child_log,

@@ -4,6 +4,7 @@ In: a recipe's name or file. Out: text or JSON.
 """
 
 import asyncio
+import os
 from typing import TYPE_CHECKING, Any, cast
 
 import click
@@ -18,6 +19,9 @@ from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.text import escape
 
 if TYPE_CHECKING:
+    from p2prl.environments.messages import Ready
+    from p2prl.node.base_model import PreparedModel
+    from p2prl.node.model_probe import ModelProbe
     from p2prl.recipe import Recipe
     from p2prl.runtime.paths import Home
 
@@ -77,7 +81,8 @@ def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
 def check(ctx: click.Context, name: str, as_json: bool) -> None:
     """Check that this machine can run a recipe.
 
-    Tries its model, its tasks and its objective. Exits with code 2 when the recipe must be corrected.
+    Tries its tasks and its objective, and compares the engine's and the trainer's log-probs with those of plain
+    transformers. Exits with code 2 when the recipe must be corrected.
     """
     from p2prl import recipe as recipes
     from p2prl.environments import inspection
@@ -87,24 +92,37 @@ def check(ctx: click.Context, name: str, as_json: bool) -> None:
     found, _ = _find(ctx, name)
     home = home_of(ctx)
     check_source(found.model.source)
-    asyncio.run(prepare_base(found, home, learns=True))
+    model = asyncio.run(prepare_base(found, home, learns=True))
     spec = spec_of(found.environment, recipes.data_folders((home.datasets,)))
     drawn = ask(ctx, inspection.CheckQuestion(spec), inspection.CheckAnswer)
     for member in found.eval.sets:  # a node would go on without one that is gone
         task_section(ctx, member.name, member.params)
-    asyncio.run(_check_prompts(found, home))
-    warnings = _warnings(found, home)
+    ready = asyncio.run(_check_prompts(found, home))
+    probe = _probe(found, home, model, ready)
+    warnings = [*probe.notes, *_warnings(found, home)]
     if wants_json(ctx, as_json):
         answer = {"environment": reply_of(drawn), "warnings": [*drawn.problems, *warnings]}
+        answer["probe"] = {"engine": probe.engine, "engine_gap": probe.engine_gap, "trainer_gap": probe.trainer_gap}
         print_json({"schema": 1, "swarm": found.swarm_id.hex(), **answer})
         return
     echo(f"{found.name}: swarm id {found.swarm_id.hex()}\nmodel          {found.model.source}")
+    for part, gap, detail in (("engine", probe.engine_gap, f" ({probe.engine})"), ("trainer", probe.trainer_gap, "")):
+        if gap is not None:
+            echo(f"{part:<15}log-probs within {gap:.0e} of plain transformers{escape(detail)}")
     echo(check_text(drawn))
     for warning in warnings:
         echo(f"! {escape(warning)}")
 
 
-async def _check_prompts(recipe: "Recipe", home: "Home") -> None:
+def _probe(recipe: "Recipe", home: "Home", model: "PreparedModel", ready: "Ready") -> "ModelProbe":
+    from p2prl import config as configs
+    from p2prl.node.model_probe import probe_model
+
+    settings, _ = configs.load(home.config_file, os.environ)
+    return asyncio.run(probe_model(recipe, home, settings, model, ready.stop_ids, ready.pad_id))
+
+
+async def _check_prompts(recipe: "Recipe", home: "Home") -> "Ready":
     """Encode some prompts for the model, as a node does. Raises ConfigError when the model can't read them."""
     from p2prl.environments.client import EnvironmentClient
     from p2prl.runtime.children import open_log
@@ -115,6 +133,7 @@ async def _check_prompts(recipe: "Recipe", home: "Home") -> None:
         try:
             ready = await environment.start()
             await environment.prompts(range(min(NUM_READ, ready.num_prompts or NUM_READ)))
+            return ready
         except P2prlError as error:
             raise ConfigError(f"the model can't read the prompts of this environment: {error}") from error
         finally:

@@ -167,7 +167,13 @@ class VllmEngine:
 
         most = max(MAX_ANSWERS[plan.device], group_size)  # a group is handed over together
         args = engine_args(plan, most, weights, sleeps, dictated)
-        llm = AsyncLLM.from_engine_args(args)
+        try:
+            llm = AsyncLLM.from_engine_args(args)
+        except (RuntimeError, ValueError) as error:
+            raise EngineError(
+                f"vLLM does not start with this model: {str(error)[:300]}; what it said is in logs/children.log. "
+                "Set rollout.engine to auto or transformers"
+            ) from error
         cache = llm.vllm_config.cache_config
         num_positions = ((cache.num_gpu_blocks or 1) - 1) * cache.block_size  # one block is vLLM's own
         name = f"vllm {vllm.__version__} {plan.device} {plan.dtype}"

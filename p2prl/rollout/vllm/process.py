@@ -20,7 +20,8 @@ from p2prl.models.stop_strings import load_stop_strings
 from p2prl.pipes import AsyncPipe, PipeClosed
 from p2prl.planning.engine import Plan
 from p2prl.rollout import messages
-from p2prl.rollout.messages import Generate, Load, Request, Setup, Sleep
+from p2prl.rollout.messages import Generate, Load, Probe, Request, Setup, Sleep
+from p2prl.rollout.probe import NUM_COMPLETIONS, Prober
 from p2prl.rollout.vllm.engine import EngineDead, VllmEngine
 from p2prl.rollout.vllm.settings import set_environment
 from p2prl.rollout.vllm.weights import Adapters, Folders, scratch_folder
@@ -40,7 +41,9 @@ def run(
     """Serve until the daemon closes the pipe, then end this process. Raises what keeps vLLM from starting."""
     set_environment(setup.threads, Path(setup.models_cache), plan.device)
     with scratch_folder(Path(setup.models_cache)) as scratch:
-        code = asyncio.run(_run(sock, setup, plan, weights_of(setup, files, scratch), server or Server, requests))
+        code = asyncio.run(
+            _run(sock, setup, plan, files, weights_of(setup, files, scratch), server or Server, requests)
+        )
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)  # nothing is left to clear up, and Python takes seconds to unload vLLM's modules
@@ -53,13 +56,21 @@ def weights_of(setup: Setup, files: ModelFiles, scratch: Path) -> Folders:
 
 
 async def _run(
-    sock: socket.socket, setup: Setup, plan: Plan, weights: Folders, server: "type[Server]", requests: Any
+    sock: socket.socket,
+    setup: Setup,
+    plan: Plan,
+    files: ModelFiles,
+    weights: Folders,
+    server: "type[Server]",
+    requests: Any,
 ) -> int:
     stops = load_stop_strings(setup.stop, setup.source, Path(setup.models_cache), setup.stop_ids)
     engine = VllmEngine.start(plan, setup.group_size, setup.stop_ids, stops, weights, setup.sleeps, setup.dictated)
     try:
         num_answers = engine.max_answers(setup.max_new_tokens)
-        return await server(engine, await AsyncPipe.open(sock, requests), num_answers).serve()
+        serving = server(engine, await AsyncPipe.open(sock, requests), num_answers)
+        serving.prober = Prober(setup, files, plan.dtype, engine.context)
+        return await serving.serve()
     finally:
         engine.stop()
 
@@ -71,11 +82,15 @@ class Server:
         self._num_answers = num_answers
         self._working: set[asyncio.Task] = set()
         self._dead = asyncio.Event()
+        self.prober: Prober | None = None
 
     async def serve(self) -> int:
         """Return 0 when the daemon has closed the pipe, 1 when vLLM is dead."""
         engine = self.engine
-        await self._pipe.send(messages.Ready(engine.name, engine.vocab_size, self._num_answers, engine.context))
+        can_probe = self.prober is not None
+        await self._pipe.send(
+            messages.Ready(engine.name, engine.vocab_size, self._num_answers, engine.context, can_probe=can_probe)
+        )
         helpers = [asyncio.create_task(self._beat()), asyncio.create_task(self._dead.wait())]
         reading = asyncio.create_task(self._read())
         try:
@@ -110,6 +125,10 @@ class Server:
             await self._pipe.send(messages.Failed(str(error), getattr(request, "id", -1)))
             if isinstance(error, EngineDead):
                 self._dead.set()
+        except Exception as error:  # the process ends in `_answered`; the daemon gets the reason first
+            reason = f"vLLM failed: {type(error).__name__}: {str(error)[:300]}"
+            await self._pipe.send(messages.Failed(reason, getattr(request, "id", -1)))
+            raise
         else:
             await self._pipe.send(reply)
 
@@ -130,6 +149,9 @@ class Server:
                 started = time.monotonic()
                 drawn = await engine.generate(version, prompts, num_answers, sampling, seed, numbers)
                 return messages.generated(id, drawn, time.monotonic() - started)
+            case Probe(id, _, version) if (prober := self.prober) is not None:
+                drawn = await engine.generate(version, prober.prompts, NUM_COMPLETIONS, prober.sampling, seed=0)
+                return messages.Probed(id, await asyncio.to_thread(prober.gap, request, drawn.completions))
             case _:
                 raise EngineError(f"a {type(request).__name__} is out of place here")
 

@@ -63,6 +63,7 @@ def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated:
         skip_tokenizer_init=True,
         enable_sleep_mode=sleeps and plan.device == "cuda",
         disable_log_stats=True,
+        **weights.loader_args(),
         **weights.engine_args(),
     )
 

@@ -18,7 +18,7 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,7 @@ import torch
 from filelock import FileLock, Timeout
 
 from p2prl.errors import BadRecord, EngineError, StoreError
+from p2prl.models import architecture
 from p2prl.models.load import WEIGHTS_NAME, ModelFiles
 from p2prl.models.lora import Pair, Target, find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
@@ -38,6 +39,7 @@ OVERRIDES = {
     "tie_word_embeddings": False,
     "head_dtype": "float32",
 }  # of the model's config; the learner's head is float32 too
+LOAD_FORMAT = "p2prl"
 LOCK = ".lock"
 ADAPTERS_NAME = "policy"
 ADAPTERS_NUMBER = 1
@@ -78,13 +80,27 @@ class Folders:
     def first(self) -> Path:
         """Return the base model's folder."""
         self._scratch.mkdir(parents=True, exist_ok=True)
+        if architecture.is_multimodal(architecture.read_config(self._folder, "the base model")):
+            self._text_module.config.architectures = [type(self._text_module).__name__]
+            self._text_module.config.save_pretrained(self._scratch)
         for path in self._folder.iterdir():
-            if path.name != WEIGHTS_NAME:
+            if path.name != WEIGHTS_NAME and not (self._scratch / path.name).exists():
                 (self._scratch / path.name).symlink_to(path.absolute())
         return self._make(self._base, None)
 
     def engine_args(self) -> dict[str, Any]:
         return {}
+
+    def loader_args(self) -> dict[str, Any]:
+        """Return the arguments of vLLM's engine that have `loader.VersionLoader` read the folder."""
+        is_whole = self._text_module is self._module
+        prefixes = {"": ""} if is_whole else architecture.text_prefixes(self._module, self._text_module)
+        return {
+            "load_format": LOAD_FORMAT,
+            "worker_extension_cls": "p2prl.rollout.vllm.loader.Extension",
+            "model_loader_extra_config": {"prefixes": prefixes, "repeated": list(self._repeated)},
+            "language_model_only": architecture.is_multimodal(self._text_module.config),
+        }
 
     def request(self) -> Any:
         """Return the adapters that each answer names, None for none."""
@@ -128,11 +144,13 @@ class Folders:
     @cached_property
     def _module(self) -> Any:
         """Return the architecture, without memory for its weights."""
-        from transformers import AutoConfig, AutoModelForCausalLM
+        return architecture.skeleton(self._folder)
 
-        config = AutoConfig.from_pretrained(self._folder, local_files_only=True, trust_remote_code=False)
-        with torch.device("meta"):
-            return AutoModelForCausalLM.from_config(config)
+    @cached_property
+    def _text_module(self) -> Any:
+        """Return the model that vLLM runs: without towers, it needs neither memory nor processors for images."""
+        is_multimodal = architecture.is_multimodal(self._module.config)
+        return (architecture.text_skeleton(self._module) if is_multimodal else None) or self._module
 
     @cached_property
     def _repeated(self) -> dict[str, str]:
@@ -167,7 +185,7 @@ class Folders:
                 merged = merge(base, pairs[place.name], lora.scale, targets[place.name].transposed).cpu()
                 return merged.view(torch.int16).reshape(-1).numpy().data
 
-            payloads = [Payload(place.name, place.shape, lambda place=place: read(place)) for place in places]
+            payloads = [Payload(place.name, place.shape, partial(read, place), place.dtype) for place in places]
             write_payloads(target, payloads, durable=False)
 
 
@@ -183,7 +201,8 @@ class Adapters(Folders):
         self._base_hash = files.hash
         self._targets: dict[str, Target] = find_targets(self._module, lora.targets)
         self._adapters = scratch / "adapters"
-        if lora.rank > RANKS[-1] or any(target.transposed for target in self._targets.values()):
+        is_renamed = self._text_module is not self._module
+        if lora.rank > RANKS[-1] or is_renamed or any(target.transposed for target in self._targets.values()):
             raise EngineError(
                 f"vLLM has no adapters of rank {lora.rank} for these layers; set rollout.adapters to merged"
             )

@@ -23,17 +23,19 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2prl.errors import BadRecord
 from p2prl.models.load import ROUNDED, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.state import Payload, write_payloads
-from p2prl.models.tensors import checked_tensors, map_state, payload_of
+from p2prl.models.tensors import checked_tensors, exact_payload, map_state, payload_of
 from p2prl.planning.trainer import OPTIMISER_BYTES, may_share_prompts
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Version
 from p2prl.trainer.collate import distinct_prompts, distinct_rows, run_prompts
-from p2prl.trainer.model.layers import Adapter, adapt, checkpoint_layers, load_adapters, load_narrow, read_adapters
+from p2prl.trainer.model.layers import Adapter, adapt, checkpoint_layers, load_adapters, read_adapters
 from p2prl.trainer.model.lm_head import Head
+from p2prl.trainer.model.shortcuts import load_for_training, shared_prompt_fault
 from p2prl.trainer.optimiser import EPS, HalfStep, Moments, Optimiser, Rate
 from p2prl.trainer.parallel.fsdp import Shards
 from p2prl.trainer.parallel.ranks import Ranks, SharedOptimiser, put
@@ -57,9 +59,11 @@ class Policy:
         home: str = "cpu",
         ranks: Ranks | None = None,
         packs: bool = False,
+        fixed: Mapping[str, Tensor] | None = None,
     ) -> None:
         """`bases`: the module's weights, where another copy lies. `device`: see `at_work`. `packs`: see `adapt`.
 
+        `fixed`: tensors that each version's file has, and that training leaves alone: stored buffers, an image tower.
         With several `ranks` the module comes in the CPU's memory, and this process's share of it goes to `home`.
         """
         self.module = module
@@ -67,6 +71,8 @@ class Policy:
         self._learner = learner
         self.ranks = ranks or Ranks()
         self.bases = bases or {}
+        self.fixed = fixed or {}
+        self.notes: list[str] = []  # on shortcuts that this model does not allow
         embeddings: Any = module.get_input_embeddings()  # pyright: ignore[reportCallIssue]
         self.vocab_size: int = embeddings.num_embeddings
         self._takes_positions = "logits_to_keep" in inspect.signature(module.forward).parameters
@@ -82,6 +88,12 @@ class Policy:
         self.head = Head(module)
         self.shards = Shards(self.ranks)
         self.work_device = torch.device(device or next(module.parameters()).device)
+        trained = [value for each in self.adapters.values() for _, value in each.halves] or module.parameters()
+        # A step with score norms turns it off: each row must be one whole answer there.
+        self.shares_prompts = self._takes_positions and may_share_prompts(learner, sum(map(torch.numel, trained)))
+        if self.shares_prompts and (fault := max(self.ranks.tell(shared_prompt_fault(module)))):
+            self.shares_prompts = False
+            self.notes.append(f"prompts are run once for each completion, since sharing them fails the probe: {fault}")
         if self.ranks.count > 1 and not packs:
             self.shards.divide(module, self.work_device, torch.device(home))
         # The roundings of the masters, under their names in the version's file; backward passes leave gradients there.
@@ -89,8 +101,6 @@ class Policy:
         self._trained: dict[str, torch.nn.Parameter] = halves or dict(module.named_parameters())
         self._halves = torch.nn.ParameterList(halves.values())  # no part of the module
         self.shards.train(self._trained)
-        # A step with score norms turns it off: each row must be one whole answer there.
-        self.shares_prompts = self._takes_positions and may_share_prompts(learner, self._num_trained)
         if self.ranks.count > 1:
             self._move(torch.device(home))
         self.optimiser = self._new_optimiser()
@@ -107,16 +117,31 @@ class Policy:
         """Load version 0. `rests`: it lies in the CPU's memory but for `at_work`, as it must where a GPU is too small."""
         source = recipe.model.source
         version = Version(0, 0, bytes.fromhex(recipe.model.hash))
-        module = load_narrow(source, cache)
+        module, notes = load_for_training(source, cache)
         packs = device == "cuda" and source.endswith(ROUNDED) and find_spec("bitsandbytes") is not None
-        bases = map_state(prepare(source, cache, lambda _: None).weights) if recipe.needs_base else None
+        base = map_state(prepare(source, cache, lambda _: None).weights)
+        bases = base if recipe.needs_base else None
+        untrained = base.keys() - dict(module.named_parameters()).keys()
+        fixed = {} if lora_of(recipe.learner) else {name: base[name] for name in untrained}
         count = ranks.count if ranks else 1
         if device == "cuda" and not lora_of(recipe.learner):
             num_values = sum(value.numel() for value in module.parameters())
             rests |= torch.cuda.mem_get_info()[0] < (BYTES + OPTIMISER_BYTES) * num_values / count
         home = "cpu" if rests else device
         module = module if count > 1 else module.to(home)
-        return cls(module, recipe.learner, version, bases=bases, device=device, home=home, ranks=ranks, packs=packs)
+        policy = cls(
+            module,
+            recipe.learner,
+            version,
+            bases=bases,
+            device=device,
+            home=home,
+            ranks=ranks,
+            packs=packs,
+            fixed=fixed,
+        )
+        policy.notes += notes
+        return policy
 
     @property
     def device(self) -> torch.device:
@@ -146,8 +171,11 @@ class Policy:
         With LoRA version 0 is the model itself, with new adapters.
         """
         if not self.adapters:
-            for name, value in checked_tensors(weights, self.shapes):
-                put(self._trained[name], value)
+            self._check_fixed(weights)
+            shapes = self.shapes | {name: value.shape for name, value in self.fixed.items()}
+            for name, value in checked_tensors(weights, shapes, self.fixed):
+                if name in self._trained:
+                    put(self._trained[name], value)
             self.optimiser = self.optimiser if keeps_optimiser else self._new_optimiser()
         else:
             pairs = read_adapters(self.adapters, weights) if version.step else None
@@ -155,6 +183,13 @@ class Policy:
             self._reset_adapters() if pairs is None else load_adapters(self.adapters, pairs)
             self.merge_adapters()
         self.version = version
+
+    def _check_fixed(self, weights: Path) -> None:
+        """Raise BadRecord for a version that changes what training leaves alone: engines would run another model."""
+        given = map_state(weights) if self.fixed else {}
+        for name in given.keys() & self.fixed.keys():
+            if exact_payload(name, given[name]).read() != exact_payload(name, self.fixed[name]).read():
+                raise BadRecord(f"these weights change {name!r}, which training leaves alone")
 
     def restore(self, masters: Mapping[str, Tensor], moments: Moments, version: Version) -> None:
         """Set the masters and the optimiser's moments, as a checkpoint has them."""
@@ -235,6 +270,7 @@ class Policy:
         waiting = changes()
         try:
             payloads = [Payload(name, shape, partial(read, name)) for name, shape in self.shapes.items()]
+            payloads += [exact_payload(name, value) for name, value in self.fixed.items()]
             return write_payloads(path, payloads) if ranks.number == 0 else b""
         finally:
             if ranks.count > 1:  # the other processes wait for our part of each value, whatever becomes of the file

@@ -71,14 +71,17 @@ def max_content_bytes(base: Path, lora: Lora | None) -> int:
     """Return the limit. Raises BadRecord or StoreError for a base that can't be read."""
     with open_state(base) as (places, _):
         shapes = [(place.name, place.shape) for place in places] if lora is None else list(_adapters(places, lora))
+    whole_bytes = sum(place.end - place.begin for place in places)
+    adapter_bytes = sum(BF16_BYTES * prod(shape) for _, shape in shapes)
     header = sum(ENTRY_BYTES + len(json.dumps(name)) for name, _ in shapes)
-    return SLACK_BYTES + header + sum(BF16_BYTES * prod(shape) for _, shape in shapes)
+    return SLACK_BYTES + header + (whole_bytes if lora is None else adapter_bytes)
 
 
 def _adapters(places: Sequence[TensorPlace], lora: Lora) -> Iterable[tuple[str, tuple[int, ...]]]:
-    """Yield both halves of each target's adapter; of all matrices when no tensor has a target's name."""
+    """Yield both halves of each target's adapter; of all matrices when a target is no tensor's name."""
     matrices = [place for place in places if len(place.shape) == 2]
-    targets = [place for place in matrices if place.name.removesuffix(".weight").rpartition(".")[2] in lora.targets]
-    for place in targets or matrices:
+    layers = {place.name: place.name.removesuffix(".weight").rpartition(".")[2] for place in matrices}
+    targets = [place for place in matrices if layers[place.name] in lora.targets]
+    for place in targets if set(lora.targets) <= set(layers.values()) else matrices:
         for side, half in zip(place.shape, ("lora_a", "lora_b"), strict=True):
             yield f"{place.name}.{half}", (side, lora.rank)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, GPT2Config, LlamaConfig, PretrainedConfig, Qwen2Config, Qwen3Config
+from transformers import AutoModelForCausalLM, LlamaConfig, PretrainedConfig, Qwen2Config, Qwen3Config
 
 from p2prl.errors import ConfigError
 from p2prl.models.builtin import make_builtin
@@ -41,9 +41,7 @@ def test_the_builtin_has_the_shape_of_its_module(tmp_path: Path) -> None:
     assert pytest.approx(counted, rel=0.002) == BUILTIN.size
 
 
-@pytest.mark.parametrize(
-    "config", [json.loads(GPT2Config().to_json_string()), {}, {"hidden_size": "a"}, {**SIZES, "num_attention_heads": 0}]
-)
+@pytest.mark.parametrize("config", [{}, {"hidden_size": "a"}, {**SIZES, "num_attention_heads": 0}])
 def test_another_kind_of_model_is_named(config: dict) -> None:
     with pytest.raises(ConfigError, match="can't tell the memory of it, a model of the kind"):
         parse_config(config, "it")

@@ -1,0 +1,129 @@
+"""Fit a new recipe to its model: chat template options, thinking, and the layers that LoRA adapts.
+
+A model that can't be trained at all is refused earlier, by `models.load`, before its weights are downloaded.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from p2prl.cli.recipe.env import parse_params
+from p2prl.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tomlkit import TOMLDocument
+
+    from p2prl.models.chat_template import ChatTemplate
+    from p2prl.models.shape import Shape
+    from p2prl.recipe import Recipe
+
+THINKING_TOKENS = 4096  # a length within which most reasoning on a short task ends
+MIN_THINKING_TOKENS = 2048  # a recipe with this length is taken to want thinking
+
+template_option = click.option(
+    "--template-option",
+    "template_options",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Set a variable of the model's chat template, like enable_thinking=false.",
+)
+
+
+def suit_model(
+    document: "TOMLDocument", folder: Path | None, options: Sequence[str], given: Collection[str]
+) -> list[str]:
+    """Change a recipe's document to suit the prepared model in `folder`, and return what to tell the user.
+
+    `folder` is None for the built-in policy. `options`: each --template-option. `given`: the keys that the user set.
+    """
+    import tomlkit
+
+    from p2prl import recipe as recipes
+    from p2prl.models.shape import prepared_shape
+    from p2prl.models.tokenizer import FolderTokenizer
+
+    _set_options(document, parse_params(options))
+    recipe = recipes.parse(tomlkit.dumps(document), "the new recipe")
+    template = FolderTokenizer(folder, recipe.model.template_options).template if folder else None
+    _check_options(template, recipe.model.template_options)
+    if folder is None:
+        return []
+    shape = prepared_shape(folder, "the model")
+    notes = _choose_targets(document, recipe, shape)
+    if template is None:
+        return [*notes, "The model has no chat template, so it gets prompts as plain text and continues them."]
+    if not template.has_system_role:
+        notes.append("The chat template has no system role: a system prompt goes before the first user message.")
+    if template.thinks:
+        notes.append(_fit_thinking(document, recipe, template, shape, "sampling.max_new_tokens" in given))
+    return notes
+
+
+def _set_options(document: "TOMLDocument", options: Mapping[str, Any]) -> None:
+    import tomlkit
+
+    if options:
+        document.setdefault("model", {}).setdefault("template_options", tomlkit.inline_table())
+        document.setdefault("model", {})["template_options"].update(options)
+        _needs_this_release(document)
+
+
+def _needs_this_release(document: "TOMLDocument") -> None:
+    if not str(document.get("needs", "")) or str(document["needs"]).startswith(("0.1.", "0.2.")):
+        document["needs"] = "0.3.0"
+
+
+def _check_options(template: "ChatTemplate | None", options: Mapping[str, Any]) -> None:
+    if options and template is None:
+        raise ConfigError("the model has no chat template, so it takes no template options. Leave them out")
+    if template is not None and (unknown := sorted(options.keys() - template.variables)):
+        known = ", ".join(sorted(template.variables)) or "none"
+        raise ConfigError(f"the model's chat template has no variable {unknown[0]!r}. Its variables: {known}")
+
+
+def _fit_thinking(
+    document: "TOMLDocument", recipe: "Recipe", template: "ChatTemplate", shape: "Shape", length_is_given: bool
+) -> str:
+    length = recipe.sampling.max_new_tokens
+    enough = min(THINKING_TOKENS, shape.max_positions // 2)
+    switch = template.thinking_switch
+    if length >= min(MIN_THINKING_TOKENS, enough):
+        return f"The model thinks before it answers, within sampling.max_new_tokens = {length}."
+    if switch and switch not in recipe.model.template_options:
+        _set_options(document, {switch: False})
+        return (
+            f"The model thinks before it answers, which {length} tokens are too few for: thinking is turned off "
+            f"({switch} = false). To train with thinking: --template-option {switch}=true"
+        )
+    if length_is_given:
+        return (
+            f"The model thinks before it answers, and will rarely finish within sampling.max_new_tokens = {length}. "
+            f"About {enough} would fit."
+        )
+    document.setdefault("sampling", {})["max_new_tokens"] = enough
+    return f"The model thinks before it answers, so sampling.max_new_tokens is raised from {length} to {enough}."
+
+
+def _choose_targets(document: "TOMLDocument", recipe: "Recipe", shape: "Shape") -> list[str]:
+    """Have LoRA adapt all linear layers where the default names other ones; refuse a target that the model lacks."""
+    from p2prl.recipe.sections import ALL_LINEAR, LINEAR_LAYERS
+
+    if recipe.learner.training != "lora":
+        return []
+    targets = set(recipe.learner.lora.targets)
+    found = set(shape.all_linear)
+    if targets != set(LINEAR_LAYERS):
+        if missing := sorted(targets - {ALL_LINEAR, "lm_head", *(layer.name for layer in shape.linear_layers)}):
+            raise ConfigError(
+                f"the model has no linear layer named {missing[0]!r}. Choose learner.lora.targets from "
+                f'{", ".join(sorted(found))}, or write ["{ALL_LINEAR}"]'
+            )
+        return []
+    if targets == found:
+        return []
+    document.setdefault("learner", {}).setdefault("lora", {})
+    document.setdefault("learner", {})["lora"]["targets"] = [ALL_LINEAR]
+    _needs_this_release(document)
+    return [f"LoRA adapts the linear layers {', '.join(sorted(found))}."]

@@ -1,0 +1,101 @@
+"""The model as plain transformers runs it, to check engines and the trainer against.
+
+The reference makes one float32 pass over one unpadded row, without a cache. Its weights stay in the mapped state file and
+are widened one tensor at a time, so a probe of a large model needs little memory beside the engine's.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
+from torch.nn.utils.parametrize import register_parametrization
+
+from p2prl.models.architecture import auto_class, read_config, stored_buffers
+from p2prl.models.load import ModelFiles
+from p2prl.models.lora import find_targets, merge, read_pairs
+from p2prl.models.lora_rule import Lora
+from p2prl.models.tensors import map_state
+from p2prl.models.tokenizer import FolderTokenizer
+
+PROMPT_LENGTHS = (24, 19)  # unequal, so that a batch is padded; long enough for the trainer to share a prompt
+NUM_NEW_TOKENS = 8
+_TEXTS = (
+    "The river rose during the night, and by morning the lower fields were under water. The farmer counted his sheep",
+    "To find the area of a circle, multiply the square of its radius by pi. So a circle with a radius of 3 has an area",
+)
+
+
+def probe_prompts(folder: Path) -> list[list[int]]:
+    """Return the prompts of a probe. They are ordinary text, since rounding errors are much larger on random tokens."""
+    tokenizer = FolderTokenizer(folder)
+    prompts = []
+    for text, length in zip(_TEXTS, PROMPT_LENGTHS, strict=True):
+        try:
+            ids = tokenizer.encode_text(text)
+        except Exception:  # noqa: BLE001  # what tokenizers raises for a vocabulary without these letters
+            ids = []
+        prompts.append([*ids, *(place % 8 for place in range(length))][:length])
+    return prompts
+
+
+class Reference:
+    def __init__(self, files: ModelFiles, weights: Path | None = None, lora: Lora | None = None) -> None:
+        """`weights`: a version's state file, default version 0. With `lora` that file holds adapters."""
+        assert files.folder is not None, "the built-in policy is not probed"
+        config = read_config(files.folder, f"the model in {files.folder}")
+        with _parameters_on_meta():
+            self._module: Any = auto_class(config).from_config(config, dtype=torch.float32).eval()
+        state = map_state(weights if weights and not lora else files.weights)
+        for name, buffer in stored_buffers(self._module).items():
+            buffer.copy_(state[name])
+        reads: dict[str, Callable[[], Tensor]] = {name: tensor.detach for name, tensor in state.items()}
+        if weights and lora:
+            targets = find_targets(self._module, lora.targets)
+            for name, pair in read_pairs(weights, targets, lora.rank).items():
+                arguments = (state[name], pair, lora.scale, targets[name].transposed)
+                reads[name] = lambda arguments=arguments: merge(*arguments)
+        names = {id(parameter): name for name, parameter in self._module.named_parameters()}
+        for layer in list(self._module.modules()):
+            for key, parameter in list(layer.named_parameters(recurse=False)):
+                setattr(layer, key, nn.Parameter(torch.empty(0), requires_grad=False))
+                register_parametrization(layer, key, _Widened(reads[names[id(parameter)]]), unsafe=True)
+
+    @torch.no_grad()
+    def logprobs(self, prompt: Sequence[int], completion: Sequence[int]) -> Tensor:
+        """Return the log-prob of each token of the completion, at temperature 1."""
+        return completion_logprobs(self._module, prompt, completion)
+
+
+def completion_logprobs(module: Any, prompt: Sequence[int], completion: Sequence[int]) -> Tensor:
+    """Return the log-probs [T] of a completion from one pass of any causal language model on the CPU."""
+    logits = module(input_ids=torch.tensor([[*prompt, *completion]]), use_cache=False).logits[0, len(prompt) - 1 : -1]
+    return logits.float().log_softmax(-1).gather(1, torch.tensor(completion)[:, None])[:, 0]
+
+
+class _Widened(nn.Module):
+    """Stands for a parameter: reads it in float32 at each use."""
+
+    def __init__(self, read: Callable[[], Tensor]) -> None:
+        super().__init__()
+        self._read = read
+
+    def forward(self, _placeholder: Tensor) -> Tensor:
+        return self._read().float()
+
+
+@contextmanager
+def _parameters_on_meta() -> Iterator[None]:
+    """Within, new modules get no memory for parameters. Their buffers are real: some are computed and never stored."""
+
+    def to_meta(_layer: nn.Module, _name: str, parameter: nn.Parameter) -> nn.Parameter:
+        return parameter if parameter.is_meta else nn.Parameter(parameter.to("meta"), requires_grad=False)
+
+    hook = register_module_parameter_registration_hook(to_meta)
+    try:
+        yield
+    finally:
+        hook.remove()

@@ -1,0 +1,97 @@
+"""Probe a recipe's model on this machine, for `p2prl recipe check`: its engine and its trainer against plain transformers.
+
+The engine runs in a node's own engine process. The trainer runs in a child, on the CPU:
+
+    python -m p2prl.node.model_probe RECIPE_JSON CACHE
+"""
+
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from p2prl.config import NodeConfig
+from p2prl.errors import ConfigError, P2prlError
+from p2prl.models.shape import find_shape
+from p2prl.node.base_model import PreparedModel, ask_child
+from p2prl.planning.hardware import free_memory
+from p2prl.planning.machine import plan_node
+from p2prl.planning.resources import child_threads
+from p2prl.recipe import Recipe
+from p2prl.records import Version
+from p2prl.rollout.engine_client import EngineClient, engine_child
+from p2prl.runtime.children import open_log
+from p2prl.runtime.paths import Home
+from p2prl.runtime.text import escape_output
+
+TRAINER_BYTES = 4  # for each parameter: the weights, and what the probe's passes widen
+
+
+class ModelProbe(msgspec.Struct, kw_only=True):
+    """The mean differences from the log-probs of plain transformers; None for a part that was not probed.
+
+    `notes`: shortcuts that were switched off, an engine that was replaced, why a part was not probed.
+    """
+
+    engine: str = ""
+    engine_gap: float | None = None
+    trainer_gap: float | None = None
+    notes: list[str] = []
+
+    def info(self, event: str, **values: object) -> None:
+        """Implements `engine_client.Log`, as `warning` does."""
+
+    def warning(self, event: str, **values: object) -> None:
+        self.notes.append(f"{event} ({', '.join(f'{key}: {value}' for key, value in values.items())})")
+
+
+async def probe_model(
+    recipe: Recipe, home: Home, config: NodeConfig, model: PreparedModel, stop_ids: Sequence[int], pad_id: int
+) -> ModelProbe:
+    """Raise ConfigError with the reason if no engine, or the trainer, gives the log-probs of plain transformers."""
+    found = ModelProbe()
+    if recipe.model.source.startswith("builtin:"):
+        return found
+    shape = find_shape(recipe.model.source, home.models)
+    print("comparing the engine and the trainer with plain transformers", file=sys.stderr)
+    if no_engine := plan_node(config, recipe, shape).no_engine:
+        found.notes.append(f"the engine was not probed: {no_engine}")
+    else:
+        threads = child_threads(config)
+        with open_log(home) as log:
+            engine = EngineClient(engine_child(threads, log), home, config, recipe, threads, found)
+            try:
+                await engine.start(stop_ids, pad_id)
+                await engine.load(model.weights, Version(0, 0, bytes.fromhex(model.hash)))
+            except P2prlError as error:
+                raise ConfigError(str(error)) from error
+            finally:
+                await engine.stop()
+        found.engine = engine.ready.name
+        found.engine_gap = engine.probe.gap if engine.probe else None
+    if TRAINER_BYTES * (shape.size + shape.num_in_experts) > free_memory():
+        found.notes.append("the trainer was not probed: this machine has too little memory for it")
+        return found
+    answer = await ask_child("the trainer", __name__, recipe.model_dump_json(by_alias=True), str(home.models))
+    found.trainer_gap = answer["gap"]
+    found.notes += answer["notes"]
+    return found
+
+
+def main(recipe_json: str, cache: str) -> int:
+    from p2prl.trainer.probe import probe_trainer
+
+    try:
+        gap, notes = probe_trainer(Recipe.model_validate_json(recipe_json), Path(cache))
+    except P2prlError as error:
+        print(json.dumps({"error": str(error), "exit_code": error.exit_code}))
+        return 1
+    print(json.dumps({"gap": gap, "notes": notes}))
+    return 0
+
+
+if __name__ == "__main__":
+    escape_output()
+    sys.exit(main(*sys.argv[1:]))

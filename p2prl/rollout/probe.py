@@ -1,0 +1,61 @@
+"""Compare an engine's log-probs with those of plain transformers on a few tokens, in the engine process.
+
+An engine that generates from wrong weights raises no error, and the learner would train on its rollouts. So the engine
+samples a few completions in its usual way, and `models.reference` scores them.
+"""
+
+from array import array
+from collections.abc import Sequence
+from pathlib import Path
+
+from p2prl.errors import EngineError
+from p2prl.models.load import ModelFiles
+from p2prl.models.reference import NUM_NEW_TOKENS, Reference, probe_prompts
+from p2prl.records import Completion, Sampling
+from p2prl.rollout.engine import Engine
+from p2prl.rollout.messages import Probe, Probed, Setup
+
+NUM_COMPLETIONS = 2  # of each prompt, so that they share it and then part
+# The mean difference of log-probs that rounding explains, by the engine's precision. Wrong weights give 1 or more.
+TOLERANCES = {"float32": 0.01, "bfloat16": 0.2, "int8": 0.3, "nf4": 1.0}
+
+
+class Prober:
+    def __init__(self, setup: Setup, files: ModelFiles, precision: str, context: int) -> None:
+        assert files.folder is not None, "the built-in policy is not probed"
+        self._files = files
+        self._lora = setup.lora
+        is_unmerged = setup.lora is not None and setup.adapters == "name"  # which differs by the rounding of the sum
+        self._tolerance = TOLERANCES.get(precision, TOLERANCES["bfloat16"])
+        if is_unmerged:
+            self._tolerance = max(self._tolerance, TOLERANCES["bfloat16"])
+        self.sampling = Sampling(1.0, 1.0, 0, min(NUM_NEW_TOKENS, context // 2), setup.stop)
+        self.prompts = [prompt[: context - self.sampling.max_new_tokens] for prompt in probe_prompts(files.folder)]
+
+    def gap(self, request: Probe, completions: Sequence[Sequence[Completion]]) -> float:
+        """Return the mean difference from the reference's log-probs. Raises EngineError if rounding can't explain it."""
+        reference = Reference(self._files, Path(request.path), self._lora if request.version.step else None)
+        gaps = []
+        for prompt, group in zip(self.prompts, completions, strict=True):
+            for completion in group:
+                wanted = reference.logprobs(prompt, completion.token_ids).tolist()
+                gaps += [abs(got - want) for got, want in zip(array("f", completion.logprobs), wanted, strict=True)]
+        gap = sum(gaps) / len(gaps)
+        if not gap <= self._tolerance:
+            raise EngineError(f"its log-probs differ from plain transformers by {gap:.2g} in the mean")
+        return gap
+
+    def run(self, engine: Engine, request: Probe) -> Probed:
+        """Probe an engine, which keeps the first of its configurations that passes. Raises EngineError if none does."""
+        faults = []
+        # An engine of another package need not inherit from `Engine`.
+        for switched_off in getattr(engine, "configurations", lambda: [""])():
+            try:
+                drawn = engine.generate(self.prompts, NUM_COMPLETIONS, self.sampling, seed=0)
+                gap = self.gap(request, drawn.completions)
+            except Exception as error:  # noqa: BLE001  # model code raises errors of every kind
+                faults.append(str(error) if isinstance(error, EngineError) else f"{type(error).__name__}: {error}")
+                continue
+            getattr(engine, "keep_configuration", lambda: None)()
+            return Probed(request.id, gap, f"{switched_off} switched off: {faults[0][:200]}" if faults else "")
+        raise EngineError(faults[-1][:400])

@@ -1,0 +1,54 @@
+"""A model loader for vLLM's worker that reads a version's folder, at the start and at each reload.
+
+vLLM imports this module in its worker for `Extension`, which registers the loader.
+"""
+
+import copy
+from collections.abc import Generator
+from typing import Any
+
+from vllm.model_executor.model_loader import register_model_loader  # pyright: ignore[reportMissingImports]
+from vllm.model_executor.model_loader.default_loader import DefaultModelLoader  # pyright: ignore[reportMissingImports]
+from vllm.platforms import current_platform  # pyright: ignore[reportMissingImports]
+
+from p2prl.models.architecture import renamed
+from p2prl.rollout.vllm.weights import LOAD_FORMAT
+
+
+class Extension:
+    """Adds nothing to the worker: naming it as `worker_extension_cls` has this module imported there."""
+
+
+@register_model_loader(LOAD_FORMAT)
+class VersionLoader(DefaultModelLoader):
+    """`model_loader_extra_config` has `prefixes`, which select and rename tensors, and the names of `repeated` ones."""
+
+    def __init__(self, load_config: Any) -> None:
+        self._prefixes: dict[str, str] = load_config.model_loader_extra_config["prefixes"]
+        self._repeated: list[str] = load_config.model_loader_extra_config["repeated"]
+        plain = copy.copy(load_config)
+        plain.load_format = "safetensors"
+        plain.model_loader_extra_config = {}
+        super().__init__(plain)
+
+    def get_all_weights(self, model_config: Any, model: Any) -> Generator[tuple[str, Any], None, None]:
+        if current_platform.is_cpu():
+            _forget_expert_kernels(model)
+        layers = {name.rpartition(".")[2] for name, _ in model.named_modules(remove_duplicate=False)}
+        for name, tensor in super().get_all_weights(model_config, model):
+            if name in self._repeated and name.split(".")[-2] not in layers:
+                continue  # vLLM's model has no output layer of its own, and uses the embeddings
+            if (new_name := renamed(name, self._prefixes)) is not None:
+                yield new_name, tensor
+
+
+def _forget_expert_kernels(model: Any) -> None:
+    """Have vLLM set up its mixture-of-experts kernels again.
+
+    The CPU kernel reads experts in a packed layout, and vLLM packs them only when it sets the kernel up. After a reload
+    the kernel would read unpacked weights as packed ones.
+    """
+    for layer in model.modules():
+        method: Any = getattr(layer, "quant_method", None)
+        if getattr(method, "moe_kernel", None) is not None:
+            method.moe_kernel = None

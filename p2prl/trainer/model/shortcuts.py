@@ -1,0 +1,112 @@
+"""Probes of the trainer's shortcuts. Each is used only for a model where it gives the results of plain transformers.
+
+A list of the families that allow a shortcut would go stale with the next release of transformers. A probe takes a few
+passes over a few tokens when the trainer starts.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2prl.errors import ConfigError
+from p2prl.models.architecture import text_layers
+from p2prl.models.load import load_module, prepare
+from p2prl.models.reference import Reference, completion_logprobs
+from p2prl.runtime.accelerator import is_out_of_memory
+from p2prl.trainer.collate import run_prompts
+from p2prl.trainer.model.layers import activations_only, load_narrow
+
+TOLERANCE = 2e-3  # in float32: of a log-prob, and of a gradient relative to its norm
+_PROMPT = (3, 7, 4, 6, 5)
+_COMPLETIONS = ((2, 5, 7), (6, 3, 4))
+
+
+def load_for_training(source: str, cache: Path) -> tuple[nn.Module, list[str]]:
+    """Return version 0 in as little memory as its code allows, and notes for the log. Raises ConfigError."""
+    module = load_narrow(source, cache)
+    files = prepare(source, cache, lambda _: None)
+    if files.folder is None:
+        return module, []
+    wanted = Reference(files).logprobs(_PROMPT, _COMPLETIONS[0])
+
+    @torch.no_grad()
+    def compare(module: nn.Module) -> str:
+        gap = float((completion_logprobs(module, _PROMPT, _COMPLETIONS[0]) - wanted).abs().max())
+        return "" if gap <= TOLERANCE else f"log-probs differ from plain transformers by {gap:.2g}"
+
+    def compare_without_towers(module: nn.Module) -> str:
+        _drop_idle_towers(module)
+        return compare(module)
+
+    if not (fault := _fault(compare_without_towers, module)):
+        return module, []
+    del module
+    module = load_module(source, cache, torch.float32)
+    if still := _fault(compare, module):
+        raise ConfigError(f"the trainer can't run this model: {still}; use another model")
+    return module, [f"the weights are held in float32, which takes more memory, since bf16 fails the probe: {fault}"]
+
+
+def shared_prompt_fault(module: nn.Module) -> str:
+    """Return why a prompt can't be run once for all its completions, or "" if log-probs and gradients stay the same.
+
+    Recurrent layers, for one, update their cache in place, which breaks the backward pass through the prompt.
+    """
+    return _fault(_compare_shared_prompt, module)
+
+
+def _compare_shared_prompt(module: Any) -> str:
+    embeddings = module.get_input_embeddings()
+    device = embeddings.weight.device
+    ids = torch.tensor([(*_PROMPT, *each) for each in _COMPLETIONS], device=device)
+    split = len(_PROMPT) - 1
+    # The gradient at the prompt's embeddings has passed through every layer's cache, and takes no memory to speak of.
+    shift = torch.zeros(split, 1, device=device, requires_grad=True)
+
+    def shifted(_layer: nn.Module, _inputs: object, output: Tensor) -> Tensor:
+        has_prompt = output.shape[1] >= split
+        return output * (1 + nn.functional.pad(shift, (0, 0, 0, output.shape[1] - split))) if has_prompt else output
+
+    def measure(logits: Tensor) -> tuple[Tensor, Tensor]:
+        logp = logits.float().log_softmax(-1).gather(2, ids[:, split + 1 :, None])
+        with activations_only():
+            return logp.detach(), torch.autograd.grad(logp.sum(), shift)[0]
+
+    with embeddings.register_forward_hook(shifted), torch.enable_grad():
+        plain_logp, plain_gradient = measure(module(input_ids=ids[:, :-1], use_cache=False).logits[:, split:])
+        cache, _ = run_prompts(module, ids[:1, :split], ids.new_zeros(len(ids)))
+        logp, gradient = measure(module(input_ids=ids[:, split:-1], past_key_values=cache, use_cache=True).logits)
+    if not (gap := float((logp - plain_logp).abs().max())) <= TOLERANCE:
+        return f"log-probs differ by {gap:.2g}"
+    if not (gradient - plain_gradient).norm() <= TOLERANCE * max(1.0, float(plain_gradient.norm())):
+        return "the gradient differs"
+    return ""
+
+
+def _drop_idle_towers(module: nn.Module) -> None:
+    """Free the parameters of image and audio layers that text never reaches, so that they need no optimiser state."""
+    idle = set(module.modules()) - text_layers(module)
+    if not idle:
+        return
+    hooks = [layer.register_forward_pre_hook(lambda called, _: idle.discard(called)) for layer in idle]
+    try:
+        completion_logprobs(module, _PROMPT, _COMPLETIONS[0])
+    finally:
+        for hook in hooks:
+            hook.remove()
+    for layer in idle:
+        for name, _ in list(layer.named_parameters(recurse=False)):
+            setattr(layer, name, None)
+
+
+def _fault(probe: Callable[[nn.Module], str], module: nn.Module) -> str:
+    """Return what the probe found, or the error that the model's code raised."""
+    try:
+        return probe(module)
+    except Exception as error:  # model code raises errors of every kind
+        if is_out_of_memory(error):
+            raise
+        return f"{type(error).__name__}: {str(error)[:120]}"
