@@ -75,7 +75,7 @@ def run_prompts(module: torch.nn.Module, distinct: Tensor, number: Tensor) -> tu
     from transformers import DynamicCache  # only a learner process has transformers
 
     model: Any = module
-    cache = DynamicCache(config=model.config)
+    cache: Any = DynamicCache(config=model.config)
     result = model(input_ids=distinct, past_key_values=cache, use_cache=True, logits_to_keep=number[:1] * 0).logits
     cache.reorder_cache(number)
     return cache, result[:0].sum()

@@ -3,6 +3,7 @@
 A model that can't be trained at all is refused earlier, by `models.load`, before its weights are downloaded.
 """
 
+import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2prl.cli.recipe.env import parse_params
+from p2prl.cli.render import echo
 from p2prl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
     from p2prl.models.chat_template import ChatTemplate
     from p2prl.models.shape import Shape
     from p2prl.recipe import Recipe
+    from p2prl.runtime.paths import Home
 
 THINKING_TOKENS = 4096  # a length within which most reasoning on a short task ends
 MIN_THINKING_TOKENS = 2048  # a recipe with this length is taken to want thinking
@@ -31,12 +34,36 @@ template_option = click.option(
 )
 
 
+def set_model(
+    document: "TOMLDocument", source: str | None, home: "Home", options: Sequence[str], given: Collection[str]
+) -> None:
+    """Prepare a model, write it into a recipe's document, and fit the recipe to it. Raises ConfigError.
+
+    `source`: None keeps the document's model. `options`: each --template-option. `given`: the keys that the user set.
+    """
+    from p2prl.node.base_model import prepare_model
+
+    section: Any = document.get("model", {})
+    if source is None and not options and "model.template_options" not in given:
+        return
+    prepared = asyncio.run(prepare_model(str(section.get("source", "")) if source is None else source, home))
+    if source is not None:
+        keeps_options = "model.template_options" in given or prepared.source == section.get("source")
+        kept = dict(section.get("template_options", {})) if keeps_options else {}
+        files = {"files": prepared.files} if prepared.files else {}
+        document["model"] = {"source": prepared.source, "hash": prepared.hash} | files
+        _set_options(document, kept)
+    folder = None if prepared.source.startswith("builtin:") else prepared.weights.parent
+    for note in suit_model(document, folder, options, given):
+        echo(note, err=True)
+
+
 def suit_model(
     document: "TOMLDocument", folder: Path | None, options: Sequence[str], given: Collection[str]
 ) -> list[str]:
     """Change a recipe's document to suit the prepared model in `folder`, and return what to tell the user.
 
-    `folder` is None for the built-in policy. `options`: each --template-option. `given`: the keys that the user set.
+    `folder` is None for the built-in policy.
     """
     import tomlkit
 

@@ -16,6 +16,7 @@ import click
 
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.env import checked_params, parse_params
+from p2prl.cli.recipe.model_checks import set_model, template_option
 from p2prl.cli.recipe.parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, check_free, check_source, task_section
 from p2prl.cli.recipe.trial import (
     LORA_RATE,
@@ -62,6 +63,7 @@ TINY_LEARNER = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # measur
 @click.option(
     "--model", metavar="SOURCE", help="hf:OWNER/NAME, folder:PATH, gguf:PACKAGE==VERSION or builtin:addition."
 )
+@template_option
 @click.option("--env", "environment", metavar="NAME", help="The task, as `p2prl env list` shows it.")
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="Set a parameter of the task.")
 @click.option("--cards", metavar="LIST", help="Fit it to these computers, like 'RTX 3060, 2x 24GB, cpu'.")
@@ -80,6 +82,7 @@ TINY_LEARNER = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # measur
 def new(
     ctx: click.Context, name: str | None, origin: str | None, model: str | None, environment: str | None,
     params: tuple[str, ...], cards: str | None, given: tuple[str, ...], tries: bool | None, out: Path | None,
+    template_options: tuple[str, ...],
 ) -> None:  # fmt: skip
     """Write a new recipe. In a terminal, without options, it asks for all that it needs.
 
@@ -88,7 +91,7 @@ def new(
       p2prl recipe new
       p2prl recipe new letters --from smollm2-chain-sum --env letter_counting
     """
-    words = (name, origin, model, environment, cards, *params, *given)
+    words = (name, origin, model, environment, cards, *params, *given, *template_options)
     if any("\ud800" <= char <= "\udfff" for word in words for char in word or ""):
         raise ConfigError("an argument holds bytes that are not UTF-8 text, which no recipe can hold; type it again")
     task = None
@@ -108,7 +111,7 @@ def new(
     path = out or Path(f"{name}.toml")
     check_free(path)
     found = _find(ctx, origin or (FOR_HUB if (model or "").startswith("hf:") else FOR_BUILTIN))
-    made = _write(ctx, path, found, {"name": name, "environment": task}, model, cards, given)
+    made = _write(ctx, path, found, {"name": name, "environment": task}, model, cards, given, template_options)
     echo(f"Wrote {path} (swarm id {made.swarm_id.hex()}).")
     if made.swarm_id == found[0].swarm_id:
         echo(f"It has the settings of the recipe {found[0].name}: nodes that know that one show its name.", err=True)
@@ -123,13 +126,13 @@ def new(
 
 def _write(
     ctx: click.Context, path: Path, found: "tuple[Recipe, str]", values: dict[str, Any], model: str | None,
-    cards: str | None, given: Sequence[str],
+    cards: str | None, given: Sequence[str], template_options: Sequence[str] = (),
 ) -> "Recipe":  # fmt: skip
     """Make the recipe's text, check it and write it."""
     import tomlkit
 
     from p2prl import recipe as recipes
-    from p2prl.node.base_model import prepare_model, try_objective
+    from p2prl.node.base_model import try_objective
 
     before = found[0]
     document = _starting_document(found, model, parse_params(given))
@@ -146,11 +149,7 @@ def _write(
     learner = document.get("learner")
     if isinstance(learner, dict) and learner.get("training") == "lora" and before.learner.training != "lora":
         learner.setdefault("part_share", 1.0)  # thinned adapters learn less
-    if model is not None:
-        prepared = asyncio.run(prepare_model(model, home_of(ctx)))
-        document["model"] = {"source": prepared.source, "hash": prepared.hash}
-        if prepared.files:
-            document["model"]["files"] = prepared.files
+    set_model(document, model, home_of(ctx), template_options, parse_params(given))
     text = tomlkit.dumps(document)
     if model not in (None, before.model.source) or is_new_task:
         text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # a comment at the top is on the old model and task

@@ -1,6 +1,7 @@
 """Models from the hub: a stand-in answers on loopback."""
 
 import json
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -8,11 +9,16 @@ from typing import Any
 import pytest
 import torch
 from huggingface_hub import constants
+from safetensors.torch import load_file
 from transformers import Qwen3ForCausalLM
 
 from p2prl.errors import ConfigError, HubUnreachable, PreflightFailed
+from p2prl.models.card import Training
+from p2prl.models.export import Request, export
 from p2prl.models.hub import SMALL_FILES, parse_repository, pin
 from p2prl.models.load import load_module, load_tokenizer, prepare
+from p2prl.models.state import state_hash
+from tests import families
 from tests.hub_server import COMMIT, NAME, Hub, make, serving
 
 SOURCE = f"hf:{NAME}@{COMMIT}"
@@ -121,6 +127,10 @@ def test_room_is_checked_before_the_weights_are_fetched(hub: Hub, tmp_path: Path
     [
         ({"model_type": "qwen99"}, "qwen99"),
         ({"model_type": "vit"}, "vit"),
+        ({"model_type": "own", "auto_map": {"AutoConfig": "configuration.OwnConfig"}}, "needs code of its own"),
+        ({"model_type": "t5", "is_encoder_decoder": True}, "does not write text"),
+        ({"model_type": "bert", "architectures": ["BertForMaskedLM"]}, "bert encoder"),
+        ({"text_config": {"quantization_config": {"quant_method": "awq"}}}, "is quantised"),
         ({"quantization_config": {"quant_method": "fp8"}}, "is quantised"),
     ],
 )
@@ -132,6 +142,37 @@ def test_a_model_that_cant_be_trained_is_refused_before_its_weights_come(
     with pytest.raises(ConfigError, match=message):
         prepare(SOURCE, tmp_path / "models", silent)
     assert hub.downloads(WEIGHTS) == []
+
+
+@pytest.mark.parametrize("name", ["model.safetensors-00001-of-00001.safetensors", "model-00001-of-000002.safetensors"])
+def test_the_index_names_the_weight_files(hub: Hub, tmp_path: Path, name: str) -> None:
+    wanted = state_hash(hub.folder / WEIGHTS)
+    (hub.folder / WEIGHTS).rename(hub.folder / name)
+    (hub.folder / "consolidated.safetensors").write_bytes(b"a copy for other software")
+    index = {"metadata": {}, "weight_map": dict.fromkeys(load_file(hub.folder / name), name)}
+    (hub.folder / "model.safetensors.index.json").write_text(json.dumps(index))
+    assert prepare(SOURCE, tmp_path / "models", silent).hash == wanted
+    assert hub.downloads("consolidated.safetensors") == []
+
+
+@pytest.mark.parametrize("is_original_here", [True, False])
+def test_an_export_has_the_towers_of_the_original(hub: Hub, tmp_path: Path, is_original_here: bool) -> None:
+    family = families.FAMILIES["qwen3_5"]
+    families.write(family, hub.folder)
+    (hub.folder / "preprocessor_config.json").write_text("{}")
+    files = prepare(SOURCE, tmp_path / "models", silent)
+    if not is_original_here:
+        shutil.rmtree(tmp_path / "hf")
+    training = Training("00", "0.0", 0, 0, files.hash.hex(), "towers", "", "", "", SOURCE, 0, 0, (), (), ())
+    said: list[str] = []
+    target = tmp_path / "export"
+    export(
+        Request(SOURCE, files.hash.hex(), str(tmp_path / "models"), "", str(target), False, None, training), said.append
+    )
+    families.load(family if is_original_here else families.FAMILIES["qwen3_5_text"], target)
+    assert (target / "preprocessor_config.json").exists() == is_original_here
+    assert any("text model alone" in line for line in said) != is_original_here
+    assert prepare(f"folder:{target}", tmp_path / "models", silent).hash == files.hash
 
 
 def test_an_index_cant_lead_out_of_the_folder(hub: Hub, tmp_path: Path) -> None:

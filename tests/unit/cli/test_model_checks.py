@@ -1,0 +1,77 @@
+"""`recipe new` fits a recipe to its model: template options, thinking, LoRA's layers."""
+
+import pytest
+import tomlkit
+
+from p2prl import recipe as recipes
+from p2prl.cli.recipe.model_checks import suit_model
+from p2prl.errors import ConfigError
+from p2prl.models.load import prepare
+from tests import families
+
+CHAT = families.CHAT
+SWITCHED = CHAT + "{% if enable_thinking is defined and enable_thinking is false %}<think>\n\n</think>{% endif %}"
+OFF_BY_DEFAULT = CHAT + "{% if enable_thinking %}<think>{% endif %}"
+ALWAYS = CHAT + "<think>\n"
+NO_SYSTEM = "{% if messages[0].role == 'system' %}{{ raise_exception('no system role') }}{% endif %}" + CHAT
+
+
+@pytest.fixture
+def suited(tmp_path):
+    def suit(template=CHAT, *options, family="llama", given=(), **sections):
+        folder = families.write(families.FAMILIES[family], tmp_path / "model", template)
+        files = prepare(f"folder:{folder}", tmp_path / "cache", lambda _: None)
+        model = {"source": f"folder:{folder}", "hash": files.hash.hex()}
+        values = {"schema": 5, "name": "mine", "model": model, "environment": {"name": "addition"}} | sections
+        document = tomlkit.parse(tomlkit.dumps(values))
+        notes = suit_model(document, files.folder, options, given)
+        return recipes.parse(tomlkit.dumps(document), "mine"), " ".join(notes)
+
+    return suit
+
+
+@pytest.mark.parametrize(
+    ("template", "options", "written", "length", "said"),
+    [
+        (SWITCHED, (), {"enable_thinking": False}, 32, "thinking is turned off"),
+        (SWITCHED, ("enable_thinking=true",), {"enable_thinking": True}, 128, "raised from 32 to 128"),
+        (SWITCHED, ("enable_thinking=false",), {"enable_thinking": False}, 32, ""),
+        (OFF_BY_DEFAULT, (), {}, 32, ""),
+        (ALWAYS, (), {}, 128, "raised from 32 to 128"),  # half of this model's context
+        (CHAT + "<think></think>", (), {}, 32, ""),
+        (NO_SYSTEM, (), {}, 32, "no system role"),
+        (None, (), {}, 32, "no chat template"),
+    ],
+)
+def test_the_template_decides_on_thinking_and_length(suited, template, options, written, length, said):
+    recipe, notes = suited(template, *options)
+    assert (recipe.model.template_options, recipe.sampling.max_new_tokens) == (written, length)
+    assert recipe.needs == ("0.3.0" if written else "")
+    assert said in notes if said else not notes
+
+
+def test_a_length_that_the_user_chose_stays(suited):
+    recipe, notes = suited(ALWAYS, given=["sampling.max_new_tokens"])
+    assert recipe.sampling.max_new_tokens == 32 and "rarely finish" in notes
+
+
+@pytest.mark.parametrize(
+    ("template", "option", "message"),
+    [
+        (SWITCHED, "enable_thinkin=false", "no variable 'enable_thinkin'. Its variables: enable_thinking$"),
+        (SWITCHED, "tokenize=false", "'tokenize' is not a variable"),
+        (None, "enable_thinking=false", "has no chat template"),
+    ],
+)
+def test_an_option_without_effect_is_refused(suited, template, option, message):
+    with pytest.raises(ConfigError, match=message):
+        suited(template, option)
+
+
+def test_lora_gets_all_linear_layers_where_the_default_names_others(suited):
+    recipe, notes = suited(family="phi3", learner={"training": "lora"})
+    assert recipe.learner.lora.targets == ("all-linear",)
+    assert "down_proj, gate_up_proj, o_proj, qkv_proj" in notes
+    with pytest.raises(ConfigError, match=r"no linear layer named 'q_proj'.*qkv_proj"):
+        suited(family="phi3", learner={"training": "lora", "lora": {"targets": ["q_proj"]}})
+    assert suited(learner={"training": "lora"})[0].learner.lora == recipes.LoraSection()
