@@ -29,6 +29,7 @@ COPIES = (aten._to_copy.default, aten.copy_.default)
 LOOKUPS = (aten.index.Tensor, aten.index_put.default, aten.index_put_.default, aten._index_put_impl_.default)
 
 copies: Counter[str] = Counter()  # "module:line" -> bytes
+operations: set[str] = set()  # all that ran on the device, as "add.Tensor"; and "float64" if any had such a tensor
 _gpu_generators: set[int] = set()  # their addresses: torch hands an operation another Python object
 _libraries = []  # torch forgets what it was given when these go
 
@@ -95,6 +96,9 @@ def compute(operation: Any, *args: Any, **kwargs: Any) -> Any:
     plain_args, plain_kwargs = pytree.tree_unflatten(list(map(_on_cpu, flat)), spec)
     result = operation(*plain_args, **plain_kwargs)
     if on_gpu:
+        operations.add(operation.__name__.removesuffix(".default"))
+        if any(getattr(value, "dtype", None) == torch.float64 for value in pytree.tree_leaves(result)):
+            operations.add("float64")
         result = pytree.tree_map_only(Tensor, GpuTensor, result)
         return return_and_correct_aliasing(operation, args, kwargs, result) if source_on_gpu else result
     if source_on_gpu:

@@ -26,6 +26,7 @@ import transformers
 from p2prl.cli.node.doctor import check_gpu
 from p2prl.engines import GIB, TRANSFORMERS, VLLM, installed
 from p2prl.runtime.accelerator import gpus
+from tests.bench.gpu_assumptions import check_assumptions
 from tests.bench.gpu_turn import CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, Case, Turn
 
 BREAK_GPU = """
@@ -150,7 +151,9 @@ def table(found: Sequence[dict[str, Any]]) -> str:
 def describe_machine() -> dict[str, Any]:
     """Return versions, what `p2prl doctor` says, and whether a sticky error is of the kind that ends a learner."""
     found = {"torch": torch.__version__, "transformers": transformers.__version__, "python": platform.python_version()}
-    if not torch.cuda.is_available():
+    device = "cuda" if torch.cuda.is_available() else "mps" if torch.backends.mps.is_available() else "cpu"
+    found |= {"assumptions": check_assumptions(device)}
+    if device != "cuda":
         return found
     broken = subprocess.run([sys.executable, "-c", BREAK_GPU], capture_output=True, text=True, check=False)
     return found | {
@@ -171,7 +174,8 @@ async def report(wanted: Sequence[Trial], minutes: float, answer_tokens: int, ou
             (out / "gpu-check.json").write_text(json.dumps({"machine": machine, "found": found}, indent=1) + "\n")
             (out / "gpu-check.md").write_text(table(found))
     print(table(found), json.dumps(machine), sep="\n")
-    return int(any("error" in each for each in found) or not machine.get("knows_sticky_errors", True))
+    is_wrong = any(result.startswith("wrong") for result in machine["assumptions"].values())
+    return int(is_wrong or any("error" in each for each in found) or not machine.get("knows_sticky_errors", True))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

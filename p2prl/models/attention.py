@@ -1,0 +1,30 @@
+"""Keep attention on a fused kernel, whose memory grows linearly with the length, as the plan assumes.
+
+Without a mask, transformers asks torch for grouped-query attention. On a GPU only the flash kernel has that, and it needs 16
+bits and a card with bfloat16. Else torch falls back to plain attention, which keeps every attention weight for the backward
+pass: twice the activations at 2,000 tokens. With keys and values repeated for each head, the memory-efficient kernel runs.
+"""
+
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+
+
+@cache
+def keep_attention_fused() -> None:
+    """Have transformers repeat keys and values in this process wherever the flash kernel can't run."""
+    from transformers.integrations import sdpa_attention
+
+    wants_groups = sdpa_attention.use_gqa_in_sdpa
+
+    def use_groups(attention_mask: Tensor | None, key: Tensor, *more: Any) -> bool:
+        return wants_groups(attention_mask, key, *more) and (not key.is_cuda or _has_flash(key.dtype))
+
+    sdpa_attention.use_gqa_in_sdpa = use_groups
+
+
+def _has_flash(dtype: torch.dtype) -> bool:
+    is_narrow = dtype != torch.float32 or torch.is_autocast_enabled("cuda")
+    return is_narrow and torch.cuda.is_bf16_supported(including_emulation=False)

@@ -1,0 +1,75 @@
+"""What p2prl assumes about a device's kernels, each tried in a moment; for `gpu_check`."""
+
+from importlib.util import find_spec
+
+import torch
+from transformers import AutoModelForCausalLM, Qwen3Config
+
+from p2prl.models.attention import keep_attention_fused
+from p2prl.models.lora import merge
+from p2prl.models.packed import NF4, PackedWeight, round_matrices
+from p2prl.rollout.transformers_engine import float32_logits
+from p2prl.runtime.accelerator import is_out_of_memory
+
+LENGTH = 200  # no size of the model below
+
+
+def tiny_model():
+    sizes = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 1, "head_dim": 16, "vocab_size": 32}
+    return AutoModelForCausalLM.from_config(Qwen3Config(num_attention_heads=4, num_key_value_heads=2, **sizes))
+
+
+def the_output_layer_gives_float32(device: str) -> bool:
+    head = torch.nn.Linear(64, 32).bfloat16()
+    hidden = torch.randn(2, 1, 64).bfloat16()
+    wanted = float32_logits(head, hidden)
+    return torch.allclose(float32_logits(head.to(device), hidden.to(device)).cpu(), wanted, atol=1e-4)
+
+
+def float32_attention_keeps_no_weights(device: str) -> bool:
+    keep_attention_fused()
+    shapes = []
+
+    def note(tensor: torch.Tensor) -> torch.Tensor:
+        shapes.append(tensor.shape[-2:])
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor):
+        tiny_model().float().to(device)(torch.ones(1, LENGTH, dtype=torch.long, device=device))
+    return (LENGTH, LENGTH) not in shapes
+
+
+def packing_keeps_rounded_matrices(device: str) -> bool:
+    module = tiny_model().bfloat16()
+    round_matrices(module)
+    weight = module.model.layers[0].mlp.up_proj.weight.detach()
+    return torch.equal(PackedWeight(weight.to(device), NF4).wide().cpu(), weight)
+
+
+def merged_adapters_have_the_cpus_bits(device: str) -> bool:
+    base = torch.randn(256, 256).bfloat16()
+    pair = torch.randn(16, 256).bfloat16(), torch.randn(256, 16).bfloat16()
+    return torch.equal(merge(base.to(device), pair, 2.0).cpu(), merge(base, pair, 2.0))
+
+
+def lack_of_memory_is_recognised(device: str) -> bool:
+    try:
+        torch.empty(2**50, dtype=torch.uint8, device=device)
+    except RuntimeError as error:
+        return is_out_of_memory(error)
+    return False
+
+
+def check_assumptions(device: str) -> dict[str, str]:
+    """Return "holds" or "wrong..." for each. Apple's GPUs only generate, so they need less."""
+    checks = [the_output_layer_gives_float32, merged_adapters_have_the_cpus_bits]
+    if device != "mps":
+        checks += [float32_attention_keeps_no_weights, lack_of_memory_is_recognised]
+        checks += [packing_keeps_rounded_matrices] if find_spec("bitsandbytes") else []
+    found = {}
+    for check in checks:
+        try:
+            found[check.__name__] = "holds" if check(device) else "wrong"
+        except Exception as error:  # noqa: BLE001  # an error is a result too
+            found[check.__name__] = f"wrong: {type(error).__name__}: {error}"[:500]
+    return found
