@@ -31,6 +31,7 @@ class Needs(msgspec.Struct, frozen=True):
     overhead_bytes: int
     dtype: str
     block: int = 1
+    compiles: bool = False
 
 
 class EngineKind(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,7 +66,10 @@ TRANSFORMERS = EngineKind(
 VLLM = EngineKind(
     name="vllm",
     serve="p2prl.rollout.vllm.process:run",
-    on={"cpu": Needs(2 * GIB, "bfloat16", 128), "cuda": Needs(2 * GIB, "bfloat16", 16)},  # two processes: measured
+    on={
+        "cpu": Needs(2 * GIB, "bfloat16", 128),
+        "cuda": Needs(2 * GIB, "bfloat16", 16, compiles=True),
+    },  # measured on a CPU
     preferred_on=("cuda",),
     splits=True,
     package="vllm",

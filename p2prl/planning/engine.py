@@ -185,6 +185,10 @@ def _fit(
     context = min(model.max_positions, num_blocks // wish.group_size * needs.block)
     if context < min(model.max_positions, wish.max_new_tokens + MIN_PROMPT):
         return None
+    if needs.compiles and context < model.max_positions:
+        # The context is in the key of compiled code, so it must not follow small changes of the free memory.
+        step = 2 ** max(0, context.bit_length() - 3)
+        context = max(context // step * step, wish.max_new_tokens + MIN_PROMPT)
     cache_bytes = batch_tokens * position_bytes
     needed_bytes = weights_bytes + cache_bytes + needs.overhead_bytes
     total_bytes = machine.total_bytes

@@ -29,6 +29,7 @@ from transformers import DynamicCache
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.groups.lottery import Numbers
 from p2prl.models import inverse_draw
+from p2prl.models.attention import keep_attention_fused
 from p2prl.models.load import load_module, prepare
 from p2prl.models.stop_strings import StopStrings, load_stop_strings
 from p2prl.planning.engine import Plan
@@ -72,6 +73,7 @@ PROBE_FILL_POSITIONS = 32  # so that the probe's short prompts are split
 def open_engine(setup: Setup, plan: Plan) -> Engine:
     """Load the model as planned, with the weights of its source."""
     torch.set_num_threads(setup.threads)
+    keep_attention_fused()
     cache = Path(setup.models_cache)
     module = load_module(setup.source, cache, torch.float32 if plan.dtype == "float32" else torch.bfloat16)
     base = prepare(setup.source, cache, lambda _: None).weights if setup.lora else None

@@ -19,6 +19,7 @@ from filelock import FileLock
 from pydantic import ValidationError
 
 from p2prl.errors import LearnerError, P2prlError
+from p2prl.models.attention import keep_attention_fused
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.recipe import Recipe
 from p2prl.runtime.accelerator import forbid_spilling
@@ -49,6 +50,7 @@ def start(setup: protocol.Setup) -> tuple[Learner, protocol.Ready]:
     if device == "cuda":
         torch.cuda.set_device(team.gpu if team else setup.rank)
         forbid_spilling()
+        keep_attention_fused()
     # One after the other, since a model takes twice its memory while it is read.
     with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
         policy = Policy.load(recipe, Path(setup.models_cache), device, rests=setup.shares_gpu, ranks=ranks)

@@ -1,5 +1,6 @@
 """Engine and learner on a GPU, pretended where there is none: one device, few copies, the results of the CPU."""
 
+import re
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -8,13 +9,16 @@ from typing import Any
 
 import pytest
 import torch
+import torchgen
+import yaml
 
+from p2prl.groups.lottery import Numbers
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.char_tokenizer import PAD_ID, CharTokenizer
 from p2prl.models.load import load_module
 from p2prl.recipe import find
 from p2prl.recipe.sections import LoraSection
-from p2prl.records import Trajectory, Version
+from p2prl.records import Sampling, Trajectory, Version
 from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.rollout.transformers_engine import TransformersEngine
 from p2prl.step_records import DeltaBase, StepInput
@@ -117,7 +121,7 @@ def test_a_gpu_gives_what_the_cpu_gives(gpu: ProcessPoolExecutor, changes: dict[
     for name in ("loss", "grad_norm", "ess_ratio"):
         assert metrics[name] == pytest.approx(expected[name], rel=1e-3, abs=1e-6)
     large = {place.partition(":")[0] for place, num_bytes in copies.items() if num_bytes > SMALL_BYTES}
-    wanted = {"p2prl.models.tensors", *(["p2prl.trainer.version_files"] if "learner" not in changes else [])}
+    wanted = {"p2prl.models.tensors", *(["p2prl.trainer.changes"] if "learner" not in changes else [])}
     assert large == wanted, f"more than the new version and its changes was copied: {copies}"
 
 
@@ -159,3 +163,35 @@ def sleep_within_answers(device: str) -> list[Any]:
 
 def test_answers_survive_a_sleep_of_the_engine(gpu: ProcessPoolExecutor) -> None:
     assert gpu.submit(sleep_within_answers, pretended_gpu.NAME).result() == sleep_within_answers("cpu")
+
+
+def operations_of_the_engine(precision: str) -> set[str]:
+    tokenizer = CharTokenizer()
+    with tempfile.TemporaryDirectory() as name:
+        module = load_module(
+            "builtin:addition", Path(name), torch.float32 if precision == "float32" else torch.bfloat16
+        )
+        pretended_gpu.operations.clear()
+        weights = ModuleWeights(module, precision=precision, device=pretended_gpu.NAME)
+        engine = TransformersEngine(weights, tokenizer.stop_ids, PAD_ID)
+        engine.load(WEIGHTS, Version(0, 0, bytes(32)))
+        prompts = [tokenizer.encode_prompt(text) for text in ("1+3=", "99+99=")]
+        for numbers in ((), (Numbers(bytes(32)),) * 2):
+            engine.generate(prompts, 2, Sampling(0.8, 0.9, 5, 4), 1, numbers=numbers)
+    return pretended_gpu.operations
+
+
+@pytest.mark.parametrize("precision", ["float32", "int8"])
+def test_apples_gpu_has_every_operation_of_the_engine(gpu: ProcessPoolExecutor, precision: str) -> None:
+    """By torch's own table of kernels. "float64", which that GPU lacks, is in no entry."""
+    table = Path(torchgen.__file__).with_name("packaged") / "ATen/native/native_functions.yaml"
+    entries = {each["func"].partition("(")[0]: each for each in yaml.load(table.read_text(), yaml.CSafeLoader)}
+
+    def exists(name: str) -> bool:
+        entry = entries.get(name, {"dispatch": {}})
+        if "structured_delegate" in entry:
+            return exists(entry["structured_delegate"])
+        return bool(re.search(r"\bMPS\b|Composite", ",".join(entry.get("dispatch", ["Composite"]))))
+
+    used = gpu.submit(operations_of_the_engine, precision).result()
+    assert len(used) > 20 and {name for name in used if not exists(name)} == set()

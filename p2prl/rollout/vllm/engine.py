@@ -109,9 +109,19 @@ class Slots:
 
 
 MAX_ANSWERS = {"cpu": 64, "cuda": 512}  # in work at once
+LOGITS_BYTES = 4 * 2**20  # of a completion: four float32 copies for a vocabulary of 256k
+LOGITS_SHARE = 0.1
 T = TypeVar("T")
 KILL_S = 5.0  # a killed process is gone at once, unless it waits for the disk
 SEED_STRIDE = 0x9E3779B97F4A7C15
+
+
+def max_sequences(plan: Plan) -> int:
+    """Return how many completions may be in work at once. On a GPU their logits must fit in what the plan leaves free."""
+    most = MAX_ANSWERS[plan.device]
+    while plan.device == "cuda" and most > MAX_ANSWERS["cpu"] and most * LOGITS_BYTES > LOGITS_SHARE * plan.free_bytes:
+        most //= 2
+    return most
 
 
 class VllmEngine:
@@ -165,7 +175,7 @@ class VllmEngine:
         import vllm  # pyright: ignore[reportMissingImports]
         from vllm.v1.engine.async_llm import AsyncLLM  # pyright: ignore[reportMissingImports]
 
-        most = max(MAX_ANSWERS[plan.device], group_size)  # a group is handed over together
+        most = max(max_sequences(plan), group_size)  # a group is handed over together
         args = engine_args(plan, most, weights, sleeps, dictated)
         try:
             llm = AsyncLLM.from_engine_args(args)

@@ -23,7 +23,7 @@ from p2prl.rollout import messages
 from p2prl.rollout.messages import Generate, Load, Probe, Request, Setup, Sleep
 from p2prl.rollout.probe import NUM_COMPLETIONS, Prober
 from p2prl.rollout.vllm.engine import EngineDead, VllmEngine
-from p2prl.rollout.vllm.settings import set_environment
+from p2prl.rollout.vllm.settings import prune_compiled, set_environment
 from p2prl.rollout.vllm.weights import Adapters, Folders, scratch_folder
 
 BEAT_S = 5.0
@@ -40,7 +40,8 @@ def run(
 ) -> NoReturn:
     """Serve until the daemon closes the pipe, then end this process. Raises what keeps vLLM from starting."""
     set_environment(setup.threads, Path(setup.models_cache), plan.device)
-    with scratch_folder(Path(setup.models_cache)) as scratch:
+    prune_compiled(Path(setup.models_cache))
+    with scratch_folder(Path(setup.models_cache), files.hash.hex()[:16]) as scratch:
         code = asyncio.run(
             _run(sock, setup, plan, files, weights_of(setup, files, scratch), server or Server, requests)
         )

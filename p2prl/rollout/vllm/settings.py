@@ -4,6 +4,7 @@ In: the plan of memory, the folder of the weights. Out: environment variables; `
 """
 
 import os
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from p2prl.rollout.vllm.weights import OVERRIDES, Folders
 
 ONE_PROCESS = "p2prl.rollout.vllm.executor.OneProcess"
 DRAWS = "p2prl.rollout.vllm.sampling:Draws"
+KEPT_COMPILED = 6
 Chance = int | Numbers  # a seed for vLLM's own draws, or the numbers for `vllm_draws`
 
 
@@ -36,6 +38,16 @@ def set_environment(threads: int, cache: Path, device: str) -> None:
     )
 
 
+def prune_compiled(cache: Path) -> None:
+    """Remove all but the newest of vLLM's compiled models, which it keeps for ever."""
+    compiled = cache / ".vllm" / "torch_compile_cache"
+    ahead_of_time = compiled / "torch_aot_compile"
+    for parent in (compiled, ahead_of_time):
+        folders = sorted((path for path in parent.glob("*/") if path != ahead_of_time), key=os.path.getmtime)
+        for folder in folders[:-KEPT_COMPILED]:
+            shutil.rmtree(folder, ignore_errors=True)
+
+
 def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated: bool) -> Any:
     """`most`: answers in work at once. `sleeps`: the engine will leave the GPU for the learner's steps.
 
@@ -48,7 +60,7 @@ def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated:
         hf_overrides=OVERRIDES,
         dtype=plan.dtype,  # pyright: ignore[reportArgumentType]
         enforce_eager=plan.device == "cpu",
-        distributed_executor_backend=ONE_PROCESS if plan.device == "cpu" else None,
+        distributed_executor_backend=ONE_PROCESS if plan.num_gpus == 1 else None,
         # The first part of a prompt cut in two draws a token in vain. Rewinding its generator for that fails on a CPU
         # ("CPU Generator does not use offset"), and vLLM ends.
         enable_chunked_prefill=False if plan.device == "cpu" else None,

@@ -15,10 +15,10 @@ gives an eighth of the tokens a second.
 """
 
 import shutil
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -47,15 +47,19 @@ RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)  # that vLLM has room for
 
 
 @contextmanager
-def scratch_folder(cache: Path) -> Iterator[Path]:
-    """Make a folder for `Folders`, and remove those that killed processes left: each may hold a whole model."""
+def scratch_folder(cache: Path, name: str = "model") -> Iterator[Path]:
+    """Make a folder for `Folders`, and remove those that killed processes left.
+
+    Its path is the same at each start, since it is in vLLM's key of compiled code.
+    """
     parent = cache / ".vllm" / "weights"
     parent.mkdir(parents=True, exist_ok=True)
     with FileLock(parent / LOCK):  # a new folder is not locked yet: it must not count as left
         for left in parent.glob(f"*/{LOCK}"):
             with suppress(Timeout), FileLock(left, timeout=0):
                 shutil.rmtree(left.parent, ignore_errors=True)
-        folder = Path(tempfile.mkdtemp(dir=parent))
+        folder = next(path for number in count() if not (path := parent / f"{name}-{number}").exists())
+        folder.mkdir()
         held = FileLock(folder / LOCK).acquire()
     with held:
         try:
