@@ -5,6 +5,7 @@ vLLM imports this module in its worker for `Extension`, which registers the load
 
 import copy
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 from vllm.model_executor.model_loader import register_model_loader  # pyright: ignore[reportMissingImports]
@@ -12,7 +13,7 @@ from vllm.model_executor.model_loader.default_loader import DefaultModelLoader  
 from vllm.platforms import current_platform  # pyright: ignore[reportMissingImports]
 
 from p2prl.models.architecture import renamed
-from p2prl.rollout.vllm.weights import LOAD_FORMAT
+from p2prl.rollout.vllm.weights import LOAD_FORMAT, version_tensors
 
 
 class Extension:
@@ -21,11 +22,11 @@ class Extension:
 
 @register_model_loader(LOAD_FORMAT)
 class VersionLoader(DefaultModelLoader):
-    """`model_loader_extra_config` has `prefixes`, which select and rename tensors, and the names of `repeated` ones."""
+    """`model_loader_extra_config` has `prefixes`, which select and rename tensors, and the sources of `repeated` ones."""
 
     def __init__(self, load_config: Any) -> None:
         self._prefixes: dict[str, str] = load_config.model_loader_extra_config["prefixes"]
-        self._repeated: list[str] = load_config.model_loader_extra_config["repeated"]
+        self._repeated: dict[str, str] = load_config.model_loader_extra_config["repeated"]
         plain = copy.copy(load_config)
         plain.load_format = "safetensors"
         plain.model_loader_extra_config = {}
@@ -35,7 +36,8 @@ class VersionLoader(DefaultModelLoader):
         if current_platform.is_cpu():
             _forget_expert_kernels(model)
         layers = {name.rpartition(".")[2] for name, _ in model.named_modules(remove_duplicate=False)}
-        for name, tensor in super().get_all_weights(model_config, model):
+        stored = super().get_all_weights(model_config, model)
+        for name, tensor in version_tensors(Path(model_config.model), stored, self._repeated):
             if name in self._repeated and name.split(".")[-2] not in layers:
                 continue  # vLLM's model has no output layer of its own, and uses the embeddings
             if (new_name := renamed(name, self._prefixes)) is not None:

@@ -2,7 +2,8 @@
 
 In: a version's file. Out: a folder of safetensors. A file that doesn't fit is refused before vLLM touches its weights.
 
-`Folders` gives whole weights. Adapters are merged as the learner merges them, so that both sides have the same bits. A
+`Folders` gives whole weights, by a link: a copy for each version would write terabytes a day. vLLM's worker merges adapters
+while it reads (`version_tensors`), as the learner merges them, so that both sides have the same bits. A
 weight that a model uses twice (embeddings and output head) is given twice, as two weights: vLLM's reload in place renews
 only the first use of a shared one, and its CPU backend goes on with a packed copy of the old output head.
 
@@ -15,26 +16,28 @@ gives an eighth of the tokens a second.
 """
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import count
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 from filelock import FileLock, Timeout
 
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.models import architecture
 from p2prl.models.load import WEIGHTS_NAME, ModelFiles
-from p2prl.models.lora import Pair, Target, find_targets, merge, read_pairs
+from p2prl.models.lora import HALVES, Pair, Target, find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.peft_folder import write_peft
-from p2prl.models.state import Payload, TensorPlace, open_state, state_hash, write_payloads
+from p2prl.models.state import open_state, state_hash
+from p2prl.models.tensors import map_state
 from p2prl.records import Version
 
-SHARED_NAME = "shared.safetensors"
+MERGE_NAME = "merge.msgpack"
 OVERRIDES = {
     "tie_word_embeddings": False,
     "head_dtype": "float32",
@@ -66,6 +69,34 @@ def scratch_folder(cache: Path, name: str = "model") -> Iterator[Path]:
             yield folder
         finally:
             shutil.rmtree(folder, ignore_errors=True)
+
+
+class Merge(msgspec.Struct, frozen=True):
+    """Tells vLLM's worker which adapters to merge into the folder's weights."""
+
+    adapters: str
+    scale: float
+    transposed: dict[str, bool]  # by the name of each adapted weight
+
+
+def version_tensors(
+    folder: Path, stored: Iterable[tuple[str, torch.Tensor]], repeated: Mapping[str, str]
+) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield a version's weights from those `stored` in its folder: merged one at a time, and shared ones once more."""
+    file = folder / MERGE_NAME
+    order = msgspec.msgpack.decode(file.read_bytes(), type=Merge) if file.exists() else None
+    halves = map_state(Path(order.adapters)) if order else {}
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    shared = {}
+    for name, tensor in stored:
+        if order and name in order.transposed:
+            pair = halves[name + HALVES[0]], halves[name + HALVES[1]]
+            tensor = merge(tensor.to(device), pair, order.scale, order.transposed[name]).cpu()
+        if name in repeated.values():
+            shared[name] = tensor
+        yield name, tensor
+    for name, source in repeated.items():
+        yield name, shared[source]
 
 
 class Folders:
@@ -102,7 +133,7 @@ class Folders:
         return {
             "load_format": LOAD_FORMAT,
             "worker_extension_cls": "p2prl.rollout.vllm.loader.Extension",
-            "model_loader_extra_config": {"prefixes": prefixes, "repeated": list(self._repeated)},
+            "model_loader_extra_config": {"prefixes": prefixes, "repeated": self._repeated},
             "language_model_only": architecture.is_multimodal(self._text_module.config),
         }
 
@@ -125,15 +156,19 @@ class Folders:
         return self._make(weights, self._lora if step > 0 else None)
 
     def _make(self, weights: Path, lora: Lora | None) -> Path:
-        target = self._scratch / WEIGHTS_NAME
+        link = self._scratch / WEIGHTS_NAME
+        order = self._scratch / MERGE_NAME
         if lora is None:
             self._check(weights)
-        target.unlink(missing_ok=True)
-        if lora is None:
-            target.symlink_to(weights.absolute())
+            order.unlink(missing_ok=True)
         else:
-            self._merge(weights, lora, target)
-        self._repeat(target, self._scratch / SHARED_NAME)
+            targets = find_targets(self._module, lora.targets)
+            read_pairs(weights, targets, lora.rank)  # refuses a wrong file here, not halfway through vLLM's reload
+            transposed = {name: target.transposed for name, target in targets.items()}
+            wanted = Merge(adapters=str(weights.absolute()), scale=lora.scale, transposed=transposed)
+            order.write_bytes(msgspec.msgpack.encode(wanted))
+        link.unlink(missing_ok=True)
+        link.symlink_to((weights if lora is None else self._base).absolute())
         return self._scratch
 
     def _check(self, weights: Path) -> None:
@@ -162,35 +197,6 @@ class Folders:
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
         every = self._module.named_parameters(remove_duplicate=False)
         return {name: names[id(parameter)] for name, parameter in every if names[id(parameter)] != name}
-
-    def _repeat(self, weights: Path, target: Path) -> None:
-        if not self._repeated:
-            return
-        with open_state(weights) as (places, data):
-            held = {place.name: place for place in places}
-
-            def payload(name: str, place: TensorPlace) -> Payload:
-                return Payload(name, place.shape, lambda: memoryview(data[place.begin : place.end]))
-
-            repeated = [payload(name, held[source]) for name, source in self._repeated.items()]
-            write_payloads(target, repeated, durable=False)
-
-    def _merge(self, adapters: Path, lora: Lora, target: Path) -> None:
-        targets = find_targets(self._module, lora.targets)
-        pairs = read_pairs(adapters, targets, lora.rank)
-        device = "cuda" if torch.cuda.is_available() else "cpu"
-        with open_state(self._base) as (places, data):
-
-            def read(place: TensorPlace) -> memoryview:
-                content = bytearray(data[place.begin : place.end])
-                if place.name not in pairs:
-                    return memoryview(content)
-                base = torch.frombuffer(content, dtype=torch.bfloat16).reshape(place.shape).to(device)
-                merged = merge(base, pairs[place.name], lora.scale, targets[place.name].transposed).cpu()
-                return merged.view(torch.int16).reshape(-1).numpy().data
-
-            payloads = [Payload(place.name, place.shape, partial(read, place), place.dtype) for place in places]
-            write_payloads(target, payloads, durable=False)
 
 
 class Adapters(Folders):

@@ -12,7 +12,7 @@ from p2prl.models.load import ModelFiles
 from p2prl.models.lora import find_targets, merge
 from p2prl.models.lora_rule import Lora
 from p2prl.models.tensors import write_state, write_tensors
-from p2prl.rollout.vllm.weights import LOCK, Folders, scratch_folder
+from p2prl.rollout.vllm.weights import LOCK, Folders, scratch_folder, version_tensors
 from tests import factories
 
 LORA = Lora(2, 4.0, ("q_proj",))
@@ -32,7 +32,11 @@ def files(request: pytest.FixtureRequest, tmp_path: Path) -> ModelFiles:
 
 
 def tensors(folder: Path) -> dict[str, torch.Tensor]:
-    return {name: value for path in folder.glob("*.safetensors") for name, value in load_file(path).items()}
+    """Return what vLLM's loader yields, and check that no weights were written for it."""
+    assert sum(path.lstat().st_size for path in folder.iterdir()) < 1000
+    stored = load_file(folder / "model.safetensors")
+    repeated = {} if "lm_head.weight" in stored else {"lm_head.weight": "model.embed_tokens.weight"}
+    return dict(version_tensors(folder, stored.items(), repeated))
 
 
 def test_it_holds_all_weights_of_the_version_and_the_output_head_beside_the_embeddings(
