@@ -91,7 +91,7 @@ class Policy:
         trained = [value for each in self.adapters.values() for _, value in each.halves] or module.parameters()
         # A step with score norms turns it off: each row must be one whole answer there.
         self.shares_prompts = self._takes_positions and may_share_prompts(learner, sum(map(torch.numel, trained)))
-        if self.shares_prompts and (fault := max(self.ranks.tell(shared_prompt_fault(module)))):
+        if self.shares_prompts and (fault := shared_prompt_fault(module)):
             self.shares_prompts = False
             self.notes.append(f"prompts are run once for each completion, since sharing them fails the probe: {fault}")
         if self.ranks.count > 1 and not packs:
