@@ -12,6 +12,8 @@ from msgspec import Meta
 WIRE_SCHEMAS = (4,)  # that this release speaks; a new one is for changes that earlier releases can't skip
 PIECE_BYTES = 4 * 2**20
 MAX_DIFFICULTY_BYTES = 4096
+MAX_REWARD_FUNCTIONS = 16
+MAX_METRICS = 64  # of a manifest that older releases read; swarms with reward code may have twice as many
 
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
 PeerId = Annotated[str, Meta(min_length=46, max_length=64, pattern=r"^[1-9A-HJ-NP-Za-km-z]+$")]
@@ -21,6 +23,7 @@ Count = Annotated[int, Meta(ge=0, le=2**53)]
 Token = Annotated[int, Meta(ge=0, lt=2**31)]
 Name = Annotated[str, Meta(max_length=128)]
 FreshEss = tuple[float, float, float, Count]  # the fields of `objectives.ess.EssState`
+Reward = Annotated[float, Meta(ge=-1e18, le=1e18)]
 Text = Annotated[str, Meta(max_length=4096)]
 StopString = Annotated[str, Meta(min_length=1, max_length=64)]
 Tokens = Annotated[tuple[Token, ...], Meta(max_length=2**17)]
@@ -86,7 +89,7 @@ class Manifest(Wire, frozen=True):
     num_groups: Count
     rho_on: float
     votes: Annotated[tuple[Annotated[bytes, Meta(max_length=1024)], ...], Meta(max_length=16)]
-    metrics: Annotated[dict[Name, float], Meta(max_length=64)]
+    metrics: Annotated[dict[Name, float], Meta(max_length=2 * MAX_METRICS)]
     published_at: float  # unix seconds, the learner's clock
     roster: Count = 0  # number of the roster that the learner knew; 0 in a swarm without a founder
     makers: Annotated[tuple[Tag, ...], Meta(max_length=1024)] = ()
@@ -169,6 +172,21 @@ class Group(Wire, frozen=True):
     @property
     def teaches(self) -> bool:
         return len({each.reward for each in self.trajectories}) > 1
+
+
+class Rewards(Wire, frozen=True):
+    """The rewards of a group in a swarm with reward code, whose workers send 0 for all. Sealed by the leader that scored it.
+
+    `values[c][f]` is what the recipe's function `f` gave completion `c`, and `totals[c]` that completion's reward.
+    `errors[c]` says why it got the mean of the others instead, or is "".
+    """
+
+    group_id: Hash
+    totals: Annotated[tuple[Reward, ...], Meta(max_length=256)]
+    values: Annotated[
+        tuple[Annotated[tuple[Reward | None, ...], Meta(max_length=MAX_REWARD_FUNCTIONS)], ...], Meta(max_length=256)
+    ]
+    errors: Annotated[tuple[Annotated[str, Meta(max_length=256)], ...], Meta(max_length=256)]
 
 
 class GroupHeader(Wire, frozen=True):

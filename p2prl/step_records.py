@@ -9,6 +9,13 @@ from p2prl.records import Content, Count, FreshEss, Group, Hash, Version
 Ratios = Sequence[Sequence[float]]  # log importance ratios of answers, by group
 
 
+# Metrics of a step in a swarm with reward code: its `reward_range`, and the prefix of each function's mean.
+REWARD_LOW = "reward_low"
+REWARD_HIGH = "reward_high"
+FUNCTION_REWARD = "reward/"
+UNIT_RANGE = (0.0, 1.0)
+
+
 class DeltaBase(msgspec.Struct, frozen=True):
     """A version to make a delta from or to audit under, and its state file."""
 
@@ -42,6 +49,7 @@ class StepInput(msgspec.Struct, frozen=True):
     parts: tuple[PartFile, ...] = ()
     fresh_ess: dict[str, FreshEss] = {}  # as the parent has it
     chances: dict[Hash, float] = {}  # of each group's prompt to be drawn, over its chance in an even lottery
+    reward_range: tuple[float, float] = UNIT_RANGE  # the objective sees these rewards as 0 and 1
 
 
 class StepReport(msgspec.Struct, frozen=True):

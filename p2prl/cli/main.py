@@ -47,6 +47,7 @@ SUMMARIES = {
     "Models and tasks": {
         "answers": "Read the answers that the model learned from.",
         "generate": "See the model answer prompts, without a swarm.",
+        "eval": "Score a model on the whole test set, or compare two.",
         "chat": "Talk to a version of the model.",
         "export": "Save the model as a Hugging Face folder.",
         "data": "Save the answers that this node trained on, for research.",
@@ -84,6 +85,7 @@ COMMANDS = {
     "doctor": "p2prl.cli.node.doctor:doctor",
     "answers": "p2prl.cli.model.answers:answers",
     "generate": "p2prl.cli.recipe.generate:generate",
+    "eval": "p2prl.cli.model.evaluate:evaluate",
     "chat": "p2prl.cli.model.chat:chat",
     "export": "p2prl.cli.model.export:export",
     "data": "p2prl.cli.model.data:data",

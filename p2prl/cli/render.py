@@ -110,6 +110,7 @@ def status_text(status: Status, now: datetime) -> str:
                (training.reward_last, "lately"), (training.eval_reward, "on held-out tasks"),
                (training.eval_average, "there with averaged weights"), (training.eval_base, "there before training"),
                *((now, f"on {name}") for name, (now, _) in training.eval_sets.items()))  # fmt: skip
+    rewards += tuple((value, f"from {name}") for name, value in training.reward_functions.items())
     rows = {
         "state": status.state.now + (f" ({reasons})" if reasons else "")
                  + ("; this node leads the training" if swarm.role == "leader" else ""),

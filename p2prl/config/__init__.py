@@ -108,6 +108,19 @@ class LearnerSection(Section):
     """all: the groups of each training step of this node go into an archive, for `p2prl data export`."""
 
 
+class RewardSection(Section):
+    timeout_s: Annotated[float, Field(gt=0, le=3600)] = 60.0
+    """The most seconds that a recipe's reward code may take for one group of completions."""
+    memory: Size = 8_000_000_000
+    """The most memory that reward code may take, like "8GB"."""
+    device: Literal["cpu", "gpu"] = "cpu"
+    """gpu: reward code may use this machine's GPUs, as for a large reward model."""
+    network: bool = False
+    """true: reward code may use the network, as for a judge behind an API. It then reaches all that this machine does."""
+    secrets: tuple[str, ...] = ()
+    """Names of the environment variables that reward code may read, like ["OPENAI_API_KEY"]."""
+
+
 class StorageSection(Section):
     keep_checkpoints: Annotated[int, Field(ge=1, le=100)] = 3
     """How many of the learner's checkpoints to keep."""
@@ -137,6 +150,7 @@ class NodeConfig(Section):
     limits: LimitsSection = LimitsSection()
     rollout: RolloutSection = RolloutSection()
     learner: LearnerSection = LearnerSection()
+    reward: RewardSection = RewardSection()
     storage: StorageSection = StorageSection()
     web: WebSection = WebSection()
     log: LogSection = LogSection()

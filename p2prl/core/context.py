@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from p2prl.config import NodeConfig
 from p2prl.core.pause import Pause
 from p2prl.core.roster import Rosters
+from p2prl.environments.rewards.consent import may_score
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport
 from p2prl.recipe import Recipe
@@ -37,6 +38,7 @@ class NodeContext:
     home: Home
     pause: Pause
     measures: Measures
+    may_score: bool = True  # false where the recipe has reward code that the owner has not agreed to run
 
     @property
     def me(self) -> str:
@@ -53,7 +55,8 @@ class NodeContext:
     @property
     def offers_to_learn(self) -> bool:
         """Whether this node learns when it may. A founder's roster can name it at any time."""
-        return self._has_learner and self.config.learner.lead and self.recipe.may_learn(self.me)
+        is_willing = self._has_learner and self.config.learner.lead and self.may_score
+        return is_willing and self.recipe.may_learn(self.me)
 
     @property
     def offers_to_help(self) -> bool:
@@ -105,5 +108,15 @@ def make_context(
     home = home.of(recipe.swarm_id)
     rosters = Rosters(recipe, home.roster, clock)
     return NodeContext(
-        identity, clock, transport, log, config, recipe, rosters, home, pause, Measures(metrics or Metrics())
+        identity=identity,
+        clock=clock,
+        transport=transport,
+        log=log,
+        config=config,
+        recipe=recipe,
+        rosters=rosters,
+        home=home,
+        pause=pause,
+        measures=Measures(metrics or Metrics()),
+        may_score=may_score(recipe, home),
     )

@@ -15,10 +15,13 @@ from typing import IO, Any, TypeVar
 
 import msgspec
 
+from p2prl.config import RewardSection
 from p2prl.environments.isolation.confinement import environ
 from p2prl.environments.judge import MAX_SLOW_ANSWERS, group_s, too_slow, worthless
-from p2prl.environments.messages import JudgeItem, Judgement, Ready, Reply, Request, TurnItem, judge_group
-from p2prl.environments.spec import spec_of
+from p2prl.environments.messages import JudgeItem, Judgement, Preview, Ready, Reply, Request, TurnItem, judge_group
+from p2prl.environments.rewards.client import RewardClient
+from p2prl.environments.rewards.totals import GroupScores
+from p2prl.environments.spec import recipe_spec
 from p2prl.recipe import Recipe, data_folders
 from p2prl.records import Group, Prompt
 from p2prl.runtime.children import Child, ChildDied
@@ -32,10 +35,12 @@ ITEMS_AT_ONCE = 8  # prompts or turns of one request; each request has the whole
 class EnvironmentClient:
     """Implements `ports.EnvironmentPort`."""
 
-    def __init__(self, recipe: Recipe, home: Home, stderr: IO[bytes] | None = None) -> None:
-        spec = spec_of(
-            recipe.environment, data_folders((home.of(recipe.swarm_id).data, home.datasets)), recipe.eval.sets
-        )
+    def __init__(
+        self, recipe: Recipe, home: Home, stderr: IO[bytes] | None = None, limits: RewardSection | None = None
+    ) -> None:
+        """`limits` are the owner's settings for reward code, which runs in a second process."""
+        spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
+        self._rewards = RewardClient(recipe, home, limits or RewardSection(), stderr)
         # The process may still judge a group for a task that was cancelled.
         self._patience_s = TIMEOUT_S + group_s(recipe.sampling.max_group_size)
         stop = msgspec.json.encode(recipe.sampling.stop).decode()
@@ -59,7 +64,15 @@ class EnvironmentClient:
 
     async def stop(self) -> None:
         self._stopped = True
-        await self._child.stop()
+        await asyncio.gather(self._child.stop(), self._rewards.stop())
+
+    async def preview(self, context: int, completion_tokens: int) -> Preview:
+        return (await self._request(preview=(context, completion_tokens))).preview
+
+    async def score(self, item: JudgeItem) -> GroupScores:
+        """Run the recipe's reward code on a group. Raises ConfigError where it may not run, or can't be imported."""
+        (given,) = (await self._request(to_score=(item,))).reward_inputs
+        return await self._rewards.score(given)
 
     async def prompts(self, indices: Sequence[int]) -> tuple[Prompt, ...]:
         found: list[Prompt] = []

@@ -12,7 +12,16 @@ from typing import Protocol
 import msgspec
 
 from p2prl.environments.conversation import runs_of
-from p2prl.records import Trajectory, Version
+from p2prl.environments.messages import Judgement
+from p2prl.environments.protocol import HELD_OUT_FROM
+from p2prl.records import Completion, Prompt, Trajectory, Version
+from p2prl.runtime.text import quote
+
+
+class ScoredTrajectory(Trajectory, frozen=True):
+    """A trajectory with the value of each reward function. Its bytes decode as a plain `Trajectory`."""
+
+    by_function: dict[str, float | None] = {}
 
 
 class Piece(msgspec.Struct, frozen=True):
@@ -38,6 +47,7 @@ class Answer(msgspec.Struct, frozen=True):
     detail: str
     num_tokens: int
     finish_reason: str
+    rewards: dict[str, float | None] = {}  # by function, in a swarm with reward code
 
 
 class Shown(msgspec.Struct, frozen=True):
@@ -103,7 +113,14 @@ def _shown(trajectory: Trajectory, texts: Sequence[str]) -> Answer:
     completion = trajectory.completion
     runs = runs_of(completion.segments)
     turns = tuple(Turn(text, drawn=number % 2 == 0) for number, text in enumerate(texts[: len(runs)]))
-    return Answer(turns, trajectory.reward, trajectory.detail, sum(runs[::2]), completion.finish_reason)
+    return Answer(
+        turns=turns,
+        reward=trajectory.reward,
+        detail=trajectory.detail,
+        num_tokens=sum(runs[::2]),
+        finish_reason=completion.finish_reason,
+        rewards=trajectory.by_function if isinstance(trajectory, ScoredTrajectory) else {},
+    )
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -131,3 +148,19 @@ def cut_middle(text: str, max_characters: int) -> str:
     left_out = len(text) - max_characters
     half = max_characters // 2
     return text if left_out <= 0 else f"{text[:half]}\n[... {left_out} characters ...]\n{text[-half:]}"
+
+
+def trajectories_of(completions: Sequence[Completion], judgement: Judgement) -> tuple[Trajectory, ...]:
+    """Return the completions with their rewards; by function too, where reward code has scored them."""
+    judged = list(zip(completions, judgement.rewards, judgement.details, strict=True))
+    if not judgement.by_function:
+        return tuple(Trajectory(*each) for each in judged)
+    return tuple(ScoredTrajectory(*each, values) for each, values in zip(judged, judgement.by_function, strict=True))
+
+
+def too_long_text(prompt: Prompt, completion_tokens: int, context: int) -> str:
+    """Name a prompt that leaves no room for a completion."""
+    return (
+        f"prompt {prompt.index % HELD_OUT_FROM} ({quote(prompt.text[:60])}) has {len(prompt.token_ids):,} tokens, which with "
+        f"{completion_tokens:,} for the completion is over the context of {context:,}"
+    )

@@ -8,6 +8,7 @@ stderr. Prompts and rewards have the same limits as in a node.
 
 import json
 import os
+import re
 import signal
 import statistics
 import sys
@@ -52,6 +53,7 @@ class ScoreQuestion(msgspec.Struct, frozen=True, tag=True):
 
 class CheckQuestion(msgspec.Struct, frozen=True, tag=True):
     spec: Spec
+    max_new_tokens: int = 2**16
 
 
 Question = ListQuestion | ShowQuestion | ScoreQuestion | CheckQuestion
@@ -82,6 +84,7 @@ class ShowAnswer(msgspec.Struct, frozen=True, tag=True):
     data_hash: str = ""
     parameters: tuple[str, ...] = ()
     turns: bool = False  # the environment replies to answers
+    notes: tuple[str, ...] = ()  # on a data file
 
 
 class ScoreAnswer(msgspec.Struct, frozen=True, tag=True):
@@ -109,6 +112,7 @@ class CheckAnswer(msgspec.Struct, frozen=True, tag=True):
     problems: tuple[str, ...]
     num_turns: int = 1  # of the longest conversation with right answers
     for_nothing: dict[str, float] = {}
+    has_reward_code: bool = False
 
 
 def open_guarded(spec: Spec, *, strict: bool) -> Guarded:
@@ -165,6 +169,7 @@ def show(question: ShowQuestion) -> ShowAnswer:
         tuple(map(shown, range(question.count))), shown(HELD_OUT_FROM),
         getattr(environment, "unsafe", ""), getattr(environment, "data_hash", ""),
         registry.parameters(member.name, member.params, folders), converses(environment),
+        tuple(getattr(environment, "notes", ())),
     )  # fmt: skip
 
 
@@ -197,14 +202,15 @@ def check(question: CheckQuestion) -> CheckAnswer:
             seconds.append(time.perf_counter() - started)
 
     def earned(index: int, answers: Sequence[str]) -> float:
-        return (tried(reward_s, task.reward, index, answers) or (0.0,))[0]
+        return (tried(reward_s, task.reward if has_grader else lambda *_: None, index, answers) or (0.0,))[0]
 
     def earned_by(index: int, text: str) -> float:
         return earned(index, tried([], repeated, task, index, text, max_turns) or [text])
 
     indices = [*range(NUM_CHECKED * 9 // 10), *range(HELD_OUT_FROM, HELD_OUT_FROM + NUM_CHECKED // 10)]
     prompts = [tried(prompt_s, task.prompt, index) for index in indices]
-    known = [(tried([], task.right_answers, index) or ())[:max_turns] for index in indices]
+    has_grader = not question.spec.has_reward_code  # otherwise the grader's rewards are not the recipe's
+    known = [(tried([], task.right_answers, index) or ())[:max_turns] if has_grader else () for index in indices]
     right = [earned(index, answers) for index, answers in zip(indices, known, strict=True) if answers]
     wrong = [earned_by(index, text) for index in indices for text in WRONG]
     for_nothing, gifts = earned_for_nothing(
@@ -222,6 +228,13 @@ def check(question: CheckQuestion) -> CheckAnswer:
         problems[f"only {len(set(prompts))} of {NUM_CHECKED} prompts differ: there is little to learn"] = None
     if right and statistics.fmean(right) <= statistics.fmean(wrong):
         problems["right answers earn no more than wrong ones: check grader, columns and extract"] = None
+    lengths = [fewest_tokens(text) for answers in known for text in answers]
+    if (num_long := sum(length > question.max_new_tokens for length in lengths)) > len(lengths) // 10:
+        problems[
+            f"{num_long} of {len(lengths)} reference answers can't be earned: they have up to {max(lengths)} tokens or more, "
+            f"and sampling.max_new_tokens is {question.max_new_tokens}. Raise it, "
+            "or take the final answer alone as the reference"
+        ] = None
     problems |= dict.fromkeys([*gifts, *changes(task, indices[:NUM_REPEATED], max_turns)])
     texts = [prompt for prompt in prompts if prompt is not None]
     return CheckAnswer(
@@ -230,8 +243,13 @@ def check(question: CheckQuestion) -> CheckAnswer:
         statistics.fmean(right) if right else -1.0, statistics.fmean(wrong),
         statistics.fmean(prompt_s), statistics.fmean(reward_s), max(*prompt_s, *reward_s), tuple(problems),
         max(1, *map(len, known)),
-        for_nothing,
+        for_nothing, not has_grader,
     )  # fmt: skip
+
+
+def fewest_tokens(text: str) -> int:
+    """Return about the fewest tokens that a tokenizer needs: one for each word, three digits, or two signs."""
+    return len(re.findall(r"[^\W\d]+|\d{1,3}|[^\w\s]{1,2}", text))
 
 
 def changes(task: Guarded, indices: Sequence[int], max_turns: int) -> list[str]:

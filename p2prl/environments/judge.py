@@ -8,20 +8,28 @@ was given between its turns must be what the environment says here, or the group
 an honest maker's answer is over, so nothing may follow.
 """
 
+import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
+import msgspec
+
 from p2prl.environments.conversation import ONE_TURN, Parts, TurnRules, parts_of
+from p2prl.environments.data.prompts import Message, transcript
+from p2prl.environments.display import too_long_text
+from p2prl.environments.graders.revision2 import THINK_OPEN
 from p2prl.environments.isolation.limits import Guard, Guarded, RanTooLong, RewardFailed
-from p2prl.environments.messages import JudgeItem, Judgement, TurnItem
-from p2prl.environments.mixture import Mixture
-from p2prl.environments.protocol import Environment
+from p2prl.environments.messages import JudgeItem, Judgement, Preview, RewardInput, TurnItem
+from p2prl.environments.mixture import Mixture, period_of
+from p2prl.environments.protocol import SETS_FROM, Environment
+from p2prl.environments.spec import Spec
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.records import Prompt
 
 MAX_DETAIL_CHARACTERS = 256
+MAX_PREVIEWED = 2000
 CHARACTERS_A_TOKEN = 32  # on average, at most: a reply with more characters than that is not even encoded
 MAX_SLOW_ANSWERS = 2  # of one group; the others are not judged, here and at the group's maker
 ANSWER_S = 5.0  # limit for all turns and the reward of one answer
@@ -33,18 +41,35 @@ class OtherTurns(P2prlError):
     """The environment's replies here differ from what an answer was given."""
 
 
+class PromptRules(msgspec.Struct, frozen=True):
+    """See the same names in `Spec`. With reward code, every completion to the recipe's own prompts is worth 0 here."""
+
+    preamble: tuple[dict[str, str], ...] = ()
+    keeps_special_tokens: bool = False
+    has_reward_code: bool = False
+
+
+def prompt_rules(spec: Spec) -> PromptRules:
+    return PromptRules(
+        preamble=spec.preamble, keeps_special_tokens=spec.keeps_special_tokens, has_reward_code=spec.has_reward_code
+    )
+
+
 class TextTokenizer(Protocol):
     """The part of `models.tokenizer.Tokenizer` that is needed here."""
 
-    def encode_prompt(self, text: str) -> list[int]: ...
+    def encode_prompt(self, text: str | Sequence[Mapping[str, str]]) -> list[int]: ...
     def encode_turn(self, text: str, last: int) -> list[int]: ...
     def decode(self, ids: Sequence[int]) -> str: ...
+    def decode_with_tags(self, ids: Sequence[int]) -> str: ...
+    def decode_verbatim(self, ids: Sequence[int]) -> str: ...
 
 
 class Stops(Protocol):
     """The part of `models.stop_strings.StopStrings` that is needed here."""
 
     def text(self, token_ids: Sequence[int]) -> str: ...
+    def cut(self, text: str) -> str: ...
     def ends_as_said(self, token_ids: Sequence[int], finish_reason: str) -> bool: ...
 
 
@@ -73,6 +98,7 @@ class Judge:
         rules: TurnRules = ONE_TURN,
         within: Within = lambda seconds: nullcontext(),
         clock: Callable[[], float] = time.monotonic,
+        prompts: PromptRules = PromptRules(),
     ) -> None:
         """`stops` is None if the recipe has no stop strings; then all of an answer's text counts."""
         self._environment = Guarded(environment, guard)
@@ -83,14 +109,45 @@ class Judge:
         self._rules = rules
         self._within = within
         self._clock = clock
+        self._prompts = prompts
 
     def prompt(self, index: int) -> Prompt:
         """Raises RewardFailed if the environment can't make the prompt, ConfigError if the model can't read it."""
-        text = _clean(self._environment.prompt(index))
-        return Prompt(index, text, tuple(self._tokenizer.encode_prompt(text)))
+        own = self._messages(index)
+        messages = with_preamble(self._prompts.preamble, own)
+        token_ids = self._tokenizer.encode_prompt(messages if len(messages) > 1 else messages[0]["content"])
+        return Prompt(index, transcript(own), tuple(token_ids))
+
+    def _messages(self, index: int) -> list[Message]:
+        return [{**message, "content": _clean(message["content"])} for message in self._environment.messages(index)]
+
+    def preview(self, context: int, completion_tokens: int) -> Preview:
+        """Look at the first MAX_PREVIEWED training prompts; of a generator, at a few."""
+        indices = range(min(period_of(self._environment.environment) or 8, MAX_PREVIEWED))
+        prompts = (self.prompt(index) for index in indices)
+        too_long = [prompt for prompt in prompts if len(prompt.token_ids) + completion_tokens > context]
+        warnings = [f"{too_long_text(prompt, completion_tokens, context)}; it is skipped" for prompt in too_long[:3]]
+        if len(too_long) > 3:
+            warnings.append(f"{len(too_long):,} of the first {len(indices):,} prompts are skipped for their length")
+        return Preview(
+            prompt=_clean(self._tokenizer.decode_verbatim(self.prompt(0).token_ids)),
+            reference=_clean(next(iter(self._environment.right_answers(0)), "")),
+            too_long=tuple(warnings),
+        )
+
+    def reward_input(self, item: JudgeItem) -> RewardInput:
+        return RewardInput(
+            messages=tuple(with_preamble(self._prompts.preamble, self._messages(item.index))),
+            columns_json=json.dumps(self._environment.columns(item.index)),
+            completions=tuple(map(self.text, item.answers)),
+            completion_ids=item.answers,
+        )
 
     def text(self, token_ids: Sequence[int]) -> str:
         """Return the part of an answer's text that counts."""
+        if self._prompts.keeps_special_tokens:
+            text = self._tokenizer.decode_with_tags(token_ids)
+            return _clean(text if self._stops is None else self._stops.cut(text))
         return _clean(self._tokenizer.decode(token_ids) if self._stops is None else self._stops.text(token_ids))
 
     def texts(self, parts: Sequence[Sequence[int]]) -> tuple[str, ...]:
@@ -128,7 +185,8 @@ class Judge:
         return too_slow(count) if self._clock() >= ends_at else judged
 
     def _judged(self, item: JudgeItem) -> Judgement:
-        name = f"{self._environment.member(item.index).name}: " if self._names_member else ""
+        names_member = self._names_member and not self._prompts.has_reward_code
+        name = f"{self._environment.member(item.index).name}: " if names_member else ""
         rewards = []
         details = []
         num_slow = 0
@@ -164,7 +222,17 @@ class Judge:
             raise OtherTurns(f"what it was given can't be what the environment says: {error}") from error
         if item.finishes[place : place + 1] == ("stop",) and self._next(item.index, parts, texts):
             raise OtherTurns(f"it ends after turn {len(texts)}, and the environment has more to say")
+        if self._prompts.has_reward_code and item.index < SETS_FROM:
+            return 0.0, ""
+        if len(texts) == 1 and self._opens_reasoning(item):
+            texts = [THINK_OPEN + texts[0]]
         return self._environment.reward(item.index, texts)
+
+    def _opens_reasoning(self, item: JudgeItem) -> bool:
+        """Whether the chat template has opened the reasoning, which a grader of revision 2 must know."""
+        if getattr(self._environment.member(item.index), "revision", 1) == 1 or not self._prompts.keeps_special_tokens:
+            return False
+        return self._tokenizer.decode_with_tags(item.prompt_ids[-16:]).rstrip().endswith(THINK_OPEN)
 
     def _turn_texts(self, parts: Parts) -> list[str]:
         return self._guard(lambda: list(map(self.text, parts.drawn)))
@@ -205,6 +273,13 @@ class Judge:
             if not all(self._stops.ends_as_said(turn, how) for turn, how in ends):
                 return place
         return -1
+
+
+def with_preamble(preamble: Sequence[Message], messages: list[Message]) -> list[Message]:
+    """Put the recipe's few-shot turns after the system prompt: the recipe's, else the row's."""
+    own_system = [message for message in messages[:1] if message["role"] == "system"]
+    has_system = bool(preamble) and preamble[0]["role"] == "system"
+    return [*([] if has_system else own_system), *preamble, *messages[len(own_system) :]]
 
 
 def _clean(text: str) -> str:

@@ -50,6 +50,8 @@ class Judgement(msgspec.Struct, frozen=True, array_like=True):
     bad_finish: int = -1
     bad_turns: int = -1
     too_slow: bool = False
+    by_function: tuple[dict[str, float | None], ...] = ()  # of each completion, where reward code has scored it
+    unscored: tuple[int, ...] = ()  # completions that it gave no reward of their own
 
     @property
     def refused(self) -> bool:
@@ -65,12 +67,31 @@ class TurnItem(msgspec.Struct, frozen=True, array_like=True):
     runs: tuple[int, ...]
 
 
+class RewardInput(msgspec.Struct, frozen=True):
+    """A group as reward functions get it. The row's columns are JSON, whose integers may be larger than msgpack's."""
+
+    messages: tuple[dict[str, str], ...]
+    columns_json: str
+    completions: tuple[str, ...]
+    completion_ids: tuple[tuple[int, ...], ...]
+
+
+class Preview(msgspec.Struct, frozen=True):
+    """The first prompt with its chat template, its reference, and sentences on what does not fit the lengths."""
+
+    prompt: str
+    reference: str
+    too_long: tuple[str, ...] = ()  # prompts, which workers skip
+
+
 class Request(msgspec.Struct, frozen=True):
     id: int
     indices: tuple[int, ...] = ()
     groups: tuple[JudgeItem, ...] = ()
     turns: tuple[TurnItem, ...] = ()
     parts: tuple[tuple[int, ...], ...] = ()  # the drawn, given, drawn, ... tokens of one answer, to be shown as texts
+    to_score: tuple[JudgeItem, ...] = ()
+    preview: tuple[int, int] | None = None  # the model's context, and the most tokens of a completion
 
 
 class Result(msgspec.Struct, frozen=True, tag=True):
@@ -79,6 +100,8 @@ class Result(msgspec.Struct, frozen=True, tag=True):
     judgements: tuple[Judgement, ...] = ()
     given: tuple[tuple[int, ...], ...] = ()  # the tokens before each answer's next turn; () if its conversation is over
     texts: tuple[str, ...] = ()
+    reward_inputs: tuple[RewardInput, ...] = ()
+    preview: Preview | None = None
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True):
@@ -88,6 +111,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
     stop_ids: tuple[int, ...]
     pad_id: int
     period: int | None = None  # see `mixture.period_of`
+    num_held_out: int | None = None  # None: the environment generates its prompts
 
 
 class Failed(msgspec.Struct, frozen=True, tag=True):

@@ -57,6 +57,12 @@ def period_of(environment: Environment) -> int | None:
     return (member_of(environment, 0)[0] if is_wrapped else environment).num_prompts
 
 
+def num_held_out_of(environment: Environment) -> int | None:
+    """Return the size of the test set; None for a generator or several members."""
+    is_wrapped = isinstance(environment, Mixture) and len(environment.members) == 1
+    return getattr(member_of(environment, 0)[0] if is_wrapped else environment, "num_held_out", None)
+
+
 def member_of(environment: Environment, index: int) -> tuple[Environment, int]:
     """Return the environment that `index` falls to, and the index to ask it for."""
     if isinstance(environment, Mixture) and environment.sets and index >= SETS_FROM:

@@ -20,9 +20,9 @@ import msgspec
 
 from p2prl.environments.isolation.confinement import restrict
 from p2prl.environments.isolation.limits import LimitGuard, Limits, RewardFailed
-from p2prl.environments.judge import Judge
+from p2prl.environments.judge import Judge, prompt_rules
 from p2prl.environments.messages import Failed, Ready, Request, Result
-from p2prl.environments.mixture import period_of
+from p2prl.environments.mixture import num_held_out_of, period_of
 from p2prl.environments.spec import Spec, decode, open_environment
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.load import load_tokenizer
@@ -70,7 +70,7 @@ def _start(
     stop = msgspec.json.decode(stop_json, type=tuple[str, ...])
     stops = StopStrings(stop, tokenizer.decode, tokenizer.stop_ids) if stop else None
     guard = LimitGuard(Limits())
-    judge = Judge(environment, tokenizer, guard, stops, spec.rules, guard.within)
+    judge = Judge(environment, tokenizer, guard, stops, spec.rules, guard.within, prompts=prompt_rules(spec))
     judge.prompt(0)  # fails now if the model can't read the environment's prompts
     if spec.rules.max_turns > 1:
         tokenizer.encode_turn("1", tokenizer.stop_ids[0])  # and if its template takes no second turn
@@ -81,6 +81,7 @@ def _start(
         tuple(tokenizer.stop_ids),
         tokenizer.pad_id,
         period_of(environment),
+        num_held_out_of(environment),
     )
     return judge, ready
 
@@ -90,7 +91,15 @@ def answer(judge: Judge, request: Request) -> Result | Failed:
         prompts = map(judge.prompt, request.indices)
         judgements = map(judge.check, request.groups)
         given = map(judge.turn, request.turns)
-        return Result(request.id, tuple(prompts), tuple(judgements), tuple(given), judge.texts(request.parts))
+        return Result(
+            id=request.id,
+            prompts=tuple(prompts),
+            judgements=tuple(judgements),
+            given=tuple(given),
+            texts=judge.texts(request.parts),
+            reward_inputs=tuple(map(judge.reward_input, request.to_score)),
+            preview=request.preview and judge.preview(*request.preview),
+        )
     except (RewardFailed, ConfigError) as error:
         return Failed(str(error), request.id)
 

@@ -28,7 +28,8 @@ class Environment(Protocol):
     `version` is the package that the environment comes from, as `package==version`. `num_prompts` counts training
     prompts; it is None if there is no end. A reward is in [0, 1] and has a reason. `answer` is a text, or if the
     environment is `Conversing` a list of texts, one per turn. An environment may also have `unsafe`, the reason why its
-    prompts differ between machines, and `data_hash`, the hash of its data file.
+    prompts differ between machines; `data_hash`, the hash of its data file; `num_held_out`, the size of its test set; and
+    `revision`, from 2 on which completions reach it with their special tokens.
     """
 
     @property
@@ -46,6 +47,20 @@ class Answered(Protocol):
     """An environment that knows right answers, as a text or one text per turn. Only checks ask for them."""
 
     def answer(self, index: int) -> str | Sequence[str] | None: ...
+
+
+@runtime_checkable
+class Chatting(Protocol):
+    """An environment whose prompts are chats. `prompt` then gives the text that people read."""
+
+    def messages(self, index: int) -> list[dict[str, str]]: ...
+
+
+@runtime_checkable
+class Tabular(Protocol):
+    """An environment whose prompts have columns, as JSON values, which a founder's reward functions get."""
+
+    def columns(self, index: int) -> dict[str, Any]: ...
 
 
 @runtime_checkable

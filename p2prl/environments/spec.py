@@ -25,6 +25,7 @@ from p2prl.runtime.releases import UPDATE, too_old_for
 from p2prl.runtime.text import quote
 
 if TYPE_CHECKING:
+    from p2prl.recipe import Recipe
     from p2prl.recipe.sections import (
         EnvironmentSection,
         MixMember,  # pydantic would double the time in which a process starts
@@ -48,6 +49,13 @@ class Spec(msgspec.Struct, frozen=True):
     folders: tuple[str, ...] = ()
     rules: TurnRules = TurnRules()
     sets: tuple[Member, ...] = ()  # only to evaluate on
+    preamble: tuple[dict[str, str], ...] = ()  # the recipe's system prompt and few-shot turns
+    has_reward_code: bool = False
+
+    @property
+    def keeps_special_tokens(self) -> bool:
+        """Whether rewards see tags like <answer> and </think> where these are special tokens."""
+        return self.has_reward_code or any(member.params.get("revision", 1) != 1 for member in self.members)
 
 
 def spec_of(section: "EnvironmentSection", folders: Sequence[Path], sets: "Sequence[MixMember]" = ()) -> Spec:
@@ -56,7 +64,23 @@ def spec_of(section: "EnvironmentSection", folders: Sequence[Path], sets: "Seque
         for found in (section.members, sets)
     )
     rules = TurnRules(section.max_turns, section.max_given_tokens)
-    return Spec(members, bool(section.mix), section.same_python, tuple(map(str, folders)), rules, evaluated)
+    preamble = [{"role": "system", "content": section.system}] if section.system else []
+    for example in section.examples:
+        preamble += [{"role": "user", "content": example.user}, {"role": "assistant", "content": example.assistant}]
+    return Spec(
+        members=members,
+        mixed=bool(section.mix),
+        same_python=section.same_python,
+        folders=tuple(map(str, folders)),
+        rules=rules,
+        sets=evaluated,
+        preamble=tuple(preamble),
+    )
+
+
+def recipe_spec(recipe: "Recipe", folders: Sequence[Path]) -> Spec:
+    spec = spec_of(recipe.environment, folders, recipe.eval.sets)
+    return msgspec.structs.replace(spec, has_reward_code=recipe.has_reward_code)
 
 
 def decode(text: str) -> Spec:

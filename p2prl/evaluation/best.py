@@ -6,6 +6,7 @@ reward in its name, and one to the newest of them while its scores come in.
 Invariant: the links are in the folder of states, where no other file has such a name, so that nothing else deletes them.
 """
 
+import math
 import os
 import re
 from pathlib import Path
@@ -17,8 +18,9 @@ if TYPE_CHECKING:
     from p2prl.core.context import NodeContext
     from p2prl.versions.store import Versions
 
-NAME = re.compile(r"best-(-?\d\.\d{4})-(\d+)\.(\d+)\.([0-9a-f]{64})")
-UNSCORED = -1.0
+NAME = re.compile(r"best-(-?\d\.\d{4}|-?\d\.\d{6}e[-+]\d+)-(\d+)\.(\d+)\.([0-9a-f]{64})")
+UNSCORED = -math.inf
+_UNSCORED_TEXT = "-1.0000"  # a reward of -1 is written -1.000000e+00
 
 
 class Best(NamedTuple):
@@ -58,7 +60,8 @@ class BestKeeper:
                 if NAME.fullmatch((path := kept.pop(version)).name):
                     path.unlink()
             scored = max((each for each in kept if newest and each.step == newest.step), default=None)
-            if newest and scored and 0.0 <= newest.score.reward <= 1.0:
+            is_in_range = newest and (self._context.recipe.has_reward_code or 0.0 <= newest.score.reward <= 1.0)
+            if newest and scored and is_in_range:
                 is_final = newest.num_nodes > self._context.recipe.eval.nodes
                 keep_if_best(states, scored, kept[scored], newest.score.reward, is_final)
             if is_new and candidate in kept and candidate != scored:
@@ -78,7 +81,7 @@ def find_best(states: Path) -> Best | None:
 
 def keep_if_best(states: Path, version: Version, weights: Path, reward: float, is_final: bool = True) -> None:
     """Set a version's reward. Keep the best one, and the newest one until its reward is final. Raises OSError."""
-    path = states / f"best-{reward:.4f}-{version.term}.{version.step}.{version.hash.hex()}"
+    path = states / f"best-{_as_text(reward)}-{version.term}.{version.step}.{version.hash.hex()}"
     if before := [each.path for each in _kept(states) if each.version == version]:
         before[0].rename(path)
     else:
@@ -90,10 +93,17 @@ def keep_if_best(states: Path, version: Version, weights: Path, reward: float, i
         each.path.unlink(missing_ok=True)
 
 
+def _as_text(reward: float) -> str:
+    if reward == UNSCORED:
+        return _UNSCORED_TEXT
+    return f"{reward:.4f}" if reward == 0 or 0.01 <= reward <= 1 else f"{reward:.6e}"
+
+
 def _kept(states: Path) -> list[Best]:
     found = []
     for path in states.glob("best-*"):
         if parts := NAME.fullmatch(path.name):
             reward, term, step, name = parts.groups()
-            found.append(Best(float(reward), Version(int(term), int(step), bytes.fromhex(name)), path))
+            value = UNSCORED if reward == _UNSCORED_TEXT else float(reward)
+            found.append(Best(value, Version(int(term), int(step), bytes.fromhex(name)), path))
     return found

@@ -24,6 +24,7 @@ from p2prl.models.average import write_average
 from p2prl.peers.store import Peers
 from p2prl.records import Version, Wire
 from p2prl.runtime import codec
+from p2prl.step_records import UNIT_RANGE
 from p2prl.versions.evaluation import Score
 from p2prl.versions.scores import Evaluation, Head
 from p2prl.versions.store import Versions
@@ -69,6 +70,8 @@ class Evaluator:
         scores.is_scored_here = leadership.leads or judges
         if not (leadership.leads or leadership.leader) or (due := scores.take_due()) is None:
             return None
+        if self._context.recipe.has_reward_code and not self._context.can_learn:
+            return None
         is_ours = leadership.leads or (self._is_chosen(due.version) and not scores.is_last(due.version))
         gives_opinion = (judges and scores.needs_opinion(due.version)) or (
             self._has_opinion and scores.is_last(due.version)
@@ -95,22 +98,32 @@ class Evaluator:
         """Whether this node is a learner that judges the leader's versions."""
         return bool(self._context.rosters.founder) and self._context.can_learn and not self._leadership.leads
 
+    def _can_score(self, peer: str) -> bool:
+        """Reward code runs on learners only."""
+        if not self._context.recipe.has_reward_code:
+            return True
+        info = self._peers.infos().get(peer)
+        return info is not None and info.can_learn and self._context.rosters.may_learn(peer)
+
     def _is_chosen(self, version: Version) -> bool:
         infos = self._peers.infos()
-        others = [peer for peer, info in infos.items() if info.role in ("full", "rollout")]
+        others = [peer for peer, info in infos.items() if info.role in ("full", "rollout") and self._can_score(peer)]
         able = {self._context.me, *others} - {self._leadership.leader}
         place = {peer: blake3(version.hash + peer.encode()).digest() for peer in able}
         wanted = self._context.recipe.eval.nodes
         num_members = self._peers.num_members()
-        if num_members > 2 * (len(infos) + 1):  # we know a small part of them: take our chance
+        knows_few = num_members > 2 * (len(infos) + 1) and not self._context.recipe.has_reward_code
+        if knows_few:  # we know a small part of them: take our chance
             return int.from_bytes(place[self._context.me][:8]) * num_members < wanted << 64
         return self._context.me in sorted(able, key=place.__getitem__)[:wanted]
 
-    async def tried(self, trial: Trial, score: Score) -> None:
-        """Count a score of ours, and bring it to the leader."""
+    async def tried(self, trial: Trial, score: Score, seen: tuple[float, float] = UNIT_RANGE) -> None:
+        """Count a score of ours, and bring it to the leader. `seen`: the lowest and highest reward of a completion."""
         (manifest_id, version, _) = trial.head
         scores = self._versions.scores
         if self._has_opinion and self._versions.tree.counts(manifest_id):
+            if self._context.recipe.has_reward_code:
+                scores.saw(*seen)
             scores.measured(trial.head, Evaluation(score.reward, score.error, version.step))
         if trial.is_opinion:
             return
@@ -127,8 +140,11 @@ class Evaluator:
         report = codec.decode(body, ScoreReport)
         sets = report.sets or report.rewards[1:]
         values = [value for value in (*report.rewards, *sets, report.error) if value is not None]
-        if not report.rewards or not all(0.0 <= value <= 1.0 for value in values):
-            raise BadRecord("sent a score that is not between 0 and 1", peer=peer)
+        low, high = (-1e18, 1e18) if self._context.recipe.has_reward_code else UNIT_RANGE
+        if not report.rewards or not all(low <= value <= high for value in values):
+            raise BadRecord(f"sent a score that is not between {low:g} and {high:g}", peer=peer)
+        if not self._can_score(peer):
+            return b""
         tree = self._versions.tree
         found = tree.find(report.version)
         is_ours = found is not None and tree.is_on_chain(self._versions.head_id, found)

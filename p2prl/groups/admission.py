@@ -54,6 +54,7 @@ REASONS: dict[str, str] = {
     "wrong_turns": "The environment replies differently to its turns here.",
     "too_slow": "Computing its rewards takes longer than the limit for a group.",
     "wrong_reward": "Its rewards differ from those that the environment gives here.",
+    "unscored": "The swarm's reward code gave none of its completions a reward. That is no fault of its worker.",
     "unlikely_draws": "Its maker's log-probs are false: such unlikely answers can't be drawn so often.",
     "undrawn": "Its answers were not drawn by the recipe's random numbers, or not with the log-probs that it reports.",
     "undrawn_maker": "Its maker does not draw answers by the recipe's random numbers, or reports false log-probs.",

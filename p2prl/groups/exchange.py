@@ -23,6 +23,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, TooLarge, Unreachable
 from p2prl.groups import pull_queue
 from p2prl.groups.admission_loop import AdmissionLoop
+from p2prl.groups.scoring import RewardExchange
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.state import Leadership
@@ -159,6 +160,7 @@ class GroupExchange:
         self._groups = groups
         self._admission = admission
         self._verdicts = verdicts
+        self.rewards = RewardExchange(context, leadership, groups)
         self._wake = asyncio.Event()
         self._tasks: dict[asyncio.Task, None] = {}
         self._random = random.Random(context.me)

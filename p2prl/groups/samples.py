@@ -86,7 +86,8 @@ class Answers:
 
     def _own(self, request: SampleRequest, most: int) -> list[StoredGroup]:
         order = request.order if request.order in ORDERS else "newest"
-        return self._groups.sample(order, request.step, request.maker, most)
+        rows = self._groups.sample(order, request.step, request.maker, most)
+        return [row for row in rows if row.has_rewards or not self._context.recipe.has_reward_code]
 
     async def read(self, order: str, step: int | None, peer: str, task: str, limit: int) -> Reading:
         """Return up to `limit` groups: of the peer whose name or id begins with `peer`, of tasks with `task`."""
@@ -160,11 +161,15 @@ class Answers:
         reply = codec.decode(await self._context.transport.call(leader, METHOD, codec.encode(request)), SampleReply)
         ids = reply.ids[:most]
         sealed = [self._unseal(body) async for body in self._exchange.bodies(leader, ids)] if ids else []
-        return {each.id: each.record for each in sealed if each.record.versions and each.record.trajectories}
+        found = {each.id: each.record for each in sealed if each.record.versions and each.record.trajectories}
+        if not self._context.recipe.has_reward_code:
+            return found
+        records = await self._exchange.rewards.fetch(leader, tuple(found))
+        return {name: self._groups.rewarded(name, found[name], record) for name, record in records.items()}
 
     def _stored(self, group_id: Hash) -> Group | None:
         body = self._groups.body(group_id)
-        return self._unseal(body).record if body else None
+        return self._groups.rewarded(group_id, self._unseal(body).record) if body else None
 
     def _unseal(self, body: bytes) -> codec.Sealed[Group]:
         return codec.unseal(body, Group, self._context.swarm, owner=lambda group: group.maker)

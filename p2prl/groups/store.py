@@ -8,6 +8,7 @@ consistent. A group is in at most one manifest of the head's chain. Groups of a 
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
@@ -15,14 +16,16 @@ from typing import TypeVar
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
+from p2prl.groups import rewards
 from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.pull_queue import Judge, Owner, Pull, PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
-from p2prl.records import Announcement, Group, GroupHeader, Hash, Version
+from p2prl.records import Announcement, Group, GroupHeader, Hash, Rewards, Version
 from p2prl.runtime import codec
 from p2prl.runtime.database import Database
 from p2prl.versions.store import Versions
 
+MAX_WANTED = 1024
 MAX_REASONS = 64  # different reasons for refusals that the leader may name
 KNOWN_S = 3600.0  # an announced group that was not trained on by then is forgotten
 KEEP_BODIES_S = 600.0  # bodies of trained groups are kept so long: they are needed again if their branch loses
@@ -59,6 +62,8 @@ class Groups:
         # Whether we share the allowance of new makers, until the leader's verdicts say it.
         self.is_new_maker = bool(context.rosters.founder) and not context.can_learn
         self.ready = asyncio.Event()  # set when there is more to train on
+        self.arrived_unscored = asyncio.Event()
+        self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us
         self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
         versions.on_move = self._head_moved
         self._drop_unread()
@@ -124,6 +129,7 @@ class Groups:
         self._queue.own(group.maker, header, self._context.now())
         self._logged_bytes += ROW_BYTES + len(sealed)
         self.ready.set()
+        self.arrived_unscored.set()
 
     async def make_room(self) -> None:
         """Empty the database's log when it is half full, so that saving the next group doesn't hold up other tasks."""
@@ -212,23 +218,63 @@ class Groups:
         """Return the sealed group, if it is here."""
         return self._table.body(group_id)
 
+    # -- rewards, in a swarm with reward code -----------------------------------------------------------------------
+
+    def to_score(self) -> list[StoredGroup]:
+        """Return the waiting groups that have no rewards yet, and drop those that are too old to be trained on."""
+        if not self._context.recipe.has_reward_code:
+            return []
+        rows = [row for row in self._table.to_train() if not row.has_rewards]
+        old = {row.id for row in rows if not self._is_young(row)}
+        self.drop(old, "too_old")
+        return [row for row in rows if row.id not in old]
+
+    def take_wanted_rewards(self, limit: int) -> list[Hash]:
+        """Return groups to ask the leader's rewards for. Those that were trained on are asked for once."""
+        trained = [self._trained_unscored.pop() for _ in range(min(limit // 2, len(self._trained_unscored)))]
+        return [*dict.fromkeys([*trained, *(row.id for row in self.to_score())])][:limit]
+
+    def keep_rewards(self, record: Rewards, sealed: bytes) -> None:
+        """Keep the rewards of a group, if it is here. Raises BadRecord where they don't fit it."""
+        if (row := self._table.get(record.group_id)) is None:
+            return
+        if not rewards.fits(record, row.num_answers, len(self._context.recipe.reward.functions)):
+            raise BadRecord("sent rewards that don't fit their group")
+        self._table.save_rewards(record, sealed)
+        self.ready.set()
+
+    def sealed_rewards(self, group_id: Hash) -> bytes | None:
+        return self._table.rewards(group_id)
+
+    def rewarded(self, group_id: Hash, group: Group, record: Rewards | None = None) -> Group:
+        """Return the group with the rewards of `record`, else the stored ones; as it is without any. Raises BadRecord."""
+        recipe = self._context.recipe
+        if record is None and recipe.has_reward_code and (sealed := self._table.rewards(group_id)):
+            record = codec.unseal(sealed, Rewards, self._context.swarm).record
+        if record is None:
+            return group
+        if not rewards.fits(record, len(group.trajectories), len(recipe.reward.functions)):
+            raise BadRecord("sent rewards that don't fit their group")
+        return rewards.with_rewards(group, record, recipe.reward.functions)
+
     # -- training ---------------------------------------------------------------------------------------------------
 
     def to_train(self) -> list[StoredGroup]:
         """Return all groups that a step may use, the longest waiting first."""
-        return self._table.to_train()
+        rows = self._table.to_train()
+        return [row for row in rows if row.has_rewards] if self._context.recipe.has_reward_code else rows
 
     def load(self, group_ids: Iterable[Hash]) -> dict[Hash, Group]:
         """Read groups for a step, and drop those that can't be read."""
         found = {group_id: self._read(self._table.body(group_id)) for group_id in group_ids}
         self.drop([group_id for group_id, group in found.items() if group is None], "lost")
-        return {group_id: group for group_id, group in found.items() if group is not None}
+        return {group_id: self.rewarded(group_id, group) for group_id, group in found.items() if group is not None}
 
     async def load_one(self, group_id: Hash) -> dict[Hash, Group]:
         """Do the same for one group, while other tasks go on."""
         if (group := await _aside(self._read, self._table.body(group_id) or b"")) is None:
             self.drop([group_id], "lost")
-        return {} if group is None else {group_id: group}
+        return {} if group is None else {group_id: self.rewarded(group_id, group)}
 
     def _read(self, data: bytes | None) -> Group | None:
         try:
@@ -277,6 +323,8 @@ class Groups:
             self.announce_at = 0.0
         self._table.mark_trained(trained := self._table.whole_ids(trained), self._context.unix())
         self._queue.trained(trained)
+        if self._context.recipe.has_reward_code:
+            self._trained_unscored += (row.id for row in map(self._table.get, trained) if row and not row.has_rewards)
 
     def sample(self, order: str, step: int | None, maker: str, limit: int) -> list[StoredGroup]:
         """Return groups that a version was trained on, for people to read. See `GroupTable.sample`."""

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from p2prl.records import Group, GroupHeader, Version
+from p2prl.records import Group, GroupHeader, Rewards, Version
 from p2prl.runtime.database import Database
 from p2prl.versions.chain.manifest import is_short, short_id, span_of
 
@@ -43,7 +43,7 @@ _SAMPLED = f"""
 _STATE = "CASE WHEN trained THEN 'trained' ELSE state END"
 _COLUMNS = (
     f"id, maker, counter, term, step, hash, own, {_STATE}, reason, reward_mean, num_answers, made_at, content_bytes, "
-    "updated_at, teaches"
+    "updated_at, teaches, EXISTS (SELECT 1 FROM rewards WHERE rewards.id = groups.id)"
 )
 
 
@@ -63,6 +63,7 @@ class StoredGroup(msgspec.Struct, frozen=True):
     content_bytes: int
     updated_at: float  # when the group was saved, judged, dropped or trained on
     teaches: bool  # its answers have different rewards
+    has_rewards: bool = False  # from the leader, in a swarm with reward code
 
     @property
     def header(self) -> GroupHeader:
@@ -96,6 +97,23 @@ class GroupTable:
             is_added = self._db.run(f"INSERT OR IGNORE INTO groups VALUES ({places}) RETURNING 1", values)
         if is_added:
             self._look_at((header.id,))
+
+    def save_rewards(self, record: Rewards, sealed: bytes) -> None:
+        """Save the rewards of a group that is here. It keeps its place in the order of waiting groups."""
+        mean = sum(record.totals) / len(record.totals)
+        teaches = len(set(record.totals)) > 1
+        with self._db.transaction():
+            self._db.run("INSERT OR REPLACE INTO rewards VALUES (?, ?)", (record.group_id, sealed))
+            self._db.run(
+                "UPDATE groups SET reward_mean = ?, teaches = ? WHERE id = ?", (mean, teaches, record.group_id)
+            )
+        if (row := self._unused.get(record.group_id)) is not None:
+            self._unused[row.id] = msgspec.structs.replace(row, reward_mean=mean, teaches=teaches, has_rewards=True)
+
+    def rewards(self, group_id: bytes) -> bytes | None:
+        """The sealed `Rewards`."""
+        rows = self._db.run("SELECT sealed FROM rewards WHERE id = ?", (group_id,))
+        return rows[0][0] if rows else None
 
     def set_state(self, group_ids: Collection[bytes], state: str, reason: str, now: float) -> None:
         assert state in STATES, state
@@ -183,8 +201,17 @@ class GroupTable:
     def _rows(self, clause: str, values: tuple = ()) -> list[StoredGroup]:
         rows = self._db.run(f"SELECT {_COLUMNS} FROM groups WHERE swarm = ? AND {clause}", (self._swarm, *values))
         return [
-            StoredGroup(group_id, maker, counter, Version(term, step, hash), bool(own), *rest, teaches=bool(teaches))
-            for group_id, maker, counter, term, step, hash, own, *rest, teaches in rows
+            StoredGroup(
+                group_id,
+                maker,
+                counter,
+                Version(term, step, hash),
+                bool(own),
+                *rest,
+                teaches=bool(teaches),
+                has_rewards=bool(scored),
+            )
+            for group_id, maker, counter, term, step, hash, own, *rest, teaches, scored in rows
         ]
 
     def prune(self, max_bytes: int, older_than: float, num_young: int = 0) -> int:
@@ -213,6 +240,7 @@ class GroupTable:
                     going.append((rowid,))
                     gone.append(group_id)
             self._db.run_each("DELETE FROM groups WHERE rowid = ?", going)
+            self._db.run("DELETE FROM rewards WHERE id NOT IN (SELECT id FROM groups)")
             newest = "SELECT COALESCE(MAX(number), 0) FROM trained"
             self._db.run(f"DELETE FROM trained WHERE number <= ({newest}) - ?", (max(MAX_TRAINED, num_young),))
             pruned = before - self._count("groups")

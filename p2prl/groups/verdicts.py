@@ -118,7 +118,7 @@ class Verdicts:
 
     def _refuse_all(self, maker: str, reason: str) -> None:
         """Refuse the maker's pending groups."""
-        for row in self._groups.to_train():
+        for row in (*self._groups.to_train(), *self._groups.to_score()):
             if row.maker == maker:
                 self.refuse(maker, row.id, reason)
         self._peers.save_reputations()

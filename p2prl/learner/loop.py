@@ -20,7 +20,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.errors import P2prlError
-from p2prl.groups import replay
+from p2prl.groups import replay, rewards
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.quota import Demand
@@ -115,7 +115,8 @@ class Progress:
             fix = "take easier tasks, larger groups, or a model that sometimes solves them"
             if metrics.get("solved_groups", 0.0) > num_groups / 2:
                 fix = "the tasks are solved: take harder ones, or stop here"
-                if (reward := metrics["reward_mean"]) < CLEARLY_SOLVED:
+                reward = metrics["reward_mean"]
+                if reward < CLEARLY_SOLVED or self._context.recipe.has_reward_code:
                     fix = (
                         f"the reward is {reward:.2f}. If no answer can earn more, {fix}; if one can, take easier tasks"
                     )
@@ -294,7 +295,23 @@ class LearnerLoop:
         began = self._context.now()
         head = versions.head
         chances = self._groups.chances(ids, groups)
-        step = StepInput(groups, ids, ages, head, leadership.term, 0.0, fresh, bases, anchor, (), known, chances)
+        reward_range = None
+        if self._context.recipe.has_reward_code:
+            reward_range = rewards.next_range(rewards.range_in(parent.metrics) if parent else None, groups)
+        step = StepInput(
+            groups=groups,
+            group_ids=ids,
+            ages=ages,
+            parent=head,
+            term=leadership.term,
+            rho_on=0.0,  # to be measured
+            fresh=fresh,
+            bases=bases,
+            anchor=anchor,
+            fresh_ess=known,
+            chances=chances,
+            reward_range=rewards.usable(reward_range),
+        )
         try:
             with versions.reading(*(base.version for base in bases)), self._progress.step():
                 step, receipts, reply = await self._train(step)
@@ -310,6 +327,8 @@ class LearnerLoop:
         report: StepReport = reply.report
         if receipts:  # the learner only merged them
             report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
+        if reward_range is not None:
+            report.metrics.update(rewards.step_metrics(step.groups, reward_range))
         self.last = report.metrics
         if versions.head_id != parent_id or not leadership.leads or report.version.term != leadership.term:
             self._holds = None  # another head won meanwhile: the groups wait for the next step
@@ -388,7 +407,8 @@ class LearnerLoop:
         if not parts:  # of a gradient that this node computed alone
             context.measures.learned(report.num_tokens, report.wall_s)
         self._weights.register(report)
-        difficulty = self._groups.difficulty(step.parent).after(step.groups)
+        scaled = [rewards.normalised(group, step.reward_range) for group in step.groups]
+        difficulty = self._groups.difficulty(step.parent).after(scaled)
         waited = waited_s / max(report.wall_s, MIN_S)
         self._leadership.allow(self._demand.after_step(self._leadership.allowance(), ages, waited))
         report.metrics.update(self._leadership.allowance().in_metrics())

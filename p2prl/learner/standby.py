@@ -19,6 +19,7 @@ import msgspec
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError, Unreachable
+from p2prl.groups import rewards
 from p2prl.groups.store import Groups
 from p2prl.leadership.state import Leadership
 from p2prl.learner.committee.exchange import KEPT_STEPS, download, receive, send, serve_part
@@ -112,7 +113,17 @@ class Standby:
         ids = manifest.group_ids
         term = manifest.version.term
         chances = self._groups.chances(manifest.group_ids, groups)
-        return StepInput(groups, ids, ages, manifest.parent, term, manifest.rho_on, parts=files, chances=chances)
+        return StepInput(
+            groups=groups,
+            group_ids=ids,
+            ages=ages,
+            parent=manifest.parent,
+            term=term,
+            rho_on=manifest.rho_on,
+            parts=files,
+            chances=chances,
+            reward_range=rewards.usable(rewards.range_in(manifest.metrics)),
+        )
 
     async def run(self) -> None:
         """Copy the leader's checkpoint when this node stands by without its optimiser. Training goes on meanwhile."""

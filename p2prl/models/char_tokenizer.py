@@ -52,6 +52,11 @@ class CharTokenizer:
         kept = (token for token in ids if token not in (PAD_ID, END_ID))
         return "".join(ALPHABET[token - 2] if 2 <= token < VOCAB_SIZE else "\ufffd" for token in kept)
 
+    def decode_with_tags(self, ids: Sequence[int]) -> str:
+        return self.decode(ids)
+
+    decode_verbatim = decode_with_tags
+
 
 def write_char_tokenizer(folder: Path) -> None:
     """Write tokenizer.json and its configuration; `AutoTokenizer` then gives the ids of `CharTokenizer`."""

@@ -34,7 +34,9 @@ class StopStrings:
 
     def text(self, token_ids: Sequence[int]) -> str:
         """Return the answer's text up to the end of its first stop string; all of it without one."""
-        text = self._decode(token_ids)
+        return self.cut(self._decode(token_ids))
+
+    def cut(self, text: str) -> str:
         return text[: self._end(text)]
 
     def complete(self, token_ids: Sequence[int]) -> bool:

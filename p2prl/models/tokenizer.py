@@ -45,6 +45,14 @@ class Tokenizer(Protocol):
         """Decode without end and padding tokens; never raises on ids from a peer."""
         ...
 
+    def decode_with_tags(self, ids: Sequence[int]) -> str:
+        """Do the same, but keep all other special tokens, such as <answer> and </think>."""
+        ...
+
+    def decode_verbatim(self, ids: Sequence[int]) -> str:
+        """Decode every token, to show a prompt as the model sees it."""
+        ...
+
 
 class FolderTokenizer:
     """A Hugging Face folder's tokenizer; prompts go through its chat template where it has one."""
@@ -88,6 +96,13 @@ class FolderTokenizer:
     def decode(self, ids: Sequence[int]) -> str:
         known = [token for token in ids if 0 <= token < self._size]
         return self._tokenizer.decode(known, skip_special_tokens=True, clean_up_tokenization_spaces=False)
+
+    def decode_with_tags(self, ids: Sequence[int]) -> str:
+        kept = [token for token in ids if 0 <= token < self._size and token not in (*self.stop_ids, self.pad_id)]
+        return self.decode_verbatim(kept)
+
+    def decode_verbatim(self, ids: Sequence[int]) -> str:
+        return self._tokenizer.decode(list(ids), skip_special_tokens=False, clean_up_tokenization_spaces=False)
 
     def _fingerprint(self, folder: Path) -> bytes:
         parts = {

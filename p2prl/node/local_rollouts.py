@@ -12,21 +12,26 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import IO
 
+import msgspec
+
 from p2prl.config import NodeConfig
 from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.client import EnvironmentClient
-from p2prl.environments.display import Shown, shown_answers
+from p2prl.environments.display import Shown, shown_answers, trajectories_of
 from p2prl.environments.messages import Judgement
+from p2prl.environments.protocol import HELD_OUT_FROM
+from p2prl.environments.rewards.client import RewardCodeRefused
 from p2prl.errors import P2prlError
 from p2prl.node.base_model import prepare_base, prepare_model
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
-from p2prl.records import Trajectory, Version
+from p2prl.records import Prompt, Version
 from p2prl.rollout.engine_client import EngineClient, engine_child, was_killed
-from p2prl.rollout.sampler import Answered, Draw, Sampler, call_seed, in_work, next_batch
+from p2prl.rollout.sampler import Answered, Batch, Draw, Sampler, call_seed, in_work, next_batch
 from p2prl.runtime.paths import Home
 
+EVAL_BATCH = 64  # completions
 MAX_STARTS = 3  # of an engine that was killed for using too much memory; each time it plans for less
 
 
@@ -48,7 +53,11 @@ class LocalRollouts:
         self._environment = environment
         self._say = say
         self.engine = EngineClient(engine, home, config, recipe, child_threads(config), self)
-        self._drawer = Sampler(self.engine, environment, recipe)
+        self._drawer = Sampler(self.engine, environment, recipe, self._on_skip)
+        self._skipped: list[Shown] = []
+
+    def _on_skip(self, prompt: Prompt, why: str) -> None:
+        self._skipped.append(Shown(prompt.index, prompt.text, error=why))
 
     def info(self, event: str, **values: object) -> None:
         """Implements `engine_client.Log`, as `warning` does."""
@@ -114,9 +123,9 @@ class LocalRollouts:
         seed = call_seed(maker, counters[0])
         try:
             batches = [batch async for batch in self._drawer.draw(counters, choose, group_size, seed)]
-            return [await self._shown(*judged) for batch in batches for judged in batch.groups]
+            return await self._scored(batches)
         except P2prlError as error:
-            if not self.engine.alive:
+            if not self.engine.alive or isinstance(error, RewardCodeRefused):
                 raise
             if len(counters) > 1:
                 return [shown for counter in counters for shown in await self._draw([counter], maker)]
@@ -126,15 +135,42 @@ class LocalRollouts:
                 text = (await self._environment.prompts([draw.prompt_index]))[0].text
             return [Shown(draw.prompt_index, text, error=str(error))]
 
+    async def _scored(self, batches: Sequence[Batch]) -> list[Shown]:
+        """Return the groups with their rewards, then the prompts that were skipped meanwhile."""
+        scored = [await self._drawer.scored(batch) for batch in batches]
+        shown = [await self._shown(*judged) for batch in scored for judged in batch.groups]
+        shown += self._skipped
+        self._skipped = []
+        return shown
+
+    @property
+    def num_held_out(self) -> int | None:
+        """The size of the test set; None where prompts are generated."""
+        return self._environment.ready.num_held_out if self._environment.ready else None
+
+    async def held_out(self, count: int, num_samples: int, seed: int) -> AsyncIterator[list[Shown]]:
+        """Yield scored completions to the first `count` test prompts, in batches of similar length."""
+        prompts = await self._environment.prompts(range(HELD_OUT_FROM, HELD_OUT_FROM + count))
+        indices = [prompt.index for prompt in sorted(prompts, key=lambda prompt: len(prompt.token_ids))]
+        size = max(1, max(EVAL_BATCH, self.engine.ready.num_answers) // num_samples)
+
+        def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
+            return [Draw(counter, counter) for counter in counters]
+
+        for start in range(0, count, size):
+            drawn = self._drawer.draw(
+                indices[start : start + size], choose, num_samples, call_seed(f"eval {seed}", start)
+            )
+            yield await self._scored([batch async for batch in drawn])
+
     async def _shown(self, group: Answered, judgement: Judgement) -> Shown:
         prompt = group.prompt
-        judged = []
         if not judgement.prompt_ok:
             return Shown(prompt.index, prompt.text, error=judgement.details[0] if judgement.details else "")
-        for place, answer in enumerate(group.completions):
-            refused = place in (judgement.bad_finish, judgement.bad_turns)
-            detail = judgement.details[place] + (" (other peers would refuse this answer)" if refused else "")
-            judged.append(Trajectory(answer, judgement.rewards[place], detail))
+        judged = list(trajectories_of(group.completions, judgement))
+        for place in {judgement.bad_finish, judgement.bad_turns} - {-1}:
+            detail = f"{judged[place].detail} (other peers would refuse this answer)"
+            judged[place] = msgspec.structs.replace(judged[place], detail=detail)
         return Shown(prompt.index, prompt.text, await shown_answers(self._environment, judged))
 
 
@@ -142,6 +178,17 @@ def local_rollouts(
     recipe: Recipe, home: Home, config: NodeConfig, say: Callable[[str], None], child_log: IO[bytes]
 ) -> LocalRollouts:
     """Make the child processes, without starting them."""
-    environment = EnvironmentClient(recipe, home, child_log)
+    environment = EnvironmentClient(recipe, home, child_log, config.reward)
     environment.on_death(lambda why: say(f"{why}; it is started again"))
     return LocalRollouts(recipe, home, config, engine_child(child_threads(config), child_log), environment, say)
+
+
+def with_sampling(recipe: Recipe, **changes: int) -> Recipe:
+    """Return the recipe with other sampling settings, for local use: a swarm would not take some, such as top_k."""
+    changed = recipe.model_copy(update={"sampling": recipe.sampling.model_copy(update=changes)})
+    vars(changed)["swarm_id"] = recipe.swarm_id  # data files from peers are kept by swarm
+    return changed
+
+
+def greedy(recipe: Recipe) -> Recipe:
+    return with_sampling(recipe, top_k=1, group_size=1, hard_group_size=0)

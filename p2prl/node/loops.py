@@ -19,6 +19,7 @@ from p2prl.groups import admission
 from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.samples import Answers
+from p2prl.groups.scoring import ScoringLoop
 from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.audits import MakerSuspicion
 from p2prl.learner.committee.leader import Committee
@@ -96,6 +97,9 @@ class Loops:
         supervisor.start("receive", self.exchange.run)
         supervisor.start("admission", self.admission.run)
         supervisor.start("election", leadership.run)
+        if context.recipe.has_reward_code:
+            supervisor.start("rewards", self.exchange.rewards.run)
+            supervisor.start("scoring", ScoringLoop(context, leadership, groups, verdicts, ports.environment).run)
         shared = self._threads, self._turns
         if context.offers_to_learn or context.offers_to_help:
             self._start_learner(self.exchange)

@@ -26,6 +26,8 @@ from p2prl.core.ports import Ports
 from p2prl.core.roster import Rosters
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.client import EnvironmentClient
+from p2prl.environments.rewards.client import RewardClient
+from p2prl.environments.rewards.consent import may_score
 from p2prl.errors import ConfigError, HomeLocked, P2prlError, PeerError
 from p2prl.groups.admission import REASONS
 from p2prl.models.shape import find_shape
@@ -70,7 +72,7 @@ def make_children(
 ) -> tuple[Ports, Sequence[Child]]:
     """Return the processes as the loops use them, and those that compute."""
     threads = child_threads(context.config)
-    environment = EnvironmentClient(context.recipe, context.home, log)
+    environment = EnvironmentClient(context.recipe, context.home, log, context.config.reward)
     engines = engine_children(context.config, log, plan.engine.num_gpus if plan else 1)
     module = "p2prl.trainer.process"
     environ = child_environ(threads) | learner_messages.ENVIRON
@@ -254,6 +256,8 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
             inner = make_transport(identity, key_file, config, recipe.swarm_id)
             transport = MeteredTransport(inner, clock, up=config.swarm.up or None, down=config.swarm.down or None)
             await take_from_peers(recipe, home, transport, config.swarm.join)
+        if recipe.has_reward_code and may_score(recipe, home) and config.node.role in ("full", "learner"):
+            await try_reward_code(recipe, home, config)
         model = await prepare_base(recipe, home, learns=config.node.role in ("full", "learner"), runs=True)
         disk.check_room(home, model.weights.stat().st_size)
         await asyncio.to_thread(hide_unusable_gpus)  # the probe is slow, and its result is kept
@@ -290,6 +294,24 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
     except BaseException:  # goes on; the home must be free again
         lock.release()
         raise
+
+
+async def fetch_data(home: Home, config: NodeConfig, recipe: Recipe) -> None:
+    """Take the recipe's data and reward files from peers, without its model."""
+    identity, key_file = open_identity(home, recipe)
+    inner = make_transport(identity, key_file, config, recipe.swarm_id)
+    transport = MeteredTransport(inner, SystemClock(), up=config.swarm.up or None, down=config.swarm.down or None)
+    await take_from_peers(recipe, home, transport, config.swarm.join, with_model=False)
+
+
+async def try_reward_code(recipe: Recipe, home: Home, config: NodeConfig) -> None:
+    """Fetch its models and import it once, so that a fault ends the start and not a term as leader."""
+    with open_log(home) as log:
+        client = RewardClient(recipe, home, config.reward, log)
+        try:
+            await client.start()
+        finally:
+            await client.stop()
 
 
 def _plan(config: NodeConfig, recipe: Recipe, home: Home) -> MachinePlan | None:

@@ -18,6 +18,8 @@ from pathlib import Path
 from blake3 import blake3
 
 from p2prl.environments.data.rows import DATA_ENDINGS, data_hash, find_data
+from p2prl.environments.rewards.consent import stored_file
+from p2prl.environments.rewards.source import stored_name
 from p2prl.errors import BadRecord, ConfigError, PeerError, PreflightFailed, Unreachable
 from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, keep_copy, model_folder
 from p2prl.network.metered_transport import MeteredTransport
@@ -36,8 +38,8 @@ from p2prl.versions.weight_files import wrong_state
 # the same name. No peer holds a download up by sending slowly while another one has the file.
 
 METHOD = "p2prl/data"
-MAX_FILE_BYTES = 2**28
-MAX_TOTAL_BYTES = 2**30
+MAX_FILE_BYTES = 2**30
+MAX_TOTAL_BYTES = 2**31
 BRISK = 256e3
 SLOW = 8e3  # bytes a second: a peer that is not brisk is asked again after all others
 GRACE_S = 15.0
@@ -52,6 +54,8 @@ def missing(recipe: Recipe, home: Home) -> dict[str, str]:
 
 def _files(recipe: Recipe, home: Home) -> Iterator[tuple[str, str, Path | None]]:
     """Yield name, hash and place of each data file. A folder of files is not sent, and a file elsewhere is private."""
+    if recipe.has_reward_code:  # workers pass it on too, as bytes
+        yield stored_name(recipe.reward.hash), recipe.reward.hash, stored_file(recipe, home)
     for member in (*recipe.environment.members, *recipe.eval.sets):
         name = member.name.removeprefix(KIND)
         wanted = str(member.params.get("hash", ""))
@@ -154,7 +158,12 @@ def print_line(text: str) -> None:
 
 
 async def take_from_peers(
-    recipe: Recipe, home: Home, transport: MeteredTransport, addresses: Sequence[str], say: Say = print_line
+    recipe: Recipe,
+    home: Home,
+    transport: MeteredTransport,
+    addresses: Sequence[str],
+    say: Say = print_line,
+    with_model: bool = True,
 ) -> bool:
     """Return whether peers had the model. Raises PreflightFailed when the disk is too small for it."""
     told = set[str]()
@@ -171,7 +180,7 @@ async def take_from_peers(
         reports = await transport.join(addresses)
         peers = list(dict.fromkeys([*(each.peer for each in reports if each.peer), *sorted(await transport.peers())]))
         await take_data(recipe, home, transport, peers, blame, say)
-        if not is_wanted(recipe, home):
+        if not with_model or not is_wanted(recipe, home):
             return False
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.model.files), blame)
         size = files.num_bytes

@@ -16,6 +16,7 @@ from p2prl.node.parts import Parts
 from p2prl.peers.membership import Member
 from p2prl.records import Version
 from p2prl.runtime.program import as_typed
+from p2prl.step_records import FUNCTION_REWARD
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.status import finite, rfc3339
 from p2prl.versions.chain.credit import learner_rows
@@ -173,6 +174,7 @@ def _training(parts: Parts, metrics: dict[str, float]) -> status.TrainingStatus:
         eval_base=base.reward if base else None,
         eval_average=evaluations.average,
         eval_sets={each.title: both for each, both in zip(parts.context.recipe.eval.sets, sets, strict=True)},
+        reward_functions={name: metrics.get(FUNCTION_REWARD + name) for name in parts.context.recipe.reward.functions},
         num_groups=parts.versions.num_groups,
         buffered=len(parts.groups.to_train()),
         refused=dict(parts.groups.counts.refused_here),

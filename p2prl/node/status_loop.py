@@ -19,6 +19,7 @@ from p2prl.telemetry.status import Status, encode
 STATUS_S = 1.0
 RATE_S = 60  # rounds over which tokens a second are counted
 DISK_S = 30.0
+SCORER_S = 10.0  # the same with reward code, where a forgotten consent is the likelier cause
 MEETING_S = 60.0  # after the start, until this node knows its peers
 
 
@@ -28,7 +29,7 @@ class StatusLoop:
         self._loops = loops
         self._plan = plan
         parts.context.measures.learn_speed = plan.learn_speed if plan else 0  # until it is measured
-        self._look_from = parts.context.now() + MEETING_S
+        self._look_from = parts.context.now() + (SCORER_S if parts.context.recipe.has_reward_code else MEETING_S)
         self._rates = Rates(started_at=parts.context.unix())
 
     def status(self) -> Status:
@@ -72,8 +73,13 @@ class StatusLoop:
         infos = peers.infos()
         live = peers.others()
         leader = self._parts.leadership.leader
-        if context.offers_to_learn or leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
+        is_learner = context.can_learn if context.recipe.has_reward_code else context.offers_to_learn
+        if is_learner or leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
             context.log.clear(NONE_IS_ABLE)
+        elif context.recipe.has_reward_code and context.now() >= self._look_from:
+            text = "no learner that agreed to run this swarm's reward code is online, so nothing is scored or trained"
+            fix = "wait for the founder's node, or start a node that may learn with: p2prl run --trust-code"
+            context.log.notice(NONE_IS_ABLE, text, fix)
         elif context.now() >= self._look_from:
             size = f"{math.ceil(self._plan.needed_bytes / 1e9)} GB" if self._plan else "more"
             fix = f"invite one with {size} of free memory, on a GPU or slower in RAM"

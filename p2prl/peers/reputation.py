@@ -22,7 +22,7 @@ QUARANTINE_BELOW = 0.4
 MAX_PEERS = 4096
 
 # Honest peers have late groups, races and forks; and quarantine must not prolong itself.
-INNOCENT = frozenset({"too_old", "unknown_version", "weights_gone", "duplicate", "quarantined"})
+INNOCENT = frozenset({"too_old", "unknown_version", "weights_gone", "duplicate", "quarantined", "unscored"})
 # Only a dishonest or broken node causes these: wrong rewards, prompts that the lottery did not give.
 GRAVE = frozenset({"wrong_reward", "wrong_prompt", "bad_lottery", "counter_reused", "wrong_maker", "undrawn"})
 GRAVE_WEIGHT = 4.0

@@ -29,6 +29,7 @@ from p2prl.recipe.sections import (
     ModelSection,
     ObjectiveSection,
     Option,
+    RewardSection,
     SamplingSection,
     WeightsSection,
 )
@@ -81,6 +82,7 @@ class Recipe(Section):
     """The oldest release of p2prl that can run the recipe, like 0.2.0; empty: any that knows its keys."""
     model: ModelSection
     environment: EnvironmentSection
+    reward: RewardSection = RewardSection()
     sampling: SamplingSection = SamplingSection()
     objective: ObjectiveSection = ObjectiveSection()
     learner: LearnerSection = LearnerSection()
@@ -108,6 +110,17 @@ class Recipe(Section):
                 f"{self.longest_answer} tokens, over {MAX_ANSWER_TOKENS}; lower one"
             )
         return self
+
+    @model_validator(mode="after")
+    def _one_turn_for_reward_code(self) -> "Recipe":
+        if self.has_reward_code and self.environment.max_turns > 1:
+            raise ValueError("reward functions score completions of one turn; remove [reward] or environment.max_turns")
+        return self
+
+    @property
+    def has_reward_code(self) -> bool:
+        """Whether rewards come from the founder's functions, which only learners run."""
+        return bool(self.reward.hash)
 
     @property
     def most_drawn(self) -> int:

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from p2prl.recipe.values import Params
-from p2prl.records import Sampling
+from p2prl.records import MAX_REWARD_FUNCTIONS, Sampling
 from p2prl.runtime.identity import is_peer_id
 from p2prl.runtime.toml_model import Section
 
@@ -25,6 +25,8 @@ NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and w
 )  # fmt: skip
 ALL_LINEAR = "all-linear"  # as in peft
 Name = Annotated[str, Field(max_length=64)]
+Identifier = Annotated[str, Field(max_length=64, pattern=r"^[^\W\d]\w*$")]
+PinnedModel = Annotated[str, Field(max_length=256, pattern=r"^[\w.-]+/[\w.-]+@[0-9a-f]{40}$")]
 Option = Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool
 
 
@@ -68,6 +70,13 @@ class MixMember(Section):
         return " ".join([self.name, *(f"{key}={value}" for key, value in self.params.items() if key != "hash")])[:80]
 
 
+class Example(Section):
+    """One few-shot turn."""
+
+    user: Annotated[str, Field(min_length=1)]
+    assistant: Annotated[str, Field(min_length=1)]
+
+
 class EnvironmentSection(Section):
     name: Annotated[str, Field(max_length=128)] = MIXTURE
     """SOURCE:NAME as `p2prl env list` shows it; left out where there is a mix."""
@@ -77,6 +86,10 @@ class EnvironmentSection(Section):
     """The environment's own parameters."""
     mix: Annotated[tuple[MixMember, ...], Field(max_length=64)] = ()
     """Several environments, drawn by weight, instead of one."""
+    system: str = ""
+    """The system prompt. It replaces one that the data has; empty: the data's, else the chat template's own."""
+    examples: Annotated[tuple[Example, ...], Field(max_length=32)] = ()
+    """Few-shot turns before each prompt, like [{ user = "2+2?", assistant = "4" }]."""
     same_python: Annotated[str, Field(pattern=r"^(3\.[0-9]{1,2})?$")] = ""
     """The Python that every node must run, like 3.11: for environments whose prompts depend on it."""
     max_turns: Annotated[int, Field(ge=1, le=64)] = 1
@@ -96,6 +109,39 @@ class EnvironmentSection(Section):
     def members(self) -> tuple[MixMember, ...]:
         """The mix, or the one environment as a mix of one."""
         return self.mix or (MixMember(name=self.name, version=self.version, params=self.params),)
+
+
+class RewardSection(Section):
+    """Reward functions with TRL's signature, which replace the environment's grader. `recipe new --reward` writes this."""
+
+    file: Annotated[str, Field(max_length=256, pattern=r"^[^\x00-\x1f\x7f]*$")] = ""
+    """The Python file, relative to the recipe's folder. Nodes run their copy with this `hash`, never the file itself."""
+    hash: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
+    functions: Annotated[tuple[Identifier, ...], Field(max_length=MAX_REWARD_FUNCTIONS)] = ()
+    weights: tuple[Annotated[float, Field(ge=-1e6, le=1e6)], ...] = ()
+    """One for each function; empty: 1 for all. A completion's reward is the weighted sum."""
+    format: Literal["text", "chat"] = "text"
+    """How functions get prompts and completions: as strings, or as lists of {"role": ..., "content": ...}."""
+    packages: Annotated[tuple[Identifier, ...], Field(max_length=64)] = ()
+    """The packages that the file imports, which learners must have."""
+    models: Annotated[tuple[PinnedModel, ...], Field(max_length=8)] = ()
+    """The Hub models that the file loads, as OWNER/NAME@COMMIT. Learners fetch them before the file is imported."""
+
+    @model_validator(mode="after")
+    def _is_whole(self) -> "RewardSection":
+        if len({bool(self.file), bool(self.hash), bool(self.functions)}) > 1:
+            raise ValueError("it needs file, hash and functions; `p2prl recipe new --reward FILE` writes them")
+        if len(set(self.functions)) < len(self.functions):
+            raise ValueError("functions names one twice; give it a higher weight instead")
+        if self.weights and len(self.weights) != len(self.functions):
+            raise ValueError(
+                f"there are {len(self.weights)} weights for {len(self.functions)} functions; give one each"
+            )
+        return self
+
+    @property
+    def all_weights(self) -> tuple[float, ...]:
+        return self.weights or (1.0,) * len(self.functions)
 
 
 class SamplingSection(Section):

@@ -42,6 +42,8 @@ OLDER_DEFAULTS: dict[int, dict[str, Any]] = {  # by the schema that ended them
         "learner.fill_step": False,
         "model.files": "",
         "model.template_options": {},
+        "environment.system": "",
+        "environment.examples": [],
         "learner.founder": "",
         "learner.part_share": 0.01,
         "learner.part_bits": 4,
@@ -92,6 +94,8 @@ def canonical(recipe: "Recipe") -> bytes:
     options |= {key: float(option) for key, option in options.items() if type(option) is int}  # 5 and 5.0 are the same
     if brief:
         return msgspec.msgpack.Encoder(order="sorted").encode(_unsigned_zero(value))
+    if not recipe.has_reward_code:
+        del value["reward"]
     if not recipe.needs:
         del value["needs"]  # newer than these schemas, as those in OLDER_DEFAULTS
     for path, before in OLDER_DEFAULTS[5].items():

@@ -27,7 +27,7 @@ from p2prl.groups.replay import num_places
 from p2prl.groups.store import Groups
 from p2prl.leadership.quota import Places
 from p2prl.leadership.state import REPEAT_S, Leadership
-from p2prl.records import Group, Version
+from p2prl.records import Group, Prompt, Version
 from p2prl.rollout import sampler
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.sampler import Batch, Draw, Sampler
@@ -38,6 +38,8 @@ from p2prl.versions.store import Versions
 EVAL_ANSWERS = 4  # to each held-out prompt: their mean has half the sampling noise of one answer
 OPINION_ANSWERS = 1  # of a learner that does not lead: enough to see a lie
 IDLE_S = 0.2
+MAX_NAMED = 100  # skipped prompts
+MAX_SKIPPED_IN_A_ROW = 64
 
 
 class RolloutLoop:
@@ -64,7 +66,9 @@ class RolloutLoop:
         self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
         self._turns = turns
         self._engine.sleeps = turns.shared
-        self._drawer = Sampler(self._engine, environment, context.recipe)
+        self._drawer = Sampler(self._engine, environment, context.recipe, self._on_skip)
+        self._skipped = set[int]()  # prompts that were named in the log
+        self._num_skipped = 0  # since the last batch
         self._loading = asyncio.Lock()  # held while the engine's version changes, or must not
         self._helpers: list[asyncio.Task[None]] = []  # that change the engine's version
         self._drawing: dict[asyncio.Task[None], int] = {}  # batches in work, with their number of groups
@@ -199,11 +203,25 @@ class RolloutLoop:
             return sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, difficulty)
 
         async for batch in self._drawer.draw(counters, choose, group_size, seed):
+            self._num_skipped = 0
+            context.log.clear("prompts_too_long")
             self._batch_s = batch.wall_s
             groups = self._make_groups(batch)
             self.num_tokens += batch.num_tokens
-            context.measures.drawn(groups, batch.wall_s, context.unix())
+            context.measures.drawn(groups, batch.wall_s, context.unix(), not context.recipe.has_reward_code)
             await self._publish(groups)
+        if self._num_skipped >= MAX_SKIPPED_IN_A_ROW:
+            await asyncio.sleep(1.0)  # no busy loop
+
+    def _on_skip(self, prompt: Prompt, why: str) -> None:
+        log = self._context.log
+        fix = "shorten the prompts or sampling.max_new_tokens, or take a model with a longer context"
+        if prompt.index not in self._skipped and len(self._skipped) < MAX_NAMED:
+            self._skipped.add(prompt.index)
+            log.warning("a prompt is skipped", why=why, fix=fix)
+        self._num_skipped += 1
+        if self._num_skipped >= MAX_SKIPPED_IN_A_ROW:
+            log.notice("prompts_too_long", f"nearly all prompts are skipped: {why}", fix, "error")
 
     def _make_groups(self, batch: Batch) -> list[Group]:
         """Return the records; a group that receivers would refuse is left out."""
@@ -232,7 +250,8 @@ class RolloutLoop:
         await self._groups.make_room()
         headers = [header for group in groups if (header := await self._groups.keep(group)) is not None]
         if headers:
-            reward = sum(header.reward_mean for header in headers) / len(headers)
+            is_scored = not self._context.recipe.has_reward_code
+            reward = sum(header.reward_mean for header in headers) / len(headers) if is_scored else None
             self._context.log.events.publish("rollout", {"groups": len(headers), "reward": reward})
             if self._leadership.leads:  # no other peer judges them
                 self._groups.leader_admitted(len(headers))
@@ -264,7 +283,8 @@ class RolloutLoop:
         except P2prlError as error:
             log.warning("evaluation failed", why=str(error)[:200])
             return
-        await self._evaluator.tried(trial, Score(reward, error, tuple(sets)))
+        seen = [reward for of_prompt in _rewards(batches) for reward in of_prompt]
+        await self._evaluator.tried(trial, Score(reward, error, tuple(sets)), (min(seen), max(seen)))
         log.info("evaluated", version=str(head.version), reward=round(reward, 4), standard_error=round(error, 4))
         try:
             groups = [group for batch in batches for group in self._make_groups(batch)]
@@ -304,9 +324,18 @@ class RolloutLoop:
 
         seed = sampler.call_seed(self._context.me, 0)  # the same for each version, another on each node
         drawn = self._drawer.draw(range(self._context.recipe.eval.prompts), choose, num_answers, seed)
-        return [batch async for batch in drawn]
+        return [await self._drawer.scored(batch) async for batch in drawn]
 
 
 def _score(batches: Sequence[Batch]) -> tuple[float, float]:
     """Return the mean reward and its standard error."""
-    return sampler.mean_and_error([judged.rewards for batch in batches for _, judged in batch.groups])
+    return sampler.mean_and_error(_rewards(batches))
+
+
+def _rewards(batches: Sequence[Batch]) -> list[tuple[float, ...]]:
+    """Return the rewards by prompt. Raises P2prlError if no prompt has any."""
+    judgements = (judged for batch in batches for _, judged in batch.groups)
+    found = [judged.rewards for judged in judgements if len(judged.unscored) < len(judged.rewards)]
+    if not found:
+        raise P2prlError("no held-out prompt got a reward")
+    return found

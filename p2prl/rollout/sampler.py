@@ -18,12 +18,15 @@ from blake3 import blake3
 
 from p2prl.core.ports import EnvironmentPort
 from p2prl.environments.conversation import runs_of
+from p2prl.environments.display import too_long_text, trajectories_of
 from p2prl.environments.messages import Judgement, TurnItem, judge_item
+from p2prl.environments.protocol import SETS_FROM
+from p2prl.environments.rewards.totals import as_judgement
 from p2prl.errors import EngineError
 from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.lottery import Numbers, draw_key, prompt_index
 from p2prl.recipe import Recipe
-from p2prl.records import Completion, Group, Prompt, Sampling, Segment, Tokens, Trajectory, Version
+from p2prl.records import Completion, Group, Prompt, Sampling, Segment, Tokens, Version
 from p2prl.rollout.engine import MAX_VERSIONS
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.messages import Outdated, Ready
@@ -112,10 +115,7 @@ def make_group(
     if not len(completions) == len(judgement.rewards) == len(judgement.details):
         raise EngineError(f"{len(completions)} answers but {len(judgement.rewards)} rewards; restart the node")
     used = sorted({part.version for each in completions for part in each.segments})
-    trajectories = tuple(
-        Trajectory(_renumbered(completion, used), reward, detail)
-        for completion, reward, detail in zip(completions, judgement.rewards, judgement.details, strict=True)
-    )
+    trajectories = trajectories_of([_renumbered(completion, used) for completion in completions], judgement)
     return Group(
         **msgspec.structs.asdict(origin),
         counter=draw.counter,
@@ -218,7 +218,15 @@ class Batch(NamedTuple):
 
 
 class Sampler:
-    def __init__(self, engine: EngineClient, environment: EnvironmentPort, recipe: Recipe) -> None:
+    def __init__(
+        self,
+        engine: EngineClient,
+        environment: EnvironmentPort,
+        recipe: Recipe,
+        on_skip: Callable[[Prompt, str], None] = lambda prompt, why: None,
+    ) -> None:
+        """`on_skip` hears of each prompt that is too long for the engine, with a sentence that names it."""
+        self._on_skip = on_skip
         self._engine = engine
         self._environment = environment
         self._recipe = recipe
@@ -236,7 +244,11 @@ class Sampler:
             chosen = choose(version, counters)
             draws = [draw for draw in chosen if draw.num_answers == chosen[0].num_answers]
             prompts = await self._environment.prompts([draw.prompt_index for draw in draws])
-            self._check_room(prompts)
+            fitting = [(draw, prompt) for draw, prompt in zip(draws, prompts, strict=True) if self._fits(prompt)]
+            if len(fitting) < len(draws):
+                skipped = {draw.counter for draw in draws} - {draw.counter for draw, _ in fitting}
+                counters = [counter for counter in counters if counter not in skipped]
+                continue
             ids = [prompt.token_ids for prompt in prompts]
             numbers = [Numbers(draw.key) for draw in draws if draw.key]
             drawn = await self._engine.generate(version, ids, draws[0].num_answers or num_answers, next(seeds), numbers)
@@ -262,15 +274,30 @@ class Sampler:
             judged = await self._environment.judge_items(items)
             yield Batch(list(zip(groups, judged, strict=True)), wall_s)
 
-    def _check_room(self, prompts: Sequence[Prompt]) -> None:
-        """Raise EngineError if the last turn may exceed the engine's context."""
+    def _fits(self, prompt: Prompt) -> bool:
+        """Whether the prompt leaves room for the longest completion, with all its turns."""
         context = self._engine.ready.context
-        longest = max(len(prompt.token_ids) for prompt in prompts) + self._recipe.longest_answer
-        if self._recipe.environment.max_turns > 1 and longest > context:
+        longest = self._recipe.longest_answer
+        if longest >= context:
             raise EngineError(
-                f"a prompt with all its turns may have {longest} tokens, over the engine's context of {context}; run "
+                f"a completion with all its turns may have {longest} tokens, over the engine's context of {context}; run "
                 "a recipe with fewer or shorter turns, or with a lower environment.max_given_tokens"
             )
+        if len(prompt.token_ids) + longest > context:
+            self._on_skip(prompt, too_long_text(prompt, longest, context))
+            return False
+        return True
+
+    async def scored(self, batch: Batch) -> Batch:
+        """Return the batch with the rewards of the recipe's reward code, if it has any. Raises ConfigError."""
+        groups = []
+        for group, judgement in batch.groups:
+            is_own = self._recipe.has_reward_code and group.prompt.index < SETS_FROM
+            if is_own and judgement.prompt_ok and not judgement.refused:
+                scores = await self._environment.score(judge_item(group.prompt, group.completions))
+                judgement = as_judgement(scores, self._recipe.reward.functions)
+            groups.append((group, judgement))
+        return batch._replace(groups=groups)
 
     async def _converse(self, going: Sequence[Answer], version: Version, seeds: Iterator[int]) -> float:
         """Draw further turns as long as the environment replies; return the engine's seconds."""

@@ -31,6 +31,7 @@ MAX_BYTES: dict[type, int] = {  # of a record, sealed or plain
     records.Hello: 1024,
     records.Verdict: 1024,
     records.Roster: 8192,
+    records.Rewards: 2**19,
     records.Manifest: 1 * 2**20,
     records.Group: 8 * 2**20,
 }

@@ -64,6 +64,9 @@ MIGRATIONS: tuple[str, ...] = (
     ALTER TABLE groups ADD COLUMN teaches INTEGER NOT NULL DEFAULT 1;
     UPDATE groups SET teaches = 0 WHERE trained = 0 AND reward_mean IN (0, 1);
     """,
+    """
+    CREATE TABLE rewards (id BLOB PRIMARY KEY, sealed BLOB NOT NULL); -- of groups, in swarms with reward code
+    """,
 )
 
 

@@ -190,3 +190,18 @@ class Home:
     def scratch(self) -> Path:
         """The only folder that environments may write to. Data that their packages download stay there."""
         return self.cache / "environments"
+
+    @property
+    def trusted_code(self) -> Path:
+        """The owner's decision on each reward file, by its hash."""
+        return self.state / "trusted-code"
+
+    @property
+    def reward_scratch(self) -> Path:
+        """Has the only folder that each reward file may write to."""
+        return self.cache / "rewards"
+
+    @property
+    def reward_models(self) -> Path:
+        """A Hub cache with the models that reward files load."""
+        return self.cache / "reward-models"

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 COMMANDS = (
-    "COMMAND|answers|bench|chat|config|credit|data|demo|doctor|env|export|generate|id|invite|limits|logs|paths|pause|peers|"
+    "COMMAND|answers|bench|chat|config|credit|data|demo|doctor|env|eval|export|generate|id|invite|limits|logs|paths|pause|peers|"
     "plan|recipe|resume|run|service|status|stop|swarm|swarms|track|version|weights|web|--install"
 )
 _WRITTEN = re.compile(rf"(?<![\w./-])p2prl(?= (?:{COMMANDS})\b)")

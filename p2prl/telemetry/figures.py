@@ -14,6 +14,7 @@ from operator import attrgetter
 import msgspec
 
 from p2prl.network.transport import KIND_OF
+from p2prl.step_records import FUNCTION_REWARD
 from p2prl.telemetry.status import Status, finite
 
 OVERVIEW = "overview"
@@ -118,13 +119,28 @@ def figures_of(status: Status) -> tuple[Figure, ...]:
             Figure(f"eval_set_{number}", panel, "trained", about[0], pages=pages),
             Figure(f"eval_set_{number}_base", panel, "before training", about[1], pages=pages),
         ]
-    return (*FIGURES[:NUM_FIRST], *sets, *FIGURES[NUM_FIRST:])
+    functions = [
+        Figure(
+            name,
+            "Reward by function",
+            name.removeprefix(FUNCTION_REWARD),
+            "Mean value of each reward function, unweighted.",
+            pages=(OVERVIEW, TRAINING),
+        )
+        for name in _function_metrics(status)
+    ]
+    return (*FIGURES[:NUM_FIRST], *functions, *sets, *FIGURES[NUM_FIRST:])
+
+
+def _function_metrics(status: Status) -> list[str]:
+    return [FUNCTION_REWARD + name for name in status.training.reward_functions]
 
 
 def values(status: Status) -> dict[str, float]:
     """Return the figures that have a value now."""
     last = status.training.last
     found = {each.name: attrgetter(each.source)(status) if each.source else last.get(each.name) for each in FIGURES}
+    found |= {name: last.get(name) for name in _function_metrics(status)}
     if not (status.policy.version or status.policy.step):  # no engine runs here
         found["held_version"] = None
     for number, (now, before) in enumerate(status.training.eval_sets.values(), 1):

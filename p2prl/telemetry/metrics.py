@@ -185,7 +185,7 @@ class Measures:
         for kind, num_bytes in sizes.items():
             self.metrics.disk_bytes.labels(kind).set(num_bytes)
 
-    def drawn(self, groups: Sequence[Group], took_s: float, now: float) -> None:
+    def drawn(self, groups: Sequence[Group], took_s: float, now: float, is_scored: bool = True) -> None:
         """Count groups that this node made in one batch; `now` is unix seconds."""
         metrics = self.metrics
         metrics.rollout_groups.labels(metrics.environment, "ok").inc(len(groups))
@@ -196,7 +196,8 @@ class Measures:
             for trajectory in group.trajectories:
                 drawn = sum(segment.num_tokens for segment in trajectory.completion.segments if segment.drawn)
                 metrics.rollout_tokens.labels("completion").inc(drawn)
-                metrics.rollout_reward.observe(trajectory.reward)
+                if is_scored:
+                    metrics.rollout_reward.observe(trajectory.reward)
 
     def judged(self, admitted: bool, reason: str, lag_s: float) -> None:
         """Count admission's verdict on a group that was made `lag_s` seconds ago."""

@@ -103,6 +103,7 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     eval_base: float | None = None  # eval_reward before any training
     eval_average: float | None = None  # eval_reward of the mean weights of the last versions
     eval_sets: dict[str, tuple[float | None, float | None]] = {}  # rewards on the recipe's sets: now, before training
+    reward_functions: dict[str, float | None] = {}  # the mean of each in the last step, in a swarm with reward code
     num_groups: int = 0
     buffered: int = 0
     refused: dict[str, int] = {}  # groups of all makers that this node refused, by reason

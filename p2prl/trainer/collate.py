@@ -174,11 +174,12 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
         age[row, :num] = ages[row]
         mask[row, :num] = drawn
         behavior[row, :num] = numpy.frombuffer(completion.logprobs, "<f4")
+    low, high = step.reward_range
     batch = Batch(
         group=torch.tensor([number for number, _, _ in rows], dtype=torch.long),
         mask=torch.from_numpy(mask & (age <= max_age)),
         behavior_logp=torch.from_numpy(behavior),
-        reward=torch.tensor([trajectory.reward for _, _, trajectory in rows], dtype=torch.float32),
+        reward=torch.tensor([(each.reward - low) / (high - low) for _, _, each in rows], dtype=torch.float32),
         age=torch.from_numpy(age),
         step=step.parent.step,
     )

@@ -59,7 +59,8 @@ class Scores:
         self.agreed: Scored | None = None
         self.doubtful: tuple[Scored, ...] = ()  # in a row
         self._ours: dict[int, tuple[Head, Evaluation]] = {}
-        self._best = 0.0  # reward that was measured here
+        self._best = -math.inf  # reward that was measured here
+        self._seen: tuple[float, float] | None = None  # lowest and highest reward of reward code, as measured here
         self._published: dict[int, tuple[Evaluation, str]] = {}
 
     @property
@@ -102,9 +103,18 @@ class Scores:
 
     def published(self, evaluation: Evaluation, learner: str = "") -> None:
         """Take the score that `learner` publishes as its own, or "" for one that it has from other nodes."""
-        evaluation = evaluation._replace(error=min(evaluation.error, self._max_error))
         _put(self._published, evaluation.step, (evaluation, learner))
         self._compare(evaluation.step)
+
+    def saw(self, low: float, high: float) -> None:
+        """Widen the range that counts as 0 to 1. It is our own, since a leader could state one that hides anything."""
+        before = self._seen or (low, high)
+        self._seen = min(low, before[0]), max(high, before[1])
+
+    def _scaled(self, evaluation: Evaluation) -> Evaluation:
+        low, high = self._seen or (0.0, 1.0)
+        width = high - low or max(1.0, abs(low))
+        return evaluation._replace(reward=(evaluation.reward - low) / width, error=evaluation.error / width)
 
     def measured(self, head: Head, evaluation: Evaluation) -> None:
         """Take a score of another learner's version that was measured here."""
@@ -115,7 +125,7 @@ class Scores:
     def forget(self) -> None:
         """Begin anew, where the training went back to an older version, which may do worse."""
         self.doubtful = ()
-        self._best = 0.0
+        self._best = -math.inf
         self._ours.clear()
         self._published.clear()
 
@@ -123,8 +133,13 @@ class Scores:
         if step not in self._ours:
             return
         (head, ours), (theirs, learner) = self._ours[step], self._published.get(step, (None, ""))
-        differs = theirs is not None and differ(ours, theirs)
-        if (differs and learner) or ours.reward + ERRORS * ours.error + SLACK < self._best / 2:
+        scaled = self._scaled(ours)
+        differs = False
+        if theirs is not None:
+            claimed = self._scaled(theirs)
+            differs = differ(scaled, claimed._replace(error=min(claimed.error, self._max_error)))
+        best = self._scaled(ours._replace(reward=self._best)).reward
+        if (differs and learner) or scaled.reward + ERRORS * scaled.error + SLACK < best / 2:
             scored = Scored(head._replace(learner=learner) if differs and learner else head, ours.reward)
             if scored not in self.doubtful:
                 self.doubtful = (*self.doubtful, scored)[-REMEMBERED:]

@@ -26,16 +26,21 @@ from pydantic import ValidationError
 from p2prl import __version__
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe, explain, find
+from p2prl.recipe.presets import DEFAULT_OBJECTIVE, TINY_LEARNER
 from p2prl.recipe.sections import LearnerSection, ObjectiveSection
 
 BASE_RECIPE = "addition"
 TASKS = Path(__file__).parent / "tasks"  # recipes of other tasks, and their data
 NO_MAX_AGE = 100_000
 # The objective of new recipes.
-DEFAULT = (
-    "gepo_vcpo:clip=0.05:clip_high=1.0:near=0.2:near_age=4:min_spread=0.35:"
-    "step_power=0.5:learning_rate=1.5e-3:optimiser=schedule_free"
-)
+_DEFAULT_SETTINGS = {
+    "clip": DEFAULT_OBJECTIVE["clip"],
+    **DEFAULT_OBJECTIVE["options"],
+    "step_power": DEFAULT_OBJECTIVE["step_power"],
+    "learning_rate": f"{TINY_LEARNER['learning_rate']:.1e}".replace("e-0", "e-"),
+    "optimiser": TINY_LEARNER["optimiser"],
+}
+DEFAULT = ":".join([DEFAULT_OBJECTIVE["name"], *(f"{key}={value}" for key, value in _DEFAULT_SETTINGS.items())])
 
 _STEP_SIZES = {"ess": "sequence", "weights": "weights", "none": "none"}
 _BASELINES = ("mean", "min_variance")

@@ -130,7 +130,8 @@ class Life:
         self.learner = ScriptedChild(
             "learner", lambda setup: LearnerScript(setup, pace, base, gpu, place.number in pace.liars)
         )
-        ports = Ports(self.engine, self.learner, ScriptedEnvironment(pace))
+        self.environment = ScriptedEnvironment(pace, has_reward_code=world.recipe.has_reward_code)
+        ports = Ports(self.engine, self.learner, self.environment)
         self.loops = Loops(self.parts, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu)
         self._starting = asyncio.create_task(self._start(), name=f"start node {place.number}")
 

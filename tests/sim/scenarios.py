@@ -103,6 +103,7 @@ class Learning(msgspec.Struct, frozen=True):
     max_age: int = 64
     max_in_flight: int = 2
     fill_step: bool = False
+    scorers: tuple[int, ...] = ()  # with any, the recipe has reward code, which these nodes agree to run
     committee: int = 1
     members: Literal["roster", "any"] = "roster"
 

@@ -18,9 +18,10 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 from blake3 import blake3
 
-from p2prl.environments.judge import Judge
+from p2prl.environments.judge import Judge, PromptRules
 from p2prl.environments.messages import JudgeItem, Judgement, Ready, TurnItem, judge_group
 from p2prl.environments.protocol import Environment
+from p2prl.environments.rewards.totals import GroupScores, combine
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import P2prlError
 from p2prl.groups.lottery import numbers_of
@@ -327,10 +328,12 @@ def read_version(path: Path) -> bytes:
 class ScriptedEnvironment:
     """Implements `node.ports.EnvironmentPort` with the real judge over additions, without the child around it."""
 
-    def __init__(self, pace: Pace, environment: Environment | None = None) -> None:
+    def __init__(self, pace: Pace, environment: Environment | None = None, has_reward_code: bool = False) -> None:
         self._pace, tokenizer = pace, CharTokenizer()
         environment = environment or Addition("simulated")
-        self._judge = Judge(environment, tokenizer, _unlimited)
+        self._judge = Judge(environment, tokenizer, _unlimited, prompts=PromptRules(has_reward_code=has_reward_code))
+        self._grader = Judge(environment, tokenizer, _unlimited)
+        self.num_scored = 0
         self._tokenizer, self._environment = tokenizer, environment
         self.ready: Ready | None = None
 
@@ -355,6 +358,13 @@ class ScriptedEnvironment:
     async def judge_items(self, items: tuple[JudgeItem, ...]) -> tuple[Judgement, ...]:
         await asyncio.sleep(self._pace.judge_s)
         return tuple(self._judge.check(item) for item in items)
+
+    async def score(self, item: JudgeItem) -> GroupScores:
+        """Stand in for reward code that pays -5 or 15."""
+        await asyncio.sleep(self._pace.judge_s)
+        self.num_scored += 1
+        values = [(20 * reward - 5,) for reward in self._grader.check(item).rewards]
+        return combine(values, [""] * len(values), [1.0])
 
     async def stop(self) -> None:
         pass

@@ -15,10 +15,18 @@ from pathlib import Path
 from typing import Any
 
 from p2prl.core.roster import write_roster
+from p2prl.environments.rewards import consent
 from p2prl.leadership.make_roster import make_roster
 from p2prl.peers.store import NEW_GROUPS
 from p2prl.recipe import UNSAID, Recipe
-from p2prl.recipe.sections import EnvironmentSection, EvalSection, LearnerSection, ModelSection, SamplingSection
+from p2prl.recipe.sections import (
+    EnvironmentSection,
+    EvalSection,
+    LearnerSection,
+    ModelSection,
+    RewardSection,
+    SamplingSection,
+)
 from p2prl.recipe.values import SCHEMA
 from p2prl.records import Manifest
 from p2prl.runtime import codec
@@ -72,6 +80,9 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
         name="simulated",
         model=ModelSection(source="builtin:addition", hash=base_hash.hex()),
         environment=EnvironmentSection(name="addition"),
+        reward=RewardSection(file="rewards.py", hash="0" * 64, functions=("f",))
+        if numbers.scorers
+        else RewardSection(),
         sampling=SamplingSection(group_size=numbers.group_size, max_new_tokens=5),
         learner=LearnerSection(
             groups_per_step=numbers.groups_per_step,
@@ -120,6 +131,8 @@ class _Swarm:
             down=scenario.down,
         )
         self._places = [Place(self._world, number) for number in range(scenario.num_nodes)]
+        for number in scenario.learning.scorers:
+            consent.decide(self._places[number].home, self._world.recipe.reward.hash, True)
         self._number_of = {place.peer: place.number for place in self._places}
         if scenario.num_learners:
             self._name_learners(self._places[: scenario.num_learners])

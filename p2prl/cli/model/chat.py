@@ -26,8 +26,9 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("step", required=False, type=click.IntRange(min=0), metavar="[VERSION]")
+@click.option("--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time.")
 @click.pass_context
-def chat(ctx: click.Context, step: int | None) -> None:
+def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
     """Talk to a version of the model: its step, by default the newest good one. 0 is the model before any training.
 
     The model knows what was said before; an empty line begins anew. Ctrl-D ends the chat.
@@ -35,6 +36,7 @@ def chat(ctx: click.Context, step: int | None) -> None:
     from p2prl import config as configs
     from p2prl.cli.model.export import base_of
     from p2prl.cli.model.versions import read_versions
+    from p2prl.environments.spec import spec_of
     from p2prl.models.load import load_tokenizer
     from p2prl.recipe import title_of
     from p2prl.runtime.children import open_log
@@ -51,24 +53,27 @@ def chat(ctx: click.Context, step: int | None) -> None:
         asyncio.Runner() as runner,
     ):
         weights = versions.state_of(version, Path(folder), lambda: base)
-        engine = _engine(versions, settings, child_log)
+        engine = _engine(versions, settings, child_log, is_greedy)
         try:
             echo(f"loading version {version} of {versions.recipe.name}", err=True)
             if title := title_of(versions.recipe_text):
                 echo(f"It learns: {title}", err=True)
             runner.run(engine.start(tokenizer.stop_ids, tokenizer.pad_id))
             runner.run(engine.load(weights, version))
-            _talk(runner, engine, tokenizer, version, remembers=not versions.recipe.model.source.startswith("builtin:"))
+            remembers = not versions.recipe.model.source.startswith("builtin:")
+            _talk(runner, engine, tokenizer, version, remembers, spec_of(versions.recipe.environment, ()).preamble)
         finally:
             runner.run(engine.stop())
 
 
-def _engine(versions: "Versions", settings: "NodeConfig", child_log: IO[bytes]) -> "EngineClient":
+def _engine(versions: "Versions", settings: "NodeConfig", child_log: IO[bytes], is_greedy: bool) -> "EngineClient":
+    from p2prl.node.local_rollouts import greedy
     from p2prl.planning.resources import child_threads
     from p2prl.rollout.engine_client import EngineClient, engine_child
 
     threads = child_threads(settings)
-    return EngineClient(engine_child(threads, child_log), versions.home, settings, versions.recipe, threads, _Log())
+    recipe = greedy(versions.recipe) if is_greedy else versions.recipe
+    return EngineClient(engine_child(threads, child_log), versions.home, settings, recipe, threads, _Log())
 
 
 class _Log:
@@ -82,7 +87,12 @@ class _Log:
 
 
 def _talk(
-    runner: asyncio.Runner, engine: "EngineClient", tokenizer: "Tokenizer", version: "Version", remembers: bool = True
+    runner: asyncio.Runner,
+    engine: "EngineClient",
+    tokenizer: "Tokenizer",
+    version: "Version",
+    remembers: bool = True,
+    preamble: tuple[dict[str, str], ...] = (),
 ) -> None:
     """Answer each line. The built-in model knows single sums only, so it gets no earlier lines."""
     from p2prl.rollout.messages import Outdated
@@ -99,7 +109,8 @@ def _talk(
             echo("(a new chat)")
             continue
         try:
-            prompt = [*said, *tokenizer.encode_turn(text, said[-1])] if said else tokenizer.encode_prompt(text)
+            first = [*preamble, {"role": "user", "content": text}] if preamble else text
+            prompt = [*said, *tokenizer.encode_turn(text, said[-1])] if said else tokenizer.encode_prompt(first)
             drawn = runner.run(engine.generate(version, [tuple(prompt)], 1, number))
         except P2prlError as error:  # text that the model can't read, or a chat over its length
             if not engine.alive:

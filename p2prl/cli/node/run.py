@@ -18,6 +18,7 @@ import click
 from p2prl import engines
 from p2prl.cli.options import home_of, invocation
 from p2prl.cli.render import echo
+from p2prl.cli.trust import settle_trust, trust_option
 from p2prl.errors import P2prlError
 from p2prl.runtime.paths import Home
 
@@ -50,11 +51,12 @@ Exit codes of all commands:
 @click.option("--join", multiple=True, metavar="ADDRESS", help="Join through this peer. May be repeated.")
 @click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Change a setting of `p2prl config show`.")
 @click.option("-y", "--yes", is_flag=True, help="Join a public swarm without being offered limits.")
+@trust_option
 @click.option("--parent-pipe", type=int, hidden=True, help="End, and remove the home, when this descriptor closes.")
 @click.pass_context
 def run(
     ctx: click.Context, recipe: str | None, role: str | None, engine: str | None, join: tuple[str, ...],
-    overrides: tuple[str, ...], yes: bool, parent_pipe: int | None,
+    overrides: tuple[str, ...], yes: bool, trust_code: bool | None, parent_pipe: int | None,
 ) -> None:  # fmt: skip
     """Start a node: join a swarm, or begin one.
 
@@ -78,6 +80,8 @@ def run(
     if join:
         overrides += (f"swarm.join={[check(address) for address in join]}",)
     setup = set_up(home, recipe or "", overrides, may_ask=not yes)
+    if setup.recipe.has_reward_code:
+        _settle_reward_code(home, setup, recipe or "", trust_code)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < NUM_FILES:
         resource.setrlimit(resource.RLIMIT_NOFILE, (NUM_FILES if hard < 0 else min(NUM_FILES, hard), hard))
@@ -90,6 +94,17 @@ def run(
     finally:
         if team is not None:
             team.dismiss()
+
+
+def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None) -> None:
+    if flag is None and setup.settings.node.role not in ("full", "learner"):
+        return
+    if not settle_trust(home, setup.recipe, name, flag, setup.settings):
+        echo(
+            "This node does not run the swarm's reward code: it generates rollouts, and learners score them. "
+            "To let it lead too: --trust-code",
+            err=True,
+        )
 
 
 async def _serve(home: Home, setup: "Setup", parent_pipe: int | None) -> str:

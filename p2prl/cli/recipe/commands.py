@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 import click
 
 from p2prl.cli.options import home_of, print_json, reading, wants_json
-from p2prl.cli.recipe.env import ask, check_text, reply_of
+from p2prl.cli.recipe.env import check_environment, check_text, reply_of
 from p2prl.cli.recipe.new import new
 from p2prl.cli.recipe.parts import check_source, task_section
 from p2prl.cli.recipe.trial import try_
@@ -84,22 +84,18 @@ def check(ctx: click.Context, name: str, as_json: bool) -> None:
     Tries its tasks and its objective, and compares the engine's and the trainer's log-probs with those of plain
     transformers. Exits with code 2 when the recipe must be corrected.
     """
-    from p2prl import recipe as recipes
-    from p2prl.environments import inspection
-    from p2prl.environments.spec import spec_of
     from p2prl.node.base_model import prepare_base
 
     found, _ = _find(ctx, name)
     home = home_of(ctx)
     check_source(found.model.source)
     model = asyncio.run(prepare_base(found, home, learns=True))
-    spec = spec_of(found.environment, recipes.data_folders((home.datasets,)))
-    drawn = ask(ctx, inspection.CheckQuestion(spec), inspection.CheckAnswer)
+    drawn = check_environment(ctx, found)
     for member in found.eval.sets:  # a node would go on without one that is gone
         task_section(ctx, member.name, member.params)
-    ready = asyncio.run(_check_prompts(found, home))
+    ready, too_long = asyncio.run(_check_prompts(found, home))
     probe = _probe(found, home, model, ready)
-    warnings = [*probe.notes, *_warnings(found, home)]
+    warnings = [*probe.notes, *too_long, *_warnings(found, home)]
     if wants_json(ctx, as_json):
         answer = {"environment": reply_of(drawn), "warnings": [*drawn.problems, *warnings]}
         answer["probe"] = {"engine": probe.engine, "engine_gap": probe.engine_gap, "trainer_gap": probe.trainer_gap}
@@ -122,9 +118,10 @@ def _probe(recipe: "Recipe", home: "Home", model: "PreparedModel", ready: "Ready
     return asyncio.run(probe_model(recipe, home, settings, model, ready.stop_ids, ready.pad_id))
 
 
-async def _check_prompts(recipe: "Recipe", home: "Home") -> "Ready":
+async def _check_prompts(recipe: "Recipe", home: "Home") -> "tuple[Ready, tuple[str, ...]]":
     """Encode some prompts for the model, as a node does. Raises ConfigError when the model can't read them."""
     from p2prl.environments.client import EnvironmentClient
+    from p2prl.models.shape import find_shape
     from p2prl.runtime.children import open_log
 
     home.create()
@@ -133,7 +130,8 @@ async def _check_prompts(recipe: "Recipe", home: "Home") -> "Ready":
         try:
             ready = await environment.start()
             await environment.prompts(range(min(NUM_READ, ready.num_prompts or NUM_READ)))
-            return ready
+            context = find_shape(recipe.model.source, home.models).max_positions
+            return ready, (await environment.preview(context, recipe.longest_answer)).too_long
         except P2prlError as error:
             raise ConfigError(f"the model can't read the prompts of this environment: {error}") from error
         finally:
@@ -158,6 +156,11 @@ def _warnings(found: "Recipe", home: "Home") -> list[str]:
         if not colon and member.name != "addition":
             warnings.append(
                 f"{member.name} may mean another task elsewhere: write SOURCE:NAME, as `p2prl env list` does"
+            )
+        if kind == "dataset" and member.params.get("revision", 1) == 1 and not found.has_reward_code:
+            warnings.append(
+                f"{member.name} has the graders of revision 1, which misread fractions, bold text and reasoning. A recipe "
+                "from `p2prl recipe new --env FILE` has the corrected ones"
             )
         if kind == "dataset" and rest.startswith(("/", "~")):
             warnings.append(

@@ -24,6 +24,7 @@ from p2prl.runtime.text import escape, quote
 if TYPE_CHECKING:
     from p2prl.environments.inspection import CheckAnswer
     from p2prl.environments.spec import Spec
+    from p2prl.recipe import Recipe
 
 TIMEOUT_S = 600
 T = TypeVar("T")
@@ -72,6 +73,8 @@ def show(ctx: click.Context, name: str, count: int, given: tuple[str, ...], as_j
         echo(f"not the same everywhere: {found.unsafe}; a recipe needs same_python")
     if found.data_hash:
         echo(f'hash = "{found.data_hash}"')
+    for note in found.notes:
+        echo(f"! {escape(note)}")
     for prompt in (*found.prompts, found.held_out):
         kind = "" if prompt in found.prompts else " (held out)"
         echo(f"\n--- {prompt.index}{kind}\n{prompt.prompt}")
@@ -119,19 +122,25 @@ def check(ctx: click.Context, recipe: str, as_json: bool) -> None:
     The exit code is 1 if there is a problem.
     """
     from p2prl import recipe as recipes
-    from p2prl.environments import inspection
-    from p2prl.environments.spec import spec_of
 
-    home = home_of(ctx)
-    chosen, _ = recipes.find(recipe, (home.recipes,))
-    spec = spec_of(chosen.environment, recipes.data_folders((home.datasets,)))
-    found = ask(ctx, inspection.CheckQuestion(spec), inspection.CheckAnswer)
+    found = check_environment(ctx, recipes.find(recipe, (home_of(ctx).recipes,))[0])
     if wants_json(ctx, as_json):
         print_json(reply_of(found))
     else:
         echo(check_text(found))
     if found.problems:
         ctx.exit(1)
+
+
+def check_environment(ctx: click.Context, recipe: "Recipe") -> "CheckAnswer":
+    from p2prl.environments import inspection
+    from p2prl.environments.spec import recipe_spec
+    from p2prl.recipe import data_folders
+
+    home = home_of(ctx)
+    spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
+    question = inspection.CheckQuestion(msgspec.structs.replace(spec, sets=()), recipe.sampling.max_new_tokens)
+    return ask(ctx, question, inspection.CheckAnswer)
 
 
 def check_text(found: "CheckAnswer") -> str:
@@ -147,6 +156,8 @@ def check_text(found: "CheckAnswer") -> str:
         ("for nothing", ",  ".join(f"{kind} {reward:.3f}" for kind, reward in found.for_nothing.items())),
         ("time", f"{span(found.prompt_s)} a prompt, {span(found.reward_s)} a reward, slowest {span(found.slowest_s)}"),
     ]
+    if found.has_reward_code:
+        rows[3:] = [("rewards", "come from the recipe's reward file; `p2prl generate RECIPE` runs it")]
     lines = [f"{name:<14} {escape(text)}" for name, text in rows]
     return "\n".join(
         [*lines, *(f"! {escape(problem)}" for problem in found.problems)] if found.problems else [*lines, "ok"]
@@ -219,7 +230,13 @@ def checked_params(params: dict[str, Any]) -> dict[str, Any]:
 def _spec(ctx: click.Context, name: str, given: Sequence[str]) -> "Spec":
     from p2prl.environments.spec import Member, Spec
 
-    return Spec((Member(name, params=checked_params(parse_params(given))),), folders=_folders(ctx))
+    params = checked_params(parse_params(given))
+    file = os.path.expanduser(name.removeprefix("dataset:"))
+    if os.path.isfile(file) or (os.path.isdir(file) and ("/" in file or name != file)):
+        name = f"dataset:{os.path.abspath(file)}"
+    if name.startswith("dataset:") and "hash" not in params:  # read it as `recipe new` would
+        params = {"revision": 2} | params
+    return Spec((Member(name, params=params),), folders=_folders(ctx))
 
 
 def _folders(ctx: click.Context) -> tuple[str, ...]:

@@ -20,6 +20,7 @@ import msgspec
 from p2prl import engines
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
+from p2prl.cli.trust import require_trust, trust_option
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.text import escape
 
@@ -40,9 +41,19 @@ Show = Callable[["Shown", int], None]
     "--seed", default=0, show_default=True, type=click.IntRange(0, 2**53), help="Other prompts, other answers."
 )
 @click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
+@click.option("--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time: one answer a prompt.")
+@trust_option
 @reading
 def generate(
-    ctx: click.Context, as_json: bool, recipe: str, count: int, engine: str | None, seed: int, weights: Path | None
+    ctx: click.Context,
+    as_json: bool,
+    recipe: str,
+    count: int,
+    engine: str | None,
+    seed: int,
+    weights: Path | None,
+    is_greedy: bool,
+    trust_code: bool | None,
 ) -> None:
     """Answer some of RECIPE's training prompts here, and show what each answer is worth.
 
@@ -50,7 +61,7 @@ def generate(
     """
     from p2prl import config as configs
     from p2prl import recipe as recipes
-    from p2prl.node.local_rollouts import local_rollouts
+    from p2prl.node.local_rollouts import greedy, local_rollouts
     from p2prl.runtime.children import open_log
 
     home = home_of(ctx)
@@ -59,6 +70,7 @@ def generate(
     settings, _ = configs.load(home.config_file, os.environ, [f"rollout.engine={engine}"] if engine else [])
     if settings.rollout.engine not in engines.installed():
         raise ConfigError(engines.not_installed(engines.find(settings.rollout.engine)))
+    require_trust(home, chosen, recipe, trust_code)
     home.create()
 
     def say(text: str) -> None:
@@ -67,7 +79,7 @@ def generate(
     in_json = wants_json(ctx, as_json)
     show = (lambda shown, number: say(f"prompt {number} of {count}")) if in_json else shower(ctx.color, count)
     with open_log(home) as child_log:
-        rollouts = local_rollouts(chosen, home, settings, say, child_log)
+        rollouts = local_rollouts(greedy(chosen) if is_greedy else chosen, home, settings, say, child_log)
         found = asyncio.run(run(rollouts, count, seed, weights, show))
     report = summary(chosen, rollouts, found, seed)
     if in_json:
@@ -159,7 +171,9 @@ def printer(color: bool | None) -> "Callable[[Shown, str], None]":
             console.print()
         if shown.error:
             console.print(f"! {escape(shown.error)}", style="red")
-        for answer, times in Counter(shown.answers).items():
+        distinct = {repr(answer): answer for answer in shown.answers}
+        for key, times in Counter(map(repr, shown.answers)).items():
+            answer = distinct[key]
             style = "green" if answer.reward >= 1 else "red" if answer.reward <= 0 else "yellow"
             cut = "" if answer.finish_reason == "stop" else ", cut at the longest length"
             if any(turn.pieces for turn in answer.turns):

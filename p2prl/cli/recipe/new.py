@@ -5,6 +5,7 @@ what to type next. Child processes find the hash of the model and the version of
 """
 
 import asyncio
+import json
 import re
 import shlex
 import sys
@@ -17,7 +18,7 @@ import click
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.env import checked_params, parse_params
 from p2prl.cli.recipe.model_checks import set_model, template_option
-from p2prl.cli.recipe.parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, check_free, check_source, task_section
+from p2prl.cli.recipe.parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, Task, check_free, check_source, make_task
 from p2prl.cli.recipe.trial import (
     LORA_RATE,
     NUM_TASKS,
@@ -31,7 +32,9 @@ from p2prl.cli.recipe.trial import (
     write_into,
 )
 from p2prl.cli.render import echo
+from p2prl.cli.trust import require_trust
 from p2prl.errors import ConfigError, P2prlError
+from p2prl.runtime.text import escape
 
 if TYPE_CHECKING:
     from tomlkit import TOMLDocument
@@ -39,17 +42,6 @@ if TYPE_CHECKING:
     from p2prl.recipe import Recipe
 
 STARTING = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)  # shipped with older objectives, to keep their swarm ids
-DEFAULT = """\
-# docs/learning.md has the runs that chose these values.
-[objective]
-name = "gepo_vcpo"
-clip = 0.05
-step_size = "segments"
-step_power = 0.5
-solved = "best"
-options = { clip_high = 1.0, near = 0.2, near_age = 4, min_spread = 0.35 }
-"""
-TINY_LEARNER = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # measured there, too
 
 
 @click.command()
@@ -64,7 +56,22 @@ TINY_LEARNER = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # measur
     "--model", metavar="SOURCE", help="hf:OWNER/NAME, folder:PATH, gguf:PACKAGE==VERSION or builtin:addition."
 )
 @template_option
-@click.option("--env", "environment", metavar="NAME", help="The task, as `p2prl env list` shows it.")
+@click.option(
+    "--env",
+    "environment",
+    metavar="NAME",
+    help="Your prompts: a data file, a folder of splits or hf:OWNER/NAME. Or a task of `p2prl env list`.",
+)
+@click.option(
+    "--test", default="", metavar="DATA", help="The test set, never trained on. Default: the data's own, or a tenth."
+)
+@click.option("--reward", metavar="FILE[:F,G]", help="Reward functions with TRL's signature; F=2,G=0.5 gives weights.")
+@click.option("--reward-weights", default="", metavar="LIST", help="A weight for each function, like 1,0.5.")
+@click.option(
+    "--reward-model", "reward_models", multiple=True, metavar="OWNER/NAME", help="A Hub model that they load."
+)
+@click.option("--system", metavar="TEXT", help="The system prompt.")
+@click.option("--shots", default=0, type=click.IntRange(0, 32), help="Make so many training rows few-shot examples.")
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="Set a parameter of the task.")
 @click.option("--cards", metavar="LIST", help="Fit it to these computers, like 'RTX 3060, 2x 24GB, cpu'.")
 @click.option(
@@ -82,19 +89,21 @@ TINY_LEARNER = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # measur
 def new(
     ctx: click.Context, name: str | None, origin: str | None, model: str | None, environment: str | None,
     params: tuple[str, ...], cards: str | None, given: tuple[str, ...], tries: bool | None, out: Path | None,
-    template_options: tuple[str, ...],
+    template_options: tuple[str, ...], test: str, reward: str | None, reward_weights: str,
+    reward_models: tuple[str, ...], system: str | None, shots: int,
 ) -> None:  # fmt: skip
     """Write a new recipe. In a terminal, without options, it asks for all that it needs.
 
     \b
     For example:
       p2prl recipe new
+      p2prl recipe new sums --model hf:Qwen/Qwen3-0.6B --env train.jsonl --reward rewards.py
       p2prl recipe new letters --from smollm2-chain-sum --env letter_counting
     """
-    words = (name, origin, model, environment, cards, *params, *given, *template_options)
+    words = (name, origin, model, environment, cards, test, reward, system, *params, *given, *template_options)
     if any("\ud800" <= char <= "\udfff" for word in words for char in word or ""):
         raise ConfigError("an argument holds bytes that are not UTF-8 text, which no recipe can hold; type it again")
-    task = None
+    task: Task | None = None
     if not any(words[1:]) and sys.stdin.isatty() and sys.stderr.isatty():
         from p2prl.cli.recipe.wizard import ask_wishes
 
@@ -104,14 +113,30 @@ def new(
         raise click.UsageError(
             "Missing argument 'NAME'. In a terminal, `p2prl recipe new` without options asks for it.", ctx
         )
-    if environment is not None:
-        task = task_section(ctx, environment, checked_params(parse_params(params)))
-    elif params:
-        raise ConfigError("--param belongs to --env NAME. Write both")
     path = out or Path(f"{name}.toml")
     check_free(path)
-    found = _find(ctx, origin or (FOR_HUB if (model or "").startswith("hf:") else FOR_BUILTIN))
-    made = _write(ctx, path, found, {"name": name, "environment": task}, model, cards, given, template_options)
+    if environment is not None:
+        from p2prl.cli.recipe.reward import RewardFile
+
+        file = RewardFile(reward, reward_weights, reward_models) if reward else None
+        task = make_task(
+            ctx, environment, checked_params(parse_params(params)), test=test, reward=file, num_shots=shots
+        )
+    elif params:
+        raise ConfigError("--param belongs to --env NAME. Write both")
+    elif test or reward or shots:
+        raise ConfigError("--test, --reward and --shots belong to --env DATA. Write both")
+    if (reward_weights or reward_models) and not reward:
+        raise ConfigError("--reward-weights and --reward-model belong to --reward FILE. Write both")
+    has_hub_model = (model or "").startswith("hf:")
+    found = _find(ctx, origin or (FOR_HUB if has_hub_model else FOR_BUILTIN))
+    is_own_data = task is not None and task.is_data
+    values = _task_values(ctx, task, path) | {"name": name}
+    settings = [f"environment.system={json.dumps(system, ensure_ascii=False)}"] if system is not None else []
+    presets = is_own_data and origin is None and not (model or found[0].model.source).startswith("builtin:")
+    made = _write(ctx, path, found, values, model, cards, (*settings, *given), template_options, presets)
+    if is_own_data and model is not None:
+        _preview(ctx, made)
     echo(f"Wrote {path} (swarm id {made.swarm_id.hex()}).")
     if made.swarm_id == found[0].swarm_id:
         echo(f"It has the settings of the recipe {found[0].name}: nodes that know that one show its name.", err=True)
@@ -122,21 +147,44 @@ def new(
     file = shlex.quote(str(path))
     echo(f"Check that it runs here: {command} check {file}")
     echo(f"Find out whether the model can learn this, and the settings for it: {command} try {file} --write")
+    echo(f"Start the swarm: {home_of(ctx).command} run {file}{' --trust-code' * made.has_reward_code}")
+
+
+def _task_values(ctx: click.Context, task: Task | None, path: Path) -> dict[str, Any]:
+    """Return the recipe's new sections. Reward code belongs to its task, so another task drops the old one."""
+    if task is None:
+        return {"environment": None}
+    reward = task.reward.section(home_of(ctx), path.parent, task.is_chat) if task.reward else {}
+    return {"environment": task.environment, "reward": reward}
+
+
+def _preview(ctx: click.Context, recipe: "Recipe") -> None:
+    from p2prl.cli.recipe.preview import read_preview, show_preview
+
+    try:
+        show_preview(read_preview(recipe, home_of(ctx)))
+    except ConfigError as error:
+        echo(f"! {escape(str(error))}", err=True)
 
 
 def _write(
     ctx: click.Context, path: Path, found: "tuple[Recipe, str]", values: dict[str, Any], model: str | None,
-    cards: str | None, given: Sequence[str], template_options: Sequence[str] = (),
+    cards: str | None, given: Sequence[str], template_options: Sequence[str] = (), is_own_data: bool = False,
 ) -> "Recipe":  # fmt: skip
     """Make the recipe's text, check it and write it."""
     import tomlkit
 
     from p2prl import recipe as recipes
     from p2prl.node.base_model import try_objective
+    from p2prl.recipe.presets import OWN_DATA
 
     before = found[0]
     document = _starting_document(found, model, parse_params(given))
     document.update({key: value for key, value in values.items() if value is not None})
+    if not document.get("reward"):
+        document.pop("reward", None)
+    for section, preset in OWN_DATA.items() if is_own_data else ():
+        document.setdefault(section, {}).update(preset)
     if model is not None:
         check_source(model)
     is_new_task = values["environment"] is not None
@@ -144,6 +192,8 @@ def _write(
         for key, value in (("step_size", "segments"), ("solved", "best")):
             document.setdefault("objective", {}).setdefault(key, value)
     _set(document, given)
+    if _needs_this_release(document):
+        document["needs"] = max(str(document.get("needs", "")), "0.3.0")
     if cards is not None:
         model = _fit(ctx, recipes.parse(tomlkit.dumps(document), str(path)), document, model, cards)
     learner = document.get("learner")
@@ -165,17 +215,28 @@ def _write(
     return made
 
 
+def _needs_this_release(document: "TOMLDocument") -> bool:
+    environment = document.get("environment")
+    if not isinstance(environment, dict):
+        return False
+    is_revised = isinstance(params := environment.get("params"), dict) and "revision" in params
+    return is_revised or "reward" in document or bool(environment.get("system") or environment.get("examples"))
+
+
 def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: dict[str, Any]) -> "TOMLDocument":
     """Return the origin's text, with an optimiser and a rate that suit the model.
 
     A starting recipe gets the default objective, unless the user names another.
     """
     from p2prl import recipe as recipes
+    from p2prl.recipe.presets import TINY_LEARNER
 
-    before, text = found
+    before = found[0]
     is_other = given.get("objective.name") not in (None, before.objective.name)
     is_starting = not is_other and any(before == recipes.find(name)[0] for name in STARTING)
-    document = as_new((before, re.sub(r"(#.*\n)*\[objective]\n(\w.*\n)*", DEFAULT, text) if is_starting else text))[1]
+    document = as_new(found)[1]
+    if is_starting:
+        _set_default_objective(document)
     for key in ("clip", "options") if is_other else ():  # they belong to the old objective
         document.get("objective", {}).pop(key, None)
     was_tiny, is_tiny = (
@@ -189,11 +250,40 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: di
     return document
 
 
+def _set_default_objective(document: "TOMLDocument") -> None:
+    """Replace the objective, and drop the comment above it, which explains the old one."""
+    import tomlkit.items
+
+    from p2prl.recipe.presets import DEFAULT_OBJECTIVE
+
+    objective = document.setdefault("objective", {})
+    trailing = []  # comments on the next section
+    while objective.value.body and objective.value.body[-1][0] is None:
+        trailing.append(objective.value.body.pop()[1])
+    options = tomlkit.inline_table()
+    options.update(DEFAULT_OBJECTIVE["options"])
+    objective.update(DEFAULT_OBJECTIVE | {"options": options})
+    for key in set(objective) - set(DEFAULT_OBJECTIVE):
+        del objective[key]
+    for item in reversed(trailing):
+        objective.add(item)
+    tables = [item for _, item in document.body if isinstance(item, tomlkit.items.Table)]
+    place = next(place for place, table in enumerate(tables) if table is objective)
+    above = tables[place - 1] if place else None
+    while above is not None:
+        body = above.value.body
+        if body and isinstance(body[-1][1], tomlkit.items.Comment):
+            body.pop()
+        else:
+            above = body[-1][1] if body and isinstance(body[-1][1], tomlkit.items.Table) else None
+
+
 def _title(recipe: "Recipe") -> str:
     """Return what the page of a node says about the swarm."""
     model = re.sub(r"^.*[:/]|(@|==|#).*$", "", recipe.model.source)
     tasks = ", ".join(
-        re.sub(r"^.*:|\.\w+$", "", member.name).replace("_", " ") for member in recipe.environment.members
+        re.sub(r"^.*:|(-[0-9a-f]{8})?\.\w+$", "", member.name).replace("_", " ")
+        for member in recipe.environment.members
     )
     return f"{model} learns {tasks}."
 
@@ -227,6 +317,7 @@ def _try(ctx: click.Context, path: Path) -> None:
     recipe = recipes.load(path)
     echo(f"Now the model answers {NUM_TASKS} tasks here. Ctrl-C ends that early.", err=True)
     try:
+        require_trust(home_of(ctx), recipe, str(path), None)
         trial = try_recipe(ctx, recipe, NUM_TASKS)
     except (P2prlError, KeyboardInterrupt) as error:
         echo(f"\nThe trial gave no result{f': {error}' if str(error) else ''}. The recipe has the usual settings.")
@@ -236,7 +327,7 @@ def _try(ctx: click.Context, path: Path) -> None:
     else:
         write_into(path, changes(recipe, trial.proposals))
         echo(trial_text(recipe, trial))
-    echo(next_steps(ctx, str(path)))
+    echo(next_steps(ctx, str(path), recipe))
 
 
 def as_new(found: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":

@@ -3,18 +3,19 @@
 In: what the user typed. Out: sections of the recipe; ConfigError with what to correct.
 """
 
-import shutil
+import os
 import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.env import ask
-from p2prl.cli.render import echo
-from p2prl.environments.data.rows import DATA_ENDINGS
 from p2prl.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2prl.cli.recipe.reward import RewardFile
 
 FOR_HUB = "smollm2-chain-sum"
 FOR_BUILTIN = "addition"  # recipes to start from
@@ -32,18 +33,51 @@ def check_source(source: str) -> None:
         raise ConfigError(f"the model source {source!r} holds control characters. Correct it")
 
 
-def _kept(name: str, folder: Path) -> str:
-    """Copy a data file of the user to where nodes look for it, and return its environment; any other name as it is."""
-    path = Path(name).expanduser()
-    if path.suffix not in DATA_ENDINGS or not path.is_file():
-        return name
-    target = folder / path.name
-    if target.is_file() and target.read_bytes() != path.read_bytes():
-        raise ConfigError(f"{target} exists, and is another file. Give yours another name")
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    shutil.copyfile(path, target)
-    echo(f"Copied your file to {target}.", err=True)
-    return f"dataset:{path.name}"
+class Task(NamedTuple):
+    """The sections of a new recipe that say what it learns. `is_data`: the prompts come from a data set."""
+
+    environment: dict[str, Any]
+    reward: "RewardFile | None" = None
+    is_data: bool = False
+    is_chat: bool = False
+
+
+def make_task(
+    ctx: click.Context,
+    name: str,
+    params: dict[str, Any],
+    *,
+    test: str = "",
+    reward: "RewardFile | None" = None,
+    num_shots: int = 0,
+) -> Task:
+    """Return the task for an environment's name, or for a data set, which is converted."""
+    from p2prl.cli.recipe.data import store_data
+    from p2prl.environments.data.files import is_data
+    from p2prl.environments.data.rows import find_data
+    from p2prl.recipe import data_folders
+
+    home = home_of(ctx)
+    if name.startswith("dataset:") and params.get("revision") != 1:
+        file = name.removeprefix("dataset:")
+        name = os.path.abspath(file if os.path.exists(file) else find_data(file, data_folders((home.datasets,))))
+    elif name.endswith(".py"):
+        raise ConfigError(f"{name} is Python: name your prompts with --env, and reward functions with --reward {name}")
+    if not is_data(name):
+        if test or num_shots:
+            raise ConfigError("--test and --shots belong to a data set. Name one with --env FILE")
+        if reward is not None:
+            reward.check_columns(("answer",))
+        return Task(environment=task_section(ctx, name, params), reward=reward)
+    if reward is not None and "grader" in params:
+        raise ConfigError("reward functions replace the grader. Leave out --param grader, or --reward")
+    stored = store_data(home, name, params, test, has_reward=reward is not None, num_shots=num_shots)
+    if reward is not None:
+        reward.check_columns(stored.converted.columns)
+    section = task_section(ctx, stored.name, stored.params)
+    if stored.converted.examples:
+        section["examples"] = stored.converted.examples
+    return Task(environment=section, reward=reward, is_data=True, is_chat=stored.converted.is_chat)
 
 
 def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[str, Any]:
@@ -52,7 +86,6 @@ def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[
     from p2prl.environments.spec import Member, Spec
     from p2prl.recipe import data_folders
 
-    name = _kept(name, home_of(ctx).datasets)
     if params.get("grader") == "math":  # otherwise a copy of the question can earn 1
         params = {"same_form": True, "no_copy": True} | params
     spec = Spec((Member(name, params=params),), folders=tuple(map(str, data_folders((home_of(ctx).datasets,)))))
@@ -62,6 +95,8 @@ def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[
         section["version"] = shown.version
     if shown.data_hash:
         params = params | {"hash": shown.data_hash}
+    if shown.name.startswith("reasoning_gym:") and "extract" in params:  # not from a model's reasoning
+        params = {"revision": 2} | params
     if shown.unsafe:
         section["same_python"] = f"{sys.version_info[0]}.{sys.version_info[1]}"
     return section | ({"params": params} if params else {})

@@ -20,6 +20,7 @@ import click
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.recipe.generate import run
 from p2prl.cli.render import echo, span
+from p2prl.cli.trust import require_trust, trust_option
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.toml_model import decode_toml
 
@@ -65,8 +66,9 @@ class Trial(NamedTuple):
     "--prompts", default=NUM_TASKS, show_default=True, type=click.IntRange(4, 1000), help="How many tasks to try."
 )
 @click.option("--write", is_flag=True, help="Write the proposed settings into the recipe, which must be a file.")
+@trust_option
 @reading
-def try_(ctx: click.Context, name: str, prompts: int, write: bool, as_json: bool) -> None:
+def try_(ctx: click.Context, name: str, prompts: int, write: bool, trust_code: bool | None, as_json: bool) -> None:
     """Let the untrained model answer some tasks, and say whether it can learn from them.
 
     A model learns from tasks to which it gives both better and worse answers. Ctrl-C ends the trial early.
@@ -76,6 +78,7 @@ def try_(ctx: click.Context, name: str, prompts: int, write: bool, as_json: bool
     found, _ = recipes.find(name, (home_of(ctx).recipes,))
     if write and not Path(name).is_file():
         raise ConfigError(f"{name} is no file, so nothing can be written into it: make one with p2prl recipe new")
+    require_trust(home_of(ctx), found, name, trust_code)
     trial = try_recipe(ctx, found, prompts)
     new = changes(found, trial.proposals)
     if write:
@@ -91,13 +94,13 @@ def try_(ctx: click.Context, name: str, prompts: int, write: bool, as_json: bool
     echo(trial_text(found, trial))
     if new and not write:
         echo(f"\nWrite these into the recipe: {home_of(ctx).command} recipe try {shlex.quote(name)} --write")
-    echo(next_steps(ctx, name))
+    echo(next_steps(ctx, name, found))
 
 
-def next_steps(ctx: click.Context, name: str) -> str:
+def next_steps(ctx: click.Context, name: str, recipe: "Recipe") -> str:
     command = home_of(ctx).command
     return (
-        f"\nStart the swarm:             {command} run {shlex.quote(name)}\n"
+        f"\nStart the swarm:             {command} run {shlex.quote(name)}{' --trust-code' * recipe.has_reward_code}\n"
         f"Then, in another terminal:   {command} invite\n"
         f"and send your friends:       {command} run 'WHAT THAT PRINTED'"
     )

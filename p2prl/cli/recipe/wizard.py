@@ -7,13 +7,13 @@ import re
 import shlex
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import click
 
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.env import checked_params, parse_params
-from p2prl.cli.recipe.parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, check_free, check_source, task_section
+from p2prl.cli.recipe.parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, Task, check_free, check_source, make_task
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, P2prlError
 
@@ -44,7 +44,7 @@ class Wishes(NamedTuple):
     name: str
     origin: str
     model: str
-    task: dict[str, Any] | None
+    task: Task | None
     cards: str
 
 
@@ -62,12 +62,17 @@ def ask_wishes(ctx: click.Context, name: str | None, out: Path | None) -> Wishes
         if origin == LARGE and find_shape(model, home_of(ctx).models).size < FEW:
             origin = SMALL
         cards = _ask_cards(ctx, model, origin)
-        usual = Path(str(task["name"]).partition(":")[2]).stem.replace("_", "-") if task else origin
+        usual = _usual_name(task) if task else origin
         name = name or _ask("Name of the swarm", usual.lower(), lambda answer: _check_name(answer, out))
     except click.Abort:
         echo("\nStopped. Nothing was written.", err=True)
         raise
     return Wishes(name, origin, model, task, cards)
+
+
+def _usual_name(task: Task) -> str:
+    stem = Path(str(task.environment["name"]).partition(":")[2]).stem
+    return re.sub(r"-[0-9a-f]{8}$", "", stem).replace("_", "-")
 
 
 def _ask(text: str, usual: str, check: Callable[[str], T]) -> T:
@@ -106,15 +111,15 @@ def _ask_model(ctx: click.Context) -> str:
     return _ask("Model", "1", check)
 
 
-def _ask_task(ctx: click.Context) -> tuple[str, dict[str, Any]]:
+def _ask_task(ctx: click.Context) -> tuple[str, Task]:
     """Return the recipe to start from, and the task's section."""
     from p2prl import recipe as recipes
 
-    def check(answer: str) -> tuple[str, dict[str, Any]]:
+    def check(answer: str) -> tuple[str, Task]:
         if answer in map(str, range(1, len(TASKS) + 1)):
             _, origin, place = TASKS[int(answer) - 1]
             member = recipes.find(origin)[0].environment.members[place]
-            return origin, member.model_dump(include={"name", "version", "params"})
+            return origin, Task(member.model_dump(include={"name", "version", "params"}))
         try:
             name, *given = shlex.split(answer)
         except ValueError as error:
@@ -122,15 +127,17 @@ def _ask_task(ctx: click.Context) -> tuple[str, dict[str, Any]]:
         if any("=" not in each for each in given):
             raise ConfigError(f"there is no task {answer!r}. Write its name, and then what it takes, like digits=3")
         params = checked_params(parse_params(given))
-        section = task_section(ctx, name, params)
-        is_plain = section["name"].partition(":")[0] in ("reasoning_gym", "dataset")
+        task = make_task(ctx, name, params)
+        is_plain = task.environment["name"].partition(":")[0] in ("reasoning_gym", "dataset") and not task.is_chat
         if is_plain and not params.keys() & {"template", "extract", "score"}:
-            section["params"] = params | TAGGED
-        return (FOR_HUB if "score" in params else LARGE), section
+            made = task.environment.get("params", {})
+            template = TAGGED["template"].replace("{question}", made.get("template", "{question}"))
+            task.environment["params"] = made | TAGGED | {"template": template, "revision": 2}
+        return (FOR_HUB if "score" in params else LARGE), task
 
     echo(
         "\nWhat shall it learn? One of these, or any task of `p2prl env list`, like: leg_counting max_animals=3\n"
-        'Or a file of yours, like: questions.jsonl, with lines like {"question": "...", "answer": "..."}',
+        "Or your data, with questions and answers: a JSONL, CSV, xlsx or Parquet file, a folder, or hf:OWNER/NAME",
         err=True,
     )
     _list(tuple((text,) for text, _, _ in TASKS))

@@ -140,7 +140,7 @@ class MathGrader(Grader):
     def grade(self, gold: Gold, answer: str) -> tuple[float, str]:
         text, parsed, prompt = gold
         counts = answer[-_MAX_CHARACTERS:]
-        if 2 * len(answer.strip()) > len(prompt) > 0 and answer.strip() in prompt:
+        if is_copy(answer, prompt):
             return 0.0, "a copy of the prompt"
         if _too_large(counts):
             return 0.0, "a number, power or factorial too large to work out"
@@ -182,6 +182,11 @@ class MathGrader(Grader):
 
     def reference(self, gold: Gold) -> str:
         return _marked(gold.text)
+
+
+def is_copy(answer: str, prompt: str) -> bool:
+    """Whether the answer is more than half of the prompt, word for word."""
+    return 2 * len(answer.strip()) > len(prompt) > 0 and answer.strip() in prompt
 
 
 def _marked(text: str) -> str:

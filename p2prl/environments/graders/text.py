@@ -5,8 +5,8 @@ In: a row's right answer, the part of an answer that counts. Out: a reward from 
 `math` and `python_tests` have files of their own. A grader checks each right answer when the data file is loaded, so
 that a bad row is found before it is drawn. The options of a grader are its keyword arguments.
 
-Invariant: a grader gives the same rewards in every release, since the nodes of a swarm recompute them. A stricter rule is a
-new option, off by default.
+Invariant: a grader gives the same rewards in every release, since the nodes of a swarm recompute them. These are revision 1;
+corrections are in `revision2`.
 """
 
 import re
@@ -51,7 +51,7 @@ class Grader(ABC):
         return str(gold)
 
 
-def _verdict(right: bool, gold: object) -> tuple[float, str]:
+def verdict(right: bool, gold: object) -> tuple[float, str]:
     return (1.0, "right") if right else (0.0, f"expected {gold}"[:200])
 
 
@@ -63,7 +63,7 @@ class Exact(Grader):
 
     def grade(self, gold: str, answer: str) -> tuple[float, str]:
         found = answer.strip()
-        return _verdict(found.casefold() == gold.casefold() if self._ignore_case else found == gold, gold)
+        return verdict(found.casefold() == gold.casefold() if self._ignore_case else found == gold, gold)
 
 
 class Number(Grader):
@@ -84,7 +84,7 @@ class Number(Grader):
         found = last_number(answer)
         if found is None:
             return 0.0, "no number in the answer"
-        return _verdict(abs(found - gold) <= self._tolerance * abs(gold), gold)
+        return verdict(abs(found - gold) <= self._tolerance * abs(gold), gold)
 
 
 def last_number(text: str) -> Decimal | None:
@@ -118,7 +118,7 @@ class Regex(Grader):
         if last is None:
             return 0.0, "the pattern is not in the answer"
         found = last.group(1) if self._pattern.groups else last.group()
-        return _verdict((found or "").strip() == gold, gold)
+        return verdict((found or "").strip() == gold, gold)
 
     def reference(self, gold: Any) -> str | None:
         return None
@@ -151,7 +151,7 @@ class Choice(Grader):
 
     def grade(self, gold: str, answer: str) -> tuple[float, str]:
         found = chosen_letter(answer)
-        return (0.0, "no letter in the answer") if found is None else _verdict(found == gold, gold)
+        return (0.0, "no letter in the answer") if found is None else verdict(found == gold, gold)
 
 
 def chosen_letter(answer: str) -> str | None:

@@ -28,13 +28,18 @@ def environ(home: Home) -> dict[str, str]:
     return {"PYTHONHASHSEED": "0", "OMP_NUM_THREADS": "1", **own, **secrets}
 
 
+def python_rights() -> dict[str, int]:
+    """Return the rights that Python needs to import its packages and to run the system's programs."""
+    programs = [*filter(None, sys.path), sys.prefix, sys.base_prefix, "/usr", "/bin", "/lib", "/lib64", "/nix/store"]
+    return confine.system_files() | dict.fromkeys(programs, confine.RUN)
+
+
 def restrict(spec: Spec) -> None:
     """Leave this process Python, the environments' data and its own folder. Call it before environments are loaded."""
     if any("sandbox" in member.params for member in spec.members):
         sandbox_runner.start()
-    programs = [*filter(None, sys.path), sys.prefix, sys.base_prefix, "/usr", "/bin", "/lib", "/lib64", "/nix/store"]
     named = [Path(member.name.removeprefix("dataset:")).expanduser() for member in spec.members]
     links = [path for folder in spec.folders for path in Path(folder).glob("*")]  # they may lead out of the folder
     data = map(str, (*spec.folders, *links, *filter(Path.is_absolute, named)))
-    rights = confine.system_files() | dict.fromkeys(programs, confine.RUN) | dict.fromkeys(data, confine.READ)
+    rights = python_rights() | dict.fromkeys(data, confine.READ)
     confine.restrict(rights | {tempfile.gettempdir(): confine.CHANGE}, ESCAPES)

@@ -22,7 +22,7 @@ from typing import Protocol, TypeGuard, TypeVar
 import msgspec
 
 from p2prl.environments.mixture import member_of
-from p2prl.environments.protocol import Answered, Conversing, Environment, Replaying
+from p2prl.environments.protocol import Answered, Chatting, Conversing, Environment, Replaying, Tabular
 from p2prl.errors import ConfigError, P2prlError
 
 # Call an environment inside limits.
@@ -63,6 +63,20 @@ class Guarded:
     def prompt(self, index: int) -> str:
         member, own = member_of(self.environment, index)
         return self._guard(lambda: member.prompt(own))
+
+    def messages(self, index: int) -> list[dict[str, str]]:
+        """Return the prompt as a chat; that of most environments is one user message."""
+        member, own = member_of(self.environment, index)
+        if self._can(member, Chatting):
+            return self._guard(lambda: member.messages(own))
+        return [{"role": "user", "content": self.prompt(index)}]
+
+    def columns(self, index: int) -> dict[str, object]:
+        """Return what reward functions get beside the prompt: a row's columns, else the reference as `answer`."""
+        member, own = member_of(self.environment, index)
+        if self._can(member, Tabular):
+            return self._guard(lambda: member.columns(own))
+        return dict.fromkeys(("answer", "reference"), next(iter(self.right_answers(index)), None))
 
     def member(self, index: int) -> Environment:
         return member_of(self.environment, index)[0]

@@ -1,24 +1,29 @@
 """Prompts from a data file: `dataset:FILE`.
 
-In: a JSONL, parquet or arrow file (or a folder of them), the columns to use, a grader. Out: prompts and rewards by
-index.
+Parameters are `revision` (of the graders), `hash` (of the file), `template` (text with {column} in it), `extract` (the
+part of a completion that counts), `grader` and that grader's options.
 
-Parameters are `hash` (of the file, as `p2prl env show` prints it), `template` (text with {column} in it), `answer` (the
-column of right answers), `extract` (the part of an answer that counts), `grader` and that grader's options. A tenth of
-the rows is held out, the same rows in every environment made from the file.
+Revision 2 reads the canonical file that `recipe new` writes; `p2prl env` also takes any other and converts it on the fly.
+Revision 1, the default so that older recipes keep their rewards, reads JSONL, Parquet and Arrow as they are, takes the
+reference from the column `answer`, and holds out a tenth of the rows.
 """
 
 import re
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2prl.environments.data import rows
+from p2prl.environments.data import canonical, rows
+from p2prl.environments.data.convert import Converted, convert, wishes_of
+from p2prl.environments.data.files import find_files
+from p2prl.environments.graders import revision2
 from p2prl.environments.graders.code import PythonTests
 from p2prl.environments.graders.extract import MISSING, checked_rule, extract, wrap
 from p2prl.environments.graders.math import MathGrader
 from p2prl.environments.graders.text import Choice, Exact, Grader, Number, Regex
 from p2prl.environments.protocol import keywords, nearest, package_version, refuse_unknown
+from p2prl.environments.sources.canonical_rows import CanonicalRows
 from p2prl.environments.split import Split
 from p2prl.errors import ConfigError
 
@@ -26,6 +31,8 @@ GRADERS: dict[str, type[Grader]] = {
     "exact": Exact, "number": Number, "regex": Regex, "choice": Choice, "math": MathGrader, "python_tests": PythonTests
 }  # fmt: skip
 _DEFAULTS = {"hash": "", "template": "{question}", "answer": "answer", "extract": "all", "grader": "exact"}
+_REVISION = {"revision": 1}
+_ANY_OPTION = frozenset(name for grader in GRADERS.values() for name in keywords(grader))
 _PLACE = re.compile(r"\{([A-Za-z0-9_ -]+)\}")
 _MAX_PROMPT_CHARACTERS = 2**17
 _MAX_CHARACTERS = 2**30  # of all prompts: a long template times many rows
@@ -47,6 +54,7 @@ class RowsEnvironment:
         self._rule = rule
         self._split = Split.by_row(data_hash, prompts)
         self.num_prompts: int | None = len(self._split.training)
+        self.num_held_out = len(self._split.evaluation)
 
     def prompt(self, index: int) -> str:
         return self._prompts[self._split.place(index)]
@@ -67,10 +75,10 @@ def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:
 
 
 def parameters(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
-    return _DEFAULTS | keywords(GRADERS[params.get("grader", _DEFAULTS["grader"])])
+    return _DEFAULTS | _REVISION | keywords(GRADERS[params.get("grader", _DEFAULTS["grader"])])
 
 
-def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsEnvironment:
+def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsEnvironment | CanonicalRows:
     """Raises ConfigError for a missing or different file, a missing column, a bad row or an unknown parameter."""
     owner = f"environment dataset:{name}"
     own = {**_DEFAULTS, **{key: value for key, value in params.items() if key in _DEFAULTS}}
@@ -79,16 +87,14 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsE
             raise ConfigError(f"{owner}: {key} = {value!r} is no text; change it in the recipe")
     if own["grader"] not in GRADERS:
         raise ConfigError(f"{owner} has no grader {own['grader']!r}; did you mean {nearest(own['grader'], GRADERS)!r}?")
-    refuse_unknown(params, parameters(name, params), owner)
-    grader = make_grader(own["grader"], {key: params[key] for key in params if key not in _DEFAULTS}, owner)
+    is_open = params.get("revision", 1) != 1 and "grader" not in params  # the conversion will choose the grader
+    refuse_unknown(params, {*parameters(name, params), *(_ANY_OPTION if is_open else ())}, owner)
     rule = checked_rule(own["extract"], owner)
+    if revision2.checked_revision(params.get("revision", 1), owner) > 1:
+        return _load_canonical(name, params, rule, rows.find_data(name, folders))
+    grader = make_grader(own["grader"], _options(params), owner)
     path = rows.find_data(name, folders)
-    found = rows.data_hash(path)
-    if own["hash"] and own["hash"] != found:
-        raise ConfigError(
-            f"{path} has hash {found[:16]}, the recipe wants {own['hash'][:16]}: "
-            "it is another file or another version. Get the very file that the recipe names"
-        )
+    found = _checked_hash(path, own["hash"])
     prompts = []
     golds = []
     num_characters = 0
@@ -104,14 +110,68 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsE
     return RowsEnvironment(f"dataset:{name}", prompts, golds, grader, rule, found)
 
 
-def make_grader(kind: str, options: Mapping[str, Any], owner: str) -> Grader:
-    for name, default in keywords(GRADERS[kind]).items():
+def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path) -> CanonicalRows:
+    wanted = params.get("hash", "")
+    notes: list[str] = []
+    if canonical.is_canonical(path) and "answer" not in params and (wanted or "template" in params):
+        found = _checked_hash(path, wanted)
+        file = canonical.CanonicalFile(path)
+    elif wanted:
+        _checked_hash(path, wanted)
+        raise ConfigError(
+            f"revision 2 reads {path.name} as `p2prl recipe new --env FILE` converts it, which also chooses the column "
+            "of answers; make the recipe with that command"
+        )
+    else:
+        found = rows.data_hash(path) if path.suffix in rows.DATA_ENDINGS else ""
+        with tempfile.NamedTemporaryFile() as converted:
+            result = convert(find_files(str(path)), Path(converted.name), wishes_of(params))
+            file = canonical.CanonicalFile(Path(converted.name), path.name)
+        params = new_params(params, result)
+        notes = result.notes
+    owner = f"environment dataset:{name}"
+    refuse_unknown(params, parameters(name, params), owner)
+    grader = make_grader(params.get("grader", "exact"), _options(params), owner, revision2.GRADERS)
+    template = params.get("template", _DEFAULTS["template"])
+    environment = CanonicalRows(f"dataset:{name}", file, template, grader, rule, found)
+    environment.notes = notes
+    return environment
+
+
+def new_params(given: Mapping[str, Any], converted: Converted) -> dict[str, Any]:
+    """Return the parameters of a new recipe for converted data, with the user's own on top."""
+    params: dict[str, Any] = {"revision": revision2.NEWEST_REVISION, "template": converted.template}
+    if converted.grader:
+        params["grader"] = converted.grader
+    if converted.grader == "math":  # otherwise a copy of the question can earn 1
+        params |= {"same_form": True, "no_copy": True}
+    return params | {key: value for key, value in given.items() if key != "answer"}
+
+
+def _options(params: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in params.items() if key not in _DEFAULTS | _REVISION}
+
+
+def _checked_hash(path: Path, wanted: str) -> str:
+    found = rows.data_hash(path)
+    if wanted and wanted != found:
+        raise ConfigError(
+            f"{path} has hash {found[:16]}, the recipe wants {wanted[:16]}: "
+            "it is another file or another version. Get the very file that the recipe names"
+        )
+    return found
+
+
+def make_grader(
+    kind: str, options: Mapping[str, Any], owner: str, graders: Mapping[str, type[Grader]] = GRADERS
+) -> Grader:
+    for name, default in keywords(graders[kind]).items():
         value = options.get(name, default)
         wanted = type(default)
         if not isinstance(value, wanted) and not (wanted is float and type(value) is int):
             raise ConfigError(f"{owner}: {name} = {value!r} is no {wanted.__name__}; change it in the recipe")
     try:
-        return GRADERS[kind](**options)
+        return graders[kind](**options)
     except ConfigError as error:
         raise ConfigError(f"{owner}: {error}") from error
 

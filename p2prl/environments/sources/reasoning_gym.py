@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, NoReturn, Union, get_args, get_origin, get_type_hints
 
 from p2prl.environments.graders.extract import MISSING, checked_rule, extract, wrap
+from p2prl.environments.graders.revision2 import UNFINISHED, after_reasoning, checked_revision
 from p2prl.environments.protocol import HELD_OUT_FROM, nearest, package_version, refuse_unknown
 from p2prl.environments.split import held_out
 from p2prl.errors import ConfigError
@@ -32,7 +33,7 @@ from p2prl.runtime.text import quote
 
 _MAX_DRAWS = 64
 _SCORES = ("dataset", "last_integer")
-_DEFAULTS = {"score": "dataset", "extract": "all", "template": ""}  # of our own parameters
+_DEFAULTS = {"score": "dataset", "extract": "all", "template": "", "revision": 1}  # of our own parameters
 _FROM_INDEX = ("seed", "size")  # parameters of the data sets that no recipe sets
 _NUMBER = re.compile(r"(?:(?<![0-9)\]A-Za-z])-)?[0-9]+(?:\.[0-9]+)?")
 _MAX_INTEGER_CHARACTERS = 100
@@ -52,8 +53,8 @@ class ReasoningGym:
 
     num_prompts: int | None = None
 
-    def __init__(self, dataset: str, params: Mapping[str, Any], own: Mapping[str, str]) -> None:
-        """`params` have the data set's own types; `own` are score, extract and template."""
+    def __init__(self, dataset: str, params: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+        """`params` have the data set's own types; `own` are score, extract, template and revision."""
         self.name = f"reasoning_gym:{dataset}"
         self.version = package_version("reasoning-gym")
         names = (dataset, *(part.name for part in params.get("datasets", ()) if dataset == "composite"))
@@ -63,6 +64,7 @@ class ReasoningGym:
         self._score = own["score"]
         self._extract = own["extract"]
         self._template = own["template"]
+        self.revision: int = own["revision"]
         self._reseeded: Any = None
         self._drawn = lru_cache(maxsize=256)(self._draw)  # a group's answers share one question
 
@@ -100,7 +102,11 @@ class ReasoningGym:
 
     def reward(self, index: int, answer: str) -> tuple[float, str]:
         data, entry = self._drawn(index)
-        counts = answer if self._extract == "all" else extract(self._extract, answer)
+        final = answer if self.revision == 1 else after_reasoning(answer)
+        if final is None:
+            return 0.0, UNFINISHED
+        final = final if final == answer else final.strip()
+        counts = final if self._extract == "all" else extract(self._extract, final)
         if counts is None:
             return 0.0, MISSING[self._extract]
         if self._score == "last_integer":
@@ -180,14 +186,19 @@ def _config(name: str) -> Any:
     return datasets[name][1]
 
 
-def _own_params(params: Mapping[str, Any], owner: str) -> dict[str, str]:
+def _own_params(params: Mapping[str, Any], owner: str) -> dict[str, Any]:
     score = params["score"]
     template = params["template"]
     if score not in _SCORES:
         raise ConfigError(f"{owner}: score = {score!r} is unknown; use one of {', '.join(_SCORES)}")
     if not isinstance(template, str) or (template and template.count("{question}") != 1):
         raise ConfigError(f"{owner}: template = {template!r} is no text with {{question}} in it once; change it")
-    return {"score": score, "extract": checked_rule(params["extract"], owner), "template": template}
+    return {
+        "score": score,
+        "extract": checked_rule(params["extract"], owner),
+        "template": template,
+        "revision": checked_revision(params["revision"], owner),
+    }
 
 
 def _converted(config: Any, params: Mapping[str, object], owner: str) -> dict[str, Any]:

@@ -348,7 +348,7 @@ class Committee:
         while self._leadership.leads and peer in self._seats.members and request.parent_id == self._versions.head_id:
             step = self._step if request.parent_id == self._parent_id else None
             if step and self._seats.gets_lots(peer, request.stops_drawing) and (lot := self._next_lot(peer)):
-                return codec.encode(Lot(_number(lot), lot, lot_of(step, lot).ages))
+                return codec.encode(Lot(_number(lot), lot, lot_of(step, lot).ages, step.reward_range))
             if self._context.now() >= ends_at:
                 break
             await self._wait()

@@ -14,6 +14,7 @@ from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.groups.exchange import GroupExchange
+from p2prl.groups.rewards import usable
 from p2prl.groups.store import Groups
 from p2prl.leadership.state import Leadership
 from p2prl.learner.committee.exchange import folder_for
@@ -26,6 +27,7 @@ from p2prl.trainer.protocol import hash_of
 
 BUSY_S = 1.0  # between two signs of life
 GROUPS_AT_ONCE = 64
+Totals = tuple[float, ...]  # the rewards of a lot, which another leader may have scored otherwise
 Compute = Callable[[StepInput, Path], Awaitable[bool]]  # write the part of a lot; False where its groups can't be used
 
 
@@ -39,7 +41,7 @@ class CommitteeMember:
         self._exchange = exchange
         self._turns = turns
         self._parent_id = b""
-        self._parts: dict[Lot, Path | None] = {}  # on that version; None until the lot is computed
+        self._parts: dict[tuple[Lot, Totals], Path | None] = {}  # on that version; None until the lot is computed
         context.transport.serve(wire.HELD, self._on_held)
 
     async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
@@ -61,8 +63,11 @@ class CommitteeMember:
         groups = await self.fetch(self._leadership.leader, lot.group_ids)
         if [len(group.versions) for group in groups] != [len(ages) for ages in lot.ages]:
             raise BadRecord("sent ages that don't fit the groups of a lot")
+        step = StepInput(
+            groups, lot.group_ids, lot.ages, parent, term=0, rho_on=1.0, reward_range=usable(lot.reward_range)
+        )
         async with self._turns.learn():
-            path = await self.part(parent_id, StepInput(groups, lot.group_ids, lot.ages, parent, 0, 1.0), compute)
+            path = await self.part(parent_id, step, compute)
         file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)
         await self._call(wire.PART, PartOffer(parent_id, lot.number, *file))
 
@@ -87,7 +92,8 @@ class CommitteeMember:
         if parent_id != self._parent_id:
             self._parent_id = parent_id
             self._parts = {}
-        key = Lot(0, lot.group_ids, lot.ages)
+        totals = tuple(trajectory.reward for group in lot.groups for trajectory in group.trajectories)
+        key = (Lot(0, lot.group_ids, lot.ages, lot.reward_range), totals)
         if (path := self._parts.setdefault(key, None)) is None or not path.is_file():
             path = await asyncio.to_thread(folder_for, self._context.home.parts, parent_id) / "staged"
             if not await compute(lot, path):
@@ -97,7 +103,7 @@ class CommitteeMember:
 
     def held(self, parent_id: Hash) -> tuple[GroupIds, ...]:
         """Return the lots on this version that are computed here, or were."""
-        return tuple(lot.group_ids for lot in self._parts)[: wire.MAX_LOTS] if parent_id == self._parent_id else ()
+        return tuple(lot.group_ids for lot, _ in self._parts)[: wire.MAX_LOTS] if parent_id == self._parent_id else ()
 
     async def _on_held(self, peer: str, body: bytes) -> bytes:
         self._context.rosters.check(peer, "asks for lots")
@@ -115,4 +121,14 @@ class CommitteeMember:
         sealed = (
             codec.unseal(found[name], Group, self._context.swarm, owner=lambda one: one.maker) for name in group_ids
         )
-        return tuple(each.record for each in sealed)
+        groups = tuple(each.record for each in sealed)
+        return await self._with_rewards(leader, group_ids, groups) if self._context.recipe.has_reward_code else groups
+
+    async def _with_rewards(self, leader: str, group_ids: GroupIds, groups: tuple[Group, ...]) -> tuple[Group, ...]:
+        """Add the leader's rewards: one that took over may have scored a group again."""
+        records = await self._exchange.rewards.fetch(leader, group_ids)
+        if records.keys() != {*group_ids}:
+            raise Unreachable("did not send the rewards of a step", peer=leader)
+        return tuple(
+            self._groups.rewarded(name, group, records[name]) for name, group in zip(group_ids, groups, strict=True)
+        )

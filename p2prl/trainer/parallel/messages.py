@@ -11,8 +11,9 @@ from typing import Annotated
 from msgspec import Meta
 
 from p2prl.errors import BadRecord
-from p2prl.records import Count, Hash, Name, Version, Wire
+from p2prl.records import Count, Hash, Name, Reward, Version, Wire
 from p2prl.runtime import codec
+from p2prl.step_records import UNIT_RANGE
 from p2prl.trainer.protocol import HEADER_BYTES
 
 LOT = "lot"
@@ -49,6 +50,7 @@ class Lot(Wire, frozen=True):
     number: Count = 0
     group_ids: GroupIds = ()
     ages: Annotated[tuple[Annotated[tuple[Count, ...], Meta(max_length=64)], ...], Meta(max_length=MAX_LOT)] = ()
+    reward_range: tuple[Reward, Reward] = UNIT_RANGE
 
 
 class PartOffer(Wire, frozen=True):

@@ -11,9 +11,9 @@ import msgspec
 
 from p2prl.errors import BadRecord, PeerError, TooLarge
 from p2prl.peers.reputation import tag_of
-from p2prl.records import Hash, Manifest, PartReceipt, Version, Vote
+from p2prl.records import MAX_METRICS, Hash, Manifest, PartReceipt, Version, Vote
 from p2prl.runtime import codec
-from p2prl.step_records import StepReport
+from p2prl.step_records import REWARD_HIGH, StepReport
 
 # Make manifests small on the line, since every node gets each one and passes it on. Pure.
 #
@@ -120,6 +120,7 @@ def make_manifest(
 ) -> Manifest:
     metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
     # Releases that know no founder need whole ids, and so does a standby that repeats a step from its parts.
+    max_metrics = 2 * MAX_METRICS if REWARD_HIGH in report.metrics else MAX_METRICS
     took_s = report.wall_s + report.metrics.get("wait_s", math.inf)
     listed = short_id if roster and not parts and took_s < QUICK_S else bytes
     return Manifest(
@@ -134,7 +135,7 @@ def make_manifest(
         num_groups=parent.num_groups + len(groups),
         rho_on=report.rho_on,
         votes=votes,
-        metrics={name[:128]: float(value) for name, value in metrics[:64]},
+        metrics={name[:128]: float(value) for name, value in metrics[:max_metrics]},
         published_at=now,
         roster=roster,
         makers=tuple(tag_of(group.maker) for group in groups),

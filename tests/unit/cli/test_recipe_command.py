@@ -117,7 +117,7 @@ def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     assert result.exit_code == 0, result.output
     section = recipe.load(path).environment
     assert section.version == "math-verify==0.9.0" and section.params["same_form"] is section.params["no_copy"] is True
-    assert section.params["hash"] == recipe.find("school-maths")[0].environment.params["hash"]
+    assert section.params["hash"] == data_hash(Home.locate(tmp_path).datasets / section.name.removeprefix("dataset:"))
     assert (recipe.load(path).objective.step_size, recipe.load(path).objective.solved) == ("segments", "best")
 
 

@@ -12,9 +12,9 @@ from p2prl.runtime.tempdir import OwnedFolder
 
 CHILD = """
 import sys, pathlib
-from p2prl import owned_folder
-owned_folder.PLACE = pathlib.Path(sys.argv[1])
-folder = owned_folder.OwnedFolder()
+from p2prl.runtime import tempdir
+tempdir.PLACE = pathlib.Path(sys.argv[1])
+folder = tempdir.OwnedFolder()
 print(folder.name, flush=True)
 sys.stdin.read()
 """

@@ -1,0 +1,208 @@
+"""`p2prl eval`: score a model on a recipe's whole test set, or compare two."""
+
+import asyncio
+import os
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TextIO
+
+import click
+import msgspec
+
+from p2prl import engines
+from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.render import echo
+from p2prl.cli.trust import require_trust, trust_option
+from p2prl.errors import ConfigError, P2prlError
+from p2prl.runtime.text import escape
+
+if TYPE_CHECKING:
+    from p2prl.environments.display import Shown
+    from p2prl.node.local_rollouts import LocalRollouts
+    from p2prl.records import Version
+    from p2prl.runtime.paths import Home
+
+BASE = "base"
+GENERATED_PROMPTS = 256  # of an environment whose prompts have no end
+UNSCORED = "not scored"
+
+
+class Model(NamedTuple):
+    """The base model, an exported `folder`, or a `version` of the swarm with its `state` file."""
+
+    name: str
+    folder: Path | None = None
+    version: "Version | None" = None
+    state: Path | None = None
+
+
+@click.command("eval")
+@click.argument("recipe")
+@click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
+@click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="A version of the swarm in this home.")
+@click.option("--against", metavar="MODEL", help="Compare with base, a version's number, or an exported folder.")
+@click.option("--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time.")
+@click.option("--samples", default=1, type=click.IntRange(1, 256), help="Completions a prompt; above 1 gives pass@k.")
+@click.option("--pass-at", "threshold", default=1.0, show_default=True, help="The reward that counts as a pass.")
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Only the first N test prompts.")
+@click.option("--max-new-tokens", type=click.IntRange(1, 65536), help="Default: the recipe's.")
+@click.option("--engine", type=click.Choice(engines.names()), help="What generates; default: as config.toml says.")
+@click.option("--seed", default=0, show_default=True, type=click.IntRange(0, 2**53))
+@click.option("--out", type=click.File("w", encoding="utf-8"), help="Write prompts, completions and rewards as JSONL.")
+@trust_option
+@reading
+def evaluate(
+    ctx: click.Context, as_json: bool, recipe: str, weights: Path | None, step: int | None, against: str | None,
+    is_greedy: bool, samples: int, threshold: float, limit: int | None, max_new_tokens: int | None, engine: str | None,
+    seed: int, out: TextIO | None, trust_code: bool | None,
+) -> None:  # fmt: skip
+    """Score a model on RECIPE's whole test set: the base model, unless --weights or --version names another.
+
+    No swarm is joined. With --against, both models get the same prompts, and the difference has its paired error.
+    """
+    from p2prl import config as configs
+    from p2prl import recipe as recipes
+    from p2prl.evaluation import statistics
+    from p2prl.node.local_rollouts import local_rollouts, with_sampling
+    from p2prl.runtime.children import open_log
+
+    if weights is not None and step is not None:
+        raise click.UsageError("--weights and --version both name the model; compare two with --against", ctx)
+    if is_greedy and samples > 1:
+        raise click.UsageError("greedy completions are all the same: leave out --samples or --greedy", ctx)
+    home = home_of(ctx)
+    chosen, _ = recipes.find(recipe, (home.recipes,))
+    settings, _ = configs.load(home.config_file, os.environ, [f"rollout.engine={engine}"] if engine else [])
+    require_trust(home, chosen, recipe, trust_code)
+    home.create()
+    length = max_new_tokens or chosen.sampling.max_new_tokens
+    local = with_sampling(chosen, group_size=samples, hard_group_size=0, top_k=int(is_greedy), max_new_tokens=length)
+    first = str(weights.absolute()) if weights else str(step or BASE)
+    reports = []
+    rewards = []
+    with tempfile.TemporaryDirectory(dir=home.scratch) as folder, open_log(home) as log:
+        for model in [_find_model(home, recipe, name, Path(folder)) for name in (first, against) if name]:
+            rollouts = local_rollouts(local, home, settings, lambda text: echo(text, err=True), log)
+            groups = asyncio.run(_score(rollouts, model, limit, samples, seed))
+            if out is not None:
+                _write(out, model, groups)
+            rewards.append(_rewards(groups))
+            passes = {str(k): statistics.pass_at(rewards[-1], k, threshold) for k in _sizes(samples)}
+            reports.append(
+                {"model": model.name, **statistics.summary(rewards[-1]), "pass_at": passes, **_counts(groups)}
+            )
+    report = {"schema": 1, "recipe": chosen.name, "greedy": is_greedy, "samples": samples, **reports[0]}
+    if against:
+        report |= {"against": reports[1], "difference": statistics.paired(*rewards)}
+    if wants_json(ctx, as_json):
+        print_json(report)
+    else:
+        echo(_text(reports, report.get("difference")))
+
+
+def _find_model(home: "Home", recipe: str, name: str, scratch: Path) -> Model:
+    from p2prl.cli.model.export import base_of
+    from p2prl.cli.model.versions import read_versions
+
+    if name in (BASE, "0"):
+        return Model(BASE)
+    if not name.isdecimal():
+        if not (Path(name) / "config.json").is_file():
+            raise ConfigError(
+                f"{name} is no model folder; name one that `p2prl export` wrote, a version's number, or base"
+            )
+        return Model(name, folder=Path(name))
+    versions = read_versions(home, recipe)
+    version = versions.version(int(name))
+    state = versions.state_of(version, Path(tempfile.mkdtemp(dir=scratch)), lambda: base_of(versions))
+    return Model(f"version {name}", version=version, state=state)
+
+
+async def _score(rollouts: "LocalRollouts", model: Model, limit: int | None, samples: int, seed: int) -> "list[Shown]":
+    from rich.console import Console
+    from rich.progress import Progress
+
+    groups: list[Shown] = []
+    try:
+        await rollouts.start(model.folder)
+        if model.version is not None and model.state is not None:
+            await rollouts.engine.load(model.state, model.version)
+        size = rollouts.num_held_out or limit or GENERATED_PROMPTS
+        count = min(size, limit or size)
+        with Progress(console=Console(stderr=True), disable=not sys.stderr.isatty()) as progress:
+            bar = progress.add_task("test prompts", total=count)
+            async for batch in rollouts.held_out(count, samples, seed):
+                groups += batch
+                progress.update(bar, completed=len(groups))
+                if progress.disable:
+                    echo(f"{len(groups)} of {count} prompts", err=True)
+    finally:
+        await rollouts.stop()
+    return sorted(groups, key=lambda group: group.index)
+
+
+def _rewards(groups: "Sequence[Shown]") -> dict[int, list[float]]:
+    """Return the rewards by prompt, without completions that reward code gave none. Raises P2prlError if none is left."""
+    scored = {
+        group.index: [answer.reward for answer in group.answers if not answer.detail.startswith(UNSCORED)]
+        for group in groups
+    }
+    if not any(scored.values()):
+        why = next((group.error or group.answers[0].detail for group in groups), "there is no test prompt")
+        raise P2prlError(f"no completion got a reward: {why}")
+    return {index: rewards for index, rewards in scored.items() if rewards}
+
+
+def _counts(groups: "Sequence[Shown]") -> dict[str, Any]:
+    answers = [answer for group in groups for answer in group.answers]
+    values = {name: [answer.rewards.get(name) for answer in answers] for name in answers[0].rewards}
+    given = {name: [value for value in column if value is not None] for name, column in values.items()}
+    unscored = [answer.detail for answer in answers if answer.detail.startswith(UNSCORED)]
+    skipped = [group.error for group in groups if group.error]
+    return {
+        "functions": {name: sum(column) / len(column) if column else None for name, column in given.items()},
+        "mean_tokens": sum(answer.num_tokens for answer in answers) / len(answers),
+        "truncated": sum(answer.finish_reason == "length" for answer in answers) / len(answers),
+        "num_skipped": len(skipped),
+        "num_unscored": len(unscored),
+        "problems": [*skipped[:1], *unscored[:1]],
+    }
+
+
+def _sizes(samples: int) -> list[int]:
+    return sorted({2**power for power in range(samples.bit_length())} | {samples}) if samples > 1 else []
+
+
+def _write(out: TextIO, model: Model, groups: "Sequence[Shown]") -> None:
+    from p2prl.environments.protocol import HELD_OUT_FROM
+
+    for group in groups:
+        for answer in group.answers:
+            row = {"model": model.name, "index": group.index - HELD_OUT_FROM, "prompt": group.prompt}
+            row |= {"completion": "".join(turn.text for turn in answer.turns), "reward": answer.reward}
+            row |= {"rewards": answer.rewards, "detail": answer.detail, "finish_reason": answer.finish_reason}
+            out.write(msgspec.json.encode(row).decode() + "\n")
+    out.flush()
+
+
+def _text(reports: Sequence[dict[str, Any]], difference: dict[str, Any] | None) -> str:
+    lines = []
+    for each in reports:
+        lines.append(each["model"])
+        lines.append(
+            f"  reward       {each['reward']:.4g} +- {each['standard_error']:.2g} on {each['num_prompts']} prompts"
+        )
+        lines += [f"  {name:<12} {value:.4g}" for name, value in each["functions"].items() if value is not None]
+        lines += [f"  pass@{k:<7} {value:.3f}" for k, value in each["pass_at"].items()]
+        lines.append(f"  length       {each['mean_tokens']:.0f} tokens, {each['truncated']:.0%} cut off")
+        if each["problems"]:
+            left_out = f"{each['num_skipped']} prompts and {each['num_unscored']} completions are left out"
+            lines.append(f"  ! {left_out}: {'; '.join(each['problems'])}")
+    if difference is not None:
+        lines.append(
+            f"difference     {difference['reward']:+.4g} +- {difference['standard_error']:.2g} (paired); better on "
+            f"{difference['better']} prompts, worse on {difference['worse']}"
+        )
+    return "\n".join(map(escape, lines))

@@ -1,0 +1,55 @@
+"""Turn a founder's data set into the environment of a new recipe: convert it once, and store it by its hash."""
+
+import os
+import re
+import tempfile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from p2prl.cli.render import echo
+from p2prl.environments.data import rows
+from p2prl.environments.data.convert import Converted, convert, wishes_of
+from p2prl.environments.data.files import TEST, TRAIN, VALIDATION, DataFile, find_files, split_of
+from p2prl.environments.sources.dataset import new_params
+from p2prl.errors import ConfigError
+from p2prl.runtime.paths import Home
+from p2prl.runtime.text import escape
+
+
+class StoredData(NamedTuple):
+    name: str  # of the environment
+    params: dict[str, Any]
+    converted: Converted
+
+
+def store_data(
+    home: Home, source: str, params: dict[str, Any], test: str = "", *, has_reward: bool = False, num_shots: int = 0
+) -> StoredData:
+    """Convert `source`, with the test set `test` if there is one, into the home's folder of data sets."""
+    files = find_files(source)
+    if test:
+        files = [*(file for file in files if file.split in ("", TRAIN)), *_test_files(test)]
+    home.datasets.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=home.datasets, prefix=".") as folder:
+        staged = Path(folder) / "rows.jsonl"
+        wishes = wishes_of(params, has_reward, num_shots)
+        converted = convert(files, staged, wishes, lambda count: echo(f"{count:,} rows converted", err=True))
+        digest = rows.data_hash(staged)
+        stem = re.sub(r"[^A-Za-z0-9_-]+", "-", Path(source.rstrip("/")).name.partition(".")[0]).strip("-")
+        name = f"{stem[:48] or 'data'}-{digest[:8]}.jsonl"
+        os.replace(staged, home.datasets / name)
+    counts = converted.counts
+    scorer = f"the grader is {converted.grader}" if converted.grader else "your functions score the completions"
+    echo(f"{counts[TRAIN]:,} rows to train on, {counts[TEST]:,} to test on; {scorer}.", err=True)
+    for note in converted.notes:
+        echo(f"! {escape(note)}", err=True)
+    return StoredData(f"dataset:{name}", new_params(params, converted) | {"hash": digest}, converted)
+
+
+def _test_files(source: str) -> list[DataFile]:
+    """Return the test split of `source`, or all its files where it has no splits."""
+    files = find_files(source)
+    for split in (TEST, VALIDATION, ""):
+        if chosen := [DataFile(file.path, TEST) for file in files if file.split == split]:
+            return chosen
+    raise ConfigError(f"{source} has only a {split_of(files[0].path.name) or TRAIN} split; name a test set with --test")

@@ -1,0 +1,92 @@
+"""The section [reward] of a new recipe, from `--reward FILE[:f,g]`. The file is read here, never imported."""
+
+import math
+import os
+import re
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2prl.cli.render import echo
+from p2prl.environments.rewards import consent
+from p2prl.environments.rewards.source import Outline, outline, read_source, source_hash
+from p2prl.errors import ConfigError
+from p2prl.runtime.paths import Home
+
+GIVEN = ("prompts", "completions", "completion_ids", "trainer_state", "log_extra", "log_metric", "reference")
+
+
+class RewardFile:
+    """A reward file, and the functions that `choice` selects: FILE, FILE:f,g or FILE:f=2,g=0.5."""
+
+    def __init__(self, choice: str, weights: str = "", models: Sequence[str] = ()) -> None:
+        parts = re.fullmatch(r"(.*?\.py)(?::(.*))?", choice, re.IGNORECASE)
+        if parts is None:
+            raise ConfigError(f"--reward takes a Python file, like rewards.py or rewards.py:f,g, and not {choice!r}")
+        self.path = Path(parts[1]).expanduser()
+        self.source = read_source(self.path)
+        self.outline = outline(self.source, self.path.name)
+        self.weights = _chosen(self.outline, parts[2] or "", self.path.name)
+        self._models = models
+        if weights:
+            given = [_weight(each) for each in re.split(r"[\s,]+", weights.strip())]
+            if len(given) != len(self.weights):
+                raise ConfigError(f"there are {len(given)} weights for the functions {', '.join(self.weights)}")
+            self.weights = dict(zip(self.weights, given, strict=True))
+
+    def check_columns(self, columns: Collection[str]) -> None:
+        """Raise ConfigError for a function that needs a column which the data lacks."""
+        known = {name.casefold() for name in (*GIVEN, *columns)}
+        for function in self.weights:
+            for name in self.outline.required.get(function, ()):
+                if name.casefold() not in known:
+                    raise ConfigError(
+                        f"{function} in {self.path.name} takes {name!r}, and the data has the columns "
+                        f"{', '.join(columns)}. Rename the parameter or the column"
+                    )
+
+    def section(self, home: Home, folder: Path, is_chat: bool) -> dict[str, Any]:
+        """Keep a copy of the file in the home, and return the section of a recipe in `folder`."""
+        from p2prl.models.hub import pin
+
+        stored = consent.store(home, self.source)
+        relative = os.path.relpath(self.path.absolute(), folder.absolute())
+        section: dict[str, Any] = {
+            "file": self.path.name if relative.startswith("..") else relative,  # members need not learn our folders
+            "hash": source_hash(self.source),
+            "functions": list(self.weights),
+            "weights": list(self.weights.values()),
+            "format": "chat" if is_chat or self.outline.reads_messages else "text",
+            "packages": list(self.outline.packages),
+            "models": [pin(name.removeprefix("hf:")) for name in dict.fromkeys((*self._models, *self.outline.models))],
+        }
+        named = ", ".join(f"{name} (weight {weight:g})" for name, weight in self.weights.items())
+        form = "lists of messages" if section["format"] == "chat" else "strings"
+        echo(f"Reward functions: {named}. They get completions as {form}; learners run the copy {stored}.", err=True)
+        if missing := consent.missing_packages(self.outline.packages):
+            echo(f"! Learners must install what {self.path.name} imports; missing here: {', '.join(missing)}", err=True)
+        return {key: value for key, value in section.items() if value}
+
+
+def _chosen(found: Outline, names: str, file_name: str) -> dict[str, float]:
+    chosen = dict.fromkeys(() if names.strip() else found.functions, 1.0)
+    for item in filter(str.strip, names.split(",")):
+        name, _, weight = (part.strip() for part in item.partition("="))
+        if name not in found.names:
+            raise ConfigError(f"{file_name} has no function {name!r}; it has {', '.join(found.functions) or 'none'}")
+        chosen[name] = _weight(weight or "1")
+    if not chosen:
+        raise ConfigError(
+            f"{file_name} has no public function with a parameter `completions`. Write one like def correct(prompts, "
+            f"completions, **columns), or name an imported one: {file_name}:NAME"
+        )
+    return chosen
+
+
+def _weight(text: str) -> float:
+    try:
+        if math.isfinite(weight := float(text)):
+            return weight
+    except ValueError:
+        pass
+    raise ConfigError(f"the weight {text!r} is no number; write it like 0.5")

@@ -1,0 +1,74 @@
+"""The canonical data file, which travels between peers by hash and needs no reader but JSON's.
+
+It is UTF-8 JSON Lines with sorted keys. A line has the user's columns and up to three of ours:
+
+    _split      "train" or "test"; test rows are only evaluated on
+    _reference  the list of accepted answers, where the data has them
+    _system     the row's own system prompt
+
+A node keeps 8 bytes a row in memory, and reads a row when it is sampled.
+"""
+
+import json
+import os
+import weakref
+from array import array
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from p2prl.environments.split import Split
+from p2prl.errors import ConfigError
+
+SPLIT = "_split"
+REFERENCE = "_reference"
+SYSTEM = "_system"
+OWN_COLUMNS = (SPLIT, REFERENCE, SYSTEM)
+MAX_BYTES = 2**30
+MAX_LINE_BYTES = 2**24
+_STARTS = {split: f'{{"{SPLIT}":"{split}"'.encode() for split in ("train", "test")}
+
+
+def encode_row(split: str, columns: Mapping[str, Any]) -> bytes:
+    """Return a row's line. The split comes first, so that a node finds it without parsing the rest."""
+    rest = json.dumps(columns, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
+    return _STARTS[split] + b"," + rest[1:].encode() + b"\n"
+
+
+def is_canonical(path: Path) -> bool:
+    if not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return file.read(32).startswith(tuple(_STARTS.values()))
+
+
+class CanonicalFile:
+    """Rows by prompt index. A file with rows of one split alone uses them for both."""
+
+    def __init__(self, path: Path, name: str = "") -> None:
+        self._name = name or path.name
+        self._descriptor = os.open(path, os.O_RDONLY)  # a temporary file may be deleted from now on
+        weakref.finalize(self, os.close, self._descriptor)
+        self._offsets = array("I", [0])
+        train = array("I")
+        test = array("I")
+        with path.open("rb") as file:
+            for place, line in enumerate(iter(lambda: file.readline(MAX_LINE_BYTES), b"")):
+                end = self._offsets[-1] + len(line)
+                if end > MAX_BYTES or not line.startswith(tuple(_STARTS.values())):
+                    raise ConfigError(
+                        f"line {place + 1} of {path} is not as `p2prl recipe new` writes it; run that again"
+                    )
+                self._offsets.append(end)
+                (test if line.startswith(_STARTS["test"]) else train).append(place)
+        self.split = Split(training=train or test, evaluation=test or train)
+
+    def row(self, index: int) -> tuple[dict[str, Any], str]:
+        """Return the row of a prompt index, and its name for messages."""
+        place = self.split.place(index)
+        where = f"row {place + 1} of {self._name}"
+        start = self._offsets[place]
+        try:
+            return json.loads(os.pread(self._descriptor, self._offsets[place + 1] - start, start)), where
+        except (ValueError, RecursionError) as error:
+            raise ConfigError(f"{where} is not valid JSON: {error}; run `p2prl recipe new` again") from None

@@ -1,0 +1,75 @@
+"""Open a user's text file, whatever it was saved as: gzip, UTF-8, UTF-16, UTF-32 or Windows-1252."""
+
+import codecs
+import gzip
+import io
+import re
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO, TextIO, cast
+
+from p2prl.errors import ConfigError
+
+MAX_BYTES = 2**31  # of a file, after decompression
+LEGACY = "cp1252"
+_BLOCK_BYTES = 2**20
+_MARKS = (  # UTF-32's little-endian mark begins with UTF-16's
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+# Western text has single accented letters among ASCII. Runs of high bytes are another script, or damaged UTF-8.
+_NOT_WESTERN = re.compile(rb"[\x80-\xff]{4}|[\xc2\xc3][\x80-\xbf]|\xe2\x80[\x80-\xbf]|[\x81\x8d\x8f\x90\x9d]")
+
+
+@contextmanager
+def open_text(path: Path) -> Iterator[TextIO]:
+    """Open the file with every line ending read as "\\n". Raises ConfigError, also for faults met while reading."""
+    try:
+        encoding = detect_encoding(path)
+        with io.TextIOWrapper(_open_bytes(path), encoding=encoding) as file:
+            yield file
+    except UnicodeError as error:
+        raise ConfigError(f"{path.name} is not readable text ({error}); save it as UTF-8") from None
+    except (EOFError, zlib.error, gzip.BadGzipFile) as error:
+        raise ConfigError(f"{path.name} can't be decompressed: {error}; download or compress it again") from None
+
+
+def detect_encoding(path: Path) -> str:
+    """Return the name of the file's codec. Raises ConfigError where that would be a guess, or the file is too large."""
+    with _open_bytes(path) as file:
+        start = file.read(64)
+    encoding = next((name for mark, name in _MARKS if start.startswith(mark)), "")
+    if not encoding and start.count(0) > len(start) // 4:
+        encoding = "utf-16-be" if start[0] == 0 else "utf-16-le"
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    is_utf8 = True
+    for block in _blocks(path):
+        try:
+            decoder.decode(block if is_utf8 and not encoding else b"")
+        except UnicodeDecodeError:
+            is_utf8 = False
+    if encoding or is_utf8:
+        return encoding or "utf-8-sig"
+    if any(_NOT_WESTERN.search(block) for block in _blocks(path)):
+        raise ConfigError(f"{path.name} is neither UTF-8, UTF-16 nor Windows-1252; save it as UTF-8")
+    return LEGACY
+
+
+def _blocks(path: Path) -> Iterator[bytes]:
+    num_bytes = 0
+    with _open_bytes(path) as file:
+        while block := file.read(_BLOCK_BYTES):
+            num_bytes += len(block)
+            if num_bytes > MAX_BYTES:
+                raise ConfigError(f"{path.name} holds more than the {MAX_BYTES:,} bytes that fit; take a part of it")
+            yield block
+
+
+def _open_bytes(path: Path) -> BinaryIO:
+    with path.open("rb") as file:
+        is_gzip = file.read(2) == b"\x1f\x8b"
+    return cast("BinaryIO", gzip.open(path)) if is_gzip else path.open("rb")

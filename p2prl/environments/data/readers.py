@@ -1,0 +1,193 @@
+"""Stream the rows of a user's data file: JSON, JSON Lines, CSV, TSV, xlsx, Parquet or Arrow.
+
+Every format gives the same rows for the same table: JSON values under tidy column names, without empty rows.
+"""
+
+import itertools
+import json
+import math
+import re
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from p2prl.environments.data.encoding import MAX_BYTES, open_text
+from p2prl.environments.data.tables import column_name, csv_rows, sheet_rows
+from p2prl.errors import ConfigError
+
+JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
+CSV_SUFFIXES = (".csv", ".tsv", ".tab")
+ARROW_SUFFIXES = (".parquet", ".arrow")
+SUFFIXES = (*JSON_SUFFIXES, *CSV_SUFFIXES, ".xlsx", *ARROW_SUFFIXES)
+MAX_ROW_CHARACTERS = 2**24
+MAX_DEPTH = 32
+_BATCH_ROWS = 1024
+_SPACE = re.compile(r"[\s,\ufeff\x1a]*")  # between rows; joined files have a byte order mark there
+_LONE_SURROGATE = re.compile("[\ud800-\udfff]")
+
+Columns = dict[str, Any]
+
+
+class Row(NamedTuple):
+    """`where` names the row in messages. `part` is the name of its sheet or JSON key, which may be that of a split."""
+
+    where: str
+    columns: Columns
+    part: str = ""
+
+
+def suffix_of(name: str) -> str:
+    """Return a file's format, like ".csv" for "Train.CSV.gz"; "" if no reader takes it."""
+    suffix = Path(name.lower().removesuffix(".gz")).suffix
+    return suffix if suffix in SUFFIXES else ""
+
+
+def read_rows(path: Path, known: Collection[str] = ()) -> Iterator[Row]:
+    """Yield the rows. `known` are lower-case column names, by which a table's header is told from titles above it."""
+    suffix = suffix_of(path.name)
+    if not suffix:
+        advice = "save it as .xlsx or CSV" if path.suffix.lower() in (".xls", ".ods") else "convert it to one of them"
+        raise ConfigError(f"{path.name} ends in none of {', '.join(SUFFIXES)}; {advice}")
+    if not path.is_file():
+        raise ConfigError(f"{path} is no regular file; name a data file")
+    if path.stat().st_size > MAX_BYTES:
+        raise ConfigError(f"{path.name} has more than the {MAX_BYTES:,} bytes that fit; take a part of it")
+    if suffix in JSON_SUFFIXES:
+        rows = _json_rows(path)
+    elif suffix in ARROW_SUFFIXES:
+        rows = _arrow_rows(path)
+    else:
+        rows = csv_rows(path, known) if suffix in CSV_SUFFIXES else sheet_rows(path, known)
+    try:
+        for place, value, part in rows:
+            where = f"{place} of {path.name}"
+            if not isinstance(value, dict):
+                raise ConfigError(f'{where} is not an object with columns; write it like {{"question": "..."}}')
+            columns = {column_name(name): _plain(cell, where) for name, cell in value.items()}
+            if len(columns) < len(value):
+                raise ConfigError(f"{where} has columns whose names differ only in case or spaces; rename one")
+            if any(cell not in (None, "") for cell in columns.values()):
+                yield Row(where=where, columns=columns, part=part)
+    except OSError as error:
+        raise ConfigError(f"can't read {path}: {error.strerror or error}; check the file and its rights") from None
+
+
+def _plain(value: Any, where: str, depth: int = 0) -> Any:
+    """Return the value as JSON can hold it. NaN, which pandas writes for an empty cell, becomes None."""
+    if isinstance(value, str):
+        return _LONE_SURROGATE.sub("\ufffd", value.replace("\r\n", "\n"))
+    if value is None or isinstance(value, int):
+        return value
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if depth > MAX_DEPTH:
+        raise ConfigError(f"{where} is nested more than {MAX_DEPTH} deep; flatten it")
+    if isinstance(value, dict):
+        return {str(key): _plain(inner, where, depth + 1) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(inner, where, depth + 1) for inner in value]
+    if isinstance(value, bytes):
+        raise ConfigError(f"{where} holds binary data, such as an image; p2prl trains on text, so remove that column")
+    return str(value)  # dates and decimals
+
+
+def _json_rows(path: Path) -> Iterator[tuple[str, Any, str]]:
+    """Read JSON Lines or one JSON document; the content decides, since both go by either suffix."""
+    with open_text(path) as file:
+        lines = enumerate(iter(lambda: file.readline(MAX_ROW_CHARACTERS + 1), ""), 1)
+        filled = ((number, line) for number, line in lines if not _SPACE.fullmatch(line))
+        start = list(itertools.islice(filled, 2))
+        if len(start) == 2 and all(line.lstrip().startswith("{") for _, line in start) and _is_line(start[0][1]):
+            for number, line in itertools.chain(start, filled):
+                yield f"line {number}", _json_line(line, f"line {number} of {path.name}"), ""
+            return
+        file.seek(0)
+        text = file.read()
+    for number, (value, part) in enumerate(_document(text, path.name), 1):
+        yield f"row {number}", value, part
+
+
+def _is_line(text: str) -> bool:
+    return len(text) <= MAX_ROW_CHARACTERS and text.rstrip().rstrip(",").endswith("}")
+
+
+def _json_line(line: str, where: str) -> Any:
+    if len(line) > MAX_ROW_CHARACTERS:
+        raise ConfigError(f"{where} is longer than {MAX_ROW_CHARACTERS:,} characters; shorten or remove it")
+    try:
+        return json.loads(line.strip().lstrip("\ufeff").rstrip(","), strict=False)
+    except (ValueError, RecursionError) as error:
+        raise _not_json(where, error) from None
+
+
+def _not_json(where: str, error: Exception) -> ConfigError:
+    why = error.msg if isinstance(error, json.JSONDecodeError) else "it is nested too deeply, or a number is too long"
+    advice = "write each backslash twice, as in \\\\sqrt" if "escape" in why else "correct it"
+    return ConfigError(f"{where} is not valid JSON: {why}; {advice}")
+
+
+def _document(text: str, name: str) -> Iterator[tuple[Any, str]]:
+    """Yield the items of a top-level array one at a time, or the rows of the objects that follow each other."""
+    decoder = json.JSONDecoder(strict=False)
+    at = _skip(text, 0)
+    in_array = text.startswith("[", at)
+    at = _skip(text, at + in_array)
+    is_first = True
+    while at < len(text) and not (in_array and text[at] == "]"):
+        try:
+            value, end = decoder.raw_decode(text, at)
+        except (ValueError, RecursionError) as error:
+            line = text.count("\n", 0, getattr(error, "pos", at)) + 1
+            raise _not_json(f"line {line} of {name}", error) from None
+        at = _skip(text, end)
+        is_alone = is_first and not in_array and at == len(text)
+        yield from _unwrapped(value) if is_alone and isinstance(value, dict) else [(value, "")]
+        is_first = False
+    if in_array and (at == len(text) or _skip(text, at + 1) < len(text)):
+        raise ConfigError(f"the list in {name} does not end where the file does; is the file whole?")
+
+
+def _skip(text: str, at: int) -> int:
+    space = _SPACE.match(text, at)
+    return space.end() if space else at
+
+
+def _unwrapped(value: Columns) -> list[tuple[Any, str]]:
+    """Return the rows of a file that is one object: {"data": [...]}, {"train": [...], ...}, columns, or one row."""
+    tables = {key: rows for key, rows in value.items() if isinstance(rows, list) and rows and all(map(_is_row, rows))}
+    if tables:
+        return [(row, key) for key, rows in tables.items() for row in rows]
+    columns = list(value.values())
+    if columns and all(isinstance(column, dict) and column.keys() == columns[0].keys() for column in columns):
+        if all(key.isdecimal() for key in columns[0]):  # pandas' default
+            return [({name: column[key] for name, column in value.items()}, "") for key in columns[0]]
+        return [(row, "") for row in columns]  # rows by id
+    if len(columns) > 1 and all(isinstance(column, list) and len(column) == len(columns[0]) for column in columns):
+        return [(dict(zip(value, cells, strict=True)), "") for cells in zip(*columns, strict=True)]
+    return [(value, "")]
+
+
+def _is_row(item: Any) -> bool:
+    return isinstance(item, dict) and not item.keys() & {"role", "from", "call", "output"}  # not a message or a test
+
+
+def _arrow_rows(path: Path) -> Iterator[tuple[str, Any, str]]:
+    import pyarrow
+    import pyarrow.parquet
+
+    try:
+        with pyarrow.OSFile(str(path), "rb") as source:
+            start = source.read(6)
+            source.seek(0)
+            if start.startswith(b"PAR1") or suffix_of(path.name) == ".parquet":
+                batches = pyarrow.parquet.ParquetFile(source).iter_batches(_BATCH_ROWS, use_threads=False)
+            elif start == b"ARROW1":
+                reader = pyarrow.ipc.open_file(source)
+                batches = map(reader.get_batch, range(reader.num_record_batches))
+            else:
+                batches = pyarrow.ipc.open_stream(source)
+            rows = (row for batch in batches for row in batch.to_pylist())
+            for number, row in enumerate(rows, 1):
+                yield f"row {number}", row, ""
+    except pyarrow.ArrowException as error:
+        raise ConfigError(f"{path.name} can't be read: {str(error)[:200]}; is the file whole?") from None

@@ -1,0 +1,67 @@
+"""Which reward files this home's owner has agreed to run. Consent covers one hash, and nothing that follows it."""
+
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+
+from p2prl.environments.rewards.source import source_hash, stored_name
+from p2prl.errors import ConfigError
+from p2prl.recipe import Recipe
+from p2prl.runtime.paths import Home
+
+_YES = "yes"
+_NO = "no"
+_DISTRIBUTIONS = {"sklearn": "scikit-learn", "yaml": "pyyaml", "PIL": "pillow", "bs4": "beautifulsoup4"}
+
+
+def decision(home: Home, digest: str) -> bool | None:
+    """Return what the owner said about this hash; None if they were not asked."""
+    try:
+        return (home.trusted_code / digest).read_text().strip() == _YES
+    except OSError:
+        return None
+
+
+def decide(home: Home, digest: str, is_trusted: bool) -> None:
+    home.trusted_code.mkdir(mode=0o700, parents=True, exist_ok=True)
+    (home.trusted_code / digest).write_text(_YES if is_trusted else _NO)
+
+
+def may_score(recipe: Recipe, home: Home) -> bool:
+    """Whether this machine may compute the recipe's rewards. Built-in graders need no consent."""
+    return not recipe.has_reward_code or decision(home, recipe.reward.hash) is True
+
+
+def stored_file(recipe: Recipe, home: Home) -> Path | None:
+    """Return this home's copy of the recipe's reward file, from its founder or from peers."""
+    for folder in (home.datasets, home.of(recipe.swarm_id).data):
+        path = folder / stored_name(recipe.reward.hash)
+        if path.is_file() and source_hash(path.read_bytes()) == recipe.reward.hash:
+            return path
+    return None
+
+
+def store(home: Home, source: bytes) -> Path:
+    """Keep a copy of a reward file, which later edits of the original leave alone."""
+    home.datasets.mkdir(mode=0o700, parents=True, exist_ok=True)
+    path = home.datasets / stored_name(source_hash(source))
+    path.write_bytes(source)
+    return path
+
+
+def missing_packages(packages: Sequence[str]) -> list[str]:
+    """Return those that are not installed, without importing any."""
+    return [name for name in packages if find_spec(name) is None]
+
+
+def missing_text(recipe: Recipe, missing: Sequence[str]) -> str:
+    names = ", ".join(_DISTRIBUTIONS.get(name, name) for name in missing)
+    return f"the reward file {recipe.reward.file} imports what is not installed here: {names}"
+
+
+def require_packages(recipe: Recipe) -> None:
+    if missing := missing_packages(recipe.reward.packages):
+        raise ConfigError(
+            f"{missing_text(recipe, missing)}. Install that into p2prl's Python environment if you trust it, or take "
+            "part as a worker with --no-trust-code. Only the reward file itself travels, not modules beside it"
+        )

@@ -1,0 +1,67 @@
+"""Combine the values of several reward functions into one reward for each completion. Pure."""
+
+from collections.abc import Sequence
+from statistics import fmean
+
+import msgspec
+
+from p2prl.environments.messages import Judgement
+
+ABSTAINED = "every reward function returned None or NaN"
+MAX_DETAIL_CHARACTERS = 256
+Values = tuple[float | None, ...]  # of one completion, by function
+
+
+class GroupScores(msgspec.Struct, frozen=True):
+    """The rewards of a group's completions. `errors[c]` says why completion `c` has no reward of its own, or is ""."""
+
+    totals: tuple[float, ...]
+    values: tuple[Values, ...]
+    errors: tuple[str, ...]
+
+    @property
+    def is_unscored(self) -> bool:
+        return all(self.errors)
+
+    @property
+    def failure(self) -> str:
+        """The first error of a function; abstaining is none."""
+        return next((error for error in self.errors if error not in ("", ABSTAINED)), "")
+
+
+def combine(values: Sequence[Values], errors: Sequence[str], weights: Sequence[float]) -> GroupScores:
+    """Sum each completion's values by weight, leaving out None as TRL does.
+
+    A completion on which a function failed, or all abstained, gets the mean of the others, and so no advantage.
+    """
+    reasons = [error or (ABSTAINED if set(row) <= {None} else "") for row, error in zip(values, errors, strict=True)]
+    sums = [sum(weight * (value or 0.0) for weight, value in zip(weights, row, strict=True)) for row in values]
+    scored = [total for total, reason in zip(sums, reasons, strict=True) if not reason]
+    neutral = fmean(scored) if len(set(scored)) > 1 else next(iter(scored), 0.0)  # equal rewards stay exactly equal
+    return GroupScores(
+        totals=tuple(neutral if reason else total for total, reason in zip(sums, reasons, strict=True)),
+        values=tuple(values),
+        errors=tuple(reason[:MAX_DETAIL_CHARACTERS] for reason in reasons),
+    )
+
+
+def unscored(count: int, num_functions: int, why: str) -> GroupScores:
+    return combine([(None,) * num_functions] * count, [why] * count, [1.0] * num_functions)
+
+
+def detail(functions: Sequence[str], values: Values, error: str) -> str:
+    """Return the text beside a completion's reward: "correct 1, tidy 0.5"."""
+    parts = (
+        f"{name} {'-' if value is None else f'{value:.4g}'}" for name, value in zip(functions, values, strict=True)
+    )
+    return (f"not scored: {error}" if error else ", ".join(parts))[:MAX_DETAIL_CHARACTERS]
+
+
+def as_judgement(scores: GroupScores, functions: Sequence[str]) -> Judgement:
+    return Judgement(
+        prompt_ok=True,
+        rewards=scores.totals,
+        details=tuple(detail(functions, *each) for each in zip(scores.values, scores.errors, strict=True)),
+        by_function=tuple(dict(zip(functions, values, strict=True)) for values in scores.values),
+        unscored=tuple(place for place, error in enumerate(scores.errors) if error),
+    )

@@ -1,0 +1,19 @@
+"""The settings that new recipes start from. docs/learning.md has the runs that chose the objective and the rates."""
+
+from typing import Any
+
+DEFAULT_OPTIONS: dict[str, float] = {"clip_high": 1.0, "near": 0.2, "near_age": 4, "min_spread": 0.35}
+DEFAULT_OBJECTIVE: dict[str, Any] = {
+    "name": "gepo_vcpo",
+    "clip": 0.05,
+    "step_size": "segments",
+    "step_power": 0.5,
+    "solved": "best",
+    "options": DEFAULT_OPTIONS,
+}
+TINY_LEARNER: dict[str, Any] = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # for the built-in model
+# A founder's data needs room for a worked answer. Evaluations of such completions are dear, so they are smaller and rarer.
+OWN_DATA: dict[str, dict[str, Any]] = {
+    "sampling": {"max_new_tokens": 256},
+    "eval": {"prompts": 32, "every": 20, "average": 1},
+}

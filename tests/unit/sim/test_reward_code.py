@@ -1,0 +1,39 @@
+"""Whole nodes of a swarm with reward code, in virtual time: who scores, failover, and committees."""
+
+import async_solipsism
+import pytest
+
+from tests.sim.invariants import broken
+from tests.sim.scenarios import LEADER, Kill, Learning, Pace, Scenario
+from tests.sim.swarm import run
+
+SCORERS = (0, 1, 2)
+WORKER = 3
+
+
+@pytest.mark.parametrize("num_learners", [0, 3], ids=["friends", "founder"])
+@pytest.mark.parametrize("committee", [1, 4])
+def test_training_goes_on_after_the_leader_dies_and_workers_never_score(num_learners, committee):
+    seen = {}
+
+    def watch(at, places):
+        life = places[WORKER].life
+        if life is not None:
+            seen["scored"] = life.environment.num_scored
+            seen["has_led"] = seen.get("has_led") or life.parts.leadership.leads
+            seen["own"] = life.parts.groups.sample("newest", None, places[WORKER].peer, 64)
+            seen["head"] = life.parts.versions.manifest(life.parts.versions.head_id)
+            seen["refused"] = life.parts.groups.counts.refused
+
+    learning = Learning(scorers=SCORERS, committee=committee, members="any")
+    pace = Pace(lot_group_s=0.1)
+    scenario = Scenario(
+        4, 60.0, 1, events=(Kill(25.0, LEADER),), pace=pace, learning=learning, num_learners=num_learners
+    )
+    trace = run(scenario, async_solipsism.EventLoop, watch)
+    assert broken(trace) == ()
+    assert trace.chain[0].at < 25.0 and trace.chain[-1].at > 50.0
+    assert not seen["scored"] and not seen["has_led"] and not seen["refused"]
+    assert any(row.has_rewards and row.reward_mean != 0 for row in seen["own"]), "the worker learns its rewards"
+    metrics = seen["head"].metrics
+    assert metrics["reward_low"] <= metrics["reward/f"] == metrics["reward_mean"] <= metrics["reward_high"] == 15.0
