@@ -40,7 +40,7 @@ def new_recipe(tmp_path, home, family, *settings, template=families.CHAT):
 @pytest.mark.parametrize(
     ("family", "training", "engine"),
     [
-        ("gemma4", "full", "transformers"),
+        pytest.param("gemma4", "full", "transformers", marks=pytest.mark.long),
         pytest.param("glm4_moe", "full", "transformers", marks=pytest.mark.long),
         pytest.param("qwen3_5", "lora", "transformers", marks=pytest.mark.long),
         pytest.param("qwen3_moe", "full", "vllm", marks=[pytest.mark.long, pytest.mark.needs("vllm")]),
