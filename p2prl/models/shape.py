@@ -33,7 +33,9 @@ _ALIASES = {  # other families' keys for the same thing
     "num_experts_per_tok": ("experts_per_token", "top_k_experts", "moe_k", "moe_topk"),
 }
 _PLAIN = ("llama", "mistral", "qwen2", "qwen3")  # whose tensors are just those of `Shape.matrices`: a quick way only
-_IN_BLOCK = re.compile(r".*\.\d+\.(?:.*\.)?(\w+)\.weight")
+_INNER = re.compile(
+    r".*\.(?!\w*embed|wte|wpe|lm_head)(\w+)\.weight"
+)  # a matrix but for embeddings and the output layer
 _TOWER = re.compile(r"vision|visual|audio|multi_modal")
 
 
@@ -64,7 +66,7 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     has_head_norms: bool = False  # queries and keys are normalised, as in Qwen3
     num_parameters: int = 0  # 0: as `matrices` has them
     is_rounded: bool = False  # matrices in layers have values of 4 bits
-    linear: tuple[Linear, ...] = ()  # the linear layers of the blocks; (): as `matrices` has them
+    linear: tuple[Linear, ...] = ()  # all but the output layer; (): as `matrices` has them
     all_linear: tuple[str, ...] = LINEAR_LAYERS  # the names of those that LoRA adapts by itself
     num_in_experts: int = 0  # parameters of stacked experts, which are no linear layers
     num_idle: int = 0  # parameters that a token does not use: those of the experts that it is not routed to
@@ -167,7 +169,7 @@ def _with_tensors(shape: Shape, tensors: Mapping[str, Sequence[int]], experts_pe
     matrices = Counter(
         (match[1], sizes[1], sizes[0])
         for name, sizes in of_text.items()
-        if len(sizes) == 2 and (match := _IN_BLOCK.fullmatch(name))
+        if len(sizes) == 2 and (match := _INNER.fullmatch(name))
     )
     experts = [sizes for name, sizes in of_text.items() if is_stack_of_experts(name, sizes)]
     num_in_experts = sum(map(prod, experts))
