@@ -39,7 +39,7 @@ class Turn(msgspec.Struct, frozen=True):
     pieces: tuple[Piece, ...] = ()
 
 
-class Answer(msgspec.Struct, frozen=True):
+class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     """`num_tokens` counts the tokens that the policy drew."""
 
     turns: tuple[Turn, ...]

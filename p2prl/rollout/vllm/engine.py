@@ -172,7 +172,7 @@ class VllmEngine:
         dictated: bool,
     ) -> Self:
         """Start vLLM's processes, which blocks. Needs a running event loop, and `set_environment` before."""
-        import vllm  # pyright: ignore[reportMissingImports]
+        from vllm import __version__ as vllm_version  # pyright: ignore[reportMissingImports, reportAttributeAccessIssue]
         from vllm.v1.engine.async_llm import AsyncLLM  # pyright: ignore[reportMissingImports]
 
         most = max(max_sequences(plan), group_size)  # a group is handed over together
@@ -186,7 +186,7 @@ class VllmEngine:
             ) from error
         cache = llm.vllm_config.cache_config
         num_positions = ((cache.num_gpu_blocks or 1) - 1) * cache.block_size  # one block is vLLM's own
-        name = f"vllm {vllm.__version__} {plan.device} {plan.dtype}"
+        name = f"vllm {vllm_version} {plan.device} {plan.dtype}"
         slots = Slots(num_positions, most)
         return cls(llm, name, llm.model_config.get_vocab_size(), stop_ids, stops, slots, weights, dictated)
 

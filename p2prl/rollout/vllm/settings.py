@@ -82,7 +82,7 @@ def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated:
 
 def sampling_params(sampling: Sampling, chance: Chance, num_prompt: int, stop_ids: Sequence[int]) -> Any:
     """Return the arguments of one answer to a prompt of `num_prompt` tokens."""
-    from vllm import SamplingParams  # pyright: ignore[reportMissingImports]
+    from vllm import SamplingParams  # pyright: ignore[reportMissingImports, reportAttributeAccessIssue]
     from vllm.sampling_params import RequestOutputKind  # pyright: ignore[reportMissingImports]
 
     if isinstance(chance, Numbers):
