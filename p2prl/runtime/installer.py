@@ -101,7 +101,7 @@ class Installer:
         wanted = os.environ.get("P2PRL_INSTALLER", "")
         if wanted not in ("", "pip", "uv"):
             raise ConfigError(f"P2PRL_INSTALLER is pip or uv, not {wanted!r}")
-        self._pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
+        self._pip = [sys.executable, "-P", "-m", "pip", "--disable-pip-version-check"]
         has_pip = bool(_version("pip"))
         prefers_pip = wanted == "pip" or (
             not wanted and has_pip and PIP_SOURCES.search(_output(*self._pip, "config", "list"))
@@ -110,13 +110,13 @@ class Installer:
         if not prefers_pip and not self._uv and has_pip and CHECKOUT:
             _output(*self._pip, "install", "--only-binary", ":all:", _pin("uv"))
             self._uv = _find_uv()
-        if not self._uv and not has_pip and not _output(sys.executable, "-m", "ensurepip"):
+        if not self._uv and not has_pip and not _output(sys.executable, "-P", "-m", "ensurepip"):
             raise ConfigError("this environment has no pip, and uv is not on the PATH. Install one of them")
 
     def install(self, *arguments: str, replace: bool = False) -> None:
         """Both installers show their own progress. Raises P2prlError."""
         if self._uv:
-            command = [self._uv, "pip", "install", "--python", sys.executable, "--compile-bytecode"]
+            command = [self._uv, "pip", "install", "--compile-bytecode", "--python", sys.executable]
             if _run(*command, *(["--reinstall"] if replace else []), *arguments):
                 return
             if _version("pip"):

@@ -75,7 +75,7 @@ def read_rows(path: Path, known: Collection[str] = ()) -> Iterator[Row]:
 def _plain(value: Any, where: str, depth: int = 0) -> Any:
     """Return the value as JSON can hold it. NaN, which pandas writes for an empty cell, becomes None."""
     if isinstance(value, str):
-        return _LONE_SURROGATE.sub("\ufffd", value.replace("\r\n", "\n"))
+        return _LONE_SURROGATE.sub("?", value.replace("\r\n", "\n"))
     if value is None or isinstance(value, int):
         return value
     if isinstance(value, float):

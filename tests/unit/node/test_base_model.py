@@ -42,7 +42,7 @@ async def test_other_weights_or_another_tokenizer_than_the_recipes_are_refused(t
     async def answer(*_: object, **__: object) -> dict[str, object]:
         return found
 
-    monkeypatch.setattr(base_model, "_ask", answer)
+    monkeypatch.setattr(base_model, "ask_child", answer)
     section = {"source": source, "hash": "1" * 64, "files": "2" * 64}
     for change, message in (({}, ""), ({"hash": "3" * 64}, "different model"), ({"files": "3" * 64}, "tokenizer")):
         model = ModelSection.model_validate(section | change)

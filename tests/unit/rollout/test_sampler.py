@@ -147,9 +147,15 @@ async def test_a_group_of_more_versions_than_a_record_holds_is_left_out() -> Non
     assert await draw(Engine([full]), Echo(times=0), max_turns=2) == [[]]
 
 
-async def test_turns_that_may_not_fit_the_engines_context_are_a_sentence_before_the_first() -> None:
+async def test_a_prompt_that_leaves_no_room_for_its_turns_is_skipped() -> None:
     engine = Engine([completion()], context=33)
-    with pytest.raises(EngineError, match=r"may have 34 tokens, over the engine's context of 33; run a recipe with"):
+    assert await draw(engine, Echo(times=0), max_turns=4) == []
+    assert engine.calls == []
+
+
+async def test_turns_that_fit_after_no_prompt_are_a_sentence_before_the_first() -> None:
+    engine = Engine([completion()], context=8)
+    with pytest.raises(EngineError, match=r"over the engine's context of 8; run a recipe with"):
         await draw(engine, Echo(times=0), max_turns=4)
     assert engine.calls == []
 
