@@ -13,7 +13,5 @@ DEFAULT_OBJECTIVE: dict[str, Any] = {
 }
 TINY_LEARNER: dict[str, Any] = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # for the built-in model
 # A founder's data needs room for a worked answer. Evaluations of such completions are dear, so they are smaller and rarer.
-OWN_DATA: dict[str, dict[str, Any]] = {
-    "sampling": {"max_new_tokens": 256},
-    "eval": {"prompts": 32, "every": 20, "average": 1},
-}
+OWN_DATA_TOKENS = 256
+OWN_DATA_EVAL = {"prompts": 32, "every": 20, "average": 1}

@@ -158,7 +158,7 @@ def cost(pid: int) -> Cost:
 
 
 def _label(process: psutil.Process) -> str:
-    """The program, or the module that Python runs: p2pd, environment_process."""
+    """The program, or the module that Python runs: p2pd, environments.process."""
     words = process.cmdline()
     modules = [words[index + 1] for index, word in enumerate(words[:-1]) if word == "-m"]
-    return modules[0].rpartition(".")[2] if modules else process.name()
+    return modules[0].removeprefix("p2prl.") if modules else process.name()

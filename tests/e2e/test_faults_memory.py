@@ -61,7 +61,7 @@ def test_an_engine_out_of_memory_is_restarted_until_there_is_some(make_node) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("module", ["engine_process", "learner_process", "environment_process"])
+@pytest.mark.parametrize("module", ["engine_process", "trainer.process", "environments.process"])
 def test_a_child_that_the_kernel_killed_is_replaced(make_node, module: str) -> None:
     node = make_node("one").start()
     node.wait(lambda: node.step() >= 2, "second version")

@@ -53,7 +53,15 @@ def test_two_releases_train_one_swarm_until_the_older_one_is_updated(make_node, 
     with zipfile.ZipFile(WHEELS[version]) as wheel:
         wheel.extractall(tmp_path / "wheel")
     # PYTHONSAFEPATH keeps the current folder, which is this tree, off the path.
-    wheel_first = ("env", "PYTHONSAFEPATH=1", f"PYTHONPATH={tmp_path / 'wheel'}", sys.executable, "-m", "p2prl")
+    wheel_first = (
+        "env",
+        "-uP2PRL_INSTALLER",
+        "PYTHONSAFEPATH=1",
+        f"PYTHONPATH={tmp_path / 'wheel'}",
+        sys.executable,
+        "-m",
+        "p2prl",
+    )
     old = make_node("old").start(recipe=RECIPE, launcher=wheel_first)
     old.wait(lambda: old.step() >= 2, "second version")
     new = make_node("new").start("--join", address(old), recipe=RECIPE)

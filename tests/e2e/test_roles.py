@@ -40,7 +40,7 @@ def test_a_learner_a_maker_and_a_relay_are_a_swarm(make_node) -> None:
     assert made["given"]["groups"] >= 5 * 16 and made["swarm"]["role"] == "follower"
     assert idle["given"]["groups"] == 0 and idle["state"]["now"] == "working"
     assert not [process for process in relay.descendants() if "engine_process" in " ".join(process.cmdline())]
-    assert not [process for process in maker.descendants() if "learner_process" in " ".join(process.cmdline())]
+    assert not [process for process in maker.descendants() if "trainer.process" in " ".join(process.cmdline())]
     row = peers_of(learner)["rollout"]
     assert row["groups"] > 0 and row["received_bytes"] > 10_000 and row["trust"] > 0.9 and row["faults"] == 0
 

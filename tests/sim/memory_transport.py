@@ -1,4 +1,4 @@
-"""The swarm's network inside one process: what `p2prl/peers/libp2p/` is over sockets, here over the running event loop.
+"""The swarm's network inside one process: what `p2prl/network/libp2p/` is over sockets, here over the running event loop.
 
 In: a seed, `Conditions` (latency, loss, duplicates, cut streams), faults at any time: partition, heal, crash, outage.
 Out: one `Transport` for each node.

@@ -78,7 +78,7 @@ class DemoNodes:
         self._root = Path(tempfile.mkdtemp(prefix="p2prl-demo-"))
         self._recipe = recipe
         self._read_end, self._write_end = os.pipe()
-        self._warm_start = ForkServer()
+        self._fork_server = ForkServer()
         self._page = ""
         self._new_login_at = 0.0
         self.nodes = [DemoNode(Home.locate(self._root / f"node{index}")) for index in range(num_nodes)]
@@ -167,5 +167,5 @@ class DemoNodes:
                 process.kill()
                 process.wait()
         os.close(self._read_end)
-        self._warm_start.close()
+        self._fork_server.close()
         shutil.rmtree(self._root, ignore_errors=True)

@@ -104,6 +104,7 @@ def new(
     if any("\ud800" <= char <= "\udfff" for word in words for char in word or ""):
         raise ConfigError("an argument holds bytes that are not UTF-8 text, which no recipe can hold; type it again")
     task: Task | None = None
+    names_origin = origin is not None
     if not any(words[1:]) and sys.stdin.isatty() and sys.stderr.isatty():
         from p2prl.cli.recipe.wizard import ask_wishes
 
@@ -133,7 +134,7 @@ def new(
     is_own_data = task is not None and task.is_data
     values = _task_values(ctx, task, path) | {"name": name}
     settings = [f"environment.system={json.dumps(system, ensure_ascii=False)}"] if system is not None else []
-    presets = is_own_data and origin is None and not (model or found[0].model.source).startswith("builtin:")
+    presets = is_own_data and not names_origin and not (model or found[0].model.source).startswith("builtin:")
     made = _write(ctx, path, found, values, model, cards, (*settings, *given), template_options, presets)
     if is_own_data and model is not None:
         _preview(ctx, made)
@@ -175,18 +176,22 @@ def _write(
     import tomlkit
 
     from p2prl import recipe as recipes
+    from p2prl.models.shape import find_shape
     from p2prl.node.base_model import try_objective
-    from p2prl.recipe.presets import OWN_DATA
+    from p2prl.recipe.presets import OWN_DATA_EVAL, OWN_DATA_TOKENS
 
     before = found[0]
     document = _starting_document(found, model, parse_params(given))
     document.update({key: value for key, value in values.items() if value is not None})
     if not document.get("reward"):
         document.pop("reward", None)
-    for section, preset in OWN_DATA.items() if is_own_data else ():
-        document.setdefault(section, {}).update(preset)
     if model is not None:
         check_source(model)
+    if is_own_data:
+        context = find_shape(model or before.model.source, home_of(ctx).models).max_positions
+        length = max(before.sampling.max_new_tokens, min(OWN_DATA_TOKENS, context // 4))
+        document.setdefault("sampling", {})["max_new_tokens"] = length
+        document.setdefault("eval", {}).update(OWN_DATA_EVAL)
     is_new_task = values["environment"] is not None
     if is_new_task and before.objective.step_unsolved:  # a task may be long, or never give 1
         for key, value in (("step_size", "segments"), ("solved", "best")):

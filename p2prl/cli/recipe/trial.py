@@ -131,13 +131,12 @@ def trial_text(recipe: "Recipe", trial: Trial) -> str:
 def answered(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[Answer, ...]]":
     """Return the largest group of answers to each task; after Ctrl-C to those that were tried."""
     from p2prl import config as configs
-    from p2prl.node.local_rollouts import local_rollouts
+    from p2prl.node.local_rollouts import local_rollouts, with_sampling
     from p2prl.runtime.children import open_log
 
     home = home_of(ctx)
     settings, _ = configs.load(home.config_file, os.environ)
     home.create()
-    sampling = recipe.sampling.model_copy(update={"group_size": SIZES[-1]})
     found: list[Shown] = []
     started = time.monotonic()
 
@@ -148,7 +147,7 @@ def answered(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[An
             print(f"\r{number} of {count} tasks are tried{left:<28}", end="", file=sys.stderr, flush=True)
 
     with open_log(home) as log:
-        wide = recipe.model_copy(update={"sampling": sampling})
+        wide = with_sampling(recipe, group_size=SIZES[-1])
         rollouts = local_rollouts(wide, home, settings, lambda text: echo(text, err=True), log)
         try:
             asyncio.run(run(rollouts, count, 0, None, show))

@@ -17,7 +17,7 @@ from p2prl.rollout.vllm.weights import OVERRIDES, Folders
 ONE_PROCESS = "p2prl.rollout.vllm.executor.OneProcess"
 DRAWS = "p2prl.rollout.vllm.sampling:Draws"
 KEPT_COMPILED = 6
-Chance = int | Numbers  # a seed for vLLM's own draws, or the numbers for `vllm_draws`
+Chance = int | Numbers  # a seed for vLLM's own draws, or the numbers for `sampling`
 
 
 def set_environment(threads: int, cache: Path, device: str) -> None:
@@ -51,7 +51,7 @@ def prune_compiled(cache: Path) -> None:
 def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated: bool) -> Any:
     """`most`: answers in work at once. `sleeps`: the engine will leave the GPU for the learner's steps.
 
-    `dictated`: all tokens are drawn by `vllm_draws`.
+    `dictated`: all tokens are drawn by `sampling`.
     """
     from vllm.engine.arg_utils import AsyncEngineArgs  # pyright: ignore[reportMissingImports]
 

@@ -41,5 +41,5 @@ const group = ({ version, name, reward_mean: mean, shown }, swarm, title) => htm
   <ul>${distinct(shown.answers).map(([answer, times]) => html`<li><strong class=${answer.reward >= 1 ? 'ok' : answer.reward > 0 ? 'warn' : 'bad'}>
       ${number(answer.reward)}</strong> <span class="dim">${answer.detail}, ${count(answer.num_tokens, 'token')}${answer.finish_reason === 'stop' ? '' : ', cut'}${times > 1 ? `, ${times} times` : ''}</span>
     ${picture('answer', 'As a picture', `Task: ${shown.prompt}`, ...answer.turns.map((turn) => `${turn.drawn ? 'The model' : 'Task'}: ${turn.text}`),
-      `Score ${number(answer.reward)} of 1: ${answer.detail}`, `${title ?? ''}\nSwarm ${swarm}, version ${version}, p2prl`)}
+      `Score ${number(answer.reward)}${answer.rewards ? '' : ' of 1'}: ${answer.detail}`, `${title ?? ''}\nSwarm ${swarm}, version ${version}, p2prl`)}
     ${answer.turns.map((turn) => html`<pre class=${turn.drawn ? nothing : 'dim'}>${words(turn)}</pre>`)}</li>`)}</ul></section>`;

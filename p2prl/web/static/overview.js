@@ -26,7 +26,7 @@ export function overview(state, send, span) {
 
 const progress = (train) => html`
   <p class="big"><span>${score(train.reward_first)}</span> <span aria-label="then">→</span> <strong>${score(train.reward_last)}</strong></p>
-  <p>Mean score of its answers at the start and now, where 1 is perfect, after ${count(train.step, 'training step')}.
+  <p>Mean score of its answers at the start and now, ${Object.keys(train.reward_functions ?? {}).length ? '' : 'where 1 is perfect, '}after ${count(train.step, 'training step')}.
     ${train.eval_reward === null ? nothing : html`On tasks that it never trained on, version ${train.eval_version} gets
       <strong>${score(train.eval_reward)}</strong>${train.eval_base === null ? '' : `, and before the training ${score(train.eval_base)}`}.
       ${train.eval_nodes > 1 ? `${train.eval_nodes} computers found this, ${score(train.eval_spread)} apart.` : ''}`}
@@ -99,7 +99,7 @@ function gave({ status: { given, swarm, training }, credit, recipe }) {
       ${row('since its start', `${count(given.groups, 'group')} written, ${number(given.waiting)} not used yet${given.too_old ? `, ${number(given.too_old)} grew too old` : ''}`)}
       ${row('refused', refused || 'none')}${row('sent', bytes(given.sent_bytes))}</dl>
     ${credit?.ever.groups ? picture('my-part', 'A picture of it to share', 'My computer helps to teach a language model:', recipe?.title ?? '',
-      `Its answers scored ${score(training.reward_first)} at the start, and ${score(training.reward_last)} now. 1 is perfect.`,
+      `Its answers scored ${score(training.reward_first)} at the start, and ${score(training.reward_last)} now.${Object.keys(training.reward_functions ?? {}).length ? '' : ' 1 is perfect.'}`,
       `${amount(credit.ever.groups / credit.ever.of_groups, '%')} of what it learned from was written by my computer.`, `Swarm ${swarm.recipe}, p2prl`) : nothing}</section>`;
 }
 
