@@ -14,6 +14,11 @@ PIECE_BYTES = 4 * 2**20
 MAX_DIFFICULTY_BYTES = 4096
 MAX_REWARD_FUNCTIONS = 16
 MAX_METRICS = 64  # of a manifest that older releases read; swarms with reward code may have twice as many
+NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and what p2prl gives a template
+    "self", "conversation", "conversations", "messages", "chat_template", "add_generation_prompt", "tokenize", "padding",
+    "continue_final_message", "truncation", "max_length", "return_tensors", "return_dict", "tokenizer_kwargs",
+    "return_assistant_tokens_mask", "strftime_now",
+)  # fmt: skip
 
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
 PeerId = Annotated[str, Meta(min_length=46, max_length=64, pattern=r"^[1-9A-HJ-NP-Za-km-z]+$")]

@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Any
 
 from p2prl.errors import ConfigError
-from p2prl.recipe.sections import NO_TEMPLATE_OPTIONS
+from p2prl.records import NO_TEMPLATE_OPTIONS
 
 Message = Mapping[str, str]  # {"role": ..., "content": ...}
 Prompt = str | Sequence[Message]  # a text is one user message

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from p2prl.recipe.values import Params
-from p2prl.records import MAX_REWARD_FUNCTIONS, Sampling
+from p2prl.records import MAX_REWARD_FUNCTIONS, NO_TEMPLATE_OPTIONS, Sampling
 from p2prl.runtime.identity import is_peer_id
 from p2prl.runtime.toml_model import Section
 
@@ -18,11 +18,6 @@ MIXTURE = "mixture"
 MAX_FILLED = 8  # times as many groups as `groups_per_step`
 CONSOLATION = 0.25  # the most that tasks are taken to pay for a wrong answer
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
-NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and what p2prl gives a template
-    "self", "conversation", "conversations", "messages", "chat_template", "add_generation_prompt", "tokenize", "padding",
-    "continue_final_message", "truncation", "max_length", "return_tensors", "return_dict", "tokenizer_kwargs",
-    "return_assistant_tokens_mask", "strftime_now",
-)  # fmt: skip
 ALL_LINEAR = "all-linear"  # as in peft
 Name = Annotated[str, Field(max_length=64)]
 Identifier = Annotated[str, Field(max_length=64, pattern=r"^[^\W\d]\w*$")]

@@ -13,9 +13,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 LIE = """
 import msgspec, numpy
 from p2prl.cli.main import main
-from p2prl.rollout import make_groups
+from p2prl.rollout import sampler
 
-honest = make_groups.make_group
+honest = sampler.make_group
 
 def lower(trajectory):
     claimed = numpy.frombuffer(trajectory.completion.logprobs, "<f4") - 4.0
@@ -26,7 +26,7 @@ def lie(*args):
     group = honest(*args)
     return msgspec.structs.replace(group, trajectories=tuple(map(lower, group.trajectories)))
 
-make_groups.make_group = lie
+sampler.make_group = lie
 main()
 """
 

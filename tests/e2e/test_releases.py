@@ -53,6 +53,7 @@ def test_two_releases_train_one_swarm_until_the_older_one_is_updated(make_node, 
     with zipfile.ZipFile(WHEELS[version]) as wheel:
         wheel.extractall(tmp_path / "wheel")
     # PYTHONSAFEPATH keeps the current folder, which is this tree, off the path.
+    # The fork server has this release's modules, so the old one starts its children by itself.
     wheel_first = (
         "env",
         "-uP2PRL_INSTALLER",
