@@ -19,7 +19,7 @@ import msgspec
 from p2prl.environments.conversation import ONE_TURN, Parts, TurnRules, parts_of
 from p2prl.environments.data.prompts import Message, transcript
 from p2prl.environments.display import too_long_text
-from p2prl.environments.graders.revision2 import THINK_OPEN
+from p2prl.environments.graders.revisions import THINK_OPEN
 from p2prl.environments.isolation.limits import Guard, Guarded, RanTooLong, RewardFailed
 from p2prl.environments.messages import JudgeItem, Judgement, Preview, RewardInput, TurnItem
 from p2prl.environments.mixture import Mixture, period_of

@@ -19,10 +19,6 @@ from p2prl.environments.graders.extract import extract
 from p2prl.environments.graders.numbers import last_number, only_number
 from p2prl.errors import ConfigError
 
-NEWEST_REVISION = 2
-THINK_OPEN = "<think>"
-THINK_CLOSE = "</think>"
-UNFINISHED = "the completion ends inside its reasoning"
 MAX_CHARACTERS = 4000  # at the end of a completion, which `number` and `math` read
 _EMPHASIS = re.compile(r"(?<![\w)}*])(\*\*|__|\*|`)(?=[^\s*])([^\n]{1,300}?)(?<=\S)\1(?![\w(])")
 _MATH_MODE = re.compile(r"\$[^$]+\$|\\[(\[]|\\boxed")
@@ -30,18 +26,6 @@ _TEXT_COMMAND = re.compile(r"\\(?:text|mathrm|mbox|begin|end)[a-z]*\{[^{}]*\}|\\
 _WORD = re.compile(r"\b(?!(?:sqrt|sin|cos|tan|log|exp)\b)[A-Za-z]{3,}|\b(?:is|so|it|be|of|to|we)\b", re.IGNORECASE)
 _BARE_LATEX = re.compile(r"(?<!\S)(\S*\\[A-Za-z]+(?:\S*[^\s.,;:!?])?)")
 _EXCLAMATION = re.compile(r"!+(?=\s|\Z)")
-
-
-def checked_revision(revision: object, owner: str) -> int:
-    if type(revision) is not int or not 1 <= revision <= NEWEST_REVISION:
-        raise ConfigError(f"{owner}: revision = {revision!r} is unknown; this p2prl has 1 to {NEWEST_REVISION}")
-    return revision
-
-
-def after_reasoning(completion: str) -> str | None:
-    """Return what follows the last </think>; None if the completion ends inside <think>."""
-    rest = completion.rpartition(THINK_CLOSE)[2]
-    return None if THINK_OPEN in rest else rest
 
 
 def without_emphasis(answer: str) -> str:

@@ -17,7 +17,7 @@ from typing import Any
 from p2prl.environments.data import canonical, rows
 from p2prl.environments.data.convert import Converted, convert, wishes_of
 from p2prl.environments.data.files import find_files
-from p2prl.environments.graders import revision2
+from p2prl.environments.graders import revision2, revisions
 from p2prl.environments.graders.code import PythonTests
 from p2prl.environments.graders.extract import MISSING, checked_rule, extract, wrap
 from p2prl.environments.graders.math import MathGrader
@@ -90,7 +90,7 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsE
     is_open = params.get("revision", 1) != 1 and "grader" not in params  # the conversion will choose the grader
     refuse_unknown(params, {*parameters(name, params), *(_ANY_OPTION if is_open else ())}, owner)
     rule = checked_rule(own["extract"], owner)
-    if revision2.checked_revision(params.get("revision", 1), owner) > 1:
+    if revisions.checked_revision(params.get("revision", 1), owner) > 1:
         return _load_canonical(name, params, rule, rows.find_data(name, folders))
     grader = make_grader(own["grader"], _options(params), owner)
     path = rows.find_data(name, folders)
@@ -140,7 +140,7 @@ def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path)
 
 def new_params(given: Mapping[str, Any], converted: Converted) -> dict[str, Any]:
     """Return the parameters of a new recipe for converted data, with the user's own on top."""
-    params: dict[str, Any] = {"revision": revision2.NEWEST_REVISION, "template": converted.template}
+    params: dict[str, Any] = {"revision": revisions.NEWEST_REVISION, "template": converted.template}
     if converted.grader:
         params["grader"] = converted.grader
     if converted.grader == "math":  # otherwise a copy of the question can earn 1

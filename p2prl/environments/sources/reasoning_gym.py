@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, NoReturn, Union, get_args, get_origin, get_type_hints
 
 from p2prl.environments.graders.extract import MISSING, checked_rule, extract, wrap
-from p2prl.environments.graders.revision2 import UNFINISHED, after_reasoning, checked_revision
+from p2prl.environments.graders.revisions import UNFINISHED, after_reasoning, checked_revision
 from p2prl.environments.protocol import HELD_OUT_FROM, nearest, package_version, refuse_unknown
 from p2prl.environments.split import held_out
 from p2prl.errors import ConfigError

@@ -1,0 +1,20 @@
+"""What all sources of prompts share about grader revisions: their numbers, and from revision 2 on the rule for reasoning."""
+
+from p2prl.errors import ConfigError
+
+NEWEST_REVISION = 2
+THINK_OPEN = "<think>"
+THINK_CLOSE = "</think>"
+UNFINISHED = "the completion ends inside its reasoning"
+
+
+def checked_revision(revision: object, owner: str) -> int:
+    if type(revision) is not int or not 1 <= revision <= NEWEST_REVISION:
+        raise ConfigError(f"{owner}: revision = {revision!r} is unknown; this p2prl has 1 to {NEWEST_REVISION}")
+    return revision
+
+
+def after_reasoning(completion: str) -> str | None:
+    """Return what follows the last </think>; None if the completion ends inside <think>."""
+    rest = completion.rpartition(THINK_CLOSE)[2]
+    return None if THINK_OPEN in rest else rest
