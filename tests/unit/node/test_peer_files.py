@@ -17,6 +17,7 @@ from tests.sim.scripted_ports import write_version
 from tests.unit.version_nodes import Node, Swarm
 
 SOURCE = f"hf:people/model@{'0' * 40}"
+CONFIG = '{"model_type": "llama", "num_hidden_layers": 1}'
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ def model(folder: Path) -> tuple[bytes, bytes]:
     """Write a model; return the hashes of its state and of its files."""
     folder.mkdir()
     digest = write_version(folder / "model.safetensors", bytes(range(256)) * 100)
-    (folder / "config.json").write_text("{}")
+    (folder / "config.json").write_text(CONFIG)
     return digest, list_files(folder).hash
 
 
@@ -58,7 +59,7 @@ async def test_the_model_is_where_a_download_from_the_hub_would_be(swarm: Swarm,
     assert taken, said
     assert not is_wanted(recipe, home)
     found = prepare(SOURCE, home.models, said.append)
-    assert found.hash == digest and found.folder is not None and (found.folder / "config.json").read_text() == "{}"
+    assert found.hash == digest and found.folder is not None and (found.folder / "config.json").read_text() == CONFIG
     assert not list(home.models.glob(".*.peers")), "nothing is left of the download"
 
 
