@@ -63,7 +63,7 @@ def make_task(
         name = os.path.abspath(file if os.path.exists(file) else find_data(file, data_folders((home.datasets,))))
     elif name.endswith(".py"):
         raise ConfigError(f"{name} is Python: name your prompts with --env, and reward functions with --reward {name}")
-    if not is_data(name):
+    if not is_data(name) or (name.isidentifier() and _is_environment(name)):  # a folder hides no environment
         if test or num_shots:
             raise ConfigError("--test and --shots belong to a data set. Name one with --env FILE")
         if reward is not None:
@@ -78,6 +78,15 @@ def make_task(
     if stored.converted.examples:
         section["examples"] = stored.converted.examples
     return Task(environment=section, reward=reward, is_data=True, is_chat=stored.converted.is_chat)
+
+
+def _is_environment(name: str) -> bool:
+    from p2prl.environments.registry import full_name
+
+    try:
+        return bool(full_name(name))
+    except ConfigError:
+        return False
 
 
 def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """Find the files of a data set and the split of each: one file, a folder, or `hf:OWNER/NAME` on the Hugging Face Hub."""
 
 import itertools
+import os
 import re
 from collections.abc import Sequence
 from fnmatch import fnmatch
@@ -35,7 +36,7 @@ class DataFile(NamedTuple):
 def is_data(source: str) -> bool:
     """Whether the user means a data set, and not the name of an environment."""
     is_path = "/" in source or source.startswith(".") or Path(source).suffix != ""
-    return source.startswith(HUB) or (":" not in source and (is_path or Path(source).is_dir()))
+    return source.startswith(HUB) or (":" not in source and (is_path or os.path.isdir(source)))
 
 
 def split_of(name: str) -> str:
