@@ -13,6 +13,7 @@ import pytest
 
 from p2prl import __version__
 from p2prl.cli.client import Daemon
+from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
@@ -57,6 +58,7 @@ def test_two_releases_train_one_swarm_until_the_older_one_is_updated(make_node, 
     wheel_first = (
         "env",
         "-uP2PRL_INSTALLER",
+        f"-u{fork_server.SOCKET}",
         "PYTHONSAFEPATH=1",
         f"PYTHONPATH={tmp_path / 'wheel'}",
         sys.executable,
