@@ -255,6 +255,21 @@ class Roster(Wire, frozen=True):
     since: Count = 0
 
 
+class Successor(Wire, frozen=True):
+    """Continues a swarm under another recipe. Sealed for the parent swarm by its founder, or among friends by any member.
+
+    `parent` and `recipe` are the two recipes' texts, and `roster` is the successor's first roster, sealed. `curves` has the
+    training curves up to the successor's first version, each with one value for each of `steps`: members that were not
+    there have no manifests of that time.
+    """
+
+    parent: Annotated[str, Meta(max_length=2**15)]
+    recipe: Annotated[str, Meta(max_length=2**15)]
+    roster: Annotated[bytes, Meta(max_length=8192)] = b""
+    steps: Annotated[tuple[Count, ...], Meta(max_length=512)] = ()
+    curves: Annotated[dict[Name, Annotated[tuple[float | None, ...], Meta(max_length=512)]], Meta(max_length=64)] = {}
+
+
 class VoteRequest(Wire, frozen=True):
     """Asks each member of `electorate` for a vote. Sealed by the candidate."""
 

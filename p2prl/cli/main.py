@@ -52,7 +52,7 @@ SUMMARIES = {
         "export": "Save the model as a Hugging Face folder.",
         "data": "Save the answers that this node trained on, for research.",
         "weights": "List, check or delete the versions on this disk.",
-        "recipe": "Make and check recipes: what a swarm trains, and how.",
+        "recipe": "Make, check and change recipes: what a swarm trains, and how.",
         "env": "Look at tasks and try answers.",
     },
     "Settings": {

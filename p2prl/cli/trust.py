@@ -2,8 +2,10 @@
 
 import asyncio
 import os
+import select
 import shlex
 import sys
+import termios
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -39,16 +41,26 @@ def require_trust(home: "Home", recipe: "Recipe", name: str, flag: bool | None) 
 
 
 def settle_trust(
-    home: "Home", recipe: "Recipe", name: str, flag: bool | None, settings: "NodeConfig", *, asks_again: bool = False
+    home: "Home",
+    recipe: "Recipe",
+    name: str,
+    flag: bool | None,
+    settings: "NodeConfig",
+    *,
+    asks_again: bool = False,
+    patience_s: float | None = None,
 ) -> bool:
-    """Return whether the reward file may run: by `flag`, by an earlier answer, or by a question in a terminal."""
+    """Return whether the reward file may run: by `flag`, by an earlier answer, or by a question in a terminal.
+
+    With `patience_s` the question stays open if nobody answers so soon.
+    """
     from p2prl.environments.rewards import consent
 
     _check_original(home, recipe, Path(name))
     known = consent.decision(home, recipe.reward.hash)
     is_open = known is None or (asks_again and not known)
     if flag is None and is_open and sys.stdin.isatty() and sys.stderr.isatty():
-        flag = _ask(home, recipe, settings)
+        flag = _ask(home, recipe, settings, patience_s)
     is_trusted = bool(known) if flag is None else flag
     if is_trusted:
         consent.require_packages(recipe)
@@ -75,12 +87,13 @@ def _check_original(home: "Home", recipe: "Recipe", recipe_file: Path) -> None:
     stored = consent.stored_file(recipe, home)
     restore = f", or go on with the code as it was: cp {shlex.join([str(stored), str(original)])}" if stored else ""
     raise ConfigError(
-        f"{original} was changed after {recipe_file.name} was written: its hash is not the recipe's. Other code makes "
-        f"another swarm, so write a recipe for it with `p2prl recipe new`{restore}"
+        f"{original} was changed after {recipe_file.name} was written: its hash is not the recipe's. To train on with the "
+        f"new code: {home.command} recipe continue {shlex.quote(str(recipe_file))} --trust-code. To start anew with it, use "
+        f"`p2prl recipe new`{restore}"
     )
 
 
-def _ask(home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
+def _ask(home: "Home", recipe: "Recipe", settings: "NodeConfig", patience_s: float | None = None) -> bool | None:
     """Return None where the question can't be put: the file can't be read first, or could not run here."""
     from p2prl.environments.rewards import consent
     from p2prl.node.node import fetch_data
@@ -93,7 +106,14 @@ def _ask(home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
     if (path := consent.stored_file(recipe, home)) is None:
         return None
     echo(question(recipe, path, settings), err=True)
-    return click.confirm("Let it run on this machine?", default=False, err=True)
+    if patience_s is None:
+        return click.confirm("Let it run on this machine?", default=False, err=True)
+    termios.tcflush(sys.stdin, termios.TCIFLUSH)  # what was typed before the question does not answer it
+    echo(f"Let it run on this machine? [y/N] (a worker in {patience_s:.0f} s): ", err=True, nl=False)
+    if not select.select([sys.stdin], [], [], patience_s)[0]:
+        echo("", err=True)
+        return None
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 def question(recipe: "Recipe", path: Path, settings: "NodeConfig") -> str:

@@ -69,6 +69,8 @@ class SwarmSection(Section):
     of its own published; or one like /ip4/203.0.113.7/tcp/24420, for a port that you opened in a router."""
     join: tuple[str, ...] = ()
     """Addresses of peers to join through."""
+    follow: bool = True
+    """Move to a successor recipe that the swarm's founder signed; false: only by `p2prl recipe follow`."""
     relay: bool = True
     """Use relays where two peers can't reach each other directly."""
     up: Rate = 0.0

@@ -61,7 +61,7 @@ class Rest(msgspec.Struct, frozen=True):
     until: float | None = None
 
 
-CODES = ("user", "hours", "on_battery", "in_use", "hot", "traffic", "disk")
+CODES = ("user", "hours", "on_battery", "in_use", "hot", "traffic", "disk", "successor")
 
 
 def decide(limits: Limits, facts: Facts, now: float, zone: tzinfo | None = None) -> Rest | None:

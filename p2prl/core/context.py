@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2prl.config import NodeConfig
+from p2prl.core.lineage import Lineage
 from p2prl.core.pause import Pause
 from p2prl.core.roster import Rosters
 from p2prl.environments.rewards.consent import may_score
@@ -35,6 +36,7 @@ class NodeContext:
     config: NodeConfig
     recipe: Recipe
     rosters: Rosters
+    lineage: Lineage
     home: Home
     pause: Pause
     measures: Measures
@@ -115,6 +117,7 @@ def make_context(
         config=config,
         recipe=recipe,
         rosters=rosters,
+        lineage=Lineage(recipe, home),
         home=home,
         pause=pause,
         measures=Measures(metrics or Metrics()),

@@ -44,6 +44,7 @@ class Pause:
         self.limits = read_limits(file)
         self.facts = Facts()
         self.rest: Rest | None = None  # by the limits
+        self._hold: Rest | None = None
         self._rests_since = 0.0
         self._changed = asyncio.Event()
         self._decide()
@@ -76,6 +77,11 @@ class Pause:
         elif self._log.clear("disk_full"):
             self._log.info("the disk has room again")
         self.disk_full = full
+
+    def hold(self, why: str) -> None:
+        """Rest because the swarm went on in a successor that this node can't follow; "" ends that."""
+        self._hold = Rest("successor", why) if why else None
+        self._decide()
 
     # -- the user's limits ------------------------------------------------------------------------------------------
 
@@ -111,7 +117,7 @@ class Pause:
 
     def _decide(self) -> None:
         before = self.rest
-        self.rest = limits.decide(self.limits, self.facts, self._clock.unix())
+        self.rest = limits.decide(self.limits, self.facts, self._clock.unix()) or self._hold
         if (before is None) == (self.rest is None):
             return
         if self.rest is not None:

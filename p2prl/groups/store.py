@@ -80,7 +80,9 @@ class Groups:
     def knows_difficulty(self, version: Version) -> bool:
         """Whether this node can tell which prompts are drawn under a version."""
         return (
-            not self._context.recipe.sampling.by_difficulty or not version.step or self._table_of(version) is not None
+            not self._context.recipe.sampling.by_difficulty
+            or version.step == self._versions.base.step
+            or self._table_of(version) is not None
         )
 
     def difficulty(self, version: Version) -> Difficulty:

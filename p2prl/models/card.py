@@ -12,6 +12,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -58,6 +59,7 @@ class Training(msgspec.Struct, frozen=True):
     spans: tuple[Span, ...]
     eval_reward: float | None = None  # of this very version, on held-out tasks
     eval_base: float | None = None  # of the model before any training
+    changes: tuple[tuple[int, str, tuple[str, ...]], ...] = ()  # of each successor: first step, swarm, changed settings
 
 
 class Facts(msgspec.Struct, frozen=True):
@@ -84,15 +86,22 @@ def training_of(version: Version, chain: Sequence[Manifest], scores: Mapping[int
         term=version.term,
         step=version.step,
         state_hash=version.hash.hex(),
-        num_groups=chain[-1].num_groups if chain else 0,
+        num_groups=_num_groups(chain),
         num_answers=sum(sum(manifest.group_answers) for manifest in chain),
         learners=tuple(sorted(steps.items(), key=lambda item: (-item[1], item[0]))),
         makers=tuple((name_of_digest(tag), number) for tag, number in makers.most_common(MAX_MAKERS)),
         spans=tuple(_span(chain[begin : begin + size], scores) for begin in range(0, len(chain), size)),
         eval_reward=scores.get(version.step),
         eval_base=scores.get(0),
+        changes=(),
         **recipe,
     )
+
+
+def _num_groups(chain: Sequence[Manifest]) -> int:
+    """Count the groups of all swarms of a lineage. Each counts its own from 0, beginning with a manifest without a parent."""
+    lasts = [before for before, after in pairwise(chain) if not any(after.parent_id)]
+    return sum(manifest.num_groups for manifest in (*lasts, *chain[-1:]))
 
 
 def _span(part: Sequence[Manifest], scores: Mapping[int, float]) -> Span:

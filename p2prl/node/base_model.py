@@ -21,7 +21,7 @@ _FAILURES: dict[int, type[P2prlError]] = {kind.exit_code: kind for kind in (Pref
 
 
 class PreparedModel(msgspec.Struct, frozen=True):
-    """`source` names the commit, where it is on the hub. `files` is as in the recipe, "" for other sources."""
+    """`source` names the commit of a Hub model. `files` is as in the recipe; "" where it was not needed."""
 
     source: str
     weights: Path
@@ -49,7 +49,8 @@ async def prepare_base(
             f"the model {wanted.source} here has hash {model.hash[:16]}, the recipe {recipe.name} wants "
             f"{wanted.hash[:16]}: it is a different model or version. Use the exact model that the recipe names"
         )
-    if wanted.files and model.files != wanted.files:
+    is_converted = not wanted.source.startswith("hf:")  # another transformers may write other bytes for the same model
+    if wanted.files and model.files != wanted.files and not is_converted:
         raise ConfigError(
             f"the config or tokenizer of {wanted.source} here is another than the recipe {recipe.name} wants "
             f"(files {model.files[:16]}, not {wanted.files[:16]}). Delete {model.weights.parent} and start again"

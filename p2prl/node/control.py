@@ -13,8 +13,10 @@ from p2prl.environments.display import Reading
 from p2prl.evaluation.best import find_best
 from p2prl.groups.samples import Answers
 from p2prl.node import status as snapshot
-from p2prl.node.credit import Credits, Curve
+from p2prl.node.credit import Credits
+from p2prl.node.curve import Curve
 from p2prl.node.parts import Parts
+from p2prl.node.stored_versions import Versions, versions_of
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.logs import LogLine, Logs
 from p2prl.versions.chain.credit import Credit
@@ -32,8 +34,10 @@ class Control:
         self._supervisor = supervisor
         self.stop = stop
         self._series = figures.Series()
-        self._credits = Credits(parts.versions, parts.context.me, parts.context.home.own_manifests)
-        self._curve = Curve(parts.versions)
+        self._credits = Credits(
+            parts.versions, parts.context.me, parts.context.home.own_manifests, self._earlier_swarms
+        )
+        self._curve = Curve(parts.versions, parts.context.lineage)
         self.logs_source: Logs | None = None
         self.find_answers: Callable[[], Answers | None] = lambda: None
         self.origins: dict[str, str] = {}
@@ -41,6 +45,13 @@ class Control:
         self.list_swarms: Callable[[], list[status.SwarmRow]] = list
         self.check_swarm: Callable[[str], object] = str  # raises ConfigError for one that nobody could join
         self.next_swarm = ""  # the one to join after this node's end
+
+    def _earlier_swarms(self) -> list[Versions]:
+        context = self._context
+        return [
+            versions_of(context.home, link.parent, link.record.parent)
+            for link in context.lineage.path_to(context.swarm)
+        ]
 
     def record(self, current: status.Status) -> None:
         """Add a row to the time series."""

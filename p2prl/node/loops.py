@@ -27,6 +27,7 @@ from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
 from p2prl.node.parts import Parts
+from p2prl.node.succession import NUM_ASKED, Succession
 from p2prl.node.swarm_news import ask_for_heads, serve_news
 from p2prl.peers.card_exchange import CardExchange
 from p2prl.peers.loop import PeersLoop
@@ -67,6 +68,7 @@ class Loops:
         self.follower.manifests.chain_check.judges = parts.leadership.judges
         self.follower.committee = lambda: parts.leadership.members
         self.verdicts = Verdicts(context, parts.peers, parts.leadership, parts.groups)
+        self.succession = Succession(parts)
         self.admission: AdmissionLoop | None = None
         self.exchange: GroupExchange | None = None
         self.answers: Answers | None = None
@@ -91,7 +93,9 @@ class Loops:
         self.exchange = GroupExchange(context, peers, versions, leadership, groups, self.admission, verdicts)
         self.answers = Answers(context, peers, leadership, groups, self.exchange, ports.environment)
         await self.peers.dial()
+        await self.succession.exchange.ask([report.peer for report in self.peers.reports if report.peer][:NUM_ASKED])
         await self.peers.check_network()
+        supervisor.start("succession", self.succession.run)
         supervisor.start("membership", self.peers.run)
         supervisor.start("weights", self.follower.run)
         supervisor.start("receive", self.exchange.run)

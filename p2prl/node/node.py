@@ -1,7 +1,5 @@
 """The daemon: opens the home, creates the parts of a node, runs and drains them.
 
-In: a home, a config, a recipe. Out: a running `Node`; `run` returns when it was asked to stop and has drained.
-
 Order: lock, identity, database, web page (so that progress is seen), network, loops. The end is the reverse.
 """
 
@@ -12,6 +10,7 @@ import os
 import socket
 import tempfile
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from time import thread_time
 from typing import IO
@@ -28,21 +27,25 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.rewards.client import RewardClient
 from p2prl.environments.rewards.consent import may_score
-from p2prl.errors import ConfigError, HomeLocked, P2prlError, PeerError
+from p2prl.errors import ConfigError, HomeLocked, P2prlError, PeerError, SwarmUnreachable
 from p2prl.groups.admission import REASONS
 from p2prl.models.shape import find_shape
+from p2prl.network.addresses import is_public, tcp_endpoint
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport
 from p2prl.node import disk
 from p2prl.node.base_model import prepare_base
 from p2prl.node.control import Control
+from p2prl.node.inheritance import inherit
 from p2prl.node.loops import Loops
 from p2prl.node.parts import Parts, open_parts
-from p2prl.node.peer_files import is_wanted, missing, serve_data, take_from_peers
+from p2prl.node.peer_files import is_wanted, lacks_start, missing, serve_data, take_from_peers
 from p2prl.node.sensors import Sensors
 from p2prl.node.status_loop import StatusLoop
 from p2prl.node.throttle import Throttle
 from p2prl.peers.loop import HELLO
+from p2prl.peers.store import saved_addresses
+from p2prl.planning.demands import excess
 from p2prl.planning.machine import MachinePlan, keep_to, plan_node
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
@@ -55,6 +58,7 @@ from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.database import Database, open_database
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
+from p2prl.runtime.tempdir import OwnedFolder
 from p2prl.telemetry.events import Ring
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.node_log import NodeLog
@@ -64,13 +68,13 @@ from p2prl.web.app import Door, make_app
 from p2prl.web.auth import ensure_token
 from p2prl.web.server import Server, listen, port_of, url_of
 
-# Make the child processes of a node: engines, learner and environment. They are started when they are needed.
+DRAIN_S = 30.0
 
 
 def make_children(
     context: NodeContext, plan: MachinePlan | None, log: IO[bytes], on_death: Callable[[str], None]
 ) -> tuple[Ports, Sequence[Child]]:
-    """Return the processes as the loops use them, and those that compute."""
+    """Return the child processes as the loops use them, and those that compute. They start when they are needed."""
     threads = child_threads(context.config)
     environment = EnvironmentClient(context.recipe, context.home, log, context.config.reward)
     engines = engine_children(context.config, log, plan.engine.num_gpus if plan else 1)
@@ -84,14 +88,12 @@ def make_children(
     return Ports(engine, learner, environment), (*engines, learner)
 
 
-# Chooses the key that a node has in a swarm.
-#
-# In a swarm with a founder, which strangers join, it is a key of this swarm alone, so that nobody can tell by it which other
-# swarms the node is in. It follows from the home's identity: a backup of that file is enough.
-
-
 def open_identity(home: Home, recipe: Recipe) -> tuple[Identity, Path]:
-    """Return the node's key in the swarm, and its file. Raises ConfigError."""
+    """Return the node's key in the swarm, and its file. Raises ConfigError.
+
+    Where there is a founder, strangers join, so the key is one for this lineage alone: nobody can tell by it which other
+    swarms the node is in. It follows from the home's identity, so a backup of that file is enough.
+    """
     own = Identity.load(home.identity)
     place = home.of(recipe.swarm_id)
     if not recipe.learner.founder:
@@ -99,14 +101,11 @@ def open_identity(home: Home, recipe: Recipe) -> tuple[Identity, Path]:
     roster = Rosters(recipe, place.roster, SystemClock()).newest
     if roster is not None and own.peer_id in (learner.peer_id for learner in roster.learners):
         return own, home.identity  # the founder was given this one
-    key = own.for_swarm(recipe.swarm_id)
+    key = own.for_swarm(recipe.root_id)
     if not place.swarm_identity.exists():
         place.swarm_identity.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         key.save(place.swarm_identity)
     return key, place.swarm_identity
-
-
-DRAIN_S = 30.0
 
 
 class Node:
@@ -143,14 +142,33 @@ class Node:
         self.control = Control(parts, self.loops.supervisor, self.stop)
         self.control.find_answers = lambda: self.loops.answers
         self._server: Server | None = None
+        self.on_started: Callable[[], None] = lambda: None
+        self.is_switching = False  # it ends in order to start again with `Lineage.chosen`
+        self.ports = (0, 0)  # that it had then
+        self.loops.succession.on_switch = self._switch
+        self.loops.succession.needs_consent = partial(more_demands, self._context.config, self._context.home)
+
+    def _switch(self) -> None:
+        if not self.stopping.is_set():
+            self.is_switching = True
+            self.ports = self._ports()
+            self.stop(0.0)  # rollouts for the old recipe are of no use
 
     @property
     def url(self) -> str:
         """The address of the page."""
         return url_of(self._web_socket)
 
+    def _ports(self) -> tuple[int, int]:
+        """Return the TCP ports of the page and for peers; the second is 0 unless the system chose it."""
+        direct = [each for each in self._context.transport.addresses() if "/p2p-circuit" not in each]
+        is_chosen = not self._context.config.swarm.port and self._context.config.swarm.address == "auto"
+        local = sorted(direct, key=is_public)  # a router may give a public address another port
+        return port_of(self._web_socket), tcp_endpoint(local[0])[1] if is_chosen and local else 0
+
     def stop(self, timeout_s: float = DRAIN_S) -> None:
         """Begin to drain; a second call ends the node at once."""
+        self.is_switching &= not self.stopping.is_set()  # the owner's stop comes before a switch
         self._drain_s = 0.0 if self._context.pause.draining else timeout_s
         self._context.pause.drain()
         self.stopping.set()
@@ -159,6 +177,7 @@ class Node:
         """Run until `stop`."""
         try:
             if await self._started():
+                self.on_started()
                 await self.stopping.wait()
                 await self._drain()
         finally:
@@ -248,14 +267,14 @@ class Node:
 
 async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
     """Open the home. Problems that the user can solve are raised here, before anything runs."""
-    lock = take_lock(home)
-    try:
+    with contextlib.ExitStack() as on_failure:
+        lock = take_lock(home)
+        on_failure.callback(lock.release)
         clock = SystemClock()
         identity, key_file = open_identity(home, recipe)
-        if config.swarm.join and (is_wanted(recipe, home) or missing(recipe, home)):
-            inner = make_transport(identity, key_file, config, recipe.swarm_id)
-            transport = MeteredTransport(inner, clock, up=config.swarm.up or None, down=config.swarm.down or None)
-            await take_from_peers(recipe, home, transport, config.swarm.join)
+        database = open_database(home.database, clock.unix())
+        on_failure.callback(database.close)
+        await _gather_files(home, config, recipe, saved_addresses(database, recipe.root_id))
         if recipe.has_reward_code and may_score(recipe, home) and config.node.role in ("full", "learner"):
             await try_reward_code(recipe, home, config)
         model = await prepare_base(recipe, home, learns=config.node.role in ("full", "learner"), runs=True)
@@ -282,26 +301,54 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         )
         if unused := trouble(probe(), hinted_vendor()):
             context.log.found("gpu_unused", *unused)
-        database = open_database(home.database, clock.unix())
-        parts = open_parts(context, database, model.weights)
+        start = context.home.start if recipe.start.step else model.weights
+        parts = open_parts(context, database, start)
         web_socket = listen(config.web.host, config.web.port)
         node = Node(parts, model.vocab_size, database, lock, web_socket, open_log(home), plan)
         serve_data(context.transport, recipe, home)
-        if recipe.model.files:
-            folder = model.weights.parent
-            serve_model(context.transport, node.loops.follower.weights.served, folder, list_files(folder))
+        named = {model.weights.parent: recipe.model.files, start.parent: recipe.parent.files or recipe.model.files}
+        lists = [(folder, list_files(folder)) for folder, wanted in named.items() if wanted]
+        if served := [(folder, files) for folder, files in lists if files.hash.hex() == named[folder]]:
+            serve_model(context.transport, node.loops.follower.weights.served, *served[0], *served[1:])
+        on_failure.pop_all()
         return node
-    except BaseException:  # goes on; the home must be free again
-        lock.release()
-        raise
+
+
+async def _gather_files(home: Home, config: NodeConfig, recipe: Recipe, known: Sequence[str]) -> None:
+    """Get what the recipe names by hash: from earlier swarms of this home, else from peers at the `known` addresses."""
+    if recipe.is_successor:
+        await asyncio.to_thread(inherit, recipe, home)
+    addresses = tuple(dict.fromkeys((*config.swarm.join, *known)))
+    if addresses and (is_wanted(recipe, home) or missing(recipe, home) or lacks_start(recipe, home)):
+        inner = make_transport(*open_identity(home, recipe), config, recipe.swarm_id)
+        await take_from_peers(recipe, home, _metered(inner, config), addresses)
+    if lacks_start(recipe, home):
+        raise SwarmUnreachable(
+            f"{recipe.name} starts from version {recipe.start.step}, whose weights neither this disk nor any peer that "
+            "answers has. Try again when a member with them is online, or go on from another version: "
+            f"{home.command} recipe continue --version N"
+        )
+
+
+def _metered(inner: Transport, config: NodeConfig) -> MeteredTransport:
+    return MeteredTransport(inner, SystemClock(), up=config.swarm.up or None, down=config.swarm.down or None)
 
 
 async def fetch_data(home: Home, config: NodeConfig, recipe: Recipe) -> None:
-    """Take the recipe's data and reward files from peers, without its model."""
-    identity, key_file = open_identity(home, recipe)
-    inner = make_transport(identity, key_file, config, recipe.swarm_id)
-    transport = MeteredTransport(inner, SystemClock(), up=config.swarm.up or None, down=config.swarm.down or None)
-    await take_from_peers(recipe, home, transport, config.swarm.join, with_model=False)
+    """Take the recipe's data and reward files from peers, without its model.
+
+    A passing key does it, since the home's node may be running.
+    """
+    with OwnedFolder() as folder:
+        file = Path(folder) / "identity"
+        inner = make_transport(Identity.create(file), file, config, recipe.swarm_id)
+        await take_from_peers(recipe, home, _metered(inner, config), config.swarm.join, with_model=False)
+
+
+def known_addresses(home: Home, recipe: Recipe) -> list[str]:
+    """Return the addresses at which peers of the recipe's lineage answered."""
+    with contextlib.closing(open_database(home.database, SystemClock().unix())) as database:
+        return saved_addresses(database, recipe.root_id)
 
 
 async def try_reward_code(recipe: Recipe, home: Home, config: NodeConfig) -> None:
@@ -319,6 +366,11 @@ def _plan(config: NodeConfig, recipe: Recipe, home: Home) -> MachinePlan | None:
         return plan_node(config, recipe, find_shape(recipe.model.source, home.models))
     except ConfigError:
         return None
+
+
+def more_demands(config: NodeConfig, home: Home, agreed: Recipe, recipe: Recipe) -> str:
+    """Return what a successor takes of this machine beyond the recipe that its owner agreed to, or ""."""
+    return excess(agreed, _plan(config, agreed, home), recipe, _plan(config, recipe, home))
 
 
 def make_transport(

@@ -1,9 +1,8 @@
-"""Take the base model and data files from peers of the swarm, before the node starts.
+"""Takes what a recipe names by hash from peers, before the node starts: data and reward files, the base model, and the
+weights that a successor starts from. So an invite is enough to join.
 
-In: a recipe that names the hash of its model's files, addresses of peers. Out: the model in the home's cache, as
-`models.load.prepare` leaves it, or nothing: then the model comes from its source.
-
-Invariant: the model is used only when its weights and all other files have the recipe's hashes.
+Invariants: a file is kept only when its content has the recipe's hash. The user's own files stay as they are, also one with
+the same name. No peer holds a download up by sending slowly while another one has the file.
 """
 
 import asyncio
@@ -11,6 +10,7 @@ import os
 import re
 import shutil
 import sys
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
@@ -32,11 +32,6 @@ from p2prl.versions.sync.model_files import fetch_files, fetch_list
 from p2prl.versions.transfer.transfer import Surroundings
 from p2prl.versions.weight_files import wrong_state
 
-# Take a recipe's data files from peers, so that an invite is enough where the founder made a data set for the swarm.
-#
-# Invariants: a file is kept only when its content has the recipe's hash. The user's own files stay as they are, also one with
-# the same name. No peer holds a download up by sending slowly while another one has the file.
-
 METHOD = "p2prl/data"
 MAX_FILE_BYTES = 2**30
 MAX_TOTAL_BYTES = 2**31
@@ -45,6 +40,8 @@ SLOW = 8e3  # bytes a second: a peer that is not brisk is asked again after all 
 GRACE_S = 15.0
 BLOCK_BYTES = 2**16  # at the rate SLOW, each comes within an item's timeout
 KIND = "dataset:"
+SWITCH_S = 45.0  # for which peers are asked again: they restart when a successor begins
+RETRY_S = 2.0
 
 
 def missing(recipe: Recipe, home: Home) -> dict[str, str]:
@@ -144,6 +141,7 @@ async def _take(transport: MeteredTransport, peer: str, wanted: str, path: Path,
 
 
 Say = Callable[[str], None]
+Blame = Callable[[PeerError], None]
 
 
 def is_wanted(recipe: Recipe, home: Home) -> bool:
@@ -174,14 +172,33 @@ async def take_from_peers(
             told.add(line)
             say(line)
 
-    parts = home.models / f".{recipe.model.files[:32]}.peers"
+    deadline = time.monotonic() + SWITCH_S * recipe.is_successor
+    has_model = False
     await transport.start()
     try:
-        reports = await transport.join(addresses)
-        peers = list(dict.fromkeys([*(each.peer for each in reports if each.peer), *sorted(await transport.peers())]))
-        await take_data(recipe, home, transport, peers, blame, say)
-        if not with_model or not is_wanted(recipe, home):
-            return False
+        while True:
+            reports = await transport.join(addresses)
+            dialled = [report.peer for report in reports if report.peer]
+            peers = list(dict.fromkeys([*dialled, *sorted(await transport.peers())]))
+            await take_data(recipe, home, transport, peers, blame, say)
+            if with_model and lacks_start(recipe, home):
+                await _take_start(recipe, home, transport, peers, blame, say)
+            is_waiting = missing(recipe, home) or (with_model and lacks_start(recipe, home))
+            if not is_waiting or time.monotonic() >= deadline:
+                break
+            await asyncio.sleep(RETRY_S)
+        if with_model and is_wanted(recipe, home):
+            has_model = await _take_model(recipe, home, transport, peers, blame, say)
+    finally:
+        await transport.stop()
+    return has_model
+
+
+async def _take_model(
+    recipe: Recipe, home: Home, transport: MeteredTransport, peers: Sequence[str], blame: Blame, say: Say
+) -> bool:
+    parts = home.models / f".{recipe.model.files[:32]}.peers"
+    try:
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.model.files), blame)
         size = files.num_bytes
         check_needs([(home.models, size), versions_need(home.cache, size)])
@@ -190,10 +207,34 @@ async def take_from_peers(
     except PeerError as error:
         say(f"the model does not come from peers ({str(error)[:200]}); trying its source")
         return False
-    finally:
-        await transport.stop()
     await asyncio.to_thread(_keep, recipe, home, paths, parts)
     return True
+
+
+def lacks_start(recipe: Recipe, home: Home) -> bool:
+    """Whether the recipe starts from trained weights that are not here."""
+    return bool(recipe.start.step) and not home.of(recipe.swarm_id).start.exists()
+
+
+async def _take_start(
+    recipe: Recipe, home: Home, transport: MeteredTransport, peers: Sequence[str], blame: Blame, say: Say
+) -> None:
+    target = home.of(recipe.swarm_id).start
+    parts = target.parent / ".peers"
+    try:
+        files = await fetch_list(transport, peers, bytes.fromhex(recipe.parent.files), lambda error: None)
+        check_needs([(home.cache, files.num_bytes)])
+        say(f"downloading version {recipe.start.step}, where this recipe starts: {files.num_bytes / 1e6:,.0f} MB")
+        paths = await fetch_files(transport, files, peers, parts, Surroundings(blame=blame, progress=_progress(say)))
+    except PeerError as error:
+        blame(error)
+        return
+    try:
+        if await asyncio.to_thread(wrong_state, paths[WEIGHTS_NAME], recipe.start.hash):
+            raise ConfigError(f"the recipe {recipe.name} contradicts itself: parent.files are not of parent.hash")
+        os.replace(paths[WEIGHTS_NAME], target)
+    finally:
+        shutil.rmtree(parts, ignore_errors=True)
 
 
 def _progress(say: Say) -> Callable[[int, int], None]:

@@ -1,10 +1,10 @@
-"""Try a recipe's objective and prepare a model's version 0 in a child process, so that the daemon and CLI need no torch.
+"""Tries a recipe's objective and prepares a model's version 0 in a child process, so that the daemon and CLI need no torch.
 
-In: a model source, the cache folder ("": prepare no model), the recipe as JSON if its objective is to be tried, "runs" if the
-disk must have room for versions too. Out: one JSON line {"source", "weights", "hash", "files", "vocab_size"}, {} without a
-cache folder, or {"error", "exit_code"}; progress on stderr.
+    python -m p2prl.node.prepare_process SOURCE CACHE [RECIPE [runs | pins]]
 
-    python -m p2prl.node.prepare_process SOURCE CACHE [RECIPE [runs]]
+An empty CACHE prepares no model. RECIPE is JSON, whose objective is tried. With "runs" the disk must have room for versions
+too; with "pins" any model gets the hash under which peers pass it on. It prints one line of JSON: a `PreparedModel`, {}
+without a cache, or {"error", "exit_code"}. Progress goes to stderr.
 """
 
 import json
@@ -14,13 +14,13 @@ from pathlib import Path
 
 from p2prl.errors import P2prlError
 from p2prl.models import hub
-from p2prl.models.load import prepare, vocab_size
+from p2prl.models.load import is_pinned_folder, pin_folder, prepare, vocab_size
 from p2prl.node.disk import check_needs, versions_need
 from p2prl.recipe import Recipe
 from p2prl.runtime.text import escape_output
 
 
-def main(source: str, cache: str, recipe: str = "", runs: str = "") -> int:
+def main(source: str, cache: str, recipe: str = "", purpose: str = "") -> int:
     answer = {}
     try:
         if recipe:
@@ -28,14 +28,14 @@ def main(source: str, cache: str, recipe: str = "", runs: str = "") -> int:
 
             check_objective(Recipe.model_validate_json(recipe))
         if cache:
-            answer = _prepare(source, Path(cache), bool(runs))
+            answer = _prepare(source, Path(cache), runs=purpose == "runs", pins=purpose == "pins")
     except P2prlError as error:
         answer = {"error": str(error), "exit_code": error.exit_code}
     print(json.dumps(answer))
     return int("error" in answer)
 
 
-def _prepare(source: str, cache: Path, runs: bool) -> dict[str, object]:
+def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, object]:
     def check_room(needs: Sequence[hub.Need]) -> None:
         check_needs([*needs, versions_need(cache, needs[-1][1])] if runs else needs)
 
@@ -44,10 +44,13 @@ def _prepare(source: str, cache: Path, runs: bool) -> dict[str, object]:
         source = f"hf:{hub.pin(target)}"
     files = prepare(source, cache, lambda text: print(text, file=sys.stderr, flush=True), check_room)
     listed = ""
-    if kind == "hf" and files.folder is not None:
+    if files.folder is not None and (kind == "hf" or is_pinned_folder(source) or pins):
         from p2prl.versions.sync.model_files import list_files
 
         listed = list_files(files.folder).hash.hex()
+        if kind == "folder" and not is_pinned_folder(source):
+            source = pin_folder(source, cache, files, listed)
+            files = prepare(source, cache, lambda _: None)
     return {
         "source": source,
         "weights": str(files.weights),

@@ -126,6 +126,8 @@ def _swarm(parts: Parts) -> status.SwarmStatus:
         peers_alive=len(parts.peers.live()) - 1,
         reachability=parts.peers.reachability,
         addresses=tuple(parts.context.transport.addresses()),
+        start_step=parts.versions.base.step,
+        generation=parts.context.recipe.parent.generation,
     )
 
 

@@ -19,6 +19,7 @@ from p2prl import recipe as recipes
 from p2prl.errors import BadSignature, ConfigError, PeerError, Unreachable
 from p2prl.network.transport import Transport
 from p2prl.peers.cards import Listed
+from p2prl.peers.lineage_exchange import fetch_lineage
 from p2prl.peers.recipe_exchange import METHOD as RECIPE
 from p2prl.records import Count, Lease, Manifest, Roster, Wire
 from p2prl.runtime import codec
@@ -132,31 +133,37 @@ async def _ask(transport: Transport, listed: Listed, address: str, now: float) -
             transport.call(report.peer, RECIPE, listed.swarm, timeout_s=PATIENCE_S),
             transport.call(report.peer, METHOD, listed.swarm, timeout_s=PATIENCE_S),
         )
+        named = text.decode("utf-8", "replace")
+        current = None
+        if text and not body:  # it may be in a successor
+            current, _ = await fetch_lineage(transport, report.peer, recipes.parse(named, "its recipe"))
+            body = await transport.call(report.peer, METHOD, current.swarm_id, timeout_s=PATIENCE_S)
         if not text or not body:
             raise Unreachable("the node there is in another swarm now")
-        return judge(listed, text.decode("utf-8", "replace"), codec.decode(body, News), now)
+        return judge(listed, named, codec.decode(body, News), now, current.swarm_id if current else b"")
     except (PeerError, ConfigError) as error:
         return Found(listed, str(error))
 
 
-def judge(listed: Listed, text: str, news: News, now: float) -> Found:
-    """Check the answer of a node. Raises ConfigError or PeerError for a false one."""
+def judge(listed: Listed, text: str, news: News, now: float, successor: bytes = b"") -> Found:
+    """Check the reply of a node, which may be in a `successor` of the card's swarm. Raises ConfigError or PeerError."""
     recipe = recipes.parse(text, "its recipe")
     if recipe.swarm_id != listed.swarm:
         raise BadSignature("the node there sent another recipe")
     if recipe.learner.founder != listed.founder:
         raise BadSignature("the card is not by the founder of this swarm")
-    sealed = codec.unseal(news.roster, Roster, listed.swarm)
+    swarm = successor or listed.swarm
+    sealed = codec.unseal(news.roster, Roster, swarm)
     if sealed.signer != listed.founder:
         raise BadSignature("the node there has a roster that is not by the founder")
     until = {each.peer_id: each.expires_at for each in sealed.record.learners}
     found = Found(listed, num_nodes=news.num_nodes, num_learners=sum(each > now for each in until.values()))
     if news.lease:
-        lease = codec.unseal(news.lease, Lease, listed.swarm, owner=lambda lease: lease.leader).record
+        lease = codec.unseal(news.lease, Lease, swarm, owner=lambda lease: lease.leader).record
         is_led = until.get(lease.leader, 0) > now
         found = msgspec.structs.replace(found, is_led=is_led, step=lease.head.step)
     if news.manifest:
-        manifest = codec.unseal(news.manifest, Manifest, listed.swarm, owner=lambda manifest: manifest.learner).record
+        manifest = codec.unseal(news.manifest, Manifest, swarm, owner=lambda manifest: manifest.learner).record
         if manifest.learner not in until or not math.isfinite(manifest.published_at):
             raise BadSignature("its newest version is not by a learner of the roster")
         rewards = [reward for reward in manifest.group_rewards if math.isfinite(reward)]

@@ -34,7 +34,7 @@ class CardExchange:
     def __init__(self, context: NodeContext, peers: Peers) -> None:
         self._context = context
         self._peers = peers
-        self._cards = Cards(context.home.passed_cards, (context.swarm, context.rosters.founder))
+        self._cards = Cards(context.home.passed_cards, (context.recipe.root_id, context.rosters.founder))
         context.transport.serve(METHOD, self._on_request)
 
     async def run(self) -> None:
@@ -55,7 +55,7 @@ class CardExchange:
             if rosters.may_learn(peer):
                 self._keep(peer, [sealed])
         for listed in self._cards.all(context.unix()) if rosters.may_learn(context.me) else ():
-            if (listed.swarm, listed.founder) == (context.swarm, rosters.founder) and is_for_strangers(listed):
+            if (listed.swarm, listed.founder) == (context.recipe.root_id, rosters.founder) and is_for_strangers(listed):
                 await context.transport.put(KEY, listed.sealed, ttl_s=TTL_S)
 
     async def ask(self, peer: str) -> None:

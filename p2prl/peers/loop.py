@@ -164,6 +164,8 @@ class PeersLoop:
             hello = next(heard) if report.peer else None
             answers.append(Answer(report.address, hello.swarm, hello.recipe) if hello else Answer(report.address))
         context = self._context
+        if any(answer.swarm and context.lineage.includes(answer.swarm) for answer in answers):
+            return
         text = wrong_network(answers, context.config.swarm.join, context.swarm, context.recipe.name)
         if text:
             raise PreflightFailed(text)
@@ -173,6 +175,7 @@ class PeersLoop:
         if hello.peer_id != peer:
             raise BadRecord("the hello names another peer", peer=peer)
         if hello.swarm == self._context.swarm:
+            self._elsewhere.discard(peer)  # it has followed us into a successor
             self._peers.heard(peer)
             if not self._peers.has_record(hello):
                 self._met.pop(peer, None)  # it has started again: greet it anew
@@ -303,7 +306,8 @@ class PeersLoop:
         if len(self._elsewhere) >= MAX_OTHER_SWARMS:
             self._elsewhere.clear()
         self._elsewhere.add(peer)
-        if any(report.peer == peer for report in self.reports):  # a peer that dialled us is no fault of ours
+        was_dialled = any(report.peer == peer for report in self.reports)  # a peer that dialled us is no fault of ours
+        if was_dialled and not self._context.lineage.includes(hello.swarm):
             text = f"{peer} is in another swarm ({hello.swarm.hex()[:8]})"
             self._context.log.notice("wrong_network", text, "check the invite or the bootstrap address")
 

@@ -23,10 +23,13 @@ RETRY_S = 2.0
 
 
 def serve_recipe(context: NodeContext, text: str) -> None:
-    """Answer requests for our recipe; requests for other recipes get an empty reply."""
+    """Answer requests for our recipe and for others of its lineage, which old invites name. Any other gets an empty reply."""
 
     async def answer(peer: str, body: bytes) -> bytes:
-        return text.encode() if body == context.swarm else b""
+        if body == context.swarm:
+            return text.encode()
+        found = context.lineage.recipe_of(body)
+        return found[1].encode() if found else b""
 
     context.transport.serve(METHOD, answer)
 

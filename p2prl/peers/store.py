@@ -22,6 +22,12 @@ MAX_ADDRESSES = 256
 NEW_GROUPS = 10  # good ones, until a peer is no longer new
 
 
+def saved_addresses(database: Database, root: bytes) -> list[str]:
+    """Return the addresses of a lineage's peers that earlier runs saved, the newest first."""
+    rows = database.run("SELECT address FROM addresses WHERE swarm IN (?, x'') ORDER BY number DESC", (root,))
+    return [address for (address,) in rows]
+
+
 class Peers:
     """`boot_id` distinguishes this run of the node from others with the same key."""
 
@@ -34,7 +40,7 @@ class Peers:
         self._members = Membership(context.me, boot_id, is_new=self.is_new, network_of=network_of, votes=votes)
         context.transport.limit_key = self.limit_key
         context.transport.is_new = self.is_new
-        self._mark = mark("trained_keys", context.swarm)
+        self._mark = mark("trained_keys", context.recipe.root_id)
         saved = database.run("SELECT value FROM marks WHERE name = ?", (self._mark,))
         self._trained = TrainedKeys(NEW_GROUPS, saved[0][0] if saved else b"")
         rows = database.run("SELECT peer, good, bad, at FROM standings")
@@ -158,9 +164,8 @@ class Peers:
 
     def known_addresses(self) -> tuple[str, ...]:
         """Return the addresses at which peers of this swarm answered in this run or an earlier one, the newest first."""
-        sql = "SELECT address FROM addresses WHERE swarm IN (?, x'') ORDER BY number DESC"
-        rows = self._database.run(sql, (self._context.swarm,))
-        return tuple(dict.fromkeys((*(row[0] for row in rows), *self._members.good_addresses())))
+        saved = saved_addresses(self._database, self._context.recipe.root_id)
+        return tuple(dict.fromkeys((*saved, *self._members.good_addresses())))
 
     def save_addresses(self) -> None:
         """Keep the newest MAX_ADDRESSES addresses that the user named, or at which peers answered. Raises StoreError."""
@@ -168,7 +173,7 @@ class Peers:
         context = self._context
         if addresses := (*named, *self._members.good_addresses()):
             with self._database.transaction():
-                rows = [(address, context.swarm) for address in addresses]
+                rows = [(address, context.recipe.root_id) for address in addresses]
                 self._database.run_each("INSERT OR REPLACE INTO addresses (address, swarm) VALUES (?, ?)", rows)
                 kept = "SELECT number FROM addresses ORDER BY number DESC LIMIT ?"
                 self._database.run(f"DELETE FROM addresses WHERE number NOT IN ({kept})", (MAX_ADDRESSES,))

@@ -1,7 +1,7 @@
 """Recipes: what all nodes of a swarm agree on, and the swarm id that follows from it.
 
-In: recipe TOML from disk, from the wheel or from a peer. Out: a checked `Recipe`. Its `swarm_id`, a hash of every key
-but the name (`values.canonical`), is in every topic, key and protocol name. No node can override a key.
+The `swarm_id` is a hash of every key but the name (`values.canonical`), and is part of every topic, key and protocol name.
+So a recipe never changes: a run goes on in a successor (`core/lineage.py`). No node can override a key.
 
 A text that names no schema always means schema UNSAID; `find` writes that into the text.
 """
@@ -29,11 +29,13 @@ from p2prl.recipe.sections import (
     ModelSection,
     ObjectiveSection,
     Option,
+    ParentSection,
     RewardSection,
     SamplingSection,
     WeightsSection,
 )
 from p2prl.recipe.values import SCHEMA, canonical, older_defaults
+from p2prl.records import Version
 from p2prl.runtime.releases import UPDATE, too_old_for
 from p2prl.runtime.toml_model import Section, decode_toml, explain
 
@@ -88,6 +90,7 @@ class Recipe(Section):
     learner: LearnerSection = LearnerSection()
     eval: EvalSection = EvalSection()
     weights: WeightsSection = WeightsSection()
+    parent: ParentSection = ParentSection()
     wire: Literal[1] = 1
 
     @model_validator(mode="before")
@@ -116,6 +119,26 @@ class Recipe(Section):
         if self.has_reward_code and self.environment.max_turns > 1:
             raise ValueError("reward functions score completions of one turn; remove [reward] or environment.max_turns")
         return self
+
+    @model_validator(mode="after")
+    def _starts_from_its_model(self) -> "Recipe":
+        if self.is_successor and not self.parent.step and self.parent.hash != self.model.hash:
+            raise ValueError("parent.hash is not that of version 0; let `p2prl recipe continue` write [parent]")
+        return self
+
+    @property
+    def is_successor(self) -> bool:
+        return bool(self.parent.swarm)
+
+    @property
+    def root_id(self) -> bytes:
+        """The id of the first swarm of this recipe's lineage."""
+        return bytes.fromhex(self.parent.root) or self.swarm_id
+
+    @property
+    def start(self) -> Version:
+        """The version that this swarm's chain begins with: the base model, or a successor's inherited weights."""
+        return Version(term=0, step=self.parent.step, hash=bytes.fromhex(self.parent.hash or self.model.hash))
 
     @property
     def has_reward_code(self) -> bool:

@@ -19,7 +19,9 @@ MAX_FILLED = 8  # times as many groups as `groups_per_step`
 CONSOLATION = 0.25  # the most that tasks are taken to pay for a wrong answer
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 ALL_LINEAR = "all-linear"  # as in peft
+MAX_GENERATIONS = 1000
 Name = Annotated[str, Field(max_length=64)]
+HexHash = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]
 Identifier = Annotated[str, Field(max_length=64, pattern=r"^[^\W\d]\w*$")]
 PinnedModel = Annotated[str, Field(max_length=256, pattern=r"^[\w.-]+/[\w.-]+@[0-9a-f]{40}$")]
 Option = Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool
@@ -27,7 +29,7 @@ Option = Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool
 
 class ModelSection(Section):
     source: Annotated[str, Field(max_length=256)]
-    """The source of version 0: hf:OWNER/NAME@COMMIT, gguf:PACKAGE==VERSION, folder:PATH or builtin:addition.
+    """The source of version 0: hf:OWNER/NAME@COMMIT, gguf:PACKAGE==VERSION, folder:PATH@HASH or builtin:addition.
     With #nf4 at its end the matrices are rounded to 4 bits, which LoRA learners on small GPUs then keep so."""
     hash: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
     """blake3 of version 0's bf16 state in canonical order, in hex. `p2prl recipe new --model` fills it in."""
@@ -313,3 +315,29 @@ class EvalSection(Section):
 
 class WeightsSection(Section):
     codec: Literal["anchor"] = "anchor"
+
+
+class ParentSection(Section):
+    """Where a successor's training goes on from. `p2prl recipe continue` writes this."""
+
+    swarm: HexHash = ""
+    """The swarm that this one succeeds."""
+    root: HexHash = ""
+    """The first swarm of the lineage. Members' keys and cards follow from it."""
+    generation: Annotated[int, Field(ge=0, le=MAX_GENERATIONS)] = 0
+    """How many recipes came before this one."""
+    step: Annotated[int, Field(ge=0, le=2**40)] = 0
+    """The version that training starts from. Steps count on from it."""
+    hash: HexHash = ""
+    """The hash of that version's weights."""
+    files: HexHash = ""
+    """The hash under which peers pass its file on; empty for version 0."""
+    origin: HexHash = ""
+    """The swarm that trained that version: `swarm`, or an earlier one."""
+
+    @model_validator(mode="after")
+    def _is_whole(self) -> "ParentSection":
+        given = {bool(value) for value in (self.swarm, self.root, self.generation, self.hash, self.origin)}
+        if len(given) > 1 or bool(self.step) != bool(self.files) or (self.step and not self.swarm):
+            raise ValueError("it is incomplete; remove it, and let `p2prl recipe continue` write it")
+        return self

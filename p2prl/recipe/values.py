@@ -96,6 +96,8 @@ def canonical(recipe: "Recipe") -> bytes:
         return msgspec.msgpack.Encoder(order="sorted").encode(_unsigned_zero(value))
     if not recipe.has_reward_code:
         del value["reward"]
+    if not recipe.is_successor:
+        del value["parent"]
     if not recipe.needs:
         del value["needs"]  # newer than these schemas, as those in OLDER_DEFAULTS
     for path, before in OLDER_DEFAULTS[5].items():

@@ -32,6 +32,7 @@ MAX_BYTES: dict[type, int] = {  # of a record, sealed or plain
     records.Verdict: 1024,
     records.Roster: 8192,
     records.Rewards: 2**19,
+    records.Successor: 2**19,
     records.Manifest: 1 * 2**20,
     records.Group: 8 * 2**20,
 }

@@ -11,7 +11,22 @@ from pathlib import Path
 
 import platformdirs
 
+from p2prl.errors import StoreError
 from p2prl.runtime.program import program
+
+
+def replace_file(path: Path, data: bytes) -> None:
+    """Write a small file so that a crash leaves its old contents or the new ones. Raises StoreError."""
+    staged = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with staged.open("wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        staged.replace(path)
+    except OSError as error:
+        raise StoreError(f"can't write {path}: {error.strerror}; free some disk space") from error
 
 
 @dataclass(frozen=True)
@@ -77,6 +92,16 @@ class Home:
     def last_recipe(self) -> Path:
         """The recipe that `p2prl run` used last."""
         return self.state / "last-recipe.toml"
+
+    @property
+    def recipe_file(self) -> Path:
+        """The swarm's recipe, kept since it first ran here: its weights can't be read without it."""
+        return self.state / "recipes" / f"{self.swarm}.toml"
+
+    @property
+    def lineage(self) -> Path:
+        """The signed successors that descend from this swarm, and which of them the node runs."""
+        return self.state / "lineages" / self.swarm
 
     @property
     def identity(self) -> Path:
@@ -171,6 +196,11 @@ class Home:
     def states(self) -> Path:
         """State files of versions, named by state hash."""
         return self.cache / "states" / self.swarm
+
+    @property
+    def start(self) -> Path:
+        """The state file of the version that a successor starts from, alone in its folder."""
+        return self.cache / "starts" / self.swarm / "model.safetensors"
 
     @property
     def blobs(self) -> Path:

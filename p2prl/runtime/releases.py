@@ -47,6 +47,11 @@ def too_old_for(needed: object) -> bool:
     return _release(f"p2prl {needed}") > _release(f"p2prl {__version__}")
 
 
+def is_older(software: str, release: str) -> bool:
+    """Whether a peer states a release before this one, written like 0.3.0."""
+    return () < _release(software) < _release(f"p2prl {release}")
+
+
 def newer(software: Iterable[str]) -> tuple[str, int]:
     """Return the newer release that most peers run, and how many do; ("", 0) if none does. One liar is outvoted."""
     found = Counter(release for text in software if (release := _release(text)) > _release(f"p2prl {__version__}"))

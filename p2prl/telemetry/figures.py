@@ -92,6 +92,13 @@ FIGURES: tuple[Figure, ...] = (
            metric="train_equal_reward_groups"),
 )  # fmt: skip
 
+STEP_METRICS = {each.name: each.name for each in FIGURES if not each.source} | {  # figure -> metric of a manifest
+    "staleness_p50": "age_p50",
+    "staleness_p95": "age_p95",
+    "lr": "lr",
+    "completion_length": "completion_length",
+    "truncated_fraction": "truncated_fraction",
+}
 NUM_FIRST = 3  # that belong to the reward; plots of the recipe's own sets come after them
 
 IN_STATUS = 0

@@ -28,6 +28,15 @@ class NodeStatus(Record, frozen=True, kw_only=True):
     started_at: str = ""
 
 
+class Change(Record, frozen=True, kw_only=True):
+    """A successor recipe that the run went on with."""
+
+    step: int = 0  # of the version that it starts from
+    recipe: str = ""
+    swarm: str = ""
+    settings: tuple[str, ...] = ()  # that differ from its parent's, in words
+
+
 class SwarmStatus(Record, frozen=True, kw_only=True):
     id: str = ""
     recipe: str = ""
@@ -39,6 +48,8 @@ class SwarmStatus(Record, frozen=True, kw_only=True):
     peers_relayed: int = 0
     reachability: str = "unknown"  # of this node's port from outside: yes or no
     addresses: tuple[str, ...] = ()
+    start_step: int = 0  # of the version that this recipe starts from
+    generation: int = 0  # how many recipes came before this one
 
 
 class LoopStatus(Record, frozen=True, kw_only=True):

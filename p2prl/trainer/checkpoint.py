@@ -21,9 +21,7 @@ from p2prl.models.state import commit
 from p2prl.records import Version
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import Moments
-from p2prl.trainer.protocol import KEEP, RULE, Manifest, hash_of, paths_of, prune
-
-MAX_BEHIND = 100
+from p2prl.trainer.protocol import KEEP, MAX_BEHIND, RULE, Manifest, hash_of, paths_of, prune
 
 Found = tuple[Version, dict[str, Tensor], Moments]
 

@@ -200,6 +200,7 @@ def gradient_bytes(num_values: int, share: float, bits: int) -> int:
 
 RULE = 1
 KEEP = 2
+MAX_BEHIND = 100  # versions, after which a checkpoint's moments are of no more use
 
 
 class Manifest(msgspec.Struct, frozen=True):

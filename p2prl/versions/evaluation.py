@@ -34,12 +34,13 @@ class Evaluation(msgspec.Struct, frozen=True):
 
 
 class Evaluations:
-    """`base`: the score of the model before any training, if it is known.
+    """`base`: the score of the version at step `start`, before any training under this recipe, if it is known.
 
     `average`: the reward of the mean weights of the versions up to the newest evaluated one, as the leader measured it.
     """
 
-    def __init__(self, num_sets: int) -> None:
+    def __init__(self, num_sets: int, start: int = 0) -> None:
+        self._start = start
         self.num_sets = num_sets
         self.newest: Evaluation | None = None
         self.base: Score | None = None
@@ -48,7 +49,7 @@ class Evaluations:
 
     def take(self, peer: str, step: int, score: Score, head: int) -> None:
         """Count a node's score, unless a later version up to the step `head` has one."""
-        if step == 0 and self.base is None and len(score.sets) == self.num_sets:  # however late it comes
+        if step == self._start and self.base is None and len(score.sets) == self.num_sets:  # however late it comes
             self.base = score
         newest = -1 if self.newest is None else self.newest.step
         if step < newest <= head or len(score.sets) != self.num_sets:
@@ -67,7 +68,7 @@ class Evaluations:
         medians = tuple(median(column) if column else None for column in sets)
         found = Score(median(rewards), median(each.error for each in scores), medians)
         self.newest = Evaluation(step, found, len(rewards), max(rewards) - min(rewards))
-        if step == 0:
+        if step == self._start:
             self.base = found
 
     def take_average(self, step: int, reward: float) -> None:

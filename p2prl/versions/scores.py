@@ -46,7 +46,9 @@ class Scored(NamedTuple):
 class Scores:
     """Every `every`th version is due; 0: none. The mean weights of `average` versions up to it are scored, too."""
 
-    def __init__(self, every: int, num_prompts: int = 1, average: int = 1) -> None:
+    def __init__(self, every: int, num_prompts: int = 1, average: int = 1, start: int = 0) -> None:
+        """`start` is the step of the chain's base, which is due as well."""
+        self._start = start
         self._average = average
         self._recent = list[Version]()  # of the chain, that an average will need
         self.every = every
@@ -83,7 +85,7 @@ class Scores:
 
     def is_last(self, version: Version) -> bool:
         """Whether a version is due, if at all, because its learner made no more: all other learners score it."""
-        return bool(version.step % self.every)
+        return bool(version.step % self.every) and version.step != self._start
 
     def needs_opinion(self, version: Version) -> bool:
         """Whether the standby should score this version: half of those that are due, and all while there is a doubt."""
@@ -96,7 +98,7 @@ class Scores:
             self._recent = [*earlier, head.version][-2 * self._average :]
         if self.every and parent and parent.learner not in ("", head.learner) and parent.version.step % self.every:
             self._due[False] = parent
-        if self.every and head.version.step % self.every == 0:
+        if self.every and not self.is_last(head.version):
             self._due[True] = head
         if self.every:
             self.on_move(head.version)

@@ -61,9 +61,12 @@ class Beside(msgspec.Struct, frozen=True):
     num_bytes: int
 
 
-def is_milestone(step: int) -> bool:
-    """Whether every node keeps the manifest of this step for ever. All releases must agree on this."""
-    return step % MILESTONE_EVERY == 0 or step & (step - 1) == 0
+def is_milestone(step: int, start: int = 0) -> bool:
+    """Whether every node keeps the manifest of this step for ever. All releases must agree on this.
+
+    `start` is the step of the chain's base, to which the first manifest ties all others.
+    """
+    return step % MILESTONE_EVERY == 0 or step & (step - 1) == 0 or step == start + 1
 
 
 def milestone_before(step: int) -> int:
@@ -132,7 +135,7 @@ class Versions:
         recipe = context.recipe
         self._context = context
         self.table = ManifestTable(database, context.swarm)
-        self.base = Version(0, 0, bytes.fromhex(recipe.model.hash))
+        self.base = recipe.start
         self._base_path = base_path
         self.tree = VersionTree(self.base, max_batch=recipe.learner.max_groups)
         self.known: dict[bytes, Known] = {}  # the newest manifests of the chain, and side branches
@@ -140,16 +143,17 @@ class Versions:
         self.following: set[bytes] = set()  # heads being followed: their branches are not dropped
         self.max_bytes = routes.MAX_VERSION_BYTES
         if base_path.exists():
-            self.max_bytes = max_content_bytes(base_path, lora_of(recipe.learner))
+            self.max_bytes = max_content_bytes(base_path, None if self.base.step else lora_of(recipe.learner))
         self.files = WeightStore(context.home.states, context.home.blobs)
         self.in_use: Counter[Hash] = Counter()  # states that are being read
         self.unread: frozenset[Hash] = frozenset()  # files of versions that another release made
         self.uploads = RecentUploads()
         self.transfers: dict[Hash, Progress] = {}
         self.is_applying = False  # whether a version that was fetched is being built
-        self.scores = Scores(recipe.eval.every if recipe.eval.prompts else 0, recipe.eval.prompts, recipe.eval.average)
+        every = recipe.eval.every if recipe.eval.prompts else 0
+        self.scores = Scores(every, recipe.eval.prompts, recipe.eval.average, start=self.base.step)
         self.scores.moved(Head(ZERO_HASH, self.base, ""))
-        self.evaluations = Evaluations(len(recipe.eval.sets))
+        self.evaluations = Evaluations(len(recipe.eval.sets), start=self.base.step)
         self.term_changes: list[tuple[int, float]] = []
         self.leader = ""  # this peer's heads are followed first
         self.candidates = HeadCandidates()

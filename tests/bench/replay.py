@@ -23,7 +23,7 @@ from tests.bench.staleness import TRACED, Run, Settings, Trace, with_objective
 from tests.bench.staleness_study import write_whole
 
 if TYPE_CHECKING:
-    from p2prl.cli.model.versions import Versions
+    from p2prl.node.stored_versions import Versions
     from p2prl.recipe import Recipe
     from p2prl.records import Version
     from p2prl.step_records import StepInput
@@ -55,7 +55,7 @@ def replay(
     The node must have kept it: run it with --set learner.keep=all. An objective is a name like grpo, with choices behind
     colons as for `bin/bench staleness`. The recipe's own objective always takes part, under the name "recipe".
     """
-    from p2prl.cli.model.versions import read_versions
+    from p2prl.node.stored_versions import read_versions
 
     versions, folder = read_versions(report.home, swarm), out or report.home.cache / "bench" / "replay"
     recipes = {OWN: versions.recipe} | {name: with_objective(versions.recipe, name, {}) for name in objectives}

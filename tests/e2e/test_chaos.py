@@ -19,7 +19,7 @@ from typing import Any
 import psutil
 import pytest
 
-from p2prl.cli.model.versions import read_versions
+from p2prl.node.stored_versions import read_versions
 from p2prl.records import Manifest
 from p2prl.runtime.paths import Home
 

@@ -12,7 +12,18 @@ import msgspec
 import pytest
 
 from p2prl.evaluation.cross_check import Opinion
-from p2prl.records import Announcement, GroupHeader, Lease, PeerInfo, Rewards, Roster, RosterLearner, Vote, VoteRequest
+from p2prl.records import (
+    Announcement,
+    GroupHeader,
+    Lease,
+    PeerInfo,
+    Rewards,
+    Roster,
+    RosterLearner,
+    Successor,
+    Vote,
+    VoteRequest,
+)
 from p2prl.runtime import codec
 from p2prl.versions.chain.credit import Receipt
 from p2prl.versions.sync.attestation import ChainCheckpoint
@@ -43,6 +54,7 @@ def sealed() -> dict[str, msgspec.Struct]:
         "Receipt": Receipt(bytes(range(32)), 96, 400),
         "Rewards": Rewards(bytes(range(32)), (2.5, -1.0), ((2.0, 0.5), (-1.0, None)), ("", "")),
         "Roster": Roster(2, (RosterLearner(other, 1_800_000_000),), bytes(range(32)), 2),
+        "Successor": Successor('name = "a"', 'name = "b"', b"roster", (0, 5), {"reward": (None, 0.5)}),
         "Vote": Vote(3, me, other, (me, other)),
         "VoteRequest": VoteRequest(3, me, (me, other), version(5), 160),
     }

@@ -17,9 +17,9 @@ from p2prl.cli.render import echo
 from p2prl.errors import P2prlError
 
 if TYPE_CHECKING:
-    from p2prl.cli.model.versions import Versions
     from p2prl.config import NodeConfig
     from p2prl.models.tokenizer import Tokenizer
+    from p2prl.node.stored_versions import Versions
     from p2prl.records import Version
     from p2prl.rollout.engine_client import EngineClient
 
@@ -35,9 +35,9 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
     """
     from p2prl import config as configs
     from p2prl.cli.model.export import base_of
-    from p2prl.cli.model.versions import read_versions
     from p2prl.environments.spec import spec_of
     from p2prl.models.load import load_tokenizer
+    from p2prl.node.stored_versions import read_versions
     from p2prl.recipe import title_of
     from p2prl.runtime.children import open_log
 

@@ -18,8 +18,8 @@ from p2prl.runtime.program import install_command
 from p2prl.step_records import StepInput
 
 if TYPE_CHECKING:
-    from p2prl.cli.model.versions import Versions
     from p2prl.models.tokenizer import Tokenizer
+    from p2prl.node.stored_versions import Versions
 
 MAX_ROWS = 16_384
 MAX_TOKENS = 2**22  # of a part of the file that is in memory at once
@@ -60,8 +60,8 @@ def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
     Read it with pyarrow.parquet.read_table(FILE), or with pandas. The file's metadata has the recipe. `bin/bench
     replay` trains on the same answers again.
     """
-    from p2prl.cli.model.versions import read_versions
     from p2prl.learner.archive import list_steps, read_steps
+    from p2prl.node.stored_versions import read_versions
 
     versions = read_versions(home_of(ctx), recipe)
     folder = versions.home.archive

@@ -104,7 +104,7 @@ def evaluate(
 
 def _find_model(home: "Home", recipe: str, name: str, scratch: Path) -> Model:
     from p2prl.cli.model.export import base_of
-    from p2prl.cli.model.versions import read_versions
+    from p2prl.node.stored_versions import read_versions
 
     if name in (BASE, "0"):
         return Model(BASE)

@@ -1,7 +1,6 @@
-"""`p2prl export`: write a version as a folder that other software reads.
+"""`p2prl export`: write a version as a Hugging Face or PEFT folder, with a model card.
 
-In: the node's home, a version's number, a new folder. Out: a Hugging Face folder with a card, or with --adapter a PEFT
-folder; JSON or text about it. The work needs torch, so it runs in a child process (`models/export.py`).
+The work needs torch, so it runs in a child process (`models/export.py`).
 """
 
 import subprocess
@@ -20,7 +19,7 @@ from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, P2prlError, StoreError
 
 if TYPE_CHECKING:
-    from p2prl.cli.model.versions import Versions
+    from p2prl.node.stored_versions import Versions
     from p2prl.recipe import Recipe
     from p2prl.records import Version
 
@@ -61,6 +60,7 @@ class Answer(msgspec.Struct, frozen=True):
     metavar="N",
     help="Write the mean weights of the last N versions on this disk. They often do better than the last one alone.",
 )
+@click.option("--recipe", "name", default="", metavar="NAME", help="Of this recipe's swarm. Default: the last one run.")
 @click.option("--adapter", is_flag=True, help="Only the adapters of a LoRA recipe, for the peft library.")
 @click.option(
     "--push-to-hub", "repository", metavar="OWNER/NAME", help="Upload the folder to the Hugging Face Hub, too."
@@ -69,23 +69,26 @@ class Answer(msgspec.Struct, frozen=True):
 @reading
 def export(
     ctx: click.Context, folder: Path, step: int | None, best: bool, average: int, adapter: bool,
-    repository: str | None, private: bool, as_json: bool,
+    repository: str | None, private: bool, name: str, as_json: bool,
 ) -> None:  # fmt: skip
     """Write a version as a Hugging Face folder, ready for AutoModelForCausalLM.from_pretrained.
 
     DIR must be new or empty. The daemon may run or not.
     """
-    from p2prl.cli.model.versions import read_versions
+    from p2prl.node.stored_versions import read_versions
 
     check_folder(folder)
-    versions = read_versions(home_of(ctx))
+    versions = read_versions(home_of(ctx), name)
     if best:
         if step is not None or average > 1:
             raise ConfigError("--best chooses the version by itself: leave out --version and --average")
         step, reward = versions.best()
         echo(f"version {step} is the best one here: reward {reward:.3f} on held-out tasks", err=True)
+        if warning := worse_than_start(versions, reward):
+            echo(f"! {warning}", err=True)
     elif step is None and (step := versions.preferred()) < versions.head.step:
         echo(f"learners doubt the versions after {step}; export them with --version N if you want to", err=True)
+    versions = versions.holder(step)
     version = versions.version(step)
     target = folder.absolute()
     with _scratch(target) as scratch:
@@ -106,6 +109,16 @@ def export(
     )
     if url:
         echo(f"It is on the hub: {url}")
+
+
+def worse_than_start(versions: "Versions", reward: float) -> str:
+    """Return a warning for a held-out reward that is no gain over the version that the recipe started from, or ""."""
+    before = versions.start_score()
+    start = versions.base.step
+    if before is None or reward > before:
+        return ""
+    name = f"version {start}, where this recipe starts" if start else "the base model"
+    return f"no trained version here is better than {name}, which has {before:.3f}: export that with --version {start}"
 
 
 def push(folder: Path, repository: str, message: str, private: bool) -> str:
@@ -174,20 +187,27 @@ def request_of(
     versions: "Versions", version: "Version", state: str, target: Path, adapter: bool,
     earlier: tuple[tuple[str, str], ...] = (),
 ) -> bytes:  # fmt: skip
+    from p2prl.core.lineage import Lineage
     from p2prl.models.card import training_of
     from p2prl.models.lora_rule import lora_of
+    from p2prl.versions.chain.curves import changes_of
 
     recipe = versions.recipe
     training = training_of(
         version,
-        [manifest for manifest in versions.history() if manifest.version.step <= version.step],
-        versions.scores(),
+        [manifest for manifest in versions.ancestry() if manifest.version.step <= version.step],
+        {step: values["eval_reward"] for step, values in versions.curves().items() if "eval_reward" in values}
+        | versions.scores(),
         swarm=recipe.swarm_id.hex(),
         recipe_name=recipe.name,
         recipe_text=versions.recipe_text,
         environment=" ".join([recipe.environment.name, recipe.environment.version]).strip(),
         objective=describe_objective(recipe),
         source=recipe.model.source,
+    )
+    changes = changes_of(Lineage(recipe, versions.home))
+    training = msgspec.structs.replace(
+        training, changes=tuple((each.step, each.swarm, each.settings) for each in changes)
     )
     request = {
         "source": recipe.model.source,

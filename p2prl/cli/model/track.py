@@ -155,8 +155,8 @@ def track(ctx: click.Context, kind: str, project: str, once: bool) -> None:
 
 def run_of(home: Home, project: str) -> Run:
     """Return the run of the home's swarm, one for each node: two of them may have one account."""
-    from p2prl.cli.model.versions import read_versions
     from p2prl.node.node import open_identity
+    from p2prl.node.stored_versions import read_versions
 
     recipe = read_versions(home).recipe
     key, _ = open_identity(home, recipe)
@@ -189,7 +189,7 @@ def follow(home: Home, tracker: Tracker, once: bool) -> None:
 
 def all_steps(home: Home) -> list[StepRow]:
     """Return the steps of all versions that the home knows, the oldest first."""
-    from p2prl.cli.model.versions import read_versions
+    from p2prl.node.stored_versions import read_versions
     from p2prl.versions.chain.credit import step_row
 
     return [step_row(manifest) for manifest in read_versions(home).history()]

@@ -1,10 +1,11 @@
 """`p2prl weights`: list the versions on this disk, verify them, delete what is no longer needed.
 
-In: the node's home, whether its daemon runs or not. Out: tables or JSON. `gc` needs a stopped daemon, since a running one
-deletes by itself. The weights of other recipes in this home are shown and verified, but only their owner deletes them.
+`gc` needs a stopped daemon, since a running one deletes by itself. The weights of this home's other swarms are shown and
+verified, and never deleted.
 """
 
 import os
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2prl.cli.client import NodeFile, is_running
+from p2prl.cli.model.export import worse_than_start
 from p2prl.cli.options import home_of, json_option, print_json, reading, wants_json
 from p2prl.cli.render import echo, size
 from p2prl.errors import ConfigError, HomeLocked, StoreError
@@ -21,7 +23,7 @@ from p2prl.evaluation.best import find_best
 from p2prl.runtime.paths import Home
 
 if TYPE_CHECKING:
-    from p2prl.cli.model.versions import Versions
+    from p2prl.node.stored_versions import Versions
     from p2prl.versions.disk_report import Holding, Holdings
     from p2prl.versions.weight_files import WeightStore
 
@@ -81,21 +83,43 @@ def _list(ctx: click.Context, as_json: bool) -> None:
     scores = versions.scores()
     if best := find_best(versions.home.states):
         echo(f"best trained version {best.version}, reward {best.reward:.3f}; to save it: p2prl export DIR --best")
+        if warning := worse_than_start(versions, best.reward):
+            echo(f"! {warning}")
     for each in here:
         score = f", reward {scores[each.version.step]:.3f} on held-out tasks" if each.version.step in scores else ""
         state = [f"state {size(each.state_bytes)}"] if each.state_bytes else []
         deltas = [part for part in each.parts if part.is_held and part.kind == "delta"]
         files = ", ".join([*state, *(f"delta from {part.base_step} {size(part.num_bytes)}" for part in deltas)])
         echo(f"{each.version.step:>8}  {each.version!s:<20} {files}: {each.kept}{score}")
-    echo(f"{0:>8}  {versions.base!s:<20} the base model, in {versions.home.models}")
+    if versions.base.step:
+        echo(
+            f"{versions.base.step:>8}  {versions.base!s:<20} where this recipe starts, in {versions.home.start.parent}"
+        )
+    echo(f"{0:>8}  {versions.version(0)!s:<20} the base model, in {versions.home.models}")
     for files, what in (
         (found.ahead, "of versions that this node does not follow yet"),
         (found.others, "of no version known here; to delete them, run: p2prl weights gc"),
     ):
         if files.num_files:
             echo(f"{_count(files.num_files, 'file')}, {size(files.num_bytes)}, {what}")
-    for folder, num_bytes in elsewhere.items():
-        echo(f"{size(num_bytes)} of other recipes or older releases in {folder}; delete what you don't need")
+    for swarm in dict.fromkeys(folder.name for folder in elsewhere):
+        folders = {folder: num_bytes for folder, num_bytes in elsewhere.items() if folder.name == swarm}
+        echo(_describe_other(replace(versions.home, swarm=swarm), folders))
+
+
+def _describe_other(home: Home, folders: dict[Path, int]) -> str:
+    """Say what another swarm of this home has trained, and how to get at it."""
+    from p2prl.node.stored_versions import read_versions
+
+    where = f"{size(sum(folders.values()))} in {' and '.join(map(str, folders))}"
+    try:
+        other = read_versions(home, str(home.recipe_file))
+    except (ConfigError, StoreError):
+        return f"trained weights of another recipe or an older release, {where}; to save them: p2prl export DIR --recipe FILE"
+    return (
+        f"trained weights of {other.recipe.name} (swarm {home.swarm[:8]}) up to version {other.head.step}, {where}; "
+        f"to save them: p2prl export DIR --recipe {shlex.quote(str(home.recipe_file))}"
+    )
 
 
 @weights.command()
@@ -183,7 +207,7 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
 
 
 def _versions(ctx: click.Context) -> "Versions":
-    from p2prl.cli.model.versions import read_versions
+    from p2prl.node.stored_versions import read_versions
 
     return read_versions(home_of(ctx))
 

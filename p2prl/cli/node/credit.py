@@ -5,25 +5,25 @@ In: the home's chain of versions, which the learners signed; the running node, i
 
 import time
 from collections.abc import Iterator, Sequence
-from itertools import chain, pairwise
+from itertools import pairwise
 from pathlib import Path
 
 import click
 import msgspec
 
 from p2prl.cli.client import Daemon
-from p2prl.cli.model.versions import Versions, read_versions
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
 from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError, NoDaemon, P2prlError, PeerError
 from p2prl.node.node import open_identity
+from p2prl.node.stored_versions import Versions, credit_over, read_versions
 from p2prl.records import Manifest
 from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import friendly_name
 from p2prl.telemetry.status import GivenStatus, Status
-from p2prl.versions.chain.credit import Credit, credit_of, kept_in, midnight, read_receipt, write_receipt
+from p2prl.versions.chain.credit import Credit, credit_of, midnight, read_receipt, write_receipt
 from p2prl.versions.chain.table import Journal
 
 
@@ -50,11 +50,11 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
         _check(versions, Path(text).read_text() if Path(text[:255]).is_file() else text, proof)
         return
     key, _ = open_identity(home, versions.recipe)
-    ever, today = (
-        credit_of(chain(versions.chain, kept_in(versions.home.own_manifests)), key.peer_id, since)
-        for since in (0.0, midnight(time.time()))
-    )
+    swarms = versions.lineage()
+    ever = credit_over(swarms, key.peer_id)
+    today = credit_over(swarms, key.peer_id, midnight(time.time()))
     if receipt:
+        ever = credit_over([versions], key.peer_id)  # members can check only the chain that they are on
         if not ever.groups:
             raise ConfigError("the model has learned from none of your answers yet, so there is nothing to sign")
         if proof:

@@ -1,10 +1,11 @@
 """`p2prl run`: the daemon in the foreground.
 
-In: a recipe or an invite, options. Out: a node that runs until SIGINT or SIGTERM. It finishes its work first, unless a
-second signal comes. With `--parent-pipe` it also ends when the pipe's other end closes.
+It runs until SIGINT or SIGTERM, and finishes its work first unless a second signal comes. To move to another swarm or to a
+successor, the process ends one node and starts the next. With `--parent-pipe` it also ends when that pipe closes.
 """
 
 import asyncio
+import contextlib
 import os
 import resource
 import shutil
@@ -19,14 +20,16 @@ from p2prl import engines
 from p2prl.cli.options import home_of, invocation
 from p2prl.cli.render import echo
 from p2prl.cli.trust import settle_trust, trust_option
-from p2prl.errors import P2prlError
+from p2prl.errors import ConfigError, HomeLocked, P2prlError, StoreError
 from p2prl.runtime.paths import Home
 
 if TYPE_CHECKING:
     from p2prl.cli.swarm.join import Setup
     from p2prl.node.node import Node
+    from p2prl.node.succession import Failure
 
 INTERRUPTED = 130
+CONSENT_S = 30.0  # for an answer on a successor's reward code, after which the node goes on as a worker
 NUM_FILES = 4096  # each connection to a peer is an open file; macOS allows 256 unless a program asks for more
 ROLES = ("full", "rollout", "learner", "relay")
 EXIT_CODES = """\b
@@ -46,11 +49,13 @@ Exit codes of all commands:
     help="full (default): generate and train; rollout: only generate; learner: only train; relay: neither.",
 )
 @click.option(
-    "--engine", type=click.Choice(engines.names()), help="What generates answers. auto (default): the best here."
+    "--engine", type=click.Choice(engines.names()), help="What generates rollouts. auto (default): the best here."
 )
 @click.option("--join", multiple=True, metavar="ADDRESS", help="Join through this peer. May be repeated.")
 @click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Change a setting of `p2prl config show`.")
-@click.option("-y", "--yes", is_flag=True, help="Join a public swarm without being offered limits.")
+@click.option(
+    "-y", "--yes", is_flag=True, help="Ask nothing: neither for limits, nor before starting from the base model."
+)
 @trust_option
 @click.option("--parent-pipe", type=int, hidden=True, help="End, and remove the home, when this descriptor closes.")
 @click.pass_context
@@ -80,81 +85,190 @@ def run(
     if join:
         overrides += (f"swarm.join={[check(address) for address in join]}",)
     setup = set_up(home, recipe or "", overrides, may_ask=not yes)
-    if setup.recipe.has_reward_code:
-        _settle_reward_code(home, setup, recipe or "", trust_code)
+    _settle_reward_code(home, setup, recipe or "", trust_code)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < NUM_FILES:
         resource.setrlimit(resource.RLIMIT_NOFILE, (NUM_FILES if hard < 0 else min(NUM_FILES, hard), hard))
     try:
-        while name := asyncio.run(_serve(home, setup, parent_pipe)):  # a swarm that the user chose on the page
-            try:
-                setup = set_up(home, name, overrides)
-            except P2prlError as error:
-                echo(f"can't join that swarm: {error}. The node goes on with the one before", err=True)
+        _Runner(home, overrides, parent_pipe).run(setup)
     finally:
         if team is not None:
             team.dismiss()
 
 
 def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None) -> None:
-    if flag is None and setup.settings.node.role not in ("full", "learner"):
+    from p2prl.cli.swarm.consent import has_person
+    from p2prl.environments.rewards.consent import may_score
+
+    recipe = setup.recipe
+    is_named = setup.named is not None and setup.named.reward.hash == recipe.reward.hash
+    is_unattended = recipe.is_successor and not is_named
+    if is_unattended:  # the flag may stand in a script: it was not meant for code that came later
+        name = ""
+        flag = None if flag else flag
+    if not recipe.has_reward_code or (flag is None and setup.settings.node.role not in ("full", "learner")):
         return
-    if not settle_trust(home, setup.recipe, name, flag, setup.settings):
+    if is_unattended and flag is None and not has_person():
+        is_trusted = may_score(recipe, home)
+    else:
+        is_trusted = settle_trust(
+            home, recipe, name, flag, setup.settings, patience_s=CONSENT_S if is_unattended else None
+        )
+    if not is_trusted:
+        how = f"{home.command} recipe follow --trust-code" if is_unattended else "--trust-code"
         echo(
             "This node does not run the swarm's reward code: it generates rollouts, and learners score them. "
-            "To let it lead too: --trust-code",
+            f"To let it lead too: {how}",
             err=True,
         )
 
 
-async def _serve(home: Home, setup: "Setup", parent_pipe: int | None) -> str:
-    """Run the node. Returns the swarm that its user wants to join next, or ""."""
+class _Runner:
+    """Runs one node after the other in a home: a swarm's successors, and swarms that the owner chooses on the page."""
+
+    def __init__(self, home: Home, overrides: tuple[str, ...], parent_pipe: int | None) -> None:
+        self._home = home
+        self._overrides = overrides
+        self._parent_pipe = parent_pipe
+        self._failure: Failure | None = None
+        self._has_started = False  # whether the current node has
+        self._is_stopped = False  # by a signal
+
+    def run(self, setup: "Setup") -> None:
+        while True:
+            self._has_started = False
+            try:
+                node = asyncio.run(self._serve(setup))
+            except P2prlError as error:
+                setup = self._fall_back(setup, error)
+                continue
+            if self._is_stopped or not (node.is_switching or node.control.next_swarm):
+                return
+            setup = self._next(setup, node)
+
+    def _next(self, setup: "Setup", node: "Node") -> "Setup":
+        from p2prl.cli.swarm.join import set_up
+        from p2prl.node.node import known_addresses
+
+        if node.is_switching:
+            web_port, peer_port = node.ports  # an open page, and members that are away, know these
+            self._overrides += (f"web.port={web_port}", *([f"swarm.port={peer_port}"] if peer_port else ()))
+            setup = self._chosen(setup)
+            known = {"join": (*setup.settings.swarm.join, *known_addresses(self._home, setup.recipe))}
+            asking = setup.settings.model_copy(update={"swarm": setup.settings.swarm.model_copy(update=known)})
+            with contextlib.suppress(ConfigError):  # its packages are missing: the start will say so
+                _settle_reward_code(self._home, setup._replace(settings=asking), "", None)
+            return setup
+        try:
+            return set_up(self._home, node.control.next_swarm, self._overrides)
+        except P2prlError as error:
+            echo(f"can't join that swarm: {error}. The node goes on with the one before", err=True)
+            return setup
+
+    def _chosen(self, setup: "Setup") -> "Setup":
+        """Return the setup for the recipe that the home has chosen in this lineage."""
+        from p2prl import config
+        from p2prl.cli.swarm.join import Setup
+        from p2prl.core.lineage import Lineage
+
+        joins = f"swarm.join={list(setup.settings.swarm.join)}"
+        settings, origins = config.load(self._home.config_file, os.environ, (*self._overrides, joins))
+        recipe, text = Lineage(setup.recipe, self._home).chosen() or (setup.recipe, setup.text)
+        return Setup(settings, origins, recipe, text)
+
+    def _fall_back(self, setup: "Setup", error: P2prlError) -> "Setup":
+        """After a successor failed to start, return to the recipe that ran before it. Raises any other `error` again."""
+        from p2prl.cli.swarm.join import last_run
+        from p2prl.core.lineage import Lineage
+        from p2prl.node.succession import Failure
+
+        before = last_run(self._home)
+        recipe = setup.recipe
+        is_related = (
+            before is not None and before[0].root_id == recipe.root_id and before[0].swarm_id != recipe.swarm_id
+        )
+        if before is None or not is_related or self._has_started or self._is_stopped or isinstance(error, HomeLocked):
+            raise error
+        times = self._failure.times + 1 if self._failure and self._failure.swarm == recipe.swarm_id else 1
+        self._failure = Failure(swarm=recipe.swarm_id, why=str(error), times=times)
+        echo(f"can't start the successor {recipe.swarm_id.hex()[:8]}: {error}. Back to the swarm before it", err=True)
+        Lineage(before[0], self._home).choose(before[0].swarm_id, by_owner=False)
+        return setup._replace(recipe=before[0], text=before[1])
+
+    async def _serve(self, setup: "Setup") -> "Node":
+        """Run a node to its end."""
+        from p2prl.cli.swarm.join import check_swarm, list_swarms
+        from p2prl.node.node import open_node
+        from p2prl.peers.recipe_exchange import serve_recipe
+        from p2prl.recipe import title_of
+        from p2prl.telemetry.logs import Logs
+
+        home = self._home
+        node = await open_node(home, setup.settings, setup.recipe)
+        context = node.parts.context
+        serve_recipe(context, setup.text)
+        log = Logs(setup.settings.log.level, file=home.log_file, ring=context.log.events)
+        node.control.logs_source = log
+        node.control.origins = setup.origins
+        node.control.title = title_of(setup.text)
+        node.control.list_swarms = partial(list_swarms, home)
+        node.control.check_swarm = partial(check_swarm, home)
+        node.loops.succession.failure = self._failure
+        node.on_started = partial(self._on_started, setup, context.me)
+        _introduce(home, node)
+        loop = asyncio.get_running_loop()
+        signals: list[int] = []
+
+        def stop(number: int) -> None:
+            self._is_stopped = True
+            signals.append(number)
+            node.stop()
+
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, stop, number)
+        if self._parent_pipe is not None:
+            os.set_blocking(self._parent_pipe, False)
+            loop.add_reader(self._parent_pipe, _on_parent_pipe, loop, self._parent_pipe, node)
+        try:
+            await node.run()
+        finally:
+            log.close()
+            if self._parent_pipe is not None and not node.is_switching:
+                _remove_demo(home.state.parent)
+        if len(signals) > 1:
+            raise click.exceptions.Exit(INTERRUPTED)  # work in progress was given up
+        return node
+
+    def _on_started(self, setup: "Setup", peer: str) -> None:
+        from p2prl.cli.swarm.join import remember_run
+        from p2prl.node.inheritance import release_earlier
+
+        self._has_started = True
+        with contextlib.suppress(StoreError):  # a full disk: the node says so itself
+            remember_run(self._home, setup.recipe, setup.text)
+        if setup.recipe.is_successor:
+            release_earlier(setup.recipe, self._home, peer)
+
+
+def _introduce(home: Home, node: "Node") -> None:
     from p2prl.cli.recipe.plan import short_text
     from p2prl.cli.swarm.founder import describe
-    from p2prl.cli.swarm.join import check_swarm, joined_recipe, list_swarms
-    from p2prl.node.node import open_node
-    from p2prl.peers.recipe_exchange import serve_recipe
-    from p2prl.recipe import title_of
-    from p2prl.telemetry.logs import Logs
+    from p2prl.cli.swarm.join import joined_recipe
 
-    settings, origins, recipe, text = setup
-    node = await open_node(home, settings, recipe)
     context = node.parts.context
-    serve_recipe(context, text)
-    echo(describe(recipe, context.rosters, is_guest=joined_recipe(home, recipe.swarm_id).exists()), err=True)
-    log = Logs(settings.log.level, file=home.log_file, ring=context.log.events)
-    node.control.logs_source, node.control.origins, node.control.title = log, origins, title_of(text)
-    node.control.list_swarms, node.control.check_swarm = partial(list_swarms, home), partial(check_swarm, home)
+    recipe = context.recipe
+    is_guest = any(joined_recipe(home, swarm).exists() for swarm in (recipe.root_id, *context.lineage.links))
+    echo(describe(recipe, context.rosters, is_guest=is_guest), err=True)
     if node.plan is not None:
         echo(short_text(node.plan), err=True)
+    goes_on = f", which continues {recipe.parent.swarm[:8]} from version {recipe.start.step}" * recipe.is_successor
     echo(
-        f"{context.name} is running the recipe {recipe.name} (swarm {recipe.swarm_id.hex()[:8]}).\n"
+        f"{context.name} is running the recipe {recipe.name} (swarm {recipe.swarm_id.hex()[:8]}){goes_on}.\n"
         f"  see its page:   {home.command} web\n"
         f"  invite others:  {home.command} invite\n"
         f"  stop:           Ctrl-C, or {home.command} stop",
         err=True,
     )
-    loop = asyncio.get_running_loop()
-    signals: list[int] = []
-
-    def stop(number: int) -> None:
-        signals.append(number)
-        node.stop()
-
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, stop, number)
-    if parent_pipe is not None:
-        os.set_blocking(parent_pipe, False)
-        loop.add_reader(parent_pipe, _on_parent_pipe, loop, parent_pipe, node)
-    try:
-        await node.run()
-    finally:
-        log.close()
-        if parent_pipe is not None:
-            _remove_demo(home.state.parent)
-    if len(signals) > 1:
-        raise click.exceptions.Exit(INTERRUPTED)  # work in progress was given up
-    return "" if signals else node.control.next_swarm
 
 
 def _on_parent_pipe(loop: asyncio.AbstractEventLoop, pipe: int, node: "Node") -> None:

@@ -1,7 +1,4 @@
-"""`p2prl recipe`: check and show recipes; `new` and `try` have files of their own.
-
-In: a recipe's name or file. Out: text or JSON.
-"""
+"""`p2prl recipe`: check and show recipes. `new`, `try` and `continue` have files of their own."""
 
 import asyncio
 import os
@@ -12,10 +9,10 @@ import click
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.recipe.env import check_environment, check_text, reply_of
 from p2prl.cli.recipe.new import new
-from p2prl.cli.recipe.parts import check_source, task_section
+from p2prl.cli.recipe.parts import check_prompts, check_source, task_section
+from p2prl.cli.recipe.successor import continue_, follow
 from p2prl.cli.recipe.trial import try_
 from p2prl.cli.render import echo
-from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.text import escape
 
 if TYPE_CHECKING:
@@ -25,12 +22,10 @@ if TYPE_CHECKING:
     from p2prl.recipe import Recipe
     from p2prl.runtime.paths import Home
 
-NUM_READ = 4  # prompts that a check encodes for the model
-
 
 @click.group()
 def recipe() -> None:
-    """Make and check recipes: what a swarm trains, and how.
+    """Make, check and change recipes: what a swarm trains, and how.
 
     All nodes of a swarm run the same recipe. NAME is a recipe's name or its file.
     """
@@ -38,6 +33,8 @@ def recipe() -> None:
 
 recipe.add_command(new)
 recipe.add_command(try_)
+recipe.add_command(continue_)
+recipe.add_command(follow)
 
 
 @recipe.command("id")
@@ -93,7 +90,7 @@ def check(ctx: click.Context, name: str, as_json: bool) -> None:
     drawn = check_environment(ctx, found)
     for member in found.eval.sets:  # a node would go on without one that is gone
         task_section(ctx, member.name, member.params)
-    ready, too_long = asyncio.run(_check_prompts(found, home))
+    ready, too_long = asyncio.run(check_prompts(found, home))
     probe = _probe(found, home, model, ready)
     warnings = [*probe.notes, *too_long, *_warnings(found, home)]
     if wants_json(ctx, as_json):
@@ -118,26 +115,6 @@ def _probe(recipe: "Recipe", home: "Home", model: "PreparedModel", ready: "Ready
     return asyncio.run(probe_model(recipe, home, settings, model, ready.stop_ids, ready.pad_id))
 
 
-async def _check_prompts(recipe: "Recipe", home: "Home") -> "tuple[Ready, tuple[str, ...]]":
-    """Encode some prompts for the model, as a node does. Raises ConfigError when the model can't read them."""
-    from p2prl.environments.client import EnvironmentClient
-    from p2prl.models.shape import find_shape
-    from p2prl.runtime.children import open_log
-
-    home.create()
-    with open_log(home) as log:
-        environment = EnvironmentClient(recipe, home, log)
-        try:
-            ready = await environment.start()
-            await environment.prompts(range(min(NUM_READ, ready.num_prompts or NUM_READ)))
-            context = find_shape(recipe.model.source, home.models).max_positions
-            return ready, (await environment.preview(context, recipe.longest_answer)).too_long
-        except P2prlError as error:
-            raise ConfigError(f"the model can't read the prompts of this environment: {error}") from error
-        finally:
-            await environment.stop()
-
-
 def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
     from p2prl import recipe as recipes
 
@@ -147,8 +124,11 @@ def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
 def _warnings(found: "Recipe", home: "Home") -> list[str]:
     """Describe what runs here and may not run on another machine, or learns badly."""
     warnings = []
-    if found.model.source.startswith("folder:"):
-        warnings.append("the model is a folder of this machine: every node needs the same folder at the same path")
+    if found.model.source.startswith("folder:") and not found.model.files:
+        warnings.append(
+            "the model is a folder of this machine, which every node needs at the same path. Members get that of a recipe "
+            "from `p2prl recipe new --model folder:PATH` from their peers"
+        )
     if found.learner.training == "lora" and found.learner.committee > 1 and found.learner.part_share < 1:
         warnings.append("adapters learn less from thinned gradients: write part_share = 1.0 into [learner]")
     for member in found.environment.members:

@@ -46,13 +46,18 @@ def set_model(
     section: Any = document.get("model", {})
     if source is None and not options and "model.template_options" not in given:
         return
-    prepared = asyncio.run(prepare_model(str(section.get("source", "")) if source is None else source, home))
+    purpose = () if source is None else ("", "pins")
+    prepared = asyncio.run(
+        prepare_model(str(section.get("source", "")) if source is None else source, home, None, *purpose)
+    )
     if source is not None:
         keeps_options = "model.template_options" in given or prepared.source == section.get("source")
         kept = dict(section.get("template_options", {})) if keeps_options else {}
         files = {"files": prepared.files} if prepared.files else {}
         document["model"] = {"source": prepared.source, "hash": prepared.hash} | files
         _set_options(document, kept)
+        if prepared.files and not prepared.source.startswith("hf:"):
+            _needs_this_release(document)
     folder = None if prepared.source.startswith("builtin:") else prepared.weights.parent
     for note in suit_model(document, folder, options, given):
         echo(note, err=True)

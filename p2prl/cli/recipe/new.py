@@ -196,7 +196,7 @@ def _write(
     if is_new_task and before.objective.step_unsolved:  # a task may be long, or never give 1
         for key, value in (("step_size", "segments"), ("solved", "best")):
             document.setdefault("objective", {}).setdefault(key, value)
-    _set(document, given)
+    set_values(document, given)
     if _needs_this_release(document):
         document["needs"] = max(str(document.get("needs", "")), "0.3.0")
     if cards is not None:
@@ -336,7 +336,7 @@ def _try(ctx: click.Context, path: Path) -> None:
 
 
 def as_new(found: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":
-    """Return the recipe with its text, to be changed: in the newest schema, and with its comments."""
+    """Return the recipe with its text, to be changed: in the newest schema, with its comments, and without a parent."""
     import tomlkit
 
     from p2prl import recipe as recipes
@@ -344,6 +344,7 @@ def as_new(found: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":
     before, text = found
     document = tomlkit.parse(text)
     document["schema"] = recipes.SCHEMA
+    document.pop("parent", None)
     for key, value in recipes.older_defaults(before.schema_).items():  # what the older recipe means without saying it
         section, _, key = key.partition(".")
         document.setdefault(section, {}).setdefault(key, value)
@@ -356,7 +357,8 @@ def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
     return recipes.find(name, (home_of(ctx).recipes,))
 
 
-def _set(document: "TOMLDocument", given: Sequence[str]) -> None:
+def set_values(document: "TOMLDocument", given: Sequence[str]) -> None:
+    """Apply each SECTION.KEY=VALUE."""
     for item, value in parse_params(given).items():
         section, dot, key = item.partition(".")
         table: Any = document.setdefault(section, {}) if dot else document

@@ -12,15 +12,19 @@ import click
 
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.env import ask
-from p2prl.errors import ConfigError
+from p2prl.errors import ConfigError, P2prlError
 
 if TYPE_CHECKING:
     from p2prl.cli.recipe.reward import RewardFile
+    from p2prl.environments.messages import Ready
+    from p2prl.recipe import Recipe
+    from p2prl.runtime.paths import Home
 
 FOR_HUB = "smollm2-chain-sum"
 FOR_BUILTIN = "addition"  # recipes to start from
 LARGE = "qwen-five-tasks"
 SMALL = "school-maths"
+NUM_READ = 4  # prompts that a check encodes for the model
 
 
 def check_free(path: Path) -> None:
@@ -109,3 +113,23 @@ def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[
     if shown.unsafe:
         section["same_python"] = f"{sys.version_info[0]}.{sys.version_info[1]}"
     return section | ({"params": params} if params else {})
+
+
+async def check_prompts(recipe: "Recipe", home: "Home") -> "tuple[Ready, tuple[str, ...]]":
+    """Encode some prompts for the model, as a node does. Raises ConfigError when the model can't read them."""
+    from p2prl.environments.client import EnvironmentClient
+    from p2prl.models.shape import find_shape
+    from p2prl.runtime.children import open_log
+
+    home.create()
+    with open_log(home) as log:
+        environment = EnvironmentClient(recipe, home, log)
+        try:
+            ready = await environment.start()
+            await environment.prompts(range(min(NUM_READ, ready.num_prompts or NUM_READ)))
+            context = find_shape(recipe.model.source, home.models).max_positions
+            return ready, (await environment.preview(context, recipe.longest_answer)).too_long
+        except P2prlError as error:
+            raise ConfigError(f"the model can't read the prompts of this environment: {error}") from error
+        finally:
+            await environment.stop()

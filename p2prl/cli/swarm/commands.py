@@ -16,7 +16,6 @@ import msgspec
 import tomlkit
 
 from p2prl import recipe as recipes
-from p2prl.cli.model.versions import read_versions
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.recipe.new import as_new
 from p2prl.cli.render import echo
@@ -27,6 +26,7 @@ from p2prl.core.roster import Rosters, Taken
 from p2prl.errors import ConfigError, PeerError
 from p2prl.leadership.make_roster import from_text, make_roster, to_text
 from p2prl.node.node import open_identity
+from p2prl.node.stored_versions import read_versions
 from p2prl.recipe import Recipe
 from p2prl.records import Roster
 from p2prl.runtime import codec

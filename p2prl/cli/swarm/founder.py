@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 
 from p2prl import recipe as recipes
+from p2prl.core.lineage import continued
 from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe
@@ -25,7 +26,7 @@ def founded(home: Home, name: str | None) -> tuple[Recipe, str]:
     """Return the swarm's recipe, which must name a founder, and its text."""
     if name is None and not home.last_recipe.is_file():
         raise ConfigError("which swarm? Name its recipe with --recipe; `p2prl recipe show` lists them")
-    recipe, text = recipes.find(name or str(home.last_recipe), (home.recipes,))
+    recipe, text = continued(home, *recipes.find(name or str(home.last_recipe), (home.recipes,)))
     if not recipe.learner.founder:
         raise ConfigError(
             f"{recipe.name} has no founder, so every member can change the model. To found a swarm: p2prl swarm create "

@@ -1,10 +1,8 @@
-"""Find the swarm that `p2prl run` joins: by an invite, by its name, or chosen from those that live.
-
-In: what the user typed, the home's cards. Out: a recipe in the home, and peers to join through.
-"""
+"""Finds the swarm that `p2prl run` joins: by an invite, by its name, or chosen from those that live."""
 
 import asyncio
 import os
+import shlex
 import sys
 import time
 from pathlib import Path
@@ -17,21 +15,23 @@ from p2prl import config as configs
 from p2prl import recipe as recipes
 from p2prl.cli.options import choose_recipe
 from p2prl.cli.render import echo
-from p2prl.cli.swarm.consent import inform
+from p2prl.cli.swarm.consent import has_person, inform
 from p2prl.cli.swarm.founder import helpers
 from p2prl.config import NodeConfig
-from p2prl.errors import ConfigError, P2prlError, PeerError
+from p2prl.core.lineage import Lineage, Link, continued, incompatibility
+from p2prl.errors import ConfigError, P2prlError, PeerError, StoreError, WrongSwarm
 from p2prl.network.addresses import check, is_public, tcp_endpoint
 from p2prl.network.transport import Transport
 from p2prl.peers import recipe_exchange
 from p2prl.peers.invites import Invite, is_invite, parse_invite
+from p2prl.peers.lineage_exchange import fetch_lineage
 from p2prl.peers.reach import MAX_ASKED, describe_reach
 from p2prl.recipe import Recipe
 from p2prl.records import Roster
 from p2prl.runtime import codec
 from p2prl.runtime.clock import day
 from p2prl.runtime.identity import Identity, unique_name
-from p2prl.runtime.paths import Home
+from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.tempdir import OwnedFolder
 from p2prl.telemetry.status import SwarmRow
 
@@ -44,12 +44,16 @@ class Way(msgspec.Struct, frozen=True):
 
 
 class Setup(NamedTuple):
-    """Settings and recipe of a node at its start. `origins` are those of the settings, `text` is the recipe's."""
+    """Settings and recipe of a node at its start. `origins` are those of the settings, `text` is the recipe's.
+
+    `named` is the recipe that the user named, of which `recipe` may be a successor; None if the user named none.
+    """
 
     settings: NodeConfig
     origins: dict[str, str]
     recipe: Recipe
     text: str
+    named: Recipe | None = None
 
 
 def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool = False) -> Setup:
@@ -64,9 +68,72 @@ def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool =
         overrides += (f"swarm.join={[*settings.swarm.join, *way.invite.peers]}",)
         settings, origins = configs.load(home.config_file, os.environ, overrides)
     recipe, text = choose_recipe(home, name)
+    named = recipe if name else None
+    if name and not way:
+        warn_of_restart(home, name, recipe, may_ask=may_ask)
+    lineage = Lineage(recipe, home)
+    chosen = lineage.chosen()
+    recipe, text = continued(home, recipe, text) if name else chosen or (recipe, text)
     create_home(home)  # not before: a mistyped recipe must leave no home behind
-    home.last_recipe.write_text(text)
-    return Setup(settings, origins, recipe, text)
+    if (chosen or recipe.is_successor) and (chosen is None or chosen[0].swarm_id != recipe.swarm_id):
+        lineage.choose(recipe.swarm_id, by_owner=True)
+    before = last_run(home)
+    if before is not None and not home.of(before[0].swarm_id).recipe_file.exists():  # an earlier release ran it
+        remember_run(home, *before)
+    if before is None or before[0].root_id != recipe.root_id:  # else only when it has started: see `run`
+        remember_run(home, recipe, text)
+    return Setup(settings, origins, recipe, text, named)
+
+
+def last_run(home: Home) -> tuple[Recipe, str] | None:
+    """Return the recipe that ran last in this home, and its text."""
+    try:
+        return recipes.find(str(home.last_recipe))
+    except ConfigError:
+        return None
+
+
+def remember_run(home: Home, recipe: Recipe, text: str) -> None:
+    replace_file(home.of(recipe.swarm_id).recipe_file, text.encode())
+    replace_file(home.last_recipe, text.encode())
+
+
+def warn_of_restart(home: Home, name: str, recipe: Recipe, *, may_ask: bool) -> None:
+    """Say so if the recipe looks like an edit of the last one, whose training it would not go on with."""
+    from p2prl.node.stored_versions import versions_of
+
+    lineage = Lineage(recipe, home)
+    command = f"{home.command} recipe continue {shlex.quote(name)}"
+    is_signed = lineage.recipe_of(recipe.swarm_id) is not None
+    if not is_signed and any(link.recipe.parent == recipe.parent for link in lineage.links.values()):
+        raise ConfigError(
+            f"{name} was edited after it continued a run. As it is, it would start again from version {recipe.start.step}, "
+            f"without the members. To go on from the newest version with your edit: {command}"
+        )
+    before = last_run(home)
+    if before is None or is_signed or before[0].swarm_id == recipe.swarm_id or recipe.is_successor:
+        return
+    if before[0].model.hash != recipe.model.hash and before[0].name != recipe.name:
+        return
+    try:
+        step = versions_of(home, *before).head.step
+        if not step or versions_of(home, recipe, "").chain:
+            return
+    except StoreError:  # the node mends its store when it starts
+        return
+    old = before[0].swarm_id.hex()[:8]
+    way_on = f"To go on from version {step} with this recipe instead: {command} --from {old}"
+    if incompatibility(before[0], recipe):
+        way_on = (
+            f"To begin with them, export them (see {home.command} weights) and write a recipe with --model folder:DIR"
+        )
+    echo(
+        f"! {name} is not the recipe that ran here last ({before[0].name}, swarm {old}, at version {step}). It would start "
+        f"a new swarm from the base model, without that one's members. The trained weights stay on this disk.\n  {way_on}",
+        err=True,
+    )
+    if may_ask and has_person() and not click.confirm("Start from the base model?", default=False, err=True):
+        raise click.Abort
 
 
 def list_swarms(home: Home) -> list[SwarmRow]:
@@ -140,18 +207,25 @@ def join_swarm(home: Home, way: Way, settings: NodeConfig, *, may_ask: bool = Fa
     reach = "not known yet"
     path = joined_recipe(home, invite.swarm_id)
     found = recipe_exchange.known_recipe(invite, home)
+    successor = None
+    links: list[Link] = []
     if found is None:
         with OwnedFolder() as folder:  # a mistyped invite must leave no key behind
-            found, reach = asyncio.run(_fetch(Path(folder) / "identity", way, settings))
+            found, reach, successor, links = asyncio.run(_fetch(Path(folder) / "identity", way, settings))
     recipe = recipes.parse(found, "its recipe")
     if way.founder and recipe.learner.founder != way.founder:
         raise ConfigError("this card is not by the founder of its swarm. Ask for another one, or for an invite")
     if not path.exists():
-        echo(introduce(recipe, home, settings, reach), err=True)
+        echo(introduce(successor or recipe, home, settings, reach), err=True)
     create_home(home)
     if recipe.learner.founder and not path.exists():
-        inform(recipe, home, settings, may_ask=may_ask)
+        inform(successor or recipe, home, settings, may_ask=may_ask)
     home.recipes.mkdir(parents=True, exist_ok=True)
+    lineage = Lineage(recipe, home)
+    for link in links:
+        lineage.add(link)
+    if successor is not None and successor.swarm_id != recipe.swarm_id:
+        lineage.choose(successor.swarm_id, by_owner=True)
     path.write_text(found, "utf-8")
     return str(path)
 
@@ -170,28 +244,36 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> s
         f"Joining the swarm {recipe.name}.\n"
         f"  founder:             {unique_name(founder) if founder else 'none, it is a swarm among friends'}\n"
         f"  changes the model:   {by + helpers(recipe) if founder or learners else 'every member'}\n"
-        "  other peers see:     this machine's network address, the node's name, the answers that it writes\n"
-        f"  stored here:         answers in {home.state}, versions of the model in {home.cache} (at most "
+        "  other peers see:     this machine's network address, the node's name, the rollouts that it generates\n"
+        f"  stored here:         rollouts in {home.state}, versions of the model in {home.cache} (at most "
         f"{settings.storage.cache / 1e9:.3g} GB)\n"
         f"  others can reach it: {reach}"
     )
 
 
-async def _fetch(file: Path, way: Way, settings: NodeConfig) -> tuple[str, str]:
-    """Return the recipe's text, and whether the peer that sent it can reach this machine."""
+async def _fetch(file: Path, way: Way, settings: NodeConfig) -> tuple[str, str, Recipe | None, list[Link]]:
+    """Return the recipe's text, whether its sender can reach this machine, the recipe that it runs, and its successors."""
     from p2prl.node.node import make_transport
 
     transport = make_transport(Identity.create(file), file, settings, way.invite.swarm_id)
     reach = "not known yet"
 
+    current = None
+    links: list[Link] = []
+
     async def ask(peer: str) -> None:
-        nonlocal reach
+        nonlocal reach, current, links
+        sent = await transport.call(peer, recipe_exchange.METHOD, way.invite.swarm_id)
+        recipe = recipes.parse(sent.decode("utf-8", "replace"), "its recipe")
+        if recipe.swarm_id != way.invite.swarm_id:
+            raise WrongSwarm("changed its recipe", peer=peer)
+        current, links = await fetch_lineage(transport, peer, recipe)
         if way.founder:
-            await check_learners(transport, peer, way)
+            await check_learners(transport, peer, Way(Invite(current.swarm_id, way.invite.peers), way.founder))
         reach = await describe_reach(transport, peer)
 
     text = await recipe_exchange.fetch_recipe(transport, way.invite, lambda text: echo(text, err=True), then=ask)
-    return text, reach
+    return text, reach, current, links
 
 
 def peers_outside(home: Home, through: str | None) -> tuple[str, ...]:

@@ -13,12 +13,12 @@ from pathlib import Path
 import click
 
 from p2prl.cli.client import Daemon
-from p2prl.cli.model.versions import read_versions
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import DAY_S, days_option, founded, founder_key, key_option, recipe_option
 from p2prl.errors import ConfigError, NoDaemon, PeerError
 from p2prl.network.addresses import check, is_public
+from p2prl.node.stored_versions import read_versions
 from p2prl.peers.cards import Card, Cards, read_card
 from p2prl.peers.invites import Invite, invite_text
 from p2prl.recipe import Recipe, title_of
@@ -63,7 +63,7 @@ def card(
         _memory(home, recipe), page, addresses[:MAX_ADDRESSES], int(now), int(now + days * DAY_S),
     )  # fmt: skip
     try:
-        listed = read_card(codec.seal(made, founder, recipe.swarm_id), now)
+        listed = read_card(codec.seal(made, founder, recipe.root_id), now)
     except PeerError as error:
         raise ConfigError(f"no such card can be made: {error}") from None
     Cards(home.passed_cards).add(listed)
@@ -127,7 +127,7 @@ def page(ctx: click.Context, folder: Path, name: str | None) -> None:
     home = home_of(ctx)
     recipe, _ = founded(home, name)
     now = time.time()
-    cards = [each for each in Cards(home.passed_cards).all(now) if each.swarm == recipe.swarm_id]
+    cards = [each for each in Cards(home.passed_cards).all(now) if each.swarm == recipe.root_id]
     listed = next((each for each in cards if each.founder == recipe.learner.founder), None)
     if listed is None:
         raise ConfigError("this swarm has no card yet, which says how to join. Sign one: p2prl swarm card")

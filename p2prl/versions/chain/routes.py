@@ -123,14 +123,15 @@ def cheapest(
     without: AbstractSet[Hash] = frozenset(),
     wrong: AbstractSet[SourceId] = frozenset(),
     parts: Mapping[Hash, int] = {},
+    start: int = 0,
 ) -> Path | None:
     """Return the path with the fewest bytes, then the fewest sources; None when there is none.
 
     `states`, `contents` and so many bytes of `parts` are on the disk. Contents in `without` (no peer served them lately)
     and sources in `wrong` are not used. Dijkstra's algorithm, from the target back.
 
-    A node that has only the base model takes an anchor when two anchors are newer, since other nodes have deleted the old
-    deltas (see `to_collect`). They keep the deltas since a state that it downloaded lately.
+    A node that has only the base, at step `start`, takes an anchor when two anchors are newer, since other nodes have
+    deleted the old deltas (see `to_collect`). They keep the deltas since a state that it downloaded lately.
     """
     numbers = itertools.count()  # versions need no order among equals
     queue: list[tuple] = [(0, 0, next(numbers), target, (), 0, False)]
@@ -140,7 +141,7 @@ def cheapest(
         num_bytes, num_sources, _, version, linked, num_anchors, is_deleted = heapq.heappop(queue)
         if version is None or version.hash in states:
             path = Path(version, tuple(_unlinked(linked)), num_bytes)
-            if version is None or version.step > 0 or not is_deleted:
+            if version is None or version.step > start or not is_deleted:
                 return path
             last_resort = last_resort or path
         if version in done:

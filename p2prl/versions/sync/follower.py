@@ -72,7 +72,11 @@ class History:
         for link in versions.tree.chain(versions.head_id) if versions.head_counts else ():
             if link.version.step >= versions.head.step - num_whole or link.id in versions.known:
                 return
-            if not is_milestone(link.version.step) and not rosters.needs(link.id) and link.id != good:
+            if (
+                not is_milestone(link.version.step, versions.base.step)
+                and not rosters.needs(link.id)
+                and link.id != good
+            ):
                 yield link
 
     async def _keep_own(self, links: Sequence[Link]) -> None:
@@ -180,7 +184,7 @@ class Follower:
             first = next(iter(holders()), "") if is_large else ""
             await self.weights.obtain(versions.tree.link(manifest_id).version, holders, first)
         if versions.is_better(manifest_id):
-            if not versions.head.step:
+            if versions.head == versions.base:
                 self._joined_at = versions.tree.link(manifest_id).version.step
             versions.adopt(manifest_id)
 

@@ -142,7 +142,9 @@ class ManifestExchange:
 
     def _stays(self, manifest_id: bytes) -> bool:
         """Whether every node keeps this manifest."""
-        return is_milestone(self._step(manifest_id)) or self._context.rosters.goes_on_from(manifest_id)
+        return is_milestone(self._step(manifest_id), self._versions.base.step) or self._context.rosters.goes_on_from(
+            manifest_id
+        )
 
     async def _fetch(
         self, request: ManifestsRequest, peers: tuple[str, ...], done: Callable[[], bool], upstream: Sequence[str] = ()
@@ -233,7 +235,7 @@ class ManifestExchange:
                 version = sealed.record.version
                 is_past = is_past or rosters.goes_on_from(sealed.id)
                 if found and parent_id != sealed.id:
-                    stays = is_milestone(version.step) or rosters.goes_on_from(sealed.id)
+                    stays = is_milestone(version.step, self._versions.base.step) or rosters.goes_on_from(sealed.id)
                     if not (request.may_skip and stays and milestone_before(step) <= version.step < step):
                         raise BadRecord("sent a manifest that is not the parent of the one before", peer=peer)
                     num_whole = num_whole or len(found)

@@ -8,7 +8,7 @@ every piece is checked when it comes. A peer that sends anything else is blamed,
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -79,16 +79,21 @@ def _known_weights(folder: Path) -> Content | None:
 # -- serving --------------------------------------------------------------------------------------------------------
 
 
-def serve_model(transport: MeteredTransport, served: ServedFiles, folder: Path, files: ModelList) -> None:
-    """Give the list, and the files in `folder`, to peers that know their hash."""
+def serve_model(
+    transport: MeteredTransport, served: ServedFiles, folder: Path, files: ModelList, *more: tuple[Path, ModelList]
+) -> None:
+    """Give the list, and the files in `folder`, to peers that know their hash. `more`: other folders with their lists."""
+    lists = ((folder, files), *more)
     served.model = {
-        file.content.content_hash: ServedFile(folder / file.name, file.content.pieces) for file in files.files
+        file.content.content_hash: ServedFile(place / file.name, file.content.pieces)
+        for place, listed in lists
+        for file in listed.files
     }
-    name = files.hash
-    body = codec.encode(files)
+    bodies = {listed.hash: codec.encode(listed) for _, listed in lists}
 
-    async def answer(peer: str, wanted: bytes):
-        if wanted != name:
+    async def answer(peer: str, wanted: bytes) -> AsyncIterator[bytes]:
+        body = bodies.get(wanted)
+        if body is None:
             raise Unreachable("this node has no such model")
         for at in range(0, len(body), MAX_ITEM_BYTES):
             yield body[at : at + MAX_ITEM_BYTES]

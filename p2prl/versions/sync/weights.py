@@ -184,7 +184,9 @@ class WeightsFetcher:
         held = self._files.held
         sources = routes.sources_of(self._versions.manifests())
         states = {*held.states, self._versions.base.hash}
-        return routes.cheapest(target, sources, states, held.contents.keys(), without, self._bad.keys(), held.parts)
+        contents = held.contents.keys()
+        start = self._versions.base.step
+        return routes.cheapest(target, sources, states, contents, without, self._bad.keys(), held.parts, start)
 
     async def obtain(self, target: Version, holders: Holders, giver: str = "") -> None:
         """Fetch and build the weights of a version, small files from `giver`. Raises the last PeerError of all paths."""

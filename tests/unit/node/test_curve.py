@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.node import credit, status
-from p2prl.node.credit import Curve
+from p2prl.node import curve, status
+from p2prl.node.curve import Curve
 from p2prl.recipe.sections import EvalSection
 from p2prl.versions.chain.credit import step_row
 from tests.sim.life import Life, Place
@@ -25,8 +25,8 @@ def test_a_node_shows_the_run_from_its_first_step_in_few_points(
         scores = {row.step: row.reward for row in status.weights_report(parts).versions}
         assert scores[newest.step] == newest.score.reward
         for most in (256, 4):
-            monkeypatch.setattr(credit, "MAX_POINTS", most)
-            found = await Curve(versions).columns()  # as after a restart: it has seen nothing
+            monkeypatch.setattr(curve, "MAX_POINTS", most)
+            found = await Curve(versions, parts.context.lineage).columns()  # as after a restart: it has seen nothing
             points = {step: value for step, value in zip(found["t"], found["reward"], strict=True) if value is not None}
             assert points.items() <= rewards.items() and {1, max(rewards)} <= points.keys()
             assert len(points) <= most + 1 and (most == 4 or points == rewards)

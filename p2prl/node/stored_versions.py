@@ -1,10 +1,9 @@
-"""Read the versions of a home without its daemon, which may run or not.
-
-In: a home. Out: the recipe that it ran last, the chain of its head from step 1, the state file of a version.
+"""Reads the versions of a home from its disk, whether its daemon runs or not.
 
 Invariants: the store is opened read-only; a manifest counts only under its own hash and with its learner's signature.
 """
 
+import math
 import os
 import re
 import shutil
@@ -14,6 +13,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from p2prl.core.lineage import Lineage
 from p2prl.errors import BadRecord, ConfigError, PeerError, StoreError, WrongSwarm
 from p2prl.evaluation.best import find_best
 from p2prl.recipe import Recipe, find, parse
@@ -21,10 +21,12 @@ from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime import codec
 from p2prl.runtime.database import mark
 from p2prl.runtime.paths import Home
-from p2prl.versions.chain.credit import kept_in
+from p2prl.versions.chain import curves
+from p2prl.versions.chain.credit import Credit, credit_of, kept_in
+from p2prl.versions.chain.curves import Rows
 from p2prl.versions.chain.routes import WeightSource, cheapest, sources_of
 from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
-from p2prl.versions.evaluation import scores_by_step
+from p2prl.versions.evaluation import Evaluations, scores_by_step
 from p2prl.versions.transfer.partial import content_path
 
 _NAME = re.compile("[0-9a-f]{64}")
@@ -40,7 +42,37 @@ class Versions:
 
     @property
     def base(self) -> Version:
-        return Version(0, 0, bytes.fromhex(self.recipe.model.hash))
+        return self.recipe.start
+
+    def of(self, swarm: str) -> "Versions | None":
+        """Return the versions of another swarm of the lineage, by its id in hex, if its recipe is known here."""
+        found = Lineage(self.recipe, self.home).recipe_of(bytes.fromhex(swarm)) if swarm else None
+        return found and versions_of(self.home, *found)
+
+    def lineage(self) -> list["Versions"]:
+        """Return the versions of this swarm and of those before it, the newest first."""
+        found: list[Versions] = [self]
+        while before := found[-1].of(found[-1].recipe.parent.swarm):
+            found.append(before)
+        return found
+
+    def ancestry(self) -> list[Manifest]:
+        """Return `history`, after the manifests of earlier swarms that led to this one's first version."""
+        found = self.history()
+        versions = self
+        last = self.base.step
+        while versions := versions.of(versions.recipe.parent.origin):
+            found = [each for each in versions.history() if each.version.step <= last] + found
+            last = min(last, versions.base.step)
+        return found
+
+    def holder(self, step: int) -> "Versions":
+        """Return the swarm of the lineage that has this step: of the head's ancestors, else one that was given up."""
+        if self.base.step <= step <= self.head.step:
+            return self
+        if step < self.base.step and (origin := self.of(self.recipe.parent.origin)):
+            return origin.holder(step)
+        return next((each for each in self.lineage() if each.base.step < step <= each.head.step), self)
 
     @property
     def head(self) -> Version:
@@ -60,14 +92,20 @@ class Versions:
 
     def version(self, step: int) -> Version:
         """Return the version of a step. Raises ConfigError when it isn't known here."""
+        if not step:
+            return Version(term=0, step=0, hash=bytes.fromhex(self.recipe.model.hash))
+        if (holder := self.holder(step)) is not self:
+            return holder.version(step)
+        if step == self.base.step:
+            return self.base
         if (kept := find_best(self.home.states)) and kept.version.step == step:
             return kept.version
         if step > self.head.step:
             raise ConfigError(f"there is no version {step}: the newest here is {self.head.step}")
         found = {manifest.version.step: manifest.version for manifest in self.chain}
-        if step and step not in found:
+        if step not in found:
             raise ConfigError(f"version {step} is older than what this node keeps. See what is here: p2prl weights")
-        return found[step] if step else self.base
+        return found[step]
 
     def beside(self) -> tuple[Manifest, ...]:
         """Return recent manifests that are not on the chain, as the node may follow one next."""
@@ -96,6 +134,10 @@ class Versions:
         """
         if version.step == 0:
             return base()
+        if (holder := self.holder(version.step)) is not self:
+            return holder.state_of(version, folder, base)
+        if version == self.base:
+            return self._start(folder, base)
         if (kept := _keep(content_path(self.home.states, version.hash), folder)) is not None:
             return kept
         if (best := find_best(self.home.states)) and best.version == version and (kept := _keep(best.path, folder)):
@@ -108,7 +150,11 @@ class Versions:
         from p2prl.versions.deltas import delta  # numpy: only where it is needed
 
         assert path.base is not None, "deltas have a base"
-        state = base() if path.base.step == 0 else _keep(content_path(self.home.states, path.base.hash), folder)
+        state = (
+            self._start(folder, base)
+            if path.base.hash == self.base.hash
+            else _keep(content_path(self.home.states, path.base.hash), folder)
+        )
         files = [content_path(self.home.blobs, source.content.content_hash) for source in path.sources]
         deltas = [kept for file in files if (kept := _keep(file, folder)) is not None]
         if state is None or len(deltas) < len(files):
@@ -125,11 +171,20 @@ class Versions:
             ) from error
         return state
 
+    def _start(self, folder: Path, base: Callable[[], Path]) -> Path:
+        if not self.base.step:
+            return base()
+        if kept := _keep(self.home.start, folder, self.base.hash.hex()):
+            return kept
+        raise StoreError(
+            f"version {self.base.step}, which this recipe starts from, is not here; start the node to fetch it"
+        )
+
     def steps_here(self) -> list[int]:
-        """Steps whose weights are on the disk or can be made from it; version 0 is always available."""
+        """Steps whose weights are on the disk or can be made from it, beginning with the one that the recipe starts from."""
         states = _files(self.home.states) | {self.base.hash}
         deltas = self._deltas()
-        found = [0]
+        found = [self.base.step]
         for version in (manifest.version for manifest in self.chain):
             if cheapest(version, deltas, states) is not None:
                 found.append(version.step)
@@ -140,6 +195,20 @@ class Versions:
         """Return the rewards on held-out tasks, by step, as far as they are known here."""
         kept = find_best(self.home.states)
         return scores_by_step(self.history()) | ({kept.version.step: kept.reward} if kept else {})
+
+    def curves(self) -> Rows:
+        """Return the training curves from the base model to the head, across all recipes of the lineage."""
+        history = self.history()
+        evaluations = Evaluations(len(self.recipe.eval.sets))
+        evaluations.read(history[-1].metrics if history else {})
+        earlier = curves.inherited(Lineage(self.recipe, self.home))
+        newest = curves.held_out(evaluations, self.head.step, self.base.step)
+        return curves.merged([earlier, *map(curves.rows_of, history), newest])
+
+    def start_score(self) -> float | None:
+        """Return the held-out reward of the version that the recipe starts from."""
+        told = self.chain[-1].metrics.get("eval_base", math.nan) if self.chain else math.nan
+        return told if math.isfinite(told) else self.scores().get(self.base.step)
 
     def best(self) -> tuple[int, float]:
         """Return the step with the highest reward on held-out tasks, among those whose weights are here, and the reward."""
@@ -156,7 +225,7 @@ class Versions:
     def preferred(self) -> int:
         """Return the newest step; while learners doubt the newest versions, the last good one whose weights are here."""
         if not self.chain:
-            return 0
+            return self.base.step
         with _reading(self.home.database) as connection:
             row = connection.execute("SELECT value FROM marks WHERE name = ?", (mark(GOOD_STEP, self.recipe.swarm_id),))
             (good,) = row.fetchone() or (-1,)
@@ -184,7 +253,11 @@ def read_versions(home: Home, name: str = "") -> Versions:
         raise ConfigError(f"no node ever ran in {home.state}: there are no versions. Begin with: p2prl run") from None
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"can't read the recipe {last}: {error}") from None
-    recipe = parse(text, str(last))
+    return versions_of(home, parse(text, str(last)), text)
+
+
+def versions_of(home: Home, recipe: Recipe, text: str) -> Versions:
+    """Read a home for one recipe. Raises StoreError."""
     found = list(_read_chain(home.database, recipe.swarm_id)) if home.database.is_file() else []
     ids = {sealed.record.version.step: sealed.id for sealed in found[::-1]}
     return Versions(home.of(recipe.swarm_id), recipe, text, tuple(sealed.record for sealed in found[::-1]), ids)
@@ -194,9 +267,9 @@ def _files(folder: Path) -> set[Hash]:
     return {bytes.fromhex(path.name) for path in folder.glob("??/*") if _NAME.fullmatch(path.name)}
 
 
-def _keep(path: Path, folder: Path) -> Path | None:
+def _keep(path: Path, folder: Path, name: str = "") -> Path | None:
     """Link a file into `folder`, or copy it; None when it isn't here."""
-    kept = folder / path.name
+    kept = folder / (name or path.name)
     try:
         try:
             os.link(path, kept)
@@ -260,3 +333,8 @@ def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.Sealed[Manifest]
         raise StoreError(
             f"the store {database} has a version that can't be read ({error}); another release may have made it"
         ) from None
+
+
+def credit_over(swarms: Sequence[Versions], peer: str, since: float = 0.0) -> Credit:
+    """Sum up a peer's credit in several swarms of a lineage, for the versions published `since`, in unix seconds."""
+    return sum((credit_of(each.history(), peer, since) for each in swarms), Credit())

@@ -1,0 +1,218 @@
+"""The lineage of a run: its first recipe, and the signed successors that continue it.
+
+A recipe never changes, since its hash names the swarm. To change a run, its founder signs a successor: another recipe, whose
+section [parent] names the swarm before it and the version that it starts from.
+
+Invariants: in a lineage with a founder, only that key's successors count. A successor has the model, the trained parameters
+and the founder of its parent. The recipe that a home runs is named by one file, which is replaced atomically: after a crash
+the node is in the old swarm or in the new one.
+"""
+
+import contextlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from p2prl import recipe as recipes
+from p2prl.core.roster import write_roster
+from p2prl.errors import BadRecord, BadSignature, ConfigError, PeerError, TooLarge
+from p2prl.recipe import Recipe
+from p2prl.recipe.sections import MAX_GENERATIONS
+from p2prl.records import Successor
+from p2prl.runtime import codec
+from p2prl.runtime.paths import Home, replace_file
+
+SUFFIX = ".successor"
+NOT_SETTINGS = ("schema", "name", "needs", "parent")
+
+
+class Link(NamedTuple):
+    """A verified successor. `id` is that of the sealed record."""
+
+    parent: Recipe
+    recipe: Recipe
+    record: Successor
+    signer: str
+    id: bytes
+    sealed: bytes
+
+    @property
+    def swarm(self) -> bytes:
+        return self.recipe.swarm_id
+
+    @property
+    def changes(self) -> list[str]:
+        return changes(self.parent, self.recipe)
+
+
+class Unreadable(PeerError):
+    """A rightly signed successor whose recipe this release can't read."""
+
+    code = "unknown_kind"
+
+
+def incompatibility(parent: Recipe, recipe: Recipe) -> str:
+    """Return why `recipe` can't go on from the weights and the members of `parent`, or ""."""
+    before = parent.model
+    after = recipe.model
+    if after.hash != before.hash:
+        return f"it has another model ({after.source}, not {before.source}), whose architecture may differ"
+    if (after.source, after.files) != (before.source, before.files):
+        return "it has another source or other files of the model, so its tokenizer may differ"
+    if recipe.learner.training != parent.learner.training:
+        return f'it has training = "{recipe.learner.training}", and the weights are of "{parent.learner.training}"'
+    if recipe.learner.training == "lora" and recipe.learner.lora != parent.learner.lora:
+        return "it has another rank, alpha or targets in [learner.lora] than the trained adapters"
+    if recipe.learner.founder != parent.learner.founder:
+        return "it has another founder"
+    return ""
+
+
+def changes(parent: Recipe, recipe: Recipe) -> list[str]:
+    """Describe each setting that differs, like "learner.learning_rate: 0.0002 → 0.0001"."""
+    before = dict(_settings(parent))
+    after = dict(_settings(recipe))
+    keys = [key for key in before | after if before.get(key) != after.get(key)]
+    return [f"{key}: {_brief(before.get(key))} → {_brief(after.get(key))}" for key in keys]
+
+
+def _settings(recipe: Recipe) -> Iterator[tuple[str, Any]]:
+    def flatten(prefix: str, table: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+        for key, value in table.items():
+            if isinstance(value, dict):
+                yield from flatten(f"{prefix}{key}.", value)
+            else:
+                yield prefix + key, value
+
+    values = recipe.model_dump(mode="json", by_alias=True)
+    return flatten("", {key: value for key, value in values.items() if key not in NOT_SETTINGS})
+
+
+def _brief(value: Any) -> str:
+    if value in (None, "", []):
+        return "none"
+    text = json.dumps(value, ensure_ascii=False)
+    is_hash = isinstance(value, str) and len(value) == 64 and value.isalnum()
+    return value[:8] if is_hash else text if len(text) <= 48 else f"{text[:47]}…"
+
+
+def read_link(data: bytes, member: Recipe) -> Link:
+    """Verify a sealed successor against any recipe of the lineage. Raises PeerError."""
+    swarm = codec.decode(data, codec.Envelope, limit=codec.limit_of(Successor)).swarm
+    sealed = codec.unseal(data, Successor, swarm)
+    founder = member.learner.founder
+    if founder and sealed.signer != founder:
+        raise BadSignature(f"a successor that {sealed.signer} signed, not the founder")
+    try:
+        parent = recipes.parse(sealed.record.parent, "its parent recipe")
+        is_ours = parent.swarm_id == swarm and parent.root_id == member.root_id
+        if not is_ours:
+            raise BadRecord("a successor of another swarm")
+        recipe = recipes.parse(sealed.record.recipe, "its recipe")
+    except ConfigError as error:
+        raise Unreadable(str(error)) from None
+    named = recipe.parent
+    if (named.swarm, recipe.root_id, named.generation) != (swarm.hex(), parent.root_id, parent.parent.generation + 1):
+        raise BadRecord("a successor whose section [parent] does not name its parent")
+    if why := incompatibility(member, recipe) or incompatibility(member, parent):
+        raise BadRecord(f"a successor that can't continue this run: {why}")
+    return Link(parent=parent, recipe=recipe, record=sealed.record, signer=sealed.signer, id=sealed.id, sealed=data)
+
+
+class Lineage:
+    """The successors that a home knows of the lineage of `recipe`, by swarm id. Commands and daemon share them."""
+
+    def __init__(self, recipe: Recipe, home: Home) -> None:
+        self.recipe = recipe
+        self._home = home
+        self._folder = home.of(recipe.root_id).lineage
+        self._read: set[Path] = set()
+        self.links: dict[bytes, Link] = {}
+        self.look()
+
+    def look(self) -> None:
+        """Read the files that another process has added. A damaged one is skipped, and comes from peers again."""
+        for path in sorted(set(self._folder.glob(f"*{SUFFIX}")) - self._read):
+            self._read.add(path)
+            with contextlib.suppress(OSError, PeerError):
+                link = read_link(path.read_bytes(), self.recipe)
+                self.links.setdefault(link.swarm, link)
+
+    def add(self, link: Link) -> bool:
+        """Keep a successor; False if it is known. Raises TooLarge or StoreError."""
+        if link.swarm in self.links:
+            return False
+        if len(self.links) >= MAX_GENERATIONS:
+            raise TooLarge(f"a lineage has at most {MAX_GENERATIONS} successors")
+        path = self._folder / f"{link.swarm.hex()[:16]}{SUFFIX}"
+        replace_file(path, link.sealed)
+        self._read.add(path)
+        self.links[link.swarm] = link
+        return True
+
+    def includes(self, swarm: bytes) -> bool:
+        """Whether this is the id of another swarm of the lineage."""
+        parent = self.recipe.parent
+        is_related = swarm.hex() in (parent.swarm, parent.root) or self.recipe_of(swarm) is not None
+        return is_related and swarm != self.recipe.swarm_id
+
+    def recipe_of(self, swarm: bytes) -> tuple[Recipe, str] | None:
+        """Return a recipe of the lineage and its text."""
+        if link := self.links.get(swarm):
+            return link.recipe, link.record.recipe
+        child = next((link for link in self.links.values() if link.parent.swarm_id == swarm), None)
+        return child and (child.parent, child.record.parent)
+
+    def path_to(self, swarm: bytes) -> list[Link]:
+        """Return the successors that led to a swarm, as far as they are known, the oldest first."""
+        found: list[Link] = []
+        while link := self.links.get(swarm):
+            found.append(link)
+            swarm = link.parent.swarm_id
+        return found[::-1]
+
+    def newest(self) -> list[Link]:
+        """Return the successors of the highest generation, unless that is the recipe's own and it is the only one.
+
+        There are several where a swarm was continued twice. The next successor of either one then settles it.
+        """
+        last = max((link.recipe.parent.generation for link in self.links.values()), default=0)
+        found = [link for _, link in sorted(self.links.items()) if link.recipe.parent.generation == last]
+        is_own = [link.swarm for link in found] == [self.recipe.swarm_id]
+        return [] if is_own or last < self.recipe.parent.generation else found
+
+    # -- the recipe that this home runs -----------------------------------------------------------------------------
+
+    def chosen(self) -> tuple[Recipe, str] | None:
+        """Return the recipe that this home is to run, with its text."""
+        return self._named_in("chosen")
+
+    def agreed(self) -> Recipe:
+        """Return the last recipe that the owner chose: the measure for what a successor may ask of this machine."""
+        found = self._named_in("agreed")
+        return found[0] if found else self.recipe
+
+    def choose(self, swarm: bytes, *, by_owner: bool) -> None:
+        """Make a swarm the one that this home runs. Raises StoreError."""
+        link = self.links.get(swarm)
+        roster = self._home.of(swarm).roster
+        if link and link.record.roster and not roster.exists():  # it decides which key the node has there
+            write_roster(roster, link.record.roster)
+        if by_owner or not (self._folder / "agreed").exists():
+            replace_file(self._folder / "agreed", (swarm if by_owner else self.recipe.swarm_id).hex().encode())
+        replace_file(self._folder / "chosen", swarm.hex().encode())
+
+    def _named_in(self, name: str) -> tuple[Recipe, str] | None:
+        try:
+            swarm = bytes.fromhex((self._folder / name).read_text())
+        except (OSError, ValueError):
+            return None
+        self.look()
+        return self.recipe_of(swarm)
+
+
+def continued(home: Home, recipe: Recipe, text: str) -> tuple[Recipe, str]:
+    """Return the successor of `recipe` that this home has moved on to, or else the recipe itself."""
+    found = Lineage(recipe, home).chosen()
+    return found if found and found[0].parent.generation > recipe.parent.generation else (recipe, text)

@@ -1,0 +1,147 @@
+"""What a successor takes over from earlier swarms of the same home: weights, optimiser and data files.
+
+Files are hard-linked where the disk allows it, and the originals stay. Every step can be repeated, so a node that crashed in
+the middle of a switch does the rest at its next start. What this home lacks comes from peers (`node/peer_files.py`).
+"""
+
+import contextlib
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+import msgspec
+
+from p2prl.core.lineage import Lineage
+from p2prl.core.roster import Rosters
+from p2prl.environments.data.rows import data_hash
+from p2prl.errors import ConfigError, StoreError
+from p2prl.models import builtin
+from p2prl.models.load import WEIGHTS_NAME, model_folder
+from p2prl.node.peer_files import missing
+from p2prl.node.stored_versions import Versions, versions_of
+from p2prl.recipe import Recipe
+from p2prl.runtime.clock import SystemClock
+from p2prl.runtime.paths import Home, replace_file
+from p2prl.trainer import protocol
+from p2prl.versions.weight_files import wrong_state
+
+
+def inherit(recipe: Recipe, home: Home) -> None:
+    """Put what this disk has of a successor's start into its folders. Raises StoreError for a full disk."""
+    place = home.of(recipe.swarm_id)
+    earlier = _earlier(recipe, home)
+    if place.start.exists() and wrong_state(place.start, recipe.start.hash):
+        shutil.rmtree(place.start.parent)
+    if recipe.start.step and not place.start.exists():
+        for versions in earlier:
+            with contextlib.suppress(ConfigError, StoreError):  # they are gone from there
+                if versions.version(recipe.start.step).hash == recipe.start.hash:
+                    keep_state(versions, recipe.start.step, place.start)
+                    break
+    origin = next((each for each in earlier if each.recipe.swarm_id.hex() == recipe.parent.origin), None)
+    if origin is not None and not any(place.checkpoints.glob("*.json")):
+        carry_optimiser(origin, recipe)
+    for name, wanted in missing(recipe, home).items():
+        copies = (each.home.data / name for each in earlier)
+        if found := next((path for path in copies if path.is_file() and data_hash(path) == wanted), None):
+            link(found, place.data / name)
+
+
+def _earlier(recipe: Recipe, home: Home) -> list[Versions]:
+    """Return the other swarms of the lineage that have files here, the newest first."""
+    lineage = Lineage(recipe, home)
+    found = []
+    for swarm in {recipe.root_id, *lineage.links} - {recipe.swarm_id}:
+        known = lineage.recipe_of(swarm)
+        if known and (home.of(swarm).states.is_dir() or home.of(swarm).start.exists()):
+            with contextlib.suppress(StoreError):  # a damaged store is the daemon's to mend
+                found.append(versions_of(home, *known))
+    return sorted(found, key=lambda each: -each.recipe.parent.generation)
+
+
+def keep_state(versions: Versions, step: int, target: Path) -> None:
+    """Give a version's verified state file the name `target`. Raises ConfigError or StoreError if it is not to be had."""
+    version = versions.version(step)
+    source = versions.recipe.model.source
+
+    def base() -> Path:
+        is_builtin = source.startswith("builtin:")
+        return builtin.WEIGHTS if is_builtin else model_folder(source, versions.home.models) / WEIGHTS_NAME
+
+    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as folder:
+        state = versions.state_of(version, Path(folder), base)
+        if why := wrong_state(state, version.hash):
+            raise StoreError(f"the weights of version {step} are damaged ({why}). See: p2prl weights verify")
+        link(state, target)
+
+
+def optimiser_change(parent: Recipe, recipe: Recipe) -> str:
+    """Return the setting that makes the parent's optimiser state useless, or ""."""
+    before = parent.learner
+    after = recipe.learner
+    if after.optimiser != before.optimiser:
+        return "learner.optimiser"
+    if after.betas != before.betas:
+        return "learner.betas"
+    return "learner.max_grad_norm" if after.max_grad_norm < before.max_grad_norm else ""
+
+
+def find_checkpoint(origin: Versions, step: int) -> protocol.Manifest | None:
+    """Return the newest checkpoint that is still of use at `step`."""
+    for path in sorted(origin.home.checkpoints.glob("*.json"), reverse=True):
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            found = msgspec.json.decode(path.read_bytes(), type=protocol.Manifest)
+            if step - protocol.MAX_BEHIND <= found.version.step <= step:
+                return found
+    return None
+
+
+def carry_optimiser(origin: Versions, recipe: Recipe) -> int | None:
+    """Give the successor a checkpoint of `origin`; return its step, or None if the optimiser starts anew."""
+    found = None if optimiser_change(origin.recipe, recipe) else find_checkpoint(origin, recipe.start.step)
+    if found is None:
+        return None
+    version = msgspec.structs.replace(found.version, term=0)  # as in `Recipe.start`
+    data, manifest = protocol.paths_of(origin.home.of(recipe.swarm_id).checkpoints, version)
+    try:
+        link(origin.home.checkpoints / Path(found.data).name, data)
+    except FileNotFoundError:  # the running learner has just replaced it
+        return None
+    replace_file(manifest, msgspec.json.encode(msgspec.structs.replace(found, version=version, data=data.name)))
+    return version.step
+
+
+def release_earlier(recipe: Recipe, home: Home, peer: str) -> None:
+    """Free a worker's disk of earlier swarms' weights, so that successors don't multiply what its owner agreed to.
+
+    The founder and the learners keep theirs, and so does every member of a swarm among friends.
+    """
+    rosters = Rosters(recipe, home.of(recipe.swarm_id).roster, SystemClock())
+    if not rosters.founder or rosters.newest is None or rosters.names(peer) or home.founder.exists():
+        return
+    for each in Lineage(recipe, home).path_to(recipe.swarm_id):
+        place = home.of(each.parent.swarm_id)
+        if not Rosters(each.parent, place.roster, SystemClock()).names(peer):
+            for folder in (place.states, place.blobs, place.parts, place.data, place.start.parent):
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def link(source: Path, target: Path) -> None:
+    """Hard-link a file, or else copy it; `target` is whole or absent. Raises FileNotFoundError or StoreError."""
+    staged = target.with_name(f".{target.name}.linked")
+    try:
+        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        staged.unlink(missing_ok=True)
+        try:
+            os.link(source, staged)
+        except OSError:  # another disk, or one without links
+            shutil.copyfile(source, staged)
+        staged.replace(target)
+    except FileNotFoundError:
+        raise
+    except OSError as error:
+        raise StoreError(f"can't copy {source} to {target.parent}: {error.strerror}; free some space") from error
+    finally:
+        staged.unlink(missing_ok=True)

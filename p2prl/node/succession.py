@@ -1,0 +1,173 @@
+"""Moves a node into the successor of its swarm, or tells its owner why it stays.
+
+`decide` is the rule. The loop only records the choice in the home and calls `on_switch`: whoever runs the node then ends it,
+and starts one for `Lineage.chosen` (see `node/inheritance.py` for what that one takes along).
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from p2prl.core.lineage import Link
+from p2prl.environments.rewards.consent import decision, may_score
+from p2prl.node.parts import Parts
+from p2prl.peers.lineage_exchange import LineageExchange
+from p2prl.recipe import Recipe
+from p2prl.runtime.identity import friendly_name
+from p2prl.runtime.releases import UPDATE
+
+LOOK_S = 1.0
+ASK_S = 45.0  # between two questions to a peer, in case that no call told of a successor
+LEADERLESS_S = 5.0  # the same while nobody leads: the others may have moved on
+NUM_ASKED = 3
+RETRY_S = 60.0  # after a successor failed to start; doubled with each failure
+MAX_RETRY_S = 3600.0
+LINGER_S = 20.0  # at most, for transfers of the version that the successor starts from
+QUIET_S = 2.0
+NOTICE = "successor"
+CODE_NOTICE = "successor_code"
+
+
+class Failure(NamedTuple):
+    """A successor could not start on this machine, `times` times in a row."""
+
+    swarm: bytes
+    why: str
+    times: int = 1
+
+
+class Decision(NamedTuple):
+    """Either a successor to follow, or a notice. With `rests`, work for the old swarm is of no use."""
+
+    follow: Link | None = None
+    message: str = ""
+    fix: str = ""
+    rests: bool = False
+
+
+def decide(
+    recipe: Recipe, newest: Sequence[Link], follows: bool, obstacle: Callable[[Recipe], str], command: str
+) -> Decision:
+    """Decide for a node that runs `recipe`. `obstacle` returns why this machine can't follow a recipe unasked, or ""."""
+    others = [link for link in newest if link.swarm != recipe.swarm_id]
+    if not others:
+        return Decision()
+    link = others[0]
+    follow = f"{command} recipe follow {link.swarm.hex()[:8]}"
+    goes_on = f"{link.recipe.name} from version {link.recipe.start.step} ({'; '.join(link.changes[:4]) or 'no change'})"
+    if len(newest) > 1:
+        names = " and ".join(each.swarm.hex()[:8] for each in newest[:4])
+        message = f"this run was continued more than once, with different recipes: {names}"
+        fix = f"the next `p2prl recipe continue` of either one settles it. To choose now: {command} recipe follow ID"
+        return Decision(message=message, fix=fix)
+    if not recipe.learner.founder:
+        if why := obstacle(link.recipe):
+            goes_on += f", but {why}"
+        return Decision(
+            message=f"{friendly_name(link.signer)} continued this run as {goes_on}", fix=f"to follow: {follow}"
+        )
+    if not follows:
+        message = f"the founder continued this run as {goes_on}; swarm.follow is off, so this node stays"
+        return Decision(message=message, fix=f"to follow: {follow}")
+    if why := obstacle(link.recipe):
+        message = f"the founder continued this run as {goes_on}, but {why}"
+        return Decision(message=message, fix=f"to follow now: {follow}", rests=True)
+    return Decision(follow=link)
+
+
+class Succession:
+    """`needs_consent` returns what a recipe takes beyond the one that the owner agreed to, or ""."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._context = parts.context
+        self.exchange = LineageExchange(parts.context, parts.peers)
+        self.on_switch: Callable[[], None] = lambda: None
+        self.needs_consent: Callable[[Recipe, Recipe], str] = lambda agreed, recipe: ""
+        self.failure: Failure | None = None
+        self._began = parts.context.now()
+        self._asked_at = parts.context.now()
+        self._demands: dict[bytes, str] = {}  # results of `needs_consent`, by swarm
+
+    async def run(self) -> None:
+        told = set(self._context.lineage.links)
+        while True:
+            await self._listen()
+            target = await self._target()
+            if told != (known := set(self._context.lineage.links)):
+                told = known
+                await self.exchange.tell()
+            if target is not None:
+                await self._linger(target)
+                self.on_switch()
+                await asyncio.Event().wait()  # until the node has ended
+            await asyncio.sleep(LOOK_S)
+
+    async def _listen(self) -> None:
+        now = self._context.now()
+        self._context.lineage.look()
+        await self.exchange.ask_those_ahead()
+        is_led = bool(self._parts.leadership.leader) and len(self._parts.peers.live()) > 1
+        if now - self._asked_at >= (ASK_S if is_led else LEADERLESS_S):
+            self._asked_at = now
+            await self.exchange.ask_some(1 if is_led else NUM_ASKED)
+
+    async def _target(self) -> Recipe | None:
+        """Return the recipe to start anew with, if there is one; else bring the notices up to date."""
+        context = self._context
+        lineage = context.lineage
+        chosen = lineage.chosen()
+        if chosen and chosen[0].swarm_id != context.swarm:
+            return chosen[0]
+        if context.recipe.is_successor and may_score(context.recipe, context.home) != context.may_score:
+            return context.recipe
+        newest = lineage.newest()
+        if len(newest) == 1 and newest[0].swarm not in self._demands:
+            demands = await asyncio.to_thread(self.needs_consent, lineage.agreed(), newest[0].recipe)
+            self._demands[newest[0].swarm] = demands
+        found = decide(context.recipe, newest, context.config.swarm.follow, self._obstacle, context.home.command)
+        if found.follow:
+            lineage.choose(found.follow.swarm, by_owner=False)
+            return found.follow.recipe
+        if self.exchange.unreadable and not found.message:
+            message = f"this run was continued, but {self.exchange.unreadable}"
+            found = Decision(
+                message=message, fix=UPDATE, rests=bool(context.rosters.founder and context.config.swarm.follow)
+            )
+        self._show(found)
+        return None
+
+    def _obstacle(self, recipe: Recipe) -> str:
+        failure = self.failure
+        if failure and failure.swarm == recipe.swarm_id:
+            pause_s = min(MAX_RETRY_S, RETRY_S * 2 ** min(failure.times - 1, 10))
+            if self._context.now() - self._began < pause_s:
+                return f"it can't start here: {failure.why}"
+        return self._demands.get(recipe.swarm_id, "")
+
+    def _show(self, found: Decision) -> None:
+        context = self._context
+        if found.message:
+            context.log.notice(NOTICE, found.message, found.fix)
+        else:
+            context.log.clear(NOTICE)
+        context.pause.hold("the swarm went on in a successor recipe" if found.rests else "")
+        is_unasked = not context.may_score and decision(context.home, context.recipe.reward.hash) is None
+        would_learn = context.config.node.role in ("full", "learner") and context.rosters.may_learn(context.me)
+        if context.recipe.is_successor and is_unasked and would_learn:
+            message = "this recipe has reward code that you have not agreed to run, so this node is only a worker"
+            context.log.notice(CODE_NOTICE, message, f"to read it and decide: {context.home.command} recipe follow")
+        else:
+            context.log.clear(CODE_NOTICE)
+
+    async def _linger(self, target: Recipe) -> None:
+        """Stay while peers fetch the successor or its first version, or while this node does: a delta is cheaper now."""
+        context = self._context
+        versions = self._parts.versions
+        began = context.now()
+        while context.now() - began < LINGER_S and self._parts.peers.others():
+            await asyncio.sleep(QUIET_S)
+            is_behind = versions.head.step < target.start.step and (versions.transfers or versions.is_applying)
+            is_needed = any(info.held.step < target.start.step for info in self._parts.peers.infos().values())
+            if not (is_behind or (is_needed and context.now() - versions.uploads.last_at < QUIET_S)):
+                return

@@ -1,0 +1,143 @@
+"""Passes signed successors between the nodes of a lineage, whichever of its swarms they are in.
+
+The method is one that all swarms share, so a member that was away for weeks learns of every successor from any peer that it
+still reaches. A node that has a new successor calls its peers, which then ask it.
+"""
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Iterable
+from typing import Annotated
+
+from msgspec import Meta
+
+from p2prl.core.context import NodeContext
+from p2prl.core.lineage import Link, Unreadable, read_link
+from p2prl.errors import BadRecord, PeerError
+from p2prl.network.transport import Transport, closing
+from p2prl.peers.store import Peers
+from p2prl.recipe import Recipe
+from p2prl.recipe.sections import MAX_GENERATIONS
+from p2prl.records import Hash, Tag, Wire
+from p2prl.runtime import codec
+from p2prl.runtime.releases import is_older
+
+METHOD = "p2prl/lineage"
+FIRST_RELEASE = "0.3.0"  # that can follow a successor
+MAX_BYTES = 128 * 2**20
+PATIENCE_S = 20.0  # for one peer; what it has sent by then is kept
+ITEM_S = 3.0
+MAX_TOLD = 64
+MAX_SKIPPED = 16
+
+
+class LineageRequest(Wire, frozen=True):
+    """Asks for the successors that descend from `root`, without those whose record ids begin with one of `known`.
+
+    The reply is the id of the swarm that the peer is in, then the sealed successors, the newest first. A peer of another
+    lineage sends nothing.
+    """
+
+    root: Hash
+    known: Annotated[tuple[Tag, ...], Meta(max_length=MAX_GENERATIONS + MAX_SKIPPED)] = ()
+
+
+async def fetch_lineage(transport: Transport, peer: str, recipe: Recipe) -> tuple[Recipe, list[Link]]:
+    """Return the recipe that a peer runs, and the successors that it knows. For a stranger with an old invite or card."""
+    current = b""
+    links: list[Link] = []
+    try:
+        async with asyncio.timeout(PATIENCE_S), closing(_request(transport, peer, recipe, ())) as items:
+            current = await anext(items, b"")
+            async for data in items:
+                links.append(read_link(data, recipe))
+    except (PeerError, TimeoutError):  # an older release, or a false record: the node asks other peers later
+        pass
+    later = (link.recipe for link in links if link.recipe.parent.generation > recipe.parent.generation)
+    return next((each for each in later if each.swarm_id == current), recipe), links
+
+
+def _request(transport: Transport, peer: str, recipe: Recipe, known: Iterable[bytes]) -> AsyncIterator[bytes]:
+    body = codec.encode(LineageRequest(root=recipe.root_id, known=tuple(known)))
+    return transport.stream(peer, METHOD, body, item_timeout_s=ITEM_S, max_bytes=MAX_BYTES)
+
+
+class LineageExchange:
+    """`unreadable` says why this release can't read a successor that it was sent; "" if there was none."""
+
+    def __init__(self, context: NodeContext, peers: Peers) -> None:
+        self._context = context
+        self._peers = peers
+        self._lineage = context.lineage
+        self._random = random.Random(context.me)
+        self._ahead: dict[str, None] = {}  # peers that named a successor which is unknown here
+        self._skipped: dict[bytes, None] = {}  # records that are of no use here, so that no peer sends them again
+        self.unreadable = ""
+        context.transport.serve_stream(METHOD, self._serve)
+
+    def _known(self) -> list[bytes]:
+        return [*(link.id[:8] for link in self._lineage.links.values()), *self._skipped]
+
+    async def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
+        request = codec.decode(body, LineageRequest)
+        if request.root != self._context.recipe.root_id:
+            return
+        theirs = set(request.known)
+        if theirs.difference(self._known()) and len(self._ahead) < MAX_TOLD:
+            self._ahead[peer] = None
+        yield self._context.swarm
+        for link in sorted(self._lineage.links.values(), key=lambda link: -link.recipe.parent.generation):
+            if link.id[:8] not in theirs:
+                yield link.sealed
+
+    async def ask_those_ahead(self) -> None:
+        """Ask a few of the peers that named a successor which is unknown here."""
+        peers = sorted(self._ahead, key=self._peers.is_new)[:2]
+        self._ahead.clear()
+        await self.ask(peers)
+
+    async def ask_some(self, number: int) -> None:
+        """Ask connected peers. These include the ones that have left this swarm for its successor."""
+        peers = self._able(await self._context.transport.peers())
+        await self.ask(self._random.sample(peers, min(number, len(peers))))
+
+    async def tell(self) -> None:
+        """Show our successors to the swarm's live peers, which then ask for those that they lack."""
+        peers = self._able(self._peers.others())
+        await self.ask(self._random.sample(peers, min(MAX_TOLD, len(peers))))
+
+    def _able(self, peers: Iterable[str]) -> list[str]:
+        infos = self._peers.infos()
+        return sorted(peer for peer in peers if peer not in infos or not is_older(infos[peer].software, FIRST_RELEASE))
+
+    async def ask(self, peers: Iterable[str]) -> None:
+        await asyncio.gather(*map(self._ask, peers))
+
+    async def _ask(self, peer: str) -> None:
+        context = self._context
+        request = _request(context.transport, peer, context.recipe, self._known())
+        try:
+            async with asyncio.timeout(PATIENCE_S), closing(request) as items:
+                await anext(items, b"")
+                async for data in items:
+                    self._take(data)
+        except TimeoutError:
+            context.log.debug("a peer sends its successors slowly", peer=peer)
+        except PeerError as error:
+            if error.code in ("unknown_method", "unreachable", "truncated"):  # an older release, or it is switching
+                context.log.debug("a peer sends no successors", peer=peer, why=str(error)[:200])
+            else:
+                context.log.blame(BadRecord(f"sent {error}", peer=peer))
+
+    def _take(self, data: bytes) -> None:
+        try:
+            link = read_link(data, self._context.recipe)
+        except Unreadable as error:
+            self.unreadable = str(error)
+        else:
+            if self._lineage.add(link):
+                self._context.log.info("successor", recipe=link.recipe.name, swarm=link.swarm.hex()[:8])
+            if self._lineage.links[link.swarm].id == link.id:
+                return
+        self._skipped[codec.sealed_id(data)[:8]] = None
+        self._skipped = dict.fromkeys(list(self._skipped)[-MAX_SKIPPED:])
