@@ -1,8 +1,11 @@
 """Asynchronous, off-policy RL post-training of language models on volunteers' machines.
 
+The Python API is `make_recipe`, `start`, `attach` and `Node` (docs/python-api.md). The rest of this is a map of the code.
+
 Each kind of state has one owner, which alone writes it, in memory and on disk. Other parts call its methods:
 
     core/roster.py       Rosters     who may learn, as the swarm's founder says
+    core/lineage.py      Lineage     the successor recipes of the run, and which one this home follows
     peers/store.py       Peers       live nodes, their directory records and reputations
     versions/store.py    Versions    manifests, the head, weights on disk
     leadership/state.py  Leadership  the leader, the standby, this node's votes
@@ -36,4 +39,46 @@ tests/sim runs the same loops for fifty nodes in virtual time. The layer contrac
 import which.
 """
 
+import importlib
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from p2prl.api.node import Difference, Evaluation, Export, Node, Successor, attach, start
+    from p2prl.api.recipes import make_recipe
+    from p2prl.errors import ConfigError, NoDaemon, P2prlError
+    from p2prl.telemetry.status import Status
+
 __version__ = "0.3.0"
+
+_EXPORTED = {  # imported at their first use, so that child processes and quick commands don't pay for them
+    "p2prl.api.node": ("Difference", "Evaluation", "Export", "Node", "Successor", "attach", "start"),
+    "p2prl.api.recipes": ("make_recipe",),
+    "p2prl.errors": ("ConfigError", "NoDaemon", "P2prlError"),
+    "p2prl.telemetry.status": ("Status",),
+}
+__all__ = [
+    "ConfigError",
+    "Difference",
+    "Evaluation",
+    "Export",
+    "NoDaemon",
+    "Node",
+    "P2prlError",
+    "Status",
+    "Successor",
+    "__version__",
+    "attach",
+    "make_recipe",
+    "start",
+]
+
+
+def __getattr__(name: str) -> object:
+    for module, names in _EXPORTED.items():
+        if name in names:
+            return getattr(importlib.import_module(module), name)
+    raise AttributeError(f"module 'p2prl' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

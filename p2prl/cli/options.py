@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.cli.main import Invocation
 from p2prl.errors import ConfigError
 from p2prl.runtime.paths import Home

@@ -13,6 +13,7 @@ from p2prl.core.pause import WHY
 from p2prl.core.supervisor import Supervisor
 from p2prl.node.loops import Loops
 from p2prl.node.parts import Parts
+from p2prl.peers.invites import Invite, invite_text
 from p2prl.peers.membership import Member
 from p2prl.records import Version
 from p2prl.runtime.program import as_typed
@@ -116,6 +117,7 @@ def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
 
 
 def _swarm(parts: Parts) -> status.SwarmStatus:
+    addresses = tuple(parts.context.transport.addresses())
     return status.SwarmStatus(
         id=parts.context.swarm.hex(),
         recipe=parts.context.recipe.name,
@@ -125,7 +127,8 @@ def _swarm(parts: Parts) -> status.SwarmStatus:
         role="leader" if parts.leadership.leads else "follower",
         peers_alive=len(parts.peers.live()) - 1,
         reachability=parts.peers.reachability,
-        addresses=tuple(parts.context.transport.addresses()),
+        addresses=addresses,
+        invite=invite_text(Invite(parts.context.swarm, addresses)) if addresses else "",
         start_step=parts.versions.base.step,
         generation=parts.context.recipe.parent.generation,
     )

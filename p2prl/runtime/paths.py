@@ -188,6 +188,11 @@ class Home:
         return self.logs / "p2prl.jsonl"
 
     @property
+    def run_log(self) -> Path:
+        """What a node prints that the Python API started."""
+        return self.logs / "run.log"
+
+    @property
     def children_log(self) -> Path:
         """Output of the daemon's child processes."""
         return self.logs / "children.log"

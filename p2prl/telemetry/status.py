@@ -48,6 +48,7 @@ class SwarmStatus(Record, frozen=True, kw_only=True):
     peers_relayed: int = 0
     reachability: str = "unknown"  # of this node's port from outside: yes or no
     addresses: tuple[str, ...] = ()
+    invite: str = ""  # empty until the node has an address
     start_step: int = 0  # of the version that this recipe starts from
     generation: int = 0  # how many recipes came before this one
 

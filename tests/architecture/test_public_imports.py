@@ -8,7 +8,8 @@ import sys
 import pytest
 
 PUBLIC = {
-    "p2prl": "__version__",
+    "p2prl": "ConfigError Difference Evaluation Export NoDaemon Node P2prlError Status Successor __version__ attach "
+    "make_recipe start",
     "p2prl.cli.main": "main",
     "p2prl.config": "NodeConfig load parse_rate parse_size",
     "p2prl.engines": "EngineKind Needs",

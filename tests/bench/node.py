@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.errors import P2prlError
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import LagStatus, Status

@@ -18,7 +18,7 @@ import msgspec
 import psutil
 import tomlkit
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.cli.demo.nodes import DemoNodes
 from p2prl.errors import P2prlError
 from p2prl.recipe import Recipe, find

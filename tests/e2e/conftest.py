@@ -15,7 +15,7 @@ from typing import Any
 import psutil
 import pytest
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.errors import P2prlError
 from p2prl.runtime.fork_server import ForkServer
 from p2prl.runtime.paths import Home

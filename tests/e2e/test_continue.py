@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.models.state import state_hash
 from p2prl.node.stored_versions import read_versions
 from p2prl.recipe import find

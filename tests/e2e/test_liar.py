@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.runtime.paths import Home
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]

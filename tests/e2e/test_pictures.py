@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.runtime.paths import Home
 
 pytestmark = [pytest.mark.needs("chromium"), pytest.mark.slow, pytest.mark.timeout(600)]

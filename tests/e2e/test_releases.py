@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2prl import __version__
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 

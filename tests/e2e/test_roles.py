@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.runtime.paths import Home
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.slow]

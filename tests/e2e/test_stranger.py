@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.core.roster import mark_of
 from p2prl.errors import PeerError
 from p2prl.groups.exchange import DigestReply

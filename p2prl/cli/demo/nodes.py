@@ -17,7 +17,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.config.limits import Limits
 from p2prl.core.pause import save_limits
 from p2prl.errors import P2prlError

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import click
 import msgspec
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.cli.options import home_of
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, P2prlError

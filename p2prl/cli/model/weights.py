@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2prl.cli.client import NodeFile, is_running
+from p2prl.api.client import NodeFile, is_running
 from p2prl.cli.model.export import worse_than_start
 from p2prl.cli.options import home_of, json_option, print_json, reading, wants_json
 from p2prl.cli.render import echo, size

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
 from p2prl.core.roster import Rosters

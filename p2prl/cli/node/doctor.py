@@ -16,7 +16,7 @@ from pathlib import Path
 import click
 import psutil
 
-from p2prl.cli.client import Daemon, decode
+from p2prl.api.client import Daemon, decode
 from p2prl.cli.node.about import PACKAGES, installed
 from p2prl.cli.node.run import NUM_FILES
 from p2prl.cli.options import home_of, print_json, reading, wants_json

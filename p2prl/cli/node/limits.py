@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import click
 
-from p2prl.cli.client import decode
+from p2prl.api.client import decode
 from p2prl.cli.options import daemon_of, home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo, table
 from p2prl.config import limits as rules

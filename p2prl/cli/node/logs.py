@@ -7,7 +7,7 @@ import sys
 
 import click
 
-from p2prl.cli.client import decode
+from p2prl.api.client import decode
 from p2prl.cli.options import daemon_of, home_of, print_json, reading, wants_json
 from p2prl.errors import NoDaemon
 from p2prl.telemetry.logs import LEVELS, LogLine, text_of

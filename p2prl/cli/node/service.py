@@ -19,7 +19,7 @@ from pathlib import Path
 
 import click
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.cli.options import home_of
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, NoDaemon, P2prlError

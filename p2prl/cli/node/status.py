@@ -14,11 +14,12 @@ from datetime import UTC, datetime
 import click
 import msgspec
 
-from p2prl.cli.client import decode
-from p2prl.cli.options import daemon_of, print_json, reading, wants_json
+from p2prl.api.client import decode
+from p2prl.api.node import attach
+from p2prl.cli.options import daemon_of, home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo, peers_text, status_text
 from p2prl.errors import P2prlError
-from p2prl.telemetry.status import PeerRow, Status
+from p2prl.telemetry.status import Status
 
 UNHEALTHY = 4
 
@@ -69,7 +70,7 @@ def peers(ctx: click.Context, peer: str | None, sort: str | None, as_json: bool)
     ACCEPTED and REFUSED count a peer's groups of answers. TRUST falls with each one that this node refuses; a peer with
     too little of it is in quarantine for some hours. FAULTS are errors that an honest peer doesn't make.
     """
-    rows = daemon_of(ctx).read("/api/v1/peers", list[PeerRow])
+    rows = attach(home_of(ctx)).peers()
     if peer:
         rows = [row for row in rows if row.peer_id.startswith(peer) or row.name.startswith(peer)]
         if not rows:

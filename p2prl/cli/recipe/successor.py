@@ -10,14 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2prl.cli.client import Daemon
+from p2prl.api.node import attach
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.trust import settle_trust, trust_option
 from p2prl.errors import ConfigError, NoDaemon
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.releases import is_older
-from p2prl.telemetry.status import PeerRow
 
 if TYPE_CHECKING:
     from tomlkit import TOMLDocument
@@ -348,7 +347,7 @@ def _num_unable(home: Home) -> int | None:
     from p2prl.peers.lineage_exchange import FIRST_RELEASE
 
     try:
-        peers = Daemon.find(home).read("/api/v1/peers", list[PeerRow])
+        peers = attach(home).peers()
     except NoDaemon:
         return None
     return sum(is_older(peer.software, FIRST_RELEASE) for peer in peers)

@@ -18,7 +18,7 @@ from p2prl.cli.render import echo
 from p2prl.cli.swarm.consent import has_person, inform
 from p2prl.cli.swarm.founder import helpers
 from p2prl.config import NodeConfig
-from p2prl.core.lineage import Lineage, Link, continued, incompatibility
+from p2prl.core.lineage import Lineage, Link, changes, continued, incompatibility
 from p2prl.errors import ConfigError, P2prlError, PeerError, StoreError, WrongSwarm
 from p2prl.network.addresses import check, is_public, tcp_endpoint
 from p2prl.network.transport import Transport
@@ -70,6 +70,7 @@ def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool =
     recipe, text = choose_recipe(home, name)
     named = recipe if name else None
     if name and not way:
+        recipe, text = _same_successor(home, recipe) or (recipe, text)
         warn_of_restart(home, name, recipe, may_ask=may_ask)
     lineage = Lineage(recipe, home)
     chosen = lineage.chosen()
@@ -91,6 +92,14 @@ def last_run(home: Home) -> tuple[Recipe, str] | None:
         return recipes.find(str(home.last_recipe))
     except ConfigError:
         return None
+
+
+def _same_successor(home: Home, recipe: Recipe) -> tuple[Recipe, str] | None:
+    """Return this home's successor if `recipe` is its text without [parent], as a script writes that anew each time."""
+    before = last_run(home)
+    current = before and continued(home, *before)
+    is_same = current and current[0].is_successor and current[0].name == recipe.name and not changes(current[0], recipe)
+    return current if is_same and not recipe.is_successor else None
 
 
 def remember_run(home: Home, recipe: Recipe, text: str) -> None:

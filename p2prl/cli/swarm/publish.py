@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from p2prl.cli.client import Daemon
+from p2prl.api.client import Daemon
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import DAY_S, days_option, founded, founder_key, key_option, recipe_option

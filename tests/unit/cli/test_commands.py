@@ -188,7 +188,7 @@ def test_a_node_that_hangs_is_an_error_with_its_log_file(
     with socket.create_server(("127.0.0.1", 0)) as mute:
         url = f"http://127.0.0.1:{mute.getsockname()[1]}"
         (home / "state/node.json").write_text(json.dumps({"pid": os.getpid(), "url": url}))
-        monkeypatch.setattr("p2prl.cli.client.TIMEOUT_S", 0.1)
+        monkeypatch.setattr("p2prl.api.client.TIMEOUT_S", 0.1)
         result = p2prl(home, "status")
     assert result.exit_code == 1 and f"does not answer within 0 s. See {home}/state/logs/p2prl.jsonl" in result.stderr
 

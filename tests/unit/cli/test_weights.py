@@ -176,7 +176,8 @@ def test_weights_of_other_recipes_are_shown_and_kept(home: Home, chain: list[Man
     flat.write_bytes(b"x" * 100)
     answer = json.loads(p2prl(home, "weights", "--json").stdout)
     assert answer["versions"] == [] and answer["other_recipes"] == {"folders": 2, "bytes": num_bytes + 100}
-    assert f"of other recipes or older releases in {home.states}" in p2prl(home, "weights").output
+    (line,) = [line for line in p2prl(home, "weights").output.splitlines() if str(home.states) in line]
+    assert line.startswith("trained weights") and "export" in line
     assert json.loads(p2prl(home, "weights", "gc", "--json").stdout)["files"] == 0
     assert state_of(home, chain[0]).exists() and flat.exists()
     answer = json.loads(p2prl(home, "weights", "verify", "--json").stdout)

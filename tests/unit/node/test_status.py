@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl.cli.client import decode
+from p2prl.api.client import decode
 from p2prl.node.parts import Parts
 from p2prl.node.status import MAX_VERSIONS, weights_report
 from p2prl.records import PeerInfo, Version

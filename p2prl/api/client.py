@@ -1,6 +1,4 @@
-"""Ask the daemon of a home over its HTTP API.
-
-In: the home's node.json {pid, url} and api.token. Out: JSON replies; NoDaemon, Refused or P2prlError.
+"""The client of a daemon's HTTP API, which it finds by the home's node.json and api.token.
 
 Proxies of the environment are never used: the daemon is on this machine, and its token must stay here.
 """

@@ -1,0 +1,98 @@
+"""Runs a `p2prl` command for the Python API, and turns its exit code back into the exception."""
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable, Mapping
+
+from p2prl import errors
+from p2prl.errors import P2prlError
+from p2prl.runtime.paths import Home
+
+_ERRORS: dict[int, type[P2prlError]] = {
+    kind.exit_code: kind
+    for kind in (
+        errors.ConfigError,
+        errors.NoDaemon,
+        errors.Refused,
+        errors.PreflightFailed,
+        errors.HomeLocked,
+        errors.SwarmUnreachable,
+    )
+}
+_ERROR_MARKS = ("error: ", "Error: ")  # ours, and click's
+
+
+def command_line(home: Home, *words: object) -> list[str]:
+    return [sys.executable, "-P", "-m", "p2prl", *home.options, *map(str, words)]
+
+
+def run_command(home: Home, *words: object) -> str:
+    """Return the command's stdout. Its progress goes to our stderr, which in a notebook is the cell."""
+    said: list[str] = []
+    with tempfile.TemporaryFile("w+", encoding="utf-8") as output:
+        with subprocess.Popen(
+            command_line(home, *words),
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.PIPE,
+            text=True,
+            errors="replace",
+            env=environment(),
+        ) as process:
+            assert process.stderr is not None
+            is_error = False
+            try:
+                for line in process.stderr:
+                    said = [*said[-99:], line]
+                    is_error = is_error or line.startswith((*_ERROR_MARKS, "Usage: "))
+                    if not is_error:
+                        sys.stderr.write(line)
+            except BaseException:  # an interrupted cell must not leave it running
+                process.terminate()
+                raise
+        if process.returncode:
+            raise error_of(process.returncode, "".join(said))
+        output.seek(0)
+        return output.read()
+
+
+def environment() -> dict[str, str]:
+    """Return ours without the variables that would override the arguments of a call."""
+    return {name: value for name, value in os.environ.items() if name not in ("P2PRL_HOME", "P2PRL_INVITE")}
+
+
+def error_of(exit_code: int, stderr: str) -> P2prlError:
+    """Return the exception for a command that ended with this code and output."""
+    lines = stderr.strip().splitlines()
+    first = max((number for number, line in enumerate(lines) if line.startswith(_ERROR_MARKS)), default=None)
+    if first is None:
+        return P2prlError(f"p2prl ended with code {exit_code}: " + "\n".join(lines[-20:]))
+    return _ERRORS.get(exit_code, P2prlError)("\n".join(lines[first:]).partition(": ")[2])
+
+
+def assignments(option: str, values: Mapping[str, object] | None) -> list[str]:
+    """Return `option KEY=VALUE` for each value."""
+    return [f"{option}={key}={_toml(value)}" for key, value in (values or {}).items()]
+
+
+def options(**values: object) -> list[str]:
+    """Return an option for each value that is neither None nor False."""
+    given = {
+        name.replace("_", "-"): value for name, value in values.items() if value is not None and value is not False
+    }
+    return [f"--{name}" if value is True else f"--{name}={value}" for name, value in given.items()]
+
+
+def trust_option(trust_code: bool | None) -> list[str]:
+    return [] if trust_code is None else ["--trust-code" if trust_code else "--no-trust-code"]
+
+
+def _toml(value: object) -> str:
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{_toml(str(key))} = {_toml(inner)}" for key, inner in value.items()) + "}"
+    if isinstance(value, Iterable) and not isinstance(value, str):
+        return f"[{', '.join(map(_toml, value))}]"
+    return json.dumps("none" if value is None else value, ensure_ascii=False, default=str)

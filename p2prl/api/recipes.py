@@ -1,0 +1,122 @@
+"""Builds a recipe from a model's name, rows and reward functions."""
+
+import json
+import os
+import re
+import tempfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2prl.api.commands import assignments, options, run_command
+from p2prl.api.reward_source import reward_source
+from p2prl.errors import ConfigError
+from p2prl.runtime.paths import Home
+
+PathLike = str | os.PathLike[str]
+Data = PathLike | Iterable[Mapping[str, Any]]
+RewardFunction = Callable[..., Any]
+
+
+def make_recipe(
+    name: str,
+    *,
+    model: PathLike,
+    train: Data,
+    test: Data | None = None,
+    rewards: RewardFunction | Sequence[RewardFunction] | PathLike = (),
+    reward_weights: Sequence[float] | None = None,
+    system: str | None = None,
+    params: Mapping[str, object] | None = None,
+    settings: Mapping[str, object] | None = None,
+    folder: PathLike = ".",
+    home: PathLike | None = None,
+) -> Path:
+    """Write the recipe `folder`/`name`.toml, as `p2prl recipe new` does, and return its path.
+
+    The same arguments give the same swarm, so a script that runs again goes on with its training.
+
+    Args:
+        model: a name on the Hub, a local folder, or a source such as `builtin:addition`.
+        train: rows with a prompt, such as a `datasets.Dataset` or a list of dicts; or what `recipe new --env` takes.
+        test: rows that are never trained on. By default the data's own test split, or a tenth.
+        rewards: functions with TRL's signature, which are written to `name`_rewards.py; or a file, as `rewards.py:f,g`.
+            Without any, a built-in grader compares completions with the rows' reference answers.
+        params: parameters of the data or environment, like {"grader": "number"}.
+        settings: other keys of the recipe, like {"learner.learning_rate": 1e-6}.
+    """
+    if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,63}", name):
+        raise ConfigError(f"{name!r} is no name for a recipe: use up to 64 lower-case letters, digits and hyphens")
+    target = Path(folder).expanduser().absolute()
+    target.mkdir(parents=True, exist_ok=True)
+    path = target / f"{name}.toml"
+    with tempfile.TemporaryDirectory(dir=target, prefix=f".{name}.") as scratch:
+        staged = Path(scratch)
+        reward_file = staged / f"{name.replace('-', '_')}_rewards.py"
+        reward = _reward_option(rewards, reward_file)
+        given = options(
+            model=_model_source(model),
+            env=_data_file(train, staged / f"{name}.jsonl"),
+            test=None if test is None else _data_file(test, staged / "test.jsonl"),
+            reward=reward,
+            reward_weights=None if reward_weights is None else ",".join(map(str, reward_weights)),
+            system=system,
+            out=staged / path.name,
+        )
+        words = ("recipe", "new", name, *given, *assignments("--param", params), *assignments("--set", settings))
+        run_command(Home.locate(home), *words)
+        if reward_file.exists():
+            reward_file.replace(target / reward_file.name)
+        (staged / path.name).replace(path)
+    return path
+
+
+def _model_source(model: PathLike) -> str:
+    text = os.fspath(model)
+    if re.match(r"(hf|folder|gguf|builtin):", text):
+        return text
+    is_folder = (
+        not isinstance(model, str) or os.path.isdir(os.path.expanduser(text)) or text.startswith((".", "/", "~"))
+    )
+    return f"folder:{text}" if is_folder else f"hf:{text}"
+
+
+def _reward_option(rewards: RewardFunction | Sequence[RewardFunction] | PathLike, file: Path) -> str | None:
+    if isinstance(rewards, str | os.PathLike):
+        return os.fspath(rewards)
+    functions = [rewards] if callable(rewards) else list(rewards)
+    if not functions:
+        return None
+    file.write_text(reward_source(functions), "utf-8")
+    return f"{file}:{','.join(function.__name__ for function in functions)}"
+
+
+def _data_file(data: Data, file: Path) -> str:
+    """Return the name of the data; rows are written to `file` first."""
+    if isinstance(data, str | os.PathLike):
+        return os.fspath(data)
+    if isinstance(data, Mapping):
+        raise ConfigError(
+            f"the data has the keys {', '.join(map(str, data))[:200]}; pass the rows of one split, or a list"
+        )
+    table: Any = data
+    rows = table.to_dict("records") if hasattr(table, "iterrows") else data  # a pandas DataFrame iterates its columns
+    with file.open("w", encoding="utf-8") as out:
+        for number, row in enumerate(rows):
+            if not isinstance(row, Mapping):
+                raise ConfigError(
+                    f'row {number} is a {type(row).__name__}; make each a dict, like {{"prompt": "2+2="}}'
+                )
+            try:
+                out.write(json.dumps(dict(row), default=_plain) + "\n")
+            except (TypeError, ValueError) as error:
+                raise ConfigError(f"row {number} can't be written as JSON: {error}. Drop that column") from None
+    return str(file)
+
+
+def _plain(value: Any) -> object:
+    """Convert the arrays, scalars and dates of numpy, torch and pandas."""
+    for method in ("tolist", "isoformat"):
+        if hasattr(value, method):
+            return getattr(value, method)()
+    raise TypeError(f"it holds a {type(value).__name__}")

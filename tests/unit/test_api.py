@@ -1,0 +1,134 @@
+"""The Python API without a swarm: reward functions as source, rows, errors, and a node that is attached to."""
+
+import functools
+import math
+import re
+import subprocess
+import sys
+import xml.dom.minidom
+from collections import Counter
+from math import sqrt as root
+
+import pytest
+
+import p2prl
+from p2prl import recipe as recipes
+from p2prl.api.reward_source import reward_source
+from p2prl.environments.rewards.source import outline
+from tests.unit.web.nodes import served_in_thread
+
+NUMBER = re.compile(r"\d+", re.ASCII)
+WORDS = {"b", "a", "c"}
+LIMITS = {"most": math.inf, "pair": (1, 2.5)}
+SEEN = Counter("aab")
+twice = lambda value: 2 * value  # noqa: E731
+
+
+@functools.cache
+def digits(text: str) -> int:
+    return len(NUMBER.findall(text))
+
+
+def varied(completions, **kwargs):
+    assert xml.dom.minidom.parseString("<a/>")
+    return [root(twice(digits(text))) + SEEN["a"] + (text in WORDS) + min(LIMITS["most"], 1) for text in completions]
+
+
+def scaled_by(factor):
+    def scaled(completions, **kwargs):
+        return [factor * digits(text) for text in completions]
+
+    return scaled
+
+
+def test_reward_functions_take_their_imports_constants_and_helpers_along():
+    functions = [varied, scaled_by(3)]
+    source = reward_source(functions)
+    assert outline(source.encode(), "rewards.py").functions == ("varied", "scaled")
+    assert "set(['a', 'b', 'c'])" in source and "pytest" not in source and "import xml.dom.minidom" in source
+    scope = {}
+    exec(source, scope)
+    for function in functions:
+        assert scope[function.__name__](["1 and 22", "a"]) == function(["1 and 22", "a"])
+
+
+def uses(value):
+    def reward(completions, **kwargs):
+        return [value]
+
+    return reward
+
+
+@pytest.mark.parametrize(
+    "rewards, cause",
+    [
+        ([lambda completions: [0.0]], "with def"),
+        ([functools.partial(varied)], "with def"),
+        ([uses(object())], "uses? value, a object"),
+        ([scaled_by(1), scaled_by(2)], "two different things"),
+    ],
+)
+def test_rewards_that_cannot_travel_are_refused(rewards, cause):
+    with pytest.raises(p2prl.ConfigError, match=cause):
+        reward_source(rewards)
+
+
+@pytest.mark.parametrize(
+    "over, cause",
+    [
+        ({"train": ["2+2="]}, "row 0 is a str"),
+        ({"train": {"train": [], "test": []}}, "one split"),
+        ({"train": [{"prompt": "1+1=", "image": object()}]}, "row 0 can't be written"),
+        ({"train": "addition", "settings": {"learner.learning_rat": 1e-4}}, "learning_rate"),
+    ],
+)
+def test_bad_input_raises_its_cause_and_leaves_no_file(tmp_path, over, cause):
+    with pytest.raises(p2prl.ConfigError, match=cause):
+        p2prl.make_recipe("sums", model="builtin:addition", folder=tmp_path / "out", home=tmp_path / "home", **over)
+    assert not list((tmp_path / "out").iterdir())
+
+
+def test_a_recipe_has_the_rows_weights_and_settings_that_it_was_given(tmp_path):
+    rows = ({"prompt": f"{number}+1=", "answer": str(number + 1)} for number in range(10, 30))
+    path = p2prl.make_recipe(
+        "sums",
+        model="builtin:addition",
+        train=rows,
+        test=[{"prompt": "50+1=", "answer": "51"}],
+        rewards=[varied, scaled_by(2)],
+        reward_weights=[1, -0.5],
+        settings={"sampling.stop": ['"', "é"], "objective.clip": None},
+        folder=tmp_path,
+        home=tmp_path / "home",
+    )
+    recipe = recipes.load(path)
+    assert (recipe.reward.functions, recipe.reward.weights) == (("varied", "scaled"), (1.0, -0.5))
+    assert recipe.sampling.stop == ('"', "é") and recipe.objective.clip is None
+    assert "def scaled" in (tmp_path / recipe.reward.file).read_text()
+
+
+def test_a_node_that_does_not_start_raises_its_error(tmp_path):
+    with pytest.raises(p2prl.ConfigError, match="did you mean 'addition'"):
+        p2prl.start("additon", home=tmp_path)
+    with pytest.raises(p2prl.NoDaemon):
+        p2prl.attach(tmp_path)
+
+
+def test_an_attached_node_is_read_and_left_running(tmp_path, capsys):
+    with served_in_thread(tmp_path) as served:
+        with p2prl.attach(tmp_path) as node:
+            assert node.wait_for_version(42).node.name == "quiet-otter"
+            assert node.invite().startswith("p2prl://7c1e") and len(node.peers()) == 2
+            with pytest.raises(TimeoutError, match="no version 43"):
+                node.wait_for_version(43, timeout_s=0.0)
+        with pytest.raises(p2prl.P2prlError, match="attach"):
+            p2prl.start("addition", home=tmp_path)
+        assert served.node.stopped == []
+    assert "version 42 of 42: reward 0.81" in capsys.readouterr().err
+
+
+def test_the_api_loads_no_torch():
+    script = "import sys; from p2prl import *; import p2prl.node.stored_versions; print('torch' in sys.modules)"
+    assert (
+        subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout == "False\n"
+    )
