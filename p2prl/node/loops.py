@@ -13,7 +13,7 @@ from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.pause import END_S
 from p2prl.core.ports import ChildPort, Ports
 from p2prl.core.supervisor import Supervisor, end_tasks
-from p2prl.errors import P2prlError
+from p2prl.errors import P2prlError, PreflightFailed
 from p2prl.evaluation.evaluator import Evaluator
 from p2prl.groups import admission
 from p2prl.groups.admission_loop import AdmissionLoop
@@ -93,8 +93,7 @@ class Loops:
         self.exchange = GroupExchange(context, peers, versions, leadership, groups, self.admission, verdicts)
         self.answers = Answers(context, peers, leadership, groups, self.exchange, ports.environment)
         await self.peers.dial()
-        await self.succession.exchange.ask([report.peer for report in self.peers.reports if report.peer][:NUM_ASKED])
-        await self.peers.check_network()
+        await self._check_network()
         supervisor.start("succession", self.succession.run)
         supervisor.start("membership", self.peers.run)
         supervisor.start("weights", self.follower.run)
@@ -132,6 +131,17 @@ class Loops:
             supervisor.start("cards", CardExchange(context, peers).run)
         supervisor.start("lag", self._watch_lag)
         supervisor.start("prune", self._prune)
+
+    async def _check_network(self) -> None:
+        """Raises PreflightFailed when the bootstraps are in another swarm, unless that is a successor of ours."""
+        try:
+            await self.peers.check_network()
+        except PreflightFailed:
+            await self.succession.exchange.ask(
+                [report.peer for report in self.peers.reports if report.peer][:NUM_ASKED]
+            )
+            await self.peers.check_network()
+            self._parts.context.log.clear("wrong_network")
 
     def _start_learner(self, exchange: GroupExchange) -> None:
         context, peers, versions, leadership, groups = self._unpacked()

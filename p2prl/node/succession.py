@@ -18,7 +18,7 @@ from p2prl.runtime.releases import UPDATE
 
 LOOK_S = 1.0
 ASK_S = 45.0  # between two questions to a peer, in case that no call told of a successor
-LEADERLESS_S = 5.0  # the same while nobody leads: the others may have moved on
+SEARCH_S = 5.0  # the same for outsiders, by a leader and while nobody leads: the others may have moved on
 NUM_ASKED = 3
 RETRY_S = 60.0  # after a successor failed to start; doubled with each failure
 MAX_RETRY_S = 3600.0
@@ -87,6 +87,7 @@ class Succession:
         self.failure: Failure | None = None
         self._began = parts.context.now()
         self._asked_at = parts.context.now()
+        self._searched_at = parts.context.now()
         self._demands: dict[bytes, str] = {}  # results of `needs_consent`, by swarm
 
     async def run(self) -> None:
@@ -107,10 +108,14 @@ class Succession:
         now = self._context.now()
         self._context.lineage.look()
         await self.exchange.ask_those_ahead()
-        is_led = bool(self._parts.leadership.leader) and len(self._parts.peers.live()) > 1
-        if now - self._asked_at >= (ASK_S if is_led else LEADERLESS_S):
+        leader = self._parts.leadership.leader
+        has_other_leader = leader != self._context.me and leader in self._parts.peers.live()
+        if now - self._asked_at >= ASK_S:
             self._asked_at = now
-            await self.exchange.ask_some(1 if is_led else NUM_ASKED)
+            await self.exchange.ask_some(1, only_outsiders=False)
+        elif now - self._searched_at >= SEARCH_S and not has_other_leader:
+            self._searched_at = now
+            await self.exchange.ask_some(NUM_ASKED, only_outsiders=True)
 
     async def _target(self) -> Recipe | None:
         """Return the recipe to start anew with, if there is one; else bring the notices up to date."""
@@ -126,6 +131,8 @@ class Succession:
             demands = await asyncio.to_thread(self.needs_consent, lineage.agreed(), newest[0].recipe)
             self._demands[newest[0].swarm] = demands
         found = decide(context.recipe, newest, context.config.swarm.follow, self._obstacle, context.home.command)
+        if newest:  # peers of the successor are no wrong network
+            context.log.clear("wrong_network")
         if found.follow:
             lineage.choose(found.follow.swarm, by_owner=False)
             return found.follow.recipe

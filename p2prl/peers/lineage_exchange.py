@@ -96,9 +96,10 @@ class LineageExchange:
         self._ahead.clear()
         await self.ask(peers)
 
-    async def ask_some(self, number: int) -> None:
-        """Ask connected peers. These include the ones that have left this swarm for its successor."""
-        peers = self._able(await self._context.transport.peers())
+    async def ask_some(self, number: int, *, only_outsiders: bool) -> None:
+        """Ask connected peers. Outsiders are no live members of this swarm: they may have left it for its successor."""
+        connected = await self._context.transport.peers()
+        peers = self._able(connected.difference(self._peers.live()) if only_outsiders else connected)
         await self.ask(self._random.sample(peers, min(number, len(peers))))
 
     async def tell(self) -> None:
