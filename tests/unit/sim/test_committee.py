@@ -57,12 +57,16 @@ def test_all_members_die_at_once_and_come_back() -> None:
 
 
 def test_each_next_leader_has_the_optimiser_and_uses_finished_parts() -> None:
-    late_in_a_round = next(step.at for step in four(36.0).chain if step.at > 27.0) - 0.3
-    trace = four(78.0, Kill(late_in_a_round, LEADER), Kill(late_in_a_round + 28, LEADER))
+    def late_in_a_round(after_s: float, *events: Event) -> float:
+        return next(step.at for step in four(after_s + 10, *events).chain if step.at > after_s) - 0.3
+
+    died_at = late_in_a_round(27.0)
+    again_at = late_in_a_round(died_at + 29, Kill(died_at, LEADER))
+    trace = four(again_at + 18, Kill(died_at, LEADER), Kill(again_at, LEADER))
     assert len({step.learner for step in trace.chain}) == 3  # the third was no standby at first
     assert [step.optimiser_steps for step in trace.chain] == [step.step for step in trace.chain]
     first = next(step for step in trace.chain if step.learner)
-    assert first.at < late_in_a_round + 15 and sum(at < late_in_a_round for at in first.parts_begun) >= 2
+    assert first.at < died_at + 15 and sum(at < died_at for at in first.parts_begun) >= 2
 
 
 @pytest.mark.parametrize(("members", "wanted"), [("roster", {0, 1}), ("any", {0, 1, 2, 3})])
