@@ -1,7 +1,4 @@
-"""Invariants of every simulated swarm.
-
-In: a `Trace`. Out: a sentence for each broken invariant.
-"""
+"""Invariants of every simulated swarm, checked on its `Trace`. The fault search has more."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -42,11 +39,11 @@ def _used_once(trace: Trace) -> Iterable[str]:
 
 
 def _lost(trace: Trace) -> Iterable[str]:
-    """A living maker's group was trained on, or its maker still waits for it; or it came to its max age."""
+    """A living worker's group was trained on, or its worker still waits for it; or it came to its max age."""
     too_old = {group for group, reason in trace.groups.dropped.items() if reason == "too_old"}
     kept = {group for end in trace.ends for group in end.waiting} | set(trace.trained) | too_old
     alive = {end.node for end in trace.ends if end.alive}
     for group in sorted(disturbed(trace) - kept):
-        maker = trace.groups.makers.get(group)
-        if maker in alive:
-            yield f"group {group[:8]} of node {maker} was admitted once, then neither trained on nor waited for"
+        worker = trace.groups.makers.get(group)
+        if worker in alive:
+            yield f"group {group[:8]} of node {worker} was admitted once, then neither trained on nor waited for"

@@ -1,34 +1,40 @@
-"""One node of a simulated swarm: its place (home, key, store), which outlives it, and its lives, one after the other.
+"""One node of a simulated swarm: its place (home, key, store, clock), and its lives, one after the other.
 
-In: the swarm's recipe, clock and network. Out: the node's real loops (`node/loops.py`) over scripted ports.
-
-Invariant: a killed life writes nothing more and says nothing more; the next one finds only what was written.
+A life runs the node's real loops (`node/loops.py`) over scripted ports. A killed life writes and says nothing more; the next
+one finds only what was written.
 """
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from blake3 import blake3
 
-from p2prl.config import NodeConfig, NodeSection, SwarmSection
+from p2prl.config import NodeConfig, NodeSection, StorageSection, SwarmSection
 from p2prl.core.context import make_context
 from p2prl.core.ports import Ports
-from p2prl.errors import P2prlError
+from p2prl.errors import P2prlError, StoreError
 from p2prl.node.loops import Loops
 from p2prl.node.parts import Parts, open_parts
+from p2prl.node.status import Rates, make_status
 from p2prl.recipe import Recipe
-from p2prl.records import Hello
+from p2prl.records import Group, GroupHeader, Hash, Hello
 from p2prl.runtime.clock import Clock
 from p2prl.runtime.database import MEMORY, Database
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
+from p2prl.step_records import StepReport
 from p2prl.telemetry.events import Ring
+from p2prl.telemetry.status import Status
+from p2prl.versions.chain.manifest import Trained
+from tests.sim.event_loop import context_of
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_ports import EngineScript, Gpu, LearnerScript, ScriptedChild, ScriptedEnvironment
-from tests.sim.trace import Fault, Recorder
+from tests.sim.trace import Fault, GivenUp, Line, Made, Published, Recorder
 
 DRAIN_S = 30.0
 RING_EVENTS = 64
@@ -48,6 +54,22 @@ class World:
     folder: Path
     up: int = 0
     down: int = 0
+    cache_bytes: int = 0
+
+
+class NodeClock:
+    """A machine's own clocks. As on Linux, the monotonic one stands still while the machine is suspended."""
+
+    def __init__(self, true: Clock) -> None:
+        self._true = true
+        self.skew_s = 0.0
+        self.slept_s = 0.0
+
+    def monotonic(self) -> float:
+        return self._true.monotonic() - self.slept_s
+
+    def unix(self) -> float:
+        return self._true.unix() + self.skew_s
 
 
 class Place:
@@ -61,6 +83,9 @@ class Place:
         self.home.states.mkdir(parents=True)
         self.home.blobs.mkdir(parents=True)
         self.database = Database(MEMORY)
+        self.clock = NodeClock(world.clock)
+        self.pace: Pace | None = None  # instead of the world's
+        self.is_disk_bad = False
         self.num_lives = 0
         self.past = Totals()  # of the lives that ended
         self.life: Life | None = None
@@ -76,6 +101,11 @@ class Place:
     def totals(self) -> "Totals":
         """Over all lives."""
         return self.past if self.life is None else self.past.plus(self.life.parts)
+
+    def spoil_disk(self, is_bad: bool) -> None:
+        """Make all writes of the store, of weights and of the trainer fail, or work again."""
+        self.is_disk_bad = is_bad
+        self.database.run(f"PRAGMA query_only = {int(is_bad)}")
 
     def end_life(self) -> None:
         self.past, self.life = self.totals(), None
@@ -107,6 +137,7 @@ class Life:
             swarm=SwarmSection(
                 join=tuple(address for address in bootstraps if address != place.address), up=world.up, down=world.down
             ),
+            storage=StorageSection(cache=world.cache_bytes) if world.cache_bytes else StorageSection(),
         )
         boot = blake3(b"boot %d %d %d" % (world.seed, place.number, place.num_lives)).digest(length=8)
         self.context = make_context(
@@ -114,13 +145,14 @@ class Life:
             config,
             world.recipe,
             place.identity,
-            world.clock,
+            place.clock,
             lambda log, pause: world.network.transport(place.peer),
             events=Ring(RING_EVENTS),
             write=self._log,
         )
         self.parts = open_parts(self.context, place.database, world.base_path, boot)
-        pace, gpu = world.pace, Gpu()
+        self._observe()
+        pace, gpu = place.pace or world.pace, Gpu()
         if pace.speeds:
             speed = pace.speeds[place.number % len(pace.speeds)]
             pace = msgspec.structs.replace(pace, lot_group_s=pace.lot_group_s / speed)
@@ -130,10 +162,53 @@ class Life:
         self.learner = ScriptedChild(
             "learner", lambda setup: LearnerScript(setup, pace, base, gpu, place.number in pace.liars)
         )
+        self.learner.is_disk_bad = lambda: place.is_disk_bad
         self.environment = ScriptedEnvironment(pace, has_reward_code=world.recipe.has_reward_code)
         ports = Ports(self.engine, self.learner, self.environment)
         self.loops = Loops(self.parts, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu)
-        self._starting = asyncio.create_task(self._start(), name=f"start node {place.number}")
+        self.fatal: P2prlError | None = None  # with which the daemon would end
+        self._starting = asyncio.create_task(
+            self._start(), name=f"start node {place.number}", context=context_of(place.peer)
+        )
+
+    def status(self) -> Status:
+        return make_status(self.parts, self.loops, Rates())
+
+    def _observe(self) -> None:
+        """Tell the recorder what really happens to groups and versions, and put the disk's faults into the weights' way."""
+        recorder = self.world.recorder
+        now = self.world.clock.monotonic
+        number = self._place.number
+        groups = self.parts.groups
+        versions = self.parts.versions
+        made, give_up, publish, add_state = groups.made, groups._give_up, versions.publish, versions.files.add_state
+
+        def on_made(group: Group, sealed: bytes = b"") -> GroupHeader | None:
+            if header := made(group, sealed):
+                recorder.made[header.id] = Made(now(), number, header.version.step)
+            return header
+
+        def on_give_up(group_ids: Sequence[Hash], state: str, reason: str) -> None:
+            give_up(group_ids, state, reason)
+            recorder.given_up += (GivenUp(now(), number, each, state, reason) for each in group_ids)
+
+        def on_publish(report: StepReport, trained: Sequence[Trained], *args: Any, **options: Any) -> None:
+            before = versions.head_id
+            try:
+                publish(report, trained, *args, **options)
+            finally:  # a failing disk leaves the version in memory
+                if (name := versions.tree.find(report.version)) and (manifest := versions.manifest(name)):
+                    recorder.published[name] = Published(now(), number, before, manifest, tuple(trained))
+
+        def on_add_state(staged: Path, name: Hash) -> None:
+            if self._place.is_disk_bad:
+                raise StoreError("can't keep weights: the disk fails")
+            add_state(staged, name)
+
+        groups.made = on_made
+        groups._give_up = on_give_up
+        versions.publish = on_publish  # pyright: ignore[reportAttributeAccessIssue]
+        versions.files.add_state = on_add_state
 
     async def kill(self) -> None:
         """At once, in the middle of whatever it does."""
@@ -174,12 +249,17 @@ class Life:
         return None  # nobody in a simulation runs a second node with the same key
 
     def _on_fatal(self, error: P2prlError) -> None:
+        self.fatal = error
         self._log("error", "the node wants to end", {"why": str(error)})
 
     def _log(self, level: str, event: str, values: dict[str, object]) -> None:
+        if level != "debug":
+            self.world.recorder.lines.append(
+                Line(self.world.clock.monotonic(), self._place.number, level, event, values)
+            )
         if level in ("error", "critical"):
             why = str(values.get("why", ""))
-            self.world.recorder.faults.append(Fault(self.context.now(), self._place.number, event, why))
+            self.world.recorder.faults.append(Fault(self.world.clock.monotonic(), self._place.number, event, why))
         elif level == "warning":
             self.world.recorder.warned(str(values.get("code", event)))
 

@@ -1,17 +1,16 @@
-"""The swarm's network inside one process: what `p2prl/network/libp2p/` is over sockets, here over the running event loop.
+"""The swarm's network inside one process: a `Transport` for each node, over the running event loop.
 
-In: a seed, `Conditions` (latency, loss, duplicates, cut streams), faults at any time: partition, heal, crash, outage.
-Out: one `Transport` for each node.
+Latency, loss, duplicates, cut streams, each node's own link, partitions, crashes and outages can change at any time. There is
+no thread, socket or clock but the loop's. All randomness comes from one seeded generator and nothing is iterated in hash
+order, so the same seed and program give the same trace.
 
-Invariants: there is no thread, no socket and no clock but the loop's, so it runs under virtual time. Every draw comes
-from one seeded generator and nothing is iterated in the order of a hash, so the same seed and program give the same
-trace. A node reaches only nodes that it joined, directly or through others. A crashed peer fails calls after one latency,
-as a closed connection does; a partition swallows them until their deadline, as a black hole does.
+A node reaches only nodes that it joined, directly or through others. A crashed peer fails calls after one latency, as a
+closed connection does; a partition swallows them until their deadline.
 """
 
 import asyncio
 import random
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
@@ -29,7 +28,10 @@ from p2prl.network.transport import (
     TopicHandler,
     closing,
 )
+from tests.sim.event_loop import context_of, is_asleep, release
 
+MAX_TAIL_S = 8.0
+FRAME_BYTES = 16 * 2**10  # that the streams on a link send in turn
 T = TypeVar("T")
 Observer = Callable[[float, str, str, str, str], None]
 
@@ -43,6 +45,15 @@ class Conditions(msgspec.Struct, frozen=True):
     duplicate: float = 0.0  # a gossiped message comes twice (p2pd forgets what it saw after two minutes)
     cut: float = 0.0  # an item is the last of its stream
     bytes_per_s: float | None = None  # adds its time to calls and stream items
+    tail: float = 0.0  # Pareto exponent of a further delay, in multiples of `latency_s`; 0: none
+
+
+class Link(msgspec.Struct, frozen=True):
+    """One node's connection to the internet. Its streams share the rates, in bytes a second; 0: unlimited."""
+
+    latency_s: float = 0.0  # one way, on top of the network's
+    up: float = 0.0
+    down: float = 0.0
 
 
 class MemoryNetwork:
@@ -56,6 +67,8 @@ class MemoryNetwork:
         self._walls: list[tuple[frozenset[str], frozenset[str]]] = []
         self._next_island = 0
         self.networks: dict[str, str] = {}  # of peers that are not in the LAN
+        self.links: dict[str, Link] = {}
+        self._wires = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)  # by peer and direction
 
     def transport(self, peer_id: str) -> "MemoryTransport":
         """A new node, or after `crash` (or `stop`) the next life of one, without handlers. It is not started."""
@@ -66,9 +79,22 @@ class MemoryNetwork:
         self._nodes = dict(sorted((self._nodes | {peer_id: node}).items()))
         return node
 
-    def partition(self, one: Iterable[str], other: Iterable[str]) -> None:
-        """Nothing passes between the two sets until `heal`; partitions add up."""
-        self._walls.append((frozenset(one), frozenset(other)))
+    def partition(self, one: Iterable[str], other: Iterable[str], *, one_way: bool = False) -> Callable[[], None]:
+        """Let nothing pass between the two sets, or only from `other` to `one`. Returns a function that ends this."""
+        senders, receivers = frozenset(one), frozenset(other)
+        walls = [(senders, receivers)] if one_way else [(senders, receivers), (receivers, senders)]
+        self._walls += walls
+
+        def mend() -> None:
+            self._walls = [wall for wall in self._walls if not any(wall is each for each in walls)]
+
+        return mend
+
+    def disconnect(self, peers: Iterable[str]) -> None:
+        """Close all connections between these peers and the others, as a long outage does. Somebody must dial again."""
+        islands = defaultdict[int, int](self.new_island)
+        for node in filter(None, map(self.node, peers)):
+            node.island = islands[node.island]
 
     def heal(self) -> None:
         """End every partition."""
@@ -105,8 +131,8 @@ class MemoryNetwork:
         return [node for node in self._nodes.values() if node.is_up]
 
     def walled(self, one: str, other: str) -> bool:
-        walls = self._walls
-        return bool(walls) and any((one in a and other in b) or (one in b and other in a) for a, b in walls)
+        """Whether nothing passes from `one` to `other`."""
+        return bool(self._walls) and any(one in senders and other in receivers for senders, receivers in self._walls)
 
     def reaches(self, one: "MemoryTransport", other: "MemoryTransport") -> bool:
         return one.is_up and other.is_up and one.island == other.island and not self.walled(one.peer_id, other.peer_id)
@@ -123,7 +149,24 @@ class MemoryNetwork:
     def latency(self, num_bytes: int = 0) -> float:
         now = self.conditions
         jitter_s = self.random.expovariate(1 / now.jitter_s) if now.jitter_s > 0 else 0.0
+        if now.tail:
+            jitter_s += min(MAX_TAIL_S, now.latency_s * (self.random.paretovariate(now.tail) - 1))
         return now.latency_s + jitter_s + (num_bytes / now.bytes_per_s if now.bytes_per_s else 0.0)
+
+    def between(self, one: str, other: str, num_bytes: int = 0) -> float:
+        """Return the latency of one message between two peers."""
+        return self.latency(num_bytes) + sum(self.links[peer].latency_s for peer in (one, other) if peer in self.links)
+
+    async def carry(self, sender: str, receiver: str, num_bytes: int) -> None:
+        """Wait until a stream's item has passed the slower of the two links."""
+        ends = [(self.links[sender].up, sender, "up")] if sender in self.links else []
+        ends += [(self.links[receiver].down, receiver, "down")] if receiver in self.links else []
+        if not (limited := [end for end in ends if end[0]]):
+            return
+        rate, peer, direction = min(limited)
+        for start in range(0, num_bytes, FRAME_BYTES):
+            async with self._wires[peer, direction]:
+                await asyncio.sleep(min(FRAME_BYTES, num_bytes - start) / rate)
 
     def chance(self, probability: float) -> bool:
         return probability > 0 and self.random.random() < probability
@@ -138,6 +181,7 @@ class MemoryTransport:
 
     def __init__(self, network: MemoryNetwork, peer_id: str) -> None:
         self._network, self.peer_id = network, peer_id
+        self.context = context_of(peer_id)  # of its handlers
         self.is_up = False
         self.island = 0  # nodes that joined each other share one
         self._rejoin_island = 0
@@ -167,7 +211,8 @@ class MemoryTransport:
             peer = address.rsplit("/", 1)[-1]
             await asyncio.sleep(self._network.latency())
             other = self._network.node(peer)
-            if self.is_up and other is not None and not self._network.walled(self.peer_id, peer):
+            is_walled = self._network.walled(self.peer_id, peer) or self._network.walled(peer, self.peer_id)
+            if self.is_up and other is not None and not is_walled:
                 self._network.merge(other.island, self.island)
                 reports.append(JoinReport(address, peer=peer))
             else:
@@ -204,7 +249,8 @@ class MemoryTransport:
                 network.note("lost", self.peer_id, node.peer_id, topic)
                 continue
             for _ in range(2 if network.chance(network.conditions.duplicate) else 1):
-                loop.call_later(network.latency(len(data)), node._hear, self, topic, data)
+                latency_s = network.between(self.peer_id, node.peer_id, len(data))
+                loop.call_later(latency_s, node._hear, self, topic, data, context=node.context.copy())
 
     def subscribe(self, topic: str, handler: TopicHandler) -> None:
         self._topics[topic] = handler
@@ -228,7 +274,7 @@ class MemoryTransport:
         deadline = asyncio.get_running_loop().time() + timeout_s
         target = await self._reach(peer, method, len(body), deadline)
         reply = await self._result(target, target._answer(self.peer_id, method, body), method, deadline)
-        await self._travel(target, len(reply), method, deadline)
+        await self._travel(target, len(reply), method, deadline, is_reply=True)
         return wire.decode_reply(reply, peer)
 
     async def _answer(self, peer: str, method: str, body: bytes) -> bytes:
@@ -255,7 +301,11 @@ class MemoryTransport:
                 if item is None:
                     return
                 wire.check_item(len(item), total, max_bytes, peer)
-                await self._travel(target, len(item), method, deadline, started=True)
+                await self._carry(peer, len(item), method, deadline)
+                latency_s = 0.0 if total and self._network.links else None  # items follow each other without a pause
+                await self._travel(
+                    target, len(item), method, deadline, started=True, is_reply=True, latency_s=latency_s
+                )
                 if self._network.chance(self._network.conditions.cut):
                     raise Truncated(f"{method} was cut after {total} bytes", peer=peer)
                 total += len(item)
@@ -323,18 +373,35 @@ class MemoryTransport:
             node.num_calls[method.rsplit("/", 1)[-1]] += 1
         return target
 
+    async def _carry(self, sender: str, num_bytes: int, method: str, deadline: float) -> None:
+        try:
+            if self._network.links:
+                async with asyncio.timeout_at(deadline):
+                    await self._network.carry(sender, self.peer_id, num_bytes)
+        except TimeoutError:
+            raise Unreachable(f"no item of {method} in time", peer=sender) from None
+
     async def _travel(
-        self, target: "MemoryTransport", num_bytes: int, method: str, deadline: float, *, started: bool = False
+        self,
+        target: "MemoryTransport",
+        num_bytes: int,
+        method: str,
+        deadline: float,
+        *,
+        started: bool = False,
+        is_reply: bool = False,
+        latency_s: float | None = None,
     ) -> None:
         """Wait for one way over the network, as long as the connection stands and not beyond the deadline."""
         loop, network = asyncio.get_running_loop(), self._network
         lost = network.chance(network.conditions.loss)
-        latency_s = network.latency(num_bytes)
+        if latency_s is None:
+            latency_s = network.between(self.peer_id, target.peer_id, num_bytes)
         left_s = max(0.0, deadline - loop.time())
         await asyncio.sleep(min(latency_s, left_s))
         if not (self.is_up and target.is_up) or lost or self.island != target.island:
             raise _broken(target.peer_id, method, started)
-        walled = network.walled(self.peer_id, target.peer_id)
+        walled = network.walled(*(target.peer_id, self.peer_id)[:: 1 if is_reply else -1])
         if walled:
             await asyncio.sleep(max(0.0, deadline - loop.time()))
         if walled or latency_s > left_s:
@@ -344,7 +411,10 @@ class MemoryTransport:
         self, target: "MemoryTransport", work: Awaitable[T], method: str, deadline: float, *, started: bool = False
     ) -> T:
         """Run `work` as the target's task: it ends with the target, with us, or at the deadline."""
-        peer, task = target.peer_id, asyncio.ensure_future(work)
+        peer = target.peer_id
+        context = target.context.copy()
+        coroutine = work if asyncio.iscoroutine(work) else _awaited(work)
+        task = asyncio.get_running_loop().create_task(coroutine, context=context)
         target._tasks[task] = None
         try:
             await asyncio.wait((task,), timeout=max(0.0, deadline - asyncio.get_running_loop().time()))
@@ -352,6 +422,8 @@ class MemoryTransport:
             target._tasks.pop(task, None)
             is_late = not task.done()
             if is_late:
+                if is_asleep(peer):  # or its end would wait for the target
+                    release(context)
                 task.cancel()
                 await asyncio.wait((task,))
         if is_late:
@@ -361,6 +433,10 @@ class MemoryTransport:
         if isinstance(error := task.exception(), PeerError):
             raise wire.decode_error(wire.encode_error(error), peer)  # as it would arrive
         return task.result()
+
+
+async def _awaited(work: Awaitable[T]) -> T:
+    return await work
 
 
 def _broken(peer: str, method: str, started: bool) -> PeerError:

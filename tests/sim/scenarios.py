@@ -1,16 +1,14 @@
-"""Scenarios of simulated swarms, as pure data, so that they can be drawn at random, printed and run again.
+"""Scenarios of simulated swarms as pure data, so that they can be generated at random, printed and replayed.
 
-In: a test or a benchmark. Out: a `Scenario` for `swarm.simulate`.
-
-Nodes are numbers from 0. `LEADER` is whoever leads when the event comes, `LAST` the node of the last such event. Times
-are seconds of the scenario.
+Nodes are numbers from 0. `LEADER` is whoever leads when the event comes, `LAST` the node of the last such event. Times are
+seconds since the scenario's start.
 """
 
 from typing import Literal
 
 import msgspec
 
-from tests.sim.memory_transport import Conditions
+from tests.sim.memory_transport import Conditions, Link
 
 LEADER = -1
 LAST = -2
@@ -73,7 +71,66 @@ class Heal(msgspec.Struct, frozen=True, tag=True):
     at: float
 
 
-Event = Kill | Restart | Join | Leave | Partition | Silence | Rest | Heal
+class Crash(msgspec.Struct, frozen=True, tag=True):
+    """`Kill`, and `Restart` after a while."""
+
+    at: float
+    node: int
+    for_s: float
+
+
+class Cut(msgspec.Struct, frozen=True, tag=True):
+    """A partition that ends by itself. With `one_way`, `side` still hears the others. A long one closes the connections."""
+
+    at: float
+    side: tuple[int, ...]
+    for_s: float
+    one_way: bool = False
+
+
+class Sleep(msgspec.Struct, frozen=True, tag=True):
+    """The node's machine is suspended: nothing runs, and its monotonic clock stands still. Needs `VirtualLoop`."""
+
+    at: float
+    node: int
+    for_s: float
+
+
+class Skew(msgspec.Struct, frozen=True, tag=True):
+    """The node's clock is `by_s` ahead."""
+
+    at: float
+    node: int
+    for_s: float
+    by_s: float
+
+
+class BadDisk(msgspec.Struct, frozen=True, tag=True):
+    """Writes to the node's disk fail. With `is_full` the node also sees that there is no space."""
+
+    at: float
+    node: int
+    for_s: float
+    is_full: bool = False
+
+
+class SlowBatch(msgspec.Struct, frozen=True, tag=True):
+    """The next batch of rollouts that the node begins takes `for_s` longer."""
+
+    at: float
+    node: int
+    for_s: float
+
+
+class LearnersDown(msgspec.Struct, frozen=True, tag=True):
+    """All learners of the roster crash; among friends, the leader, the standby and all bootstraps."""
+
+    at: float
+    for_s: float
+
+
+Passing = Crash | Cut | Sleep | Skew | BadDisk | SlowBatch | LearnersDown  # faults that end by themselves
+Event = Kill | Restart | Join | Leave | Partition | Silence | Rest | Heal | Passing
 
 
 class Pace(msgspec.Struct, frozen=True):
@@ -88,8 +145,8 @@ class Pace(msgspec.Struct, frozen=True):
     follow_s: float = 0.1
     judge_s: float = 0.005
     has_gpu: bool = False  # which engine and learner of a node share
-    speeds: tuple[float, ...] = ()  # at which nodes 0, 1 and so on again compute lots; they announce it
-    liars: tuple[int, ...] = ()  # nodes whose parts are false
+    speeds: tuple[float, ...] = ()  # at which nodes 0, 1 and so on again compute work units; they announce it
+    liars: tuple[int, ...] = ()  # nodes whose partial gradients are false
     part_bytes: int = 0
     delta_bytes: int = 0  # about; 0: a few words change
 
@@ -104,6 +161,10 @@ class Learning(msgspec.Struct, frozen=True):
     max_in_flight: int = 2
     fill_step: bool = False
     scorers: tuple[int, ...] = ()  # with any, the recipe has reward code, which these nodes agree to run
+    is_dictated: bool = False  # verifiable sampling, with audits
+    max_new_tokens: int = 5
+    eval_prompts: int = 0
+    eval_every: int = 8
     committee: int = 1
     members: Literal["roster", "any"] = "roster"
 
@@ -127,6 +188,11 @@ class Scenario(msgspec.Struct, frozen=True):
     up: int = 0  # each node's caps in bytes a second; 0: none
     down: int = 0
     num_versions: int = 0  # after which it ends early
+    paces: dict[int, Pace] = {}  # of nodes that differ from `pace`
+    links: dict[int, Link] = {}
+    cache_bytes: int = 0  # each node's `storage.cache`; 0: the default
+    knows_workers: bool = True  # the learners start with a good reputation for every node
+    polls_rarely: bool = False  # idle loops wake up less often, so that hours are affordable
 
     @property
     def first_nodes(self) -> tuple[int, ...]:

@@ -1,9 +1,8 @@
-"""A fake engine for tests and simulations: no torch, no weights, answers that get better with each version.
+"""A fake engine for tests and simulations: no torch, no weights, completions that get better with each version.
 
-In: prompts of the `addition` environment in the built-in tokenizer. Out: completions that follow from (seed, version.step,
-prompt, position) alone, or from their dictated numbers in place of the seed.
-
-`KIND` makes it an engine from outside the package, by an entry point of the group `p2prl.engines`.
+It completes prompts of the `addition` environment. A completion follows from the seed, the version's step, the prompt and its
+position; with verifiable sampling, from the dictated numbers in place of the seed. `KIND` makes it an engine from outside the
+package, by an entry point of the group `p2prl.engines`.
 """
 
 import math

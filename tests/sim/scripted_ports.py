@@ -1,17 +1,16 @@
 """Stand-ins for a node's child processes in a simulation: the same requests and replies, without torch or processes.
 
-In: requests of the node's loops, how long each takes (`Pace`). Out: answers of the scripted engine, prompts and rewards
-of the real addition environment, versions that differ from their parent in a few words, by parent, term and groups.
-
-Invariants: nothing depends on the clock or on this process; a version is a real weights file, hashed and verified like
-any other; a learner refuses a step whose parent it does not hold, as the real one does.
+Completions come from the scripted engine, prompts and rewards from the real addition environment, and durations from `Pace`.
+A version is a real weights file that differs from its parent in a few words, and is hashed and verified like any other. As
+the real trainer does, the scripted one refuses a step whose parent it does not hold, pays a forward pass for each version in an
+audited group, and can't confirm a group without the weights that sampled it.
 """
 
 import asyncio
 import itertools
 import struct
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -43,6 +42,8 @@ from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stampe
 
 WEIGHTS_BYTES = 2**15  # enough that a delta is small beside it
 NUM_CHANGED = 16  # words that a step changes, at most
+USUAL_TOKENS = 4  # of a completion, for which `Pace.step_s` holds
+FORWARD_SHARE = 1 / 3  # of the time to train on the same tokens
 _PART = struct.Struct("<32sd")  # its groups, and when the work on it began
 T = TypeVar("T")
 
@@ -55,6 +56,8 @@ class ScriptedChild:
         self._script: Script | None = None
         self._ids = itertools.count()
         self.on_notice: Callable[[Any], None] = lambda notice: None  # it has nothing to say
+        self.delay_s = 0.0  # of the next batch of rollouts
+        self.is_disk_bad: Callable[[], bool] = lambda: False
         self._running = asyncio.Event()
         self._running.set()
 
@@ -83,7 +86,12 @@ class ScriptedChild:
             raise ChildDied(f"{self._name} is not running")
         script, request = self._script, make(next(self._ids))
         finish = script.begin(request)
-        await self._spend(script.takes_s(request), timeout_s)
+        takes_s = script.takes_s(request)
+        if isinstance(request, drawing.Generate):
+            takes_s, self.delay_s = takes_s + self.delay_s, 0.0
+        await self._spend(takes_s, timeout_s)
+        if isinstance(request, learning.Train | learning.Compute | learning.Checkpoint) and self.is_disk_bad():
+            raise P2prlError("can't write to the disk")
         return finish()
 
     async def stop(self, patience_s: float | None = None) -> None:
@@ -180,7 +188,22 @@ class LearnerScript:
             size, probes = len(request.lot.group_ids), isinstance(request, learning.Check) and bool(request.before)
             forward = probes * min(size, 2) / 3  # of two groups under the version before, as in bfloat16
             return self._pace.lot_group_s * (size + forward)
+        if isinstance(request, learning.Audit):
+            return self._audit_s(request.step.groups)
         return self._pace.step_s if isinstance(request, learning.Train) else self._pace.follow_s
+
+    def _audit_s(self, groups: Sequence[Group]) -> float:
+        """The worst case: the real trainer stops at the first version that proves a group false."""
+        recipe = self._recipe
+        step_tokens = recipe.learner.groups_per_step * recipe.sampling.group_size * USUAL_TOKENS
+        tokens = (
+            len(each.completion.token_ids) * len(group.versions) for group in groups for each in group.trajectories
+        )
+        return FORWARD_SHARE * self._pace.step_s * sum(tokens) / step_tokens
+
+    @cached_property
+    def _recipe(self) -> Recipe:
+        return Recipe.model_validate_json(self._recipe_json)
 
     def begin(self, request: learning.Request) -> Callable[[], learning.Reply]:
         if isinstance(request, learning.Train | learning.Compute) and self._gpu.engine_awake:
@@ -213,8 +236,11 @@ class LearnerScript:
                 if _read_part(path)[0] != _digest(lot.group_ids):
                     return learning.BadParts(id, {0: "it is of other groups"})
                 return learning.Checked(id, log_ratios(lot))
-            case learning.Audit(id, step):
-                return learning.Audited(id, tuple(map(self._evidence, step.groups)))
+            case learning.Audit(id, step, states):
+                here = {self._held.hash, *(each.version.hash for each in states if Path(each.path).is_file())}
+                missing = {each: None for group in step.groups for each in group.versions if each.hash not in here}
+                evidence = (self._evidence(group, missing.keys().isdisjoint(group.versions)) for group in step.groups)
+                return learning.Audited(id, tuple(evidence), tuple(missing))
             case learning.Checkpoint(id):
                 self._save()
                 return learning.Checkpointed(id, self._held)
@@ -242,9 +268,11 @@ class LearnerScript:
         manifest = protocol.Manifest(1, self._held, data.name, protocol.hash_of(data), 0.0)
         path.write_bytes(msgspec.json.encode(manifest))
 
-    def _evidence(self, group: Group) -> tuple[float, ...]:
-        """As the real learner finds it in answers of some tokens: the scripted engine would draw the same answer."""
-        evidence, swarm = [], Recipe.model_validate_json(self._recipe_json).swarm_id
+    def _evidence(self, group: Group, has_weights: bool) -> tuple[float, ...]:
+        """Compare with what the scripted engine would have sampled. Under other weights, honest completions look odd too."""
+        if not has_weights:
+            return (0.5,) * len(group.trajectories)
+        evidence, swarm = [], self._recipe.swarm_id
         for place, trajectory in enumerate(group.trajectories):
             numbers = place_of(numbers_of(swarm, group, place))
             drawn = complete(group.prompt_ids, group.sampling, group.versions[0].step, (*numbers, place))
@@ -287,7 +315,7 @@ def base_weights(pace: Pace) -> bytes:
 
 
 def log_ratios(step: StepInput, lies: bool = False) -> tuple[tuple[float, ...], ...]:
-    """Return the log ratios of honest makers. A liar's would frame them."""
+    """Return the log ratios of honest workers. A liar's would frame them."""
     return tuple((30.0 * lies,) * len(group.trajectories) for group in step.groups)
 
 

@@ -1,20 +1,23 @@
-"""Runs a scenario: N nodes' real loops and decisions on the memory transport, on whatever event loop runs this.
+"""Run a scenario: the real loops and decisions of N nodes, on the memory transport.
 
-In: a `Scenario`, a folder for the nodes' files. Out: a `Trace`.
-
-Under a loop with virtual time (tests use async-solipsism's) minutes take seconds and the same seed gives the same
-trace; under a real one the same swarm runs in real time. The loop is the caller's, so that the package needs none.
+`run` plays a scenario to its end and returns a `Trace`. `play` runs a program beside it, which can inspect and disturb the
+swarm. Under virtual time, minutes take seconds and the same seed gives the same trace; on a real event loop the same swarm
+runs in real time.
 """
 
 import asyncio
+import contextlib
 import gc
 import tempfile
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+from unittest import mock
 
 from p2prl.core.roster import write_roster
+from p2prl.core.supervisor import end_tasks
 from p2prl.environments.rewards import consent
 from p2prl.leadership.make_roster import make_roster
 from p2prl.peers.store import NEW_GROUPS
@@ -34,39 +37,80 @@ from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.identity import Identity
 from p2prl.versions.chain.credit import groups_by_learner
 from p2prl.versions.chain.manifest import short_id
+from p2prl.versions.store import Versions
 from tests.sim import scenarios
+from tests.sim.event_loop import VirtualLoop, is_asleep
 from tests.sim.life import Life, Place, World, added, identity_of
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import LAST, LEADER, Scenario
 from tests.sim.scripted_ports import base_weights, write_version
-from tests.sim.trace import End, Fall, Groups, HeadMove, LeaderMove, Recorder, Step, Trace
+from tests.sim.trace import End, Fall, Groups, HeadMove, LeaderMove, Published, Recorder, Step, Trace
 
 SAMPLE_S = 0.25
 LEARNERS_S = 1e7  # time of the learners in the founder's roster
 LARGE = 100  # nodes
 MIN_S = 1e-3  # less may be below a virtual clock's resolution: it would stand still
+CONNECTIONS_S = 30.0  # of a partition or a sleep, after which connections are closed
+RARE_POLLS = {
+    "p2prl.core.supervisor.LAG_PERIOD_S": 10.0,
+    "p2prl.learner.loop.POLL_S": 1.0,
+    "p2prl.rollout.loop.IDLE_S": 1.0,
+    "p2prl.groups.exchange.TICK_S": 1.0,
+    "p2prl.leadership.state.TICK_S": 1.0,
+}
+T = TypeVar("T")
 Watch = Callable[[float, Sequence[Place]], None]  # called with the time and all nodes, every SAMPLE_S
 
 
 def run(scenario: Scenario, loop_factory: Callable[[], asyncio.AbstractEventLoop], watch: Watch | None = None) -> Trace:
     """`simulate` on a loop of its own, in a folder that is removed."""
-    memory = Path("/dev/shm")
-    home = memory if memory.is_dir() else None  # many small files that nobody keeps
     thresholds = gc.get_threshold()
     if scenario.num_nodes >= LARGE:  # the nodes' objects live long: looking at them all the time takes half of the run
         gc.set_threshold(500_000, 50, 100)
     try:
-        with tempfile.TemporaryDirectory(prefix="p2prl-simulate-", dir=home) as folder:
+        with _folder() as folder, _polling(scenario):
             with asyncio.Runner(loop_factory=loop_factory) as runner:
                 return runner.run(simulate(scenario, Path(folder), watch))
     finally:
         gc.set_threshold(*thresholds)
 
 
+def play(scenario: Scenario, program: Callable[["Swarm"], Awaitable[T]]) -> T:
+    """Run `program` while the scenario goes on, in virtual time. The scenario's `duration_s` is the limit for both."""
+
+    async def both(folder: Path) -> T:
+        asyncio.get_running_loop().set_default_executor(Inline())
+        swarm = Swarm(scenario, folder)
+        agenda = asyncio.create_task(swarm.follow_agenda())
+        try:
+            async with asyncio.timeout(scenario.duration_s):
+                await asyncio.sleep(scenario.stagger_s * scenario.num_nodes)
+                return await program(swarm)
+        finally:
+            await end_tasks([agenda])
+            await swarm.close()
+
+    with _folder() as folder, _polling(scenario), asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        return runner.run(both(Path(folder)))
+
+
+def _folder() -> tempfile.TemporaryDirectory[str]:
+    memory = Path("/dev/shm")  # many small files that nobody keeps
+    return tempfile.TemporaryDirectory(prefix="p2prl-simulate-", dir=memory if memory.is_dir() else None)
+
+
+@contextlib.contextmanager
+def _polling(scenario: Scenario) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for name, period_s in RARE_POLLS.items() if scenario.polls_rarely else ():
+            stack.enter_context(mock.patch(name, period_s))
+        yield
+
+
 async def simulate(scenario: Scenario, folder: Path, watch: Watch | None = None) -> Trace:
     """From the first node's start to the scenario's end, when all are killed."""
     asyncio.get_running_loop().set_default_executor(Inline())
-    swarm = _Swarm(scenario, folder, watch)
+    swarm = Swarm(scenario, folder, watch)
     try:
         return await swarm.run()
     finally:
@@ -83,7 +127,11 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
         reward=RewardSection(file="rewards.py", hash="0" * 64, functions=("f",))
         if numbers.scorers
         else RewardSection(),
-        sampling=SamplingSection(group_size=numbers.group_size, max_new_tokens=5),
+        sampling=SamplingSection(
+            group_size=numbers.group_size,
+            max_new_tokens=numbers.max_new_tokens,
+            draws="dictated" if numbers.is_dictated else "free",
+        ),
         learner=LearnerSection(
             groups_per_step=numbers.groups_per_step,
             fill_step=numbers.fill_step,
@@ -94,7 +142,9 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             members=numbers.members,
             founder=founder_of(scenario.seed).peer_id if scenario.num_learners else "",
         ),
-        eval=EvalSection(prompts=0),
+        eval=EvalSection(prompts=numbers.eval_prompts, every=numbers.eval_every)
+        if numbers.eval_prompts
+        else EvalSection(prompts=0),
     )
 
 
@@ -111,47 +161,61 @@ class Inline(ThreadPoolExecutor):
         return future
 
 
-class _Swarm:
-    def __init__(self, scenario: Scenario, folder: Path, watch: Watch | None) -> None:
-        self._scenario, self._watch = scenario, watch
-        self._recorder = Recorder()
+class Swarm:
+    def __init__(self, scenario: Scenario, folder: Path, watch: Watch | None = None) -> None:
+        self.scenario, self._watch = scenario, watch
+        self.recorder = Recorder()
         base_path = folder / "base"
         base_hash = write_version(base_path, base_weights(scenario.pace))
         clock = LoopClock()
-        self._world = World(
+        self.world = World(
             recipe=recipe_of(scenario, base_hash),
             base_path=base_path,
             pace=scenario.pace,
             seed=scenario.seed,
             clock=clock,
-            network=MemoryNetwork(scenario.seed, scenario.conditions, self._recorder.message),
-            recorder=self._recorder,
+            network=MemoryNetwork(scenario.seed, scenario.conditions, self.recorder.message),
+            recorder=self.recorder,
             folder=folder,
             up=scenario.up,
             down=scenario.down,
+            cache_bytes=scenario.cache_bytes,
         )
-        self._places = [Place(self._world, number) for number in range(scenario.num_nodes)]
+        self.places = [Place(self.world, number) for number in range(scenario.num_nodes)]
+        for place in self.places:
+            place.pace = scenario.paces.get(place.number)
+        self.world.network.links = {self.places[number].peer: link for number, link in scenario.links.items()}
         for number in scenario.learning.scorers:
-            consent.decide(self._places[number].home, self._world.recipe.reward.hash, True)
-        self._number_of = {place.peer: place.number for place in self._places}
+            consent.decide(self.places[number].home, self.world.recipe.reward.hash, True)
+        self._number_of = {place.peer: place.number for place in self.places}
         if scenario.num_learners:
-            self._name_learners(self._places[: scenario.num_learners])
+            self._name_learners(self.places[: scenario.num_learners])
         self._newest = 0  # step of any head
         self._last = -1  # node of the event before
-        self._walls: list[tuple[frozenset[str], frozenset[str]]] = []
-        self._leaving: dict[asyncio.Task, None] = {}
+        self._tasks: dict[asyncio.Task, None] = {}  # faults that are under way
+        self._dying: set[int] = set()
 
-    async def run(self) -> Trace:
-        scenario, clock = self._scenario, self._world.clock
-        began = clock.monotonic()
+    def _agenda(self) -> list[tuple[float, scenarios.Event]]:
+        scenario = self.scenario
+        began = self.now
         plan = [(began + index * scenario.stagger_s, node) for index, node in enumerate(scenario.first_nodes)]
         starts = [(at, scenarios.Join(at, node)) for at, node in plan]
         events = [(began + event.at, event) for event in scenario.events]
-        agenda = sorted([*starts, *events], key=lambda item: item[0])  # stable: as given where times are equal
+        return sorted([*starts, *events], key=lambda item: item[0])  # stable: as given where times are equal
+
+    async def follow_agenda(self) -> None:
+        for at, event in self._agenda():
+            await asyncio.sleep(at - self.now)
+            await self.happen(event)
+
+    async def run(self) -> Trace:
+        scenario, clock = self.scenario, self.world.clock
+        began = clock.monotonic()
+        agenda = self._agenda()
         ends_at = began + scenario.duration_s
         while clock.monotonic() < ends_at and not 0 < scenario.num_versions <= self._newest:
             while agenda and agenda[0][0] <= clock.monotonic():
-                await self._happen(agenda.pop(0)[1])
+                await self.happen(agenda.pop(0)[1])
             self._sample()
             due = agenda[0][0] if agenda else ends_at
             await asyncio.sleep(max(MIN_S, min(SAMPLE_S, due - clock.monotonic(), ends_at - clock.monotonic())))
@@ -159,45 +223,83 @@ class _Swarm:
         return self._trace()
 
     async def close(self) -> None:
-        for task in self._leaving:
-            task.cancel()
-        await asyncio.gather(*self._leaving, return_exceptions=True)
-        for place in self._places:
+        await end_tasks(self._tasks)
+        for place in self.places:
             if place.life is not None:
                 await place.life.kill()
             place.database.close()
 
     def _name_learners(self, learners: Sequence[Place]) -> None:
-        """Give the founder's roster to the first node, from which the others get it. The learners know all as honest."""
-        world, now = self._world, self._world.clock.unix()
+        """Give the founder's roster to the first node, from which the others get it."""
+        world, now = self.world, self.world.clock.unix()
         roster = make_roster(None, now, until=now + LEARNERS_S, add=[place.peer for place in learners])
         sealed = codec.seal(roster, founder_of(world.seed), world.recipe.swarm_id)
-        write_roster(self._places[0].home.of(world.recipe.swarm_id).roster, sealed)
-        for place in learners:
-            rows = [(other.peer, float(NEW_GROUPS), 0.0, now) for other in self._places]
+        write_roster(self.places[0].home.of(world.recipe.swarm_id).roster, sealed)
+        for place in learners if self.scenario.knows_workers else ():
+            rows = [(other.peer, float(NEW_GROUPS), 0.0, now) for other in self.places]
             place.database.run_each("INSERT INTO standings (peer, good, bad, at) VALUES (?, ?, ?, ?)", rows)
+
+    # -- for programs -----------------------------------------------------------------------------------------------
+
+    @property
+    def now(self) -> float:
+        return self.world.clock.monotonic()
+
+    @property
+    def lives(self) -> dict[int, Life]:
+        """The nodes that run and are awake."""
+        return {place.number: place.life for place in self.places if place.life and not is_asleep(place.peer)}
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether no fault that ends by itself is under way."""
+        return not self._tasks
+
+    def leader(self) -> int | None:
+        leaderships = ((life.parts.leadership, number) for number, life in self.lives.items())
+        return max(((each.term, number) for each, number in leaderships if each.leads), default=(0, None))[1]
+
+    def best(self) -> Versions:
+        """Return the versions of the node with the best head."""
+        return max((life.parts.versions for life in self.lives.values()), key=lambda each: each.tree.key(each.head_id))
+
+    def chain(self) -> list[Published]:
+        """Return the versions of the best chain, the oldest first."""
+        found = list[Published]()
+        name = self.best().head_id
+        while name in self.recorder.published:
+            found.append(self.recorder.published[name])
+            name = found[-1].parent_id
+        return found[::-1]
+
+    def trained_by(self, since: float = 0.0) -> Counter[int]:
+        """Count the groups of each node (-1: other keys) in the best chain's versions from `since` on."""
+        groups = (group for version in self.chain() if version.at >= since for group in version.groups)
+        return Counter(self._number_of.get(group.maker, -1) for group in groups)
+
+    async def until(self, holds: Callable[[], object], within_s: float, every_s: float = 0.5) -> bool:
+        """Wait until `holds()`; return False if it does not in time."""
+        ends_at = self.now + within_s
+        while not holds():
+            if self.now >= ends_at:
+                return False
+            await asyncio.sleep(every_s)
+        return True
 
     # -- events -----------------------------------------------------------------------------------------------------
 
-    async def _happen(self, event: scenarios.Event) -> None:
+    async def happen(self, event: scenarios.Event) -> None:
         match event:
             case scenarios.Kill(_, node):
-                place = self._place(node)
-                if place.life is not None:
-                    self._fell(place, place.life)
-                    await place.life.kill()
-                    self._ended(place)
+                await self.kill(self._place(node).number)
             case scenarios.Restart(_, node) | scenarios.Join(_, node):
-                self._begin(self._place(node))
+                self.start(self._place(node).number)
             case scenarios.Leave(_, node):
                 place = self._place(node)
                 if place.life is not None:
-                    task = asyncio.create_task(self._leave(place, place.life), name=f"node {place.number} leaves")
-                    self._leaving[task] = None
-                    task.add_done_callback(lambda done: self._leaving.pop(done, None))
+                    self._spawn(self._leave(place, place.life))
             case scenarios.Partition(_, side):
-                one = {self._place(node).peer for node in side}
-                self._wall(one)
+                self._wall({self._place(node).peer for node in side})
             case scenarios.Silence(_, node, for_s):
                 place = self._place(node)
                 if place.life is not None:
@@ -211,13 +313,97 @@ class _Swarm:
                     pause.pause(f"{for_s}s")
                     asyncio.get_running_loop().call_later(for_s, pause.resume)
             case scenarios.Heal():
-                self._walls.clear()
-                self._raise_walls()
+                self.world.network.heal()
+            case _:
+                self._spawn(self.suffer(event))
 
-    def _begin(self, place: Place) -> None:
-        if place.life is None:
-            bootstraps = tuple(other.address for other in self._places[: self._scenario.num_bootstraps])
-            place.life = Life(self._world, place, bootstraps)
+    async def suffer(self, fault: scenarios.Passing) -> None:
+        """Begin a fault now, and return when it is over."""
+        match fault:
+            case scenarios.Crash(_, node, for_s):
+                await self._crash([self._place(node).number], for_s)
+            case scenarios.LearnersDown(_, for_s):
+                judges = {
+                    self._number_of[peer] for life in self.lives.values() for peer in life.parts.leadership.judges()
+                }
+                among_friends = sorted({*range(self.scenario.num_bootstraps), *judges})
+                await self._crash(range(self.scenario.num_learners) or among_friends, for_s)
+            case scenarios.Cut(_, side, for_s, one_way):
+                await self._cut([self._place(node).peer for node in side], for_s, one_way)
+            case scenarios.Sleep(_, node, for_s):
+                await self._sleep(self._place(node), for_s)
+            case scenarios.Skew(_, node, for_s, by_s):
+                clock = self._place(node).clock
+                clock.skew_s += by_s
+                await asyncio.sleep(for_s)
+                clock.skew_s -= by_s
+            case scenarios.BadDisk(_, node, for_s, is_full):
+                await self._spoil(self._place(node), for_s, is_full)
+            case scenarios.SlowBatch(_, node, for_s):
+                if life := self._place(node).life:
+                    life.engine.delay_s = for_s
+                    await self.until(lambda: not life.engine.delay_s, for_s, 1.0)
+                    life.engine.delay_s = 0.0
+                    await asyncio.sleep(for_s)
+
+    def start(self, number: int) -> None:
+        """Start a node, unless it runs or its disk keeps it from starting."""
+        place = self.places[number]
+        if place.life is None and not place.is_disk_bad:
+            bootstraps = tuple(other.address for other in self.places[: self.scenario.num_bootstraps])
+            place.life = Life(self.world, place, bootstraps)
+
+    async def kill(self, number: int) -> None:
+        """Kill a node, unless it is suspended."""
+        place = self.places[number]
+        if place.life is not None and number not in self._dying and not is_asleep(place.peer):
+            self._dying.add(number)
+            self._fell(place, place.life)
+            await place.life.kill()
+            self._ended(place)
+            self._dying.remove(number)
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        self._tasks[task := asyncio.create_task(work)] = None
+        task.add_done_callback(lambda done: self._tasks.pop(done, None))
+
+    async def _crash(self, numbers: Sequence[int], for_s: float) -> None:
+        for number in numbers:
+            await self.kill(number)
+        await asyncio.sleep(for_s)
+        for number in numbers:
+            self.start(number)
+
+    async def _cut(self, side: Sequence[str], for_s: float, one_way: bool = False) -> None:
+        mend = self._wall(set(side), one_way)
+        await asyncio.sleep(min(for_s, CONNECTIONS_S))
+        if for_s > CONNECTIONS_S and not one_way:
+            self.world.network.disconnect(side)
+        await asyncio.sleep(for_s - CONNECTIONS_S)
+        mend()
+
+    async def _sleep(self, place: Place, for_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, VirtualLoop)
+        if place.number not in self.lives or place.number in self._dying:
+            return
+        loop.suspend(place.peer)
+        try:
+            await self._cut([place.peer], for_s)
+        finally:
+            place.clock.slept_s += loop.resume(place.peer)
+
+    async def _spoil(self, place: Place, for_s: float, is_full: bool) -> None:
+        if place.is_disk_bad:
+            return
+        life = place.life
+        place.spoil_disk(True)
+        if life and is_full:
+            life.context.pause.disk(True, "the disk is full", "free some space")
+        await asyncio.sleep(for_s)
+        place.spoil_disk(False)
+        if life:
+            life.context.pause.disk(False, "", "")
 
     async def _leave(self, place: Place, life: Life) -> None:
         await life.leave()
@@ -225,76 +411,63 @@ class _Swarm:
             self._ended(place)
 
     def _silence(self, place: Place, life: Life, for_s: float) -> None:
-        wall = self._wall({place.peer})
+        mend = self._wall({place.peer})
         life.freeze()
 
         def end() -> None:
             life.thaw()
-            if wall in self._walls:
-                self._walls.remove(wall)
-                self._raise_walls()
+            mend()
 
         asyncio.get_running_loop().call_later(for_s, end)
 
-    def _wall(self, one: set[str]) -> tuple[frozenset[str], frozenset[str]]:
-        wall = (frozenset(one), frozenset(place.peer for place in self._places) - one)
-        self._walls.append(wall)
-        self._raise_walls()
-        return wall
-
-    def _raise_walls(self) -> None:
-        network = self._world.network
-        network.heal()
-        for one, other in self._walls:
-            network.partition(one, other)
+    def _wall(self, side: set[str], one_way: bool = False) -> Callable[[], None]:
+        return self.world.network.partition(side, {place.peer for place in self.places} - side, one_way=one_way)
 
     def _fell(self, place: Place, life: Life) -> None:
         parts = life.parts
         waiting = tuple(row.id.hex() for row in parts.groups.to_train())
         term = max(parts.leadership.term, parts.versions.head.term)
-        self._recorder.falls.append(Fall(life.context.now(), place.number, parts.leadership.leads, term, waiting))
+        self.recorder.falls.append(Fall(self.now, place.number, parts.leadership.leads, term, waiting))
 
     def _ended(self, place: Place) -> None:
-        self._recorder.gone(place.number)
+        self.recorder.gone(place.number)
         place.end_life()
 
     def _place(self, node: int) -> Place:
         """A node by its number, or the leader, or the node before."""
         if node == LEADER:
-            lives = [(place.life.parts.leadership, place.number) for place in self._places if place.life is not None]
-            leading = [(leadership.term, number) for leadership, number in lives if leadership.leads]
-            node = max(leading, default=(0, 0))[1]
+            node = self.leader() or 0
         elif node == LAST:
             node = self._last
         self._last = node
-        return self._places[node]
+        return self.places[node]
 
     # -- what is seen -----------------------------------------------------------------------------------------------
 
     def _sample(self) -> None:
-        now = self._world.clock.monotonic()
-        for place in self._places:
+        now = self.world.clock.monotonic()
+        for place in self.places:
             if place.life is None:
                 continue
             versions, leadership, node = place.life.parts.versions, place.life.parts.leadership, place.number
             head = versions.head
             self._newest = max(self._newest, head.step)
-            self._recorder.head(HeadMove(now, node, str(head), head.term, head.step, versions.num_groups))
-            self._recorder.leader(LeaderMove(now, node, leadership.term, self._number_of.get(leadership.leader, -1)))
+            self.recorder.head(HeadMove(now, node, str(head), head.term, head.step, versions.num_groups))
+            self.recorder.leader(LeaderMove(now, node, leadership.term, self._number_of.get(leadership.leader, -1)))
         if self._watch is not None:
-            self._watch(now, self._places)
+            self._watch(now, self.places)
 
     def _trace(self) -> Trace:
         steps, behind = self._steps()
-        recorder = self._recorder
+        recorder = self.recorder
         sent: tuple[tuple[str, int], ...] = ()
         refused: tuple[tuple[str, int], ...] = ()
-        for place in self._places:
+        for place in self.places:
             totals = place.totals()
             sent, refused = added(sent, dict(totals.sent)), added(refused, dict(totals.refused))
-        ends = tuple(self._end(place, behind) for place in self._places)
+        ends = tuple(self._end(place, behind) for place in self.places)
         groups = Groups(
-            made=sum(place.totals().made for place in self._places),
+            made=sum(place.totals().made for place in self.places),
             trained=sum(len(step.groups) for step in steps if step.on_chain),
             refused=dict(refused),
             makers=self._makers(),
@@ -317,11 +490,9 @@ class _Swarm:
 
     def _steps(self) -> tuple[tuple[Step, ...], dict[bytes, int]]:
         """Every version known to a living node; how far each on the best chain is behind its head."""
-        living = [place.life.parts.versions for place in self._places if place.life is not None]
+        living = [place.life.parts.versions for place in self.places if place.life is not None]
         sealed = {id: data for versions in living for id, data in versions.table.all()}
-        manifests = {
-            id: codec.unseal(data, Manifest, self._world.recipe.swarm_id).record for id, data in sealed.items()
-        }
+        manifests = {id: codec.unseal(data, Manifest, self.world.recipe.swarm_id).record for id, data in sealed.items()}
         behind: dict[bytes, int] = {}
         if living:
             # The best of all heads, as any node that knows them all would choose.
@@ -337,7 +508,7 @@ class _Swarm:
                     step=version.step,
                     learner=self._number_of[manifest.learner],
                     groups=tuple(whole.get(group, group.hex()) for group in manifest.group_ids),
-                    at=manifest.published_at - self._world.clock.unix() + self._world.clock.monotonic(),
+                    at=manifest.published_at - self.world.clock.unix() + self.world.clock.monotonic(),
                     age_mean=metrics["age_mean"],
                     age_max=metrics["age_max"],
                     on_chain=id in behind,
@@ -357,15 +528,11 @@ class _Swarm:
         return End(place.number, True, str(versions.head), behind.get(versions.head_id), waiting)
 
     def _makers(self) -> dict[str, int]:
-        made: dict[str, int] = {}
-        for place in self._places:
-            rows = place.database.run("SELECT id FROM groups WHERE own = 1 ORDER BY rowid")
-            made.update({row[0].hex(): place.number for row in rows})
-        return made
+        return {group.hex(): made.node for group, made in self.recorder.made.items()}
 
     def _dropped(self) -> dict[str, str]:
         dropped: dict[str, str] = {}
-        for place in self._places:
+        for place in self.places:
             sql = "SELECT id, reason FROM groups WHERE own = 1 AND trained = 0 AND state = 'dropped' ORDER BY rowid"
             dropped.update({row[0].hex(): row[1] for row in place.database.run(sql)})
         return dropped

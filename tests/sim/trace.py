@@ -1,12 +1,13 @@
-"""Record the events of a simulated swarm, so that tests can judge them and compare two runs.
+"""Record the events of a simulated swarm, so that tests can check them and compare two runs.
 
-In: samples of the nodes and all messages of the network while it runs. Out: a `Trace`.
-
-Invariant: everything here is in virtual time and nothing depends on this process: the same seed gives the same digest.
+Everything here is in virtual time and nothing depends on this process: the same seed gives the same digest.
 """
 
 import msgspec
 from blake3 import blake3
+
+from p2prl.records import Hash, Manifest
+from p2prl.versions.chain.manifest import Trained
 
 
 class HeadMove(msgspec.Struct, frozen=True):
@@ -86,8 +87,8 @@ class Groups(msgspec.Struct, frozen=True):
     made: int
     trained: int
     refused: dict[str, int]
-    makers: dict[str, int]  # group id -> its maker, of every group made
-    dropped: dict[str, str]  # group id -> why its maker gave it up
+    makers: dict[str, int]  # group id -> its worker, of every group made
+    dropped: dict[str, str]  # group id -> why its worker gave it up
 
 
 class Trace(msgspec.Struct, frozen=True):
@@ -115,13 +116,49 @@ class Trace(msgspec.Struct, frozen=True):
 
     @property
     def in_vain(self) -> float:
-        """The share of all groups drawn that no step used and that no longer wait for one."""
+        """The share of all sampled groups that no step used and that no longer wait for one."""
         useful = {*self.trained, *(group for end in self.ends for group in end.waiting)}
         return max(0, self.groups.made - len(useful)) / max(1, self.groups.made)
 
     def takeover_s(self, fall: Fall) -> float | None:
         """Return the seconds from a leader's fall to the next leader's first version, None if none came."""
         return min((step.at - fall.at for step in self.chain if step.term > fall.term), default=None)
+
+
+class Made(msgspec.Struct, frozen=True):
+    """A worker finished a group that it began under the version of `step`."""
+
+    at: float
+    node: int
+    step: int
+
+
+class GivenUp(msgspec.Struct, frozen=True):
+    """A node refused or dropped a group, its own or another's."""
+
+    at: float
+    node: int
+    group: Hash
+    state: str
+    reason: str
+
+
+class Published(msgspec.Struct, frozen=True):
+    at: float
+    node: int
+    parent_id: Hash
+    manifest: Manifest
+    groups: tuple[Trained, ...]
+
+
+class Line(msgspec.Struct, frozen=True):
+    """A line of a node's log."""
+
+    at: float
+    node: int
+    level: str
+    event: str
+    values: dict[str, object]
 
 
 class Recorder:
@@ -133,6 +170,10 @@ class Recorder:
         self.falls: list[Fall] = []
         self.faults: list[Fault] = []
         self.warnings: dict[str, int] = {}
+        self.lines: list[Line] = []
+        self.made: dict[Hash, Made] = {}
+        self.given_up: list[GivenUp] = []
+        self.published: dict[Hash, Published] = {}  # also versions that no node remembers
         self.num_messages = 0
         self._digest = blake3()
         self._head_of: dict[int, str] = {}
