@@ -1,16 +1,16 @@
-"""One run of p2pd with its DHT node.
+"""One run of p2pd with its DHT node: the `Session` that calls, streams, topics and the directory use.
 
-In: settings. Out: a `Session` that calls, streams, topics and the directory use. A closed session leaves no process and no
-socket behind, even when its launch was cancelled.
+A closed session leaves no process and no socket behind, even when its launch was cancelled.
 """
 
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
 
 import asyncio
 import contextlib
+import logging
 import signal
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
@@ -30,6 +30,7 @@ from hivemind.proto import p2pd_pb2
 
 from p2prl.errors import ConfigError, PreflightFailed, Unreachable
 from p2prl.network import addresses
+from p2prl.network.libp2p import relay
 from p2prl.network.libp2p.validator import PublisherValidator
 from p2prl.runtime import confine
 from p2prl.runtime.identity import Identity
@@ -40,7 +41,10 @@ NETWORK_ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError)
 LAUNCH_TIMEOUT_S = 60.0
 MAX_CACHED_RECORDS = 2000
 MAX_STORED_KEYS = 20_000
+USUAL_STARTS = 3  # on some machines nearly all have the wrong relay; with one thread, about half have
+MAX_STARTS = 32
 _EXIT_S = 1.0
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -126,10 +130,70 @@ async def launch(settings: Settings) -> Session:
     if not settings.hidden:
         _check_port(settings)
     begun: list[P2P] = []
-    folder = OwnedFolder()
-    rights = {**confine.system_files(), str(settings.identity_file): confine.READ, folder.name: confine.CHANGE}
+    try:
+        p2p = await _start_relaying(settings, begun)
+        return Session(p2p, await _start_dht(p2p, settings), await visible(p2p, settings))
+    except BaseException as error:  # a cancellation too: no process may stay
+        for p2p in begun:
+            await asyncio.shield(_end(p2p))
+        if isinstance(error, (*NETWORK_ERRORS, ValueError)):
+            raise PreflightFailed(
+                f"can't start the network on {settings.listen}: {str(error)[:300]}. Check swarm.port and swarm.address"
+            ) from None
+        raise
 
-    class Daemon(P2P):  # local: hivemind's own class stays as it is for others in this process
+
+async def _start_relaying(settings: Settings, begun: list[P2P]) -> P2P:
+    """Start p2pd; on a public node, until its relay has our limits (see `relay`). `begun` has the processes that run."""
+    if not (settings.relay and settings.reachability == "public"):
+        return await _start(settings, begun)
+    probe = await _daemon_class({}, (), begun).create(
+        host_maddrs=[f"/{'ip6/::1' if ':' in settings.host else 'ip4/127.0.0.1'}/tcp/0"],
+        dht_mode="client",
+        nat_port_map=False,
+        auto_nat=False,
+        use_relay=False,
+        startup_timeout=LAUNCH_TIMEOUT_S,
+    )
+    p2p = await _start(settings, begun)
+    for num_starts in range(1, MAX_STARTS):
+        if not 0 < await relay.own_limit(p2p, probe) < relay.ENOUGH_BYTES:
+            break
+        await _end(begun[-1])
+        begun.pop()
+        p2p = await _start(settings, begun, has_one_thread=num_starts >= USUAL_STARTS)
+    else:
+        _log.warning("this node's relay may carry too little for weights; start the node again")
+    await _end(probe)
+    begun.remove(probe)
+    return p2p
+
+
+async def _start(settings: Settings, begun: list[P2P], has_one_thread: bool = False) -> P2P:
+    before = ("/usr/bin/env", "GOMAXPROCS=1") if has_one_thread else ()
+    flags = ("-pubsub=1", "-pubsubSignStrict=1", *relay.FLAGS)
+    return await _daemon_class({str(settings.identity_file): confine.READ}, flags, begun, before).create(
+        host_maddrs=[settings.listen],
+        announce_maddrs=[settings.address.rsplit("/p2p/", 1)[0]] if settings.address else None,
+        force_reachability=settings.reachability,
+        identity_path=str(settings.identity_file),
+        check_if_identity_free=False,  # it starts a second p2pd and knows RSA keys only
+        nat_port_map=not settings.loopback,  # by UPnP or NAT-PMP, renewed while it runs, removed at its end
+        auto_nat=not settings.loopback,
+        use_relay=settings.relay or settings.hidden,
+        use_auto_relay=settings.hidden or (settings.relay and not settings.loopback),
+        startup_timeout=LAUNCH_TIMEOUT_S,
+    )
+
+
+def _daemon_class(
+    files: Mapping[str, int], flags: Sequence[str], begun: list[P2P], before: Sequence[str] = ()
+) -> type[P2P]:
+    """Return a class for one confined p2pd that may use `files`. hivemind's own stays as it is for others in this process."""
+    folder = OwnedFolder()
+    rights = {**confine.system_files(), **files, folder.name: confine.CHANGE}
+
+    class Daemon(P2P):
         sockets = folder
         _UNIX_SOCKET_PREFIX = f"/unix{folder.name}/"
 
@@ -140,31 +204,9 @@ async def launch(settings: Settings) -> Session:
 
         @staticmethod
         def _make_process_args(*args: object, **kwargs: object) -> list[str]:
-            command = [*P2P._make_process_args(*args, **kwargs), "-pubsub=1", "-pubsubSignStrict=1"]
-            return confine.launcher(command, rights)
+            return [*before, *confine.launcher([*P2P._make_process_args(*args, **kwargs), *flags], rights)]
 
-    try:
-        p2p = await Daemon.create(
-            host_maddrs=[settings.listen],
-            announce_maddrs=[settings.address.rsplit("/p2p/", 1)[0]] if settings.address else None,
-            force_reachability=settings.reachability,
-            identity_path=str(settings.identity_file),
-            check_if_identity_free=False,  # it starts a second p2pd and knows RSA keys only
-            nat_port_map=not settings.loopback,  # by UPnP or NAT-PMP, renewed while it runs, removed at its end
-            auto_nat=not settings.loopback,
-            use_relay=settings.relay or settings.hidden,
-            use_auto_relay=settings.hidden or (settings.relay and not settings.loopback),
-            startup_timeout=LAUNCH_TIMEOUT_S,
-        )
-        return Session(p2p, await _start_dht(p2p, settings), await visible(p2p, settings))
-    except BaseException as error:  # a cancellation too: no process may stay
-        for p2p in begun:
-            await asyncio.shield(_end(p2p))
-        if isinstance(error, (*NETWORK_ERRORS, ValueError)):
-            raise PreflightFailed(
-                f"can't start the network on {settings.listen}: {str(error)[:300]}. Check swarm.port and swarm.address"
-            ) from None
-        raise
+    return Daemon
 
 
 class _Node(DHTNode):

@@ -1,7 +1,6 @@
-"""The Transport over hivemind 1.1.12: p2pd's connections, gossip and streams, and the DHT as directory.
+"""The `Transport` over hivemind 1.1.12: p2pd's connections, gossip and streams, and the DHT as directory.
 
-In: an identity, a port, a swarm id. Out: an implementation of `network/transport.py`. Handlers are kept here and registered
-again with each new p2pd, so they survive its restart.
+Handlers are kept here and registered again with each new p2pd, so they survive its restart.
 """
 
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
@@ -19,6 +18,7 @@ from p2prl.network.addresses import network_of
 from p2prl.network.libp2p import bootstrap, patches, watch
 from p2prl.network.libp2p.dht import Directory
 from p2prl.network.libp2p.pubsub import Topics
+from p2prl.network.libp2p.relay import Relays
 from p2prl.network.libp2p.rpc import Calls, Streams
 from p2prl.network.libp2p.session import NETWORK_ERRORS, Session, Settings, launch, visible
 from p2prl.network.transport import JoinReport, StateHandler
@@ -69,7 +69,7 @@ class Libp2pTransport:
         self._streams = Streams(prefix, self._up, on_fault)
         self._topics = Topics(prefix, self._up, on_fault)
         self._directory = Directory(prefix, self._up)
-        self.call = self._calls.call
+        self._relays = Relays(lambda: self._session and self._session.p2p, self._dialled)
         self.serve = self._calls.methods.serve
         self.stream = self._streams.stream
         self.serve_stream = self._streams.methods.serve
@@ -109,7 +109,16 @@ class Libp2pTransport:
         await self._close()
 
     def addresses(self) -> Sequence[str]:
-        return self._announced
+        relayed = self._relays.addresses(self.peer_id) if self._settings.hidden else ()
+        return tuple(dict.fromkeys((*relayed, *self._announced)))
+
+    async def call(self, peer: str, method: str, body: bytes, *, timeout_s: float = 5.0) -> bytes:
+        try:
+            return await self._calls.call(peer, method, body, timeout_s=timeout_s)
+        except Unreachable:
+            if self._uses_relays and self._session is not None:
+                self._relays.reach(peer)  # for the next call
+            raise
 
     async def join(self, addresses: Sequence[str]) -> list[JoinReport]:
         if self._session is None:
@@ -121,6 +130,8 @@ class Libp2pTransport:
                 self._good[report.peer] = report.address
         while len(self._good) > MAX_KEPT_ADDRESSES:
             del self._good[next(iter(self._good))]
+        if answered := [report.peer for report in reports if report.peer]:
+            await self._reserve(answered)
         return reports
 
     async def dial(self, address: str) -> JoinReport:
@@ -147,6 +158,19 @@ class Libp2pTransport:
     def host(self, peer: str) -> str:
         route = self._routes.get(peer)
         return route.split("/")[2] if route else ""
+
+    @property
+    def _uses_relays(self) -> bool:
+        settings = self._settings
+        return settings.hidden or (settings.relay and not settings.loopback)
+
+    def _dialled(self) -> dict[str, str]:
+        return {peer: address for peer, address in self._good.items() if "/p2p-circuit" not in address}
+
+    async def _reserve(self, anew: Sequence[str] = ()) -> None:
+        """Stay reachable through relays, unless this node is known to be public."""
+        if self._uses_relays and self._settings.reachability != "public" and self._good:
+            await self._relays.renew(await self.peers(), anew)
 
     def _up(self) -> Session:
         if self._session is None:
@@ -178,7 +202,7 @@ class Libp2pTransport:
             if self._may_change_port:  # another program may have taken the port: the next attempt uses a free one
                 self._settings = replace(self._settings, port=0)
             raise
-        await bootstrap.join(session, list(self._good.values()))
+        await self.join(list(self._good.values()))
         self._tell(True)
         return session
 
@@ -194,12 +218,14 @@ class Libp2pTransport:
         session = self._session
         self._session = None
         if session is not None:
+            await self._relays.stop()
             await self._topics.detach()
             await session.close()
 
     async def _refresh(self) -> None:
         if self._session is not None:
             self._announced = await visible(self._session.p2p, self._settings, latest=True)
+            await self._reserve()
             if self._num_refreshed % ROUTES_EVERY == ROUTES_EVERY - 1:
                 await self._directory.refresh()
             self._num_refreshed += 1
