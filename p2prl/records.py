@@ -13,6 +13,7 @@ WIRE_SCHEMAS = (4,)  # that this release speaks; a new one is for changes that e
 PIECE_BYTES = 4 * 2**20
 MAX_DIFFICULTY_BYTES = 4096
 MAX_REWARD_FUNCTIONS = 16
+MAX_STRIKES = 48
 MAX_METRICS = 64  # of a manifest that older releases read; swarms with reward code may have twice as many
 NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and what p2prl gives a template
     "self", "conversation", "conversations", "messages", "chat_template", "add_generation_prompt", "tokenize", "padding",
@@ -101,6 +102,9 @@ class Manifest(Wire, frozen=True):
     parts: Annotated[tuple[PartReceipt, ...], Meta(max_length=1024)] = ()
     fresh_ess: Annotated[dict[Name, FreshEss], Meta(max_length=8)] = {}
     difficulty: Annotated[bytes, Meta(max_length=MAX_DIFFICULTY_BYTES)] = b""  # see `groups.difficulty`
+    strikes: Annotated[
+        tuple[PeerId, ...], Meta(max_length=MAX_STRIKES)
+    ] = ()  # a member for each false partial gradient
 
 
 class Sampling(Wire, frozen=True):
@@ -233,6 +237,7 @@ class Lease(Wire, frozen=True):
     new_allowance: Count = 0
     num_nodes: Count = 0
     members: Annotated[tuple[Tag, ...], Meta(max_length=32)] = ()  # of the leader's committee
+    signed_at: Count = 0  # unix seconds by the leader's clock, which shows a replay; 0: not told
 
 
 class RosterLearner(Wire, frozen=True):

@@ -121,7 +121,8 @@ def status_text(status: Status, now: datetime) -> str:
         "training": f"{_count(training.step, 'step')} on {_count(training.num_groups, 'group')} of answers; "
                     f"{training.buffered} more are waiting" + next_step,
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
-        "you gave": f"{_count(given.groups, 'group')} of answers: {given.admitted} accepted, {given.waiting} not used yet, "
+        "you gave": f"{_count(given.groups, 'group')} of answers: {given.admitted} accepted, {given.trained} trained on, "
+                    f"{given.waiting} not used yet, "
                     + f"{given.too_old} grew too old, " * bool(given.too_old) + f"refused: {refused or 'none'}",
         "speed": f"writing {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "

@@ -28,6 +28,7 @@ WHY = {  # code of a reason to wait -> words; those of a `Rest` say more
     "disk_full": "the disk is full",
     "waiting_for_learner": "earlier answers still wait for the learner",
     "resting_until_more_groups_are_needed": "the swarm writes more answers than the learner can use",
+    "catching_up": "its model is too old for the learner until it has downloaded newer versions",
     "evaluating": "the learner has enough answers for now",
 }
 

@@ -1,14 +1,13 @@
-"""Says who may learn: the recipe alone, or in a swarm with a founder the newest roster that the founder signed.
+"""Say who may learn: the recipe alone, or in a swarm with a founder the newest roster that the founder signed.
 
-In: a recipe, rosters from peers or from `p2prl swarm`, unix seconds. Out: whether a peer may vote, lead and publish now, and
-whether a version that it published counts.
-
-Invariants: a roster counts only with the founder's signature for this swarm. The highest number wins; of two with one number
-the one with the greater hash, so that all nodes agree. It is on disk before it is used: no restart returns to an older one.
+A roster counts only with the founder's signature for this swarm, and the highest number wins. Twins, which have one number,
+are merged: a founder who signs from a backup or a second machine meant both. A roster is on disk before it is used, so no
+restart returns to an older one.
 """
 
+import contextlib
 import os
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from enum import StrEnum
 from pathlib import Path
 
@@ -16,9 +15,11 @@ import msgspec
 
 from p2prl.errors import BadRecord, BadSignature, PeerError, Stale, StoreError
 from p2prl.recipe import Recipe
-from p2prl.records import Hash, Manifest, Roster
+from p2prl.records import Hash, Manifest, Roster, RosterLearner
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock
+
+MAX_TWINS = 4  # with the greatest hashes; they fit into one call
 
 
 class Taken(StrEnum):
@@ -27,7 +28,7 @@ class Taken(StrEnum):
     NEW = "new"
     KNOWN = "known"
     OLDER = "older"
-    TWIN = "twin"  # another roster with the number of the newest; the newest is now the one that all nodes choose
+    TWIN = "twin"  # another roster with the number of the newest, which is now merged with it
 
 
 class Rosters:
@@ -42,6 +43,8 @@ class Rosters:
         self.newest: Roster | None = None
         self.sealed = b""
         self.mark = b""  # see `mark_of`
+        self._twins: dict[bytes, tuple[Roster, bytes]] = {}  # all of the newest number with their bytes, by mark
+        self._twins_path = path.with_name(f"{path.name}.twins")
         self._until: dict[str, int] = {}
         self._stopped: tuple[Set[str], Hash] = frozenset(), b""  # learners that others stopped, and where to go on from
         self._named: Set[str] = frozenset()
@@ -49,6 +52,7 @@ class Rosters:
         self._read_at = 0  # change time of the file
         self.on_change: Callable[[], None] = lambda: None
         self.look()
+        self._read_twins()
 
     # -- answers ----------------------------------------------------------------------------------------------------
 
@@ -98,6 +102,21 @@ class Rosters:
         """The number of the newest roster, 0 without one."""
         return 0 if self.newest is None else self.newest.number
 
+    @property
+    def twins(self) -> tuple[bytes, ...]:
+        """All signed rosters with the newest number."""
+        return tuple(data for _, data in self._twins.values())
+
+    @property
+    def twins_mark(self) -> bytes:
+        """Names `twins`; b"" where there is only one."""
+        return codec.content_hash(b"".join(self._twins)) if len(self._twins) > 1 else b""
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether learners have stopped one of them."""
+        return bool(self._stopped[0])
+
     def learners(self) -> tuple[str, ...]:
         """Return the peers that the roster lets learn now; none where there is no founder."""
         return tuple(peer for peer in self._until if self.may_learn(peer))
@@ -131,23 +150,35 @@ class Rosters:
         sealed = codec.unseal(data, Roster, self.swarm)
         if sealed.signer != self.founder:
             raise BadSignature(f"a roster that {sealed.signer} signed, not the founder")
-        roster = sealed.record
         mark = mark_of(sealed.record, sealed.id)
-        if mark == self.mark:
+        if mark in self._twins:
             return Taken.KNOWN
-        is_twin = roster.number == self.number
-        if mark < self.mark:
-            return Taken.TWIN if is_twin else Taken.OLDER
-        write_roster(self._path, data)
+        if sealed.record.number < self.number:
+            return Taken.OLDER
+        is_twin = sealed.record.number == self.number
+        found = (self._twins if is_twin else {}) | {mark: (sealed.record, data)}
+        twins = dict(sorted(found.items(), reverse=True)[:MAX_TWINS])
+        greatest = next(iter(twins))
+        if is_twin:
+            write_roster(self._twins_path, msgspec.msgpack.encode([each for _, each in twins.values()]))
+        write_roster(self._path, twins[greatest][1])
+        roster = merged([each for each, _ in twins.values()])
         if self.newest is not None and self.newest.since != roster.since:  # the founder chose a version
             self._stopped = frozenset(), b""
-        self.sealed = data
-        self.mark = mark
+        self._twins = twins
+        self.sealed = twins[greatest][1]
+        self.mark = greatest
         self._founders_start = roster.go_on_from
         self._named = frozenset(learner.peer_id for learner in roster.learners)
         self._use(roster)
         self.on_change()
         return Taken.TWIN if is_twin else Taken.NEW
+
+    def _read_twins(self) -> None:
+        """Take the twins of earlier runs. Peers have them too, so a damaged file is ignored."""
+        with contextlib.suppress(OSError, PeerError, msgspec.MsgspecError):
+            for data in msgspec.msgpack.decode(self._twins_path.read_bytes(), type=list[bytes]) if self.founder else ():
+                self.take(data)
 
     def look(self) -> Taken | None:
         """Take the roster in the file if the file has changed; None if there is nothing new to read.
@@ -160,10 +191,31 @@ class Rosters:
             taken = self.take(self._path.read_bytes())
         except (OSError, PeerError):
             taken = None
-        if taken is not Taken.KNOWN and self.sealed:
+        if self.sealed and (taken is not Taken.KNOWN or len(self._twins) > 1):
             write_roster(self._path, self.sealed)
         self._read_at = _changed_at(self._path)
         return taken
+
+
+def merged(twins: Sequence[Roster]) -> Roster:
+    """Return one roster that undoes none of several with one number. They come in the order of their marks, greatest first.
+
+    A learner that one of them adds stays, so that its versions count, and one that one of them revokes is revoked. A twin
+    that goes back to an older version prevails, and with it its removal of learners.
+    """
+    first = max(twins, key=lambda twin: twin.since)
+    times: dict[str, list[int]] = {
+        each.peer_id: [] for twin in twins if twin.since == first.since for each in twin.learners
+    }
+    for twin in twins:
+        theirs = {each.peer_id: each.expires_at for each in twin.learners}
+        for peer in list(times):
+            if peer in theirs:
+                times[peer].append(theirs[peer])
+            elif twin.since == twin.number:
+                del times[peer]
+    learners = tuple(RosterLearner(peer, max(found) if all(found) else 0) for peer, found in times.items())
+    return msgspec.structs.replace(first, learners=learners)
 
 
 def _changed_at(path: Path) -> int:
@@ -174,7 +226,7 @@ def _changed_at(path: Path) -> int:
 
 
 def mark_of(roster: Roster, roster_id: bytes) -> bytes:
-    """Return number and hash as bytes. The greater mark is that of the roster that counts."""
+    """Return number and hash as bytes. A peer with a greater mark has a roster that we lack."""
     return roster.number.to_bytes(8) + roster_id
 
 

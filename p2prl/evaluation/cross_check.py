@@ -158,8 +158,8 @@ class CrossCheck:
             log.clear(NOTICE)
             return
         text = (
-            f"a learner doubts the newest versions of the model: it measures a reward of {doubts[-1].reward:.2f} on held-out "
-            f"tasks. The last version on which two learners agree is {self._good_step}"
+            f"a learner doubts the newest versions of the model: it measures a reward of {doubts[-1].reward:.2f}. "
+            f"The last version on which two learners agree is {self._good_step}"
         )
         log.notice(NOTICE, text, "the founder should look at it; p2prl swarm roster --go-on-from VERSION goes back")
 

@@ -19,6 +19,7 @@ from blake3 import blake3
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.evaluation.best import BestKeeper
+from p2prl.groups.lottery import prompt_index
 from p2prl.leadership.state import Leadership
 from p2prl.models.average import write_average
 from p2prl.peers.store import Peers
@@ -117,14 +118,32 @@ class Evaluator:
             return int.from_bytes(place[self._context.me][:8]) * num_members < wanted << 64
         return self._context.me in sorted(able, key=place.__getitem__)[:wanted]
 
-    async def tried(self, trial: Trial, score: Score, seen: tuple[float, float] = UNIT_RANGE) -> None:
-        """Count a score of ours, and bring it to the leader. `seen`: the lowest and highest reward of a completion."""
+    def private_prompts(self, num_prompts: int | None) -> list[int]:
+        """Return training prompts that follow from this node's key, if it checks another learner's versions.
+
+        The held-out prompts are public, so a leader could publish weights that fail on all others.
+        """
+        if not self._has_opinion:
+            return []
+        context = self._context
+        secret = context.identity.sign(b"p2prl private prompts 1\0" + context.swarm).hex()
+        numbers = range(context.recipe.eval.prompts)
+        return [prompt_index(secret, self._versions.base, number, num_prompts) for number in numbers]
+
+    async def tried(
+        self, trial: Trial, score: Score, seen: tuple[float, float] = UNIT_RANGE, private: Score | None = None
+    ) -> None:
+        """Count a score of ours, and bring it to the leader.
+
+        `seen`: the lowest and highest reward of a completion. `private`: the score on `private_prompts`.
+        """
         (manifest_id, version, _) = trial.head
         scores = self._versions.scores
         if self._has_opinion and self._versions.tree.counts(manifest_id):
             if self._context.recipe.has_reward_code:
                 scores.saw(*seen)
-            scores.measured(trial.head, Evaluation(score.reward, score.error, version.step))
+            on_private = private and Evaluation(private.reward, private.error, version.step)
+            scores.measured(trial.head, Evaluation(score.reward, score.error, version.step), on_private)
         if trial.is_opinion:
             return
         self._take(self._context.me, version, score)

@@ -1,9 +1,8 @@
-"""Judges the groups that peers send: each is admitted for training or refused.
+"""Check the groups that peers send: each is admitted for training, or refused with a verdict for its worker.
 
-In: bodies from `exchange`. Out: admitted groups in `Groups`, verdicts to their makers.
-
-Invariants: a group is admitted only when it passes the rules of `admission` and the environment gives the same rewards
-here. A bad group costs its maker's reputation and never ends the loop. Each group is judged once.
+A group is admitted only when it passes the rules of `admission` and the environment gives the same rewards here. A bad group
+costs its worker's reputation and never ends the loop. A group gets one verdict, and none while this node is too far behind to
+tell.
 """
 
 import asyncio
@@ -24,10 +23,6 @@ from p2prl.records import Group, Verdict, Version
 from p2prl.runtime import codec
 from p2prl.versions.store import Versions
 
-# Fetches the manifests of unknown versions under which groups were drawn.
-#
-# Invariant: the number of versions asked for at a time is bounded, so made-up versions cost little.
-
 MAX_VERSIONS = 16  # versions asked for at a time
 ATTEMPTS = 3
 RETRY_S = 1.0
@@ -36,7 +31,10 @@ Learn = Callable[[tuple[str, ...], Version], Awaitable[None]]
 
 
 class UnknownVersions:
-    """`learn(peers, version)` fetches the manifests up to a version from one of the peers; raises PeerError."""
+    """Fetches the manifests of unknown versions that groups name. Few are asked for at a time, so invented ones cost little.
+
+    `learn(peers, version)` fetches the manifests up to a version from one of the peers, or raises PeerError.
+    """
 
     def __init__(self, context: NodeContext, learn: Learn) -> None:
         self._context = context
@@ -70,9 +68,9 @@ class UnknownVersions:
             del self._asked[version]
 
 
-MAX_ARRIVED = 1024  # groups that wait to be judged
+MAX_ARRIVED = 1024  # groups that wait to be checked
 MAX_HELD = 1024  # groups that wait for the manifests of their versions
-BATCH = 64  # groups judged together
+BATCH = 64  # groups checked together
 
 
 class Arrived(NamedTuple):
@@ -113,8 +111,8 @@ class AdmissionLoop:
         self._held: dict[asyncio.Task, None] = {}
         self._arrived: asyncio.Queue[Arrived] = asyncio.Queue(MAX_ARRIVED)
 
-    def _lottery(self, maker: str, version: Version, counter: int) -> int:
-        return prompt_index(maker, version, counter, self._rules.num_prompts, self._groups.difficulty(version).tickets)
+    def _lottery(self, worker: str, version: Version, counter: int) -> int:
+        return prompt_index(worker, version, counter, self._rules.num_prompts, self._groups.difficulty(version).tickets)
 
     def _group_size(self, version: Version, index: int) -> int | None:
         """Return None for a version that may be invented: `age_of` takes any old step for a forgotten one."""
@@ -143,7 +141,7 @@ class AdmissionLoop:
         await self._arrived.put(arrived)
 
     async def run(self) -> None:
-        """Judge the groups that arrived, in batches."""
+        """Check the groups that arrived, in batches."""
         while True:
             batch = [await self._arrived.get()]
             while not self._arrived.empty() and len(batch) < BATCH:
@@ -163,7 +161,7 @@ class AdmissionLoop:
                 reason = "quarantined"
             else:
                 reason = admission.examine(sealed.record, sealed.id, sealed.signer, self._rules, self._known)
-            if reason == "too_old" and self._is_behind(sealed.record):
+            if reason in ("too_old", "unknown_version") and self._is_behind(sealed.record):
                 self._groups.let_come_again([sealed.id])
             elif reason:
                 self._refuse(arrived, admission.refusal(sealed.id, reason))

@@ -1,17 +1,17 @@
-"""Exchanges groups with peers: announces them, delivers small ones, pulls and serves the bodies of the others.
+"""Exchange rollout groups with peers: announce them, deliver small ones, pull and serve the bodies of the others.
 
-In: announcements, digests, headers of our own groups. Out: bodies to the admission loop.
+Only the validators, which are the leader and the standby, hear of groups and pull them, no more at a time than they can
+check. A worker announces its waiting groups again, at once to a new leader, and digests find the groups that were missed.
+Small bodies come with their first announcement, which saves a call, and wait for their turn like those that are pulled.
 
-Invariants: only the leader and the standby hear of groups and pull their bodies, no more at a time than they can judge. A
-maker announces its waiting groups again, at once to a new leader, and digests find the groups that were missed. Small
-bodies come with their first announcement, which saves a call, and wait for their turn like those that are pulled.
+A pull may take any time while its bytes keep coming, so a slow uplink only makes a worker's groups late.
 """
 
 import asyncio
 import contextlib
 import random
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import islice
 from typing import Annotated
@@ -27,12 +27,11 @@ from p2prl.groups.scoring import RewardExchange
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.state import Leadership
+from p2prl.network.limits import NEW_PARTS
 from p2prl.peers.store import Peers
 from p2prl.records import Announcement, Count, GroupHeader, Hash, PeerId, Version, Wire
 from p2prl.runtime import codec
 from p2prl.versions.store import Versions
-
-# Finds groups whose announcement was missed: a judge sends a digest of those that it knows, and a peer offers the others.
 
 DIGEST_S = 3.0
 DIGEST_BYTES_PER_S = 500  # a long digest is sent less often
@@ -60,6 +59,8 @@ class DigestReply(Wire, frozen=True):
 
 
 class Digests:
+    """Finds groups whose announcement was missed: a validator sends a digest of its groups, and a peer offers others."""
+
     def __init__(
         self,
         context: NodeContext,
@@ -80,7 +81,7 @@ class Digests:
         context.transport.serve("digest", self._on_digest)
 
     def due(self) -> list[tuple[str, bytes]]:
-        """Return the peers that a judge asks now, with its digest: two random ones, or all for a new leader."""
+        """Return the peers that a validator asks now, with its digest: two random ones, or all for a new leader."""
         if not self._leadership.stands_by() or (self._context.now() < self._digest_at and not self.is_new_leader()):
             return []
         others = self._peers.others()
@@ -114,13 +115,14 @@ class Digests:
         self._peers.heard(peer)
         versions = self._versions
         missing = self._groups.missing(request.prefixes)
-        offers = tuple(Offer(maker, header) for maker, header in islice(missing, MAX_OFFERS))
+        offers = tuple(Offer(worker, header) for worker, header in islice(missing, MAX_OFFERS))
         return codec.encode(DigestReply(offers, versions.head, versions.head_id, versions.num_groups))
 
 
 ANNOUNCE = "announce"  # a call; a topic among releases before 0.2
 DELIVER = "announce/group"  # the same with bodies, whose bytes count as those of groups
-PULLS = b"pulls"  # the reply of a judge with a download cap, for which calls would not wait
+PULLS = b"pulls"  # the reply of a validator with a download cap, for which calls would not wait
+QUARANTINED = b"quarantined"  # the reply to a worker whose groups are not pulled
 HEADERS_PER_ANNOUNCEMENT = 8
 SMALL_BYTES = 4096
 MAX_DELIVERED = 512  # of a body that may be delivered; bodies that wait for their turn
@@ -129,11 +131,17 @@ MAX_AGAIN_S = 120.0  # between two announcements of the same waiting groups, dou
 RETRY_S = 2.0  # after an announcement that did not arrive
 TICK_S = 0.25
 PULL_LIMIT = 256
-PULL_S = 60.0  # timeout of one request for bodies
+PULL_S = 60.0  # in which a pull must bring MIN_PROGRESS_BYTES
+MIN_PROGRESS_BYTES = 4096
+ITEM_BYTES = 16 * 2**10  # of a body's stream, so that a slow line shows progress too
+SLOW_S = 4.0  # after which a pull that moves no longer holds a place in the queue
+MAX_SLOW = 128  # such pulls at a time, a quarter of them from new keys; further ones end after PULL_S
+MAX_SLOW_EACH = 8  # of one peer, or of the new keys of one network
+ITEM_S = 30.0
 
 
 class Delivery(Wire, frozen=True):
-    """An announcement with the sealed group of each header."""
+    """An announcement with the signed group of each header."""
 
     announcement: Announcement
     bodies: tuple[Annotated[bytes, Meta(max_length=SMALL_BYTES)], ...]
@@ -166,9 +174,12 @@ class GroupExchange:
         self._random = random.Random(context.me)
         self._again_s = AGAIN_S
         self._digests = Digests(context, peers, versions, leadership, groups, self._random)
-        self._judges = frozenset[str]()  # peers that know of our groups
+        self._validators = frozenset[str]()  # peers that know of our groups
+        self._slow: dict[pull_queue.Pull, bool] = {}  # pulls under way, and whether their peer is a new key
         self._pulling = set[str]()  # those of them that want no deliveries
-        self._delivered = OrderedDict[tuple[str, Hash], bytes]()  # by maker and id; the oldest give way, and are pulled
+        self._delivered = OrderedDict[
+            tuple[str, Hash], bytes
+        ]()  # by worker and id; the oldest give way, and are pulled
         if context.can_learn:
             context.transport.subscribe(ANNOUNCE, self._on_gossip)
         context.transport.serve(ANNOUNCE, self._on_announcement)
@@ -184,7 +195,7 @@ class GroupExchange:
                 await asyncio.wait_for(self._wake.wait(), TICK_S)
             self._wake.clear()
             self._pull_some()
-            self._announce_to_new_judges()
+            self._announce_to_new_validators()
             now = context.now()
             if now >= self._groups.announce_at:
                 fresh_s = AGAIN_S / 2 if self._groups.announce_at else 0.0
@@ -211,61 +222,64 @@ class GroupExchange:
 
     # -- announcements ----------------------------------------------------------------------------------------------
 
-    def announce(self, headers: Sequence[GroupHeader], judges: AbstractSet[str] | None = None) -> None:
-        """Announce groups of this node to the peers that judge them, the leader and the standby."""
+    def announce(self, headers: Sequence[GroupHeader], validators: AbstractSet[str] | None = None) -> None:
+        """Announce groups of this node to the peers that validate them, the leader and the standby."""
         self._again_s = AGAIN_S
         self._groups.announce_at = min(self._groups.announce_at, self._context.now() + AGAIN_S)
-        self._tell(headers, self._judges if judges is None else judges, are_new=judges is None)
+        self._tell(headers, self._validators if validators is None else validators, are_new=validators is None)
 
-    def _tell(self, headers: Sequence[GroupHeader], judges: AbstractSet[str], are_new: bool = False) -> None:
-        for judge in sorted(judges):
-            self._start(self._announce(judge, headers, are_new), f"announce groups to {judge}")
+    def _tell(self, headers: Sequence[GroupHeader], validators: AbstractSet[str], are_new: bool = False) -> None:
+        for validator in sorted(validators):
+            self._start(self._announce(validator, headers, are_new), f"announce groups to {validator}")
 
-    async def _announce(self, judge: str, headers: Sequence[GroupHeader], are_new: bool) -> None:
+    async def _announce(self, validator: str, headers: Sequence[GroupHeader], are_new: bool) -> None:
         context = self._context
         is_capped = context.transport.rates[0] is not None  # calls would not wait for the upload cap
         delivers = are_new and not is_capped and all(header.content_bytes <= SMALL_BYTES for header in headers)
         for start in range(0, len(headers), HEADERS_PER_ANNOUNCEMENT):
             record = Announcement(context.me, tuple(headers[start : start + HEADERS_PER_ANNOUNCEMENT]))
             try:
-                is_told = delivers and judge not in self._pulling and await self._deliver(judge, record)
-                if not is_told and await self._call(judge, ANNOUNCE, record) is None:
+                is_told = delivers and validator not in self._pulling and await self._deliver(validator, record)
+                if not is_told and await self._call(validator, ANNOUNCE, record) is None:
                     await context.transport.publish(ANNOUNCE, context.seal(record))
             except PeerError as error:
-                context.log.blame(error, judge)
+                context.log.blame(error, validator)
                 await asyncio.sleep(RETRY_S)
-                self._judges -= {judge}  # so that all waiting groups are announced to this peer again
+                self._validators -= {validator}  # so that all waiting groups are announced to this peer again
                 return
 
-    async def _deliver(self, judge: str, record: Announcement) -> bool:
-        """Return whether the judge took the announcement. Raises PeerError."""
+    async def _deliver(self, validator: str, record: Announcement) -> bool:
+        """Return whether the validator took the announcement. Raises PeerError."""
         bodies = tuple(self._groups.body(header.id) or b"" for header in record.headers)
-        reply = await self._call(judge, DELIVER, Delivery(record, bodies))
+        reply = await self._call(validator, DELIVER, Delivery(record, bodies))
         if reply in (None, PULLS):
-            self._pulling.add(judge)
+            self._pulling.add(validator)
         return reply is not None
 
-    async def _call(self, judge: str, method: str, record: Wire) -> bytes | None:
-        """Return the reply, or None where the judge's release lacks the method. Raises PeerError."""
+    async def _call(self, validator: str, method: str, record: Wire) -> bytes | None:
+        """Return the reply, or None where the validator's release lacks the method. Raises PeerError."""
         try:
-            return await self._context.transport.call(judge, method, codec.encode(record))
+            reply = await self._context.transport.call(validator, method, codec.encode(record))
         except PeerError as error:
             if error.code == "unknown_method":
                 return None
             raise
+        if validator == self._leadership.leader:
+            self._groups.outcomes.quarantined_by = validator if reply == QUARANTINED else ""
+        return reply
 
-    def _announce_to_new_judges(self) -> None:
-        before = self._judges
-        self._judges = self._leadership.judges() - {self._context.me}
-        self._pulling &= self._judges
-        if new := self._judges - before:
+    def _announce_to_new_validators(self) -> None:
+        before = self._validators
+        self._validators = self._leadership.judges() - {self._context.me}
+        self._pulling &= self._validators
+        if new := self._validators - before:
             self.announce([row.header for row in self._groups.waiting()], new)
 
     def _announce_again(self, fresh_s: float) -> None:
         """Announce the waiting groups but those of the last `fresh_s` seconds, which were announced when they were made."""
         now = self._context.unix()  # a group from the future means that the clock was set back
         older = [row.header for row in self._groups.waiting() if not now - fresh_s < row.made_at <= now]
-        self._tell(older, self._judges)
+        self._tell(older, self._validators)
 
     def _on_gossip(self, publisher: str, data: bytes) -> None:
         sealed = codec.unseal(data, Announcement, self._context.swarm, owner=lambda record: record.maker)
@@ -273,12 +287,14 @@ class GroupExchange:
 
     async def _on_announcement(self, peer: str, body: bytes) -> bytes:
         self._take_from(peer, codec.decode(body, Announcement))
-        return b""
+        return QUARANTINED if self._peers.is_quarantined(peer) else b""
 
     async def _on_delivery(self, peer: str, body: bytes) -> bytes:
         delivery = codec.decode(body, Delivery)
         self._take_from(peer, delivery.announcement)
-        if self._leadership.stands_by() and not self._peers.is_quarantined(peer):
+        if self._peers.is_quarantined(peer):
+            return QUARANTINED
+        if self._leadership.stands_by():
             for header, data in zip(delivery.announcement.headers, delivery.bodies, strict=False):
                 self._delivered[peer, header.id] = data if len(data) == header.content_bytes else b""
             while len(self._delivered) > MAX_DELIVERED:
@@ -300,7 +316,8 @@ class GroupExchange:
 
     def _pull_some(self) -> None:
         if self._leadership.stands_by() and not (self._context.pause.disk_full or self._leadership.is_far_ahead()):
-            for pull in self._groups.to_pull(PULL_LIMIT, self._peers.is_new, self._peers.limit_key):
+            busy = {pull.peer for pull in self._slow}
+            for pull in self._groups.to_pull(PULL_LIMIT, self._peers.is_new, self._peers.limit_key, busy):
                 self._start(self._pull(pull), f"pull from {pull.peer}")
 
     async def _pull(self, pull: pull_queue.Pull) -> None:
@@ -311,29 +328,63 @@ class GroupExchange:
             log.blame(TooLarge(f"announced groups of more than {max_bytes} bytes"), pull.peer)
             self._groups.ignore(header.id for header in pull.headers if header.content_bytes > max_bytes)
         try:
-            if wanted:
-                await asyncio.wait_for(self._take_bodies(pull.peer, wanted), PULL_S)
+            async with asyncio.timeout(PULL_S) as deadline:
+                await self._take_bodies(pull.peer, wanted, self._extender(pull, deadline))
         except TimeoutError:
-            log.blame(Unreachable(f"did not send the requested groups within {PULL_S:.0f} s"), pull.peer)
+            log.blame(Unreachable(f"sent too little of the requested groups in {PULL_S:.0f} s"), pull.peer)
         except PeerError as error:
             log.blame(error, pull.peer)
-        self._groups.not_sent(wanted, pull.peer)
+        finally:
+            self._slow.pop(pull, None)
+            self._groups.not_sent(wanted, pull.peer)
         self._wake.set()
 
-    async def _take_bodies(self, peer: str, ids: tuple[Hash, ...]) -> None:
+    def _extender(self, pull: pull_queue.Pull, deadline: asyncio.Timeout) -> Callable[[int], None]:
+        """Return a function that counts a pull's bytes, and moves its deadline while they keep coming."""
+        began = self._context.now()
+        num_new_bytes = 0
+
+        def on_bytes(num_bytes: int) -> None:
+            nonlocal num_new_bytes
+            num_new_bytes += num_bytes
+            if self._context.now() - began >= SLOW_S and self._let_finish(pull) and num_new_bytes >= MIN_PROGRESS_BYTES:
+                num_new_bytes = 0
+                deadline.reschedule(asyncio.get_running_loop().time() + PULL_S)
+
+        return on_bytes
+
+    def _let_finish(self, pull: pull_queue.Pull) -> bool:
+        """Count a pull among the slow ones, if there is room."""
+        if pull not in self._slow:
+            is_new = self._peers.is_new(pull.peer)
+            num_of_owner = [self._peers.limit_key(other.peer) for other in self._slow].count(
+                self._peers.limit_key(pull.peer)
+            )
+            has_room = len(self._slow) < MAX_SLOW and num_of_owner < MAX_SLOW_EACH
+            if not has_room or (is_new and sum(self._slow.values()) >= MAX_SLOW // NEW_PARTS):
+                return False
+            self._slow[pull] = is_new
+            self._groups.let_finish(header.id for header in pull.headers)
+        return True
+
+    async def _take_bodies(self, peer: str, ids: tuple[Hash, ...], on_bytes: Callable[[int], None]) -> None:
         delivered = {group_id: self._delivered.pop((peer, group_id), b"") for group_id in ids}
         for data in filter(None, delivered.values()):
             await self._admission.take(peer, data)
         if missing := tuple(group_id for group_id, data in delivered.items() if not data):
-            async for data in self.bodies(peer, missing):
+            async for data in self.bodies(peer, missing, on_bytes):
                 await self._admission.take(peer, data)
 
-    async def bodies(self, peer: str, ids: tuple[Hash, ...]) -> AsyncIterator[bytes]:
-        """Yield those of the sealed groups that `peer` has."""
+    async def bodies(
+        self, peer: str, ids: tuple[Hash, ...], on_bytes: Callable[[int], None] = lambda num_bytes: None
+    ) -> AsyncIterator[bytes]:
+        """Yield those of the signed groups that `peer` has."""
         max_bytes = self._admission.max_bytes
         parts = bytearray()
         body = codec.encode(GroupsRequest(ids))
-        async for item in self._context.transport.stream(peer, "group", body, max_bytes=max_bytes * len(ids) + 1024):
+        limit = (max_bytes + max_bytes // 1024 + 1) * len(ids) + 1024  # each item has a byte of its own
+        async for item in self._context.transport.stream(peer, "group", body, item_timeout_s=ITEM_S, max_bytes=limit):
+            on_bytes(len(item))
             parts += item[1:]
             if len(parts) > max_bytes:
                 raise TooLarge(f"sent a group of more than {max_bytes} bytes", peer=peer)
@@ -345,7 +396,8 @@ class GroupExchange:
         request = codec.decode(body, GroupsRequest)
         for group_id in request.ids[:64]:
             data = self._groups.body(group_id) or b""
-            for start in range(0, len(data), 2**20 - 1):
-                part = data[start : start + 2**20 - 1]
+            item_bytes = min(ITEM_BYTES, self._context.transport.up_item_bytes())
+            for start in range(0, len(data), item_bytes):
+                part = data[start : start + item_bytes]
                 last = start + len(part) >= len(data)
                 yield (b"\x01" if last else b"\x00") + part

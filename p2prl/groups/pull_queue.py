@@ -1,24 +1,20 @@
-"""Queue of announced groups: known, wanted, being pulled, or here.
+"""The queue of announced groups: known, wanted, being pulled, or here. It holds no clock and no socket.
 
-In: verified announcements, digests, results of pulls; monotonic seconds. Out: headers that are new, pulls to start by the
-peer to ask, the prefixes of all known ids.
-
-The teller of a group is the peer that told us of it: its maker, or a peer that offered it in a digest exchange.
-
-Invariants:
+A group's announcer is the peer that told us of it: its worker, or a peer that offered it in a digest exchange.
 
 * A group counts as new once, however often it is announced.
-* Every table is bounded, also for each teller. When one is full, the teller with the most groups loses one, so that no peer
-  can displace the groups of others, not in another maker's name either.
-* Pulls rotate among tellers, with few bodies at once for each, so that a silent peer delays only its own groups. New keys
-  together have a quarter of the pulls, and those of one network count as one teller.
-* A peer that announces another maker's group id is only one more source for it. A body is requested from one source at a
+* Every table is bounded, also for each announcer. When one is full, the announcer with the most groups loses one, so that no
+  peer can displace the groups of others, not even in another worker's name.
+* Pulls rotate among announcers, with few bodies at once for each, so that a silent peer delays only its own groups. New keys
+  together have a quarter of the pulls, and those of one network count as one announcer.
+* A pull that is slow but moves gives up its place to others, and has no deadline here.
+* A peer that announces another worker's group id is only one more source for it. A body is requested from one source at a
   time, and given up after `max_attempts`.
 """
 
 import itertools
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import filterfalse, islice, repeat
 from operator import attrgetter
 
@@ -26,11 +22,6 @@ import msgspec
 
 from p2prl.records import Announcement, GroupHeader
 from p2prl.versions.chain.manifest import PREFIX_BYTES, is_short, short_id
-
-# Remembers which groups each teller told of, and for a moment which tellers are new keys and which share one place.
-#
-# Invariant: a look judges at most MAX_JUDGED tellers, as free keys can make them thousands. Tellers that wait for their
-# judgement count as one new key.
 
 Judge = Callable[[str], bool]
 Owner = Callable[[str], str]
@@ -40,57 +31,62 @@ UNJUDGED = ("", True)
 
 
 class Announcers:
+    """Remembers for a moment which announcers are new keys, and which share one place.
+
+    Free keys can make them thousands, so one look classifies at most MAX_JUDGED. Those that wait count as one new key.
+    """
+
     def __init__(self) -> None:
         self._judged: dict[str, tuple[str, bool]] = {}  # the longest ago first
 
-    def look(self, tellers: Iterable[str], is_new: Judge, owner_of: Owner) -> None:
-        """Judge tellers for the first time, and again those whose judgement is the oldest."""
-        for teller in list(islice(self._judged, RENEWED)):
-            del self._judged[teller]
-        for teller in islice(filterfalse(self._judged.__contains__, tellers), MAX_JUDGED):
-            self._judged[teller] = owner_of(teller), is_new(teller)
+    def look(self, announcers: Iterable[str], is_new: Judge, owner_of: Owner) -> None:
+        """Classify new announcers, and again those that were classified longest ago."""
+        for announcer in list(islice(self._judged, RENEWED)):
+            del self._judged[announcer]
+        for announcer in islice(filterfalse(self._judged.__contains__, announcers), MAX_JUDGED):
+            self._judged[announcer] = owner_of(announcer), is_new(announcer)
 
-    def of(self, tellers: Iterable[str]) -> Iterator[tuple[str, bool]]:
-        """Yield the name that each teller shares with those of its place, and whether it is new."""
-        return map(self._judged.get, tellers, repeat(UNJUDGED))
+    def of(self, announcers: Iterable[str]) -> Iterator[tuple[str, bool]]:
+        """Yield the name that each announcer shares with those of its place, and whether it is new."""
+        return map(self._judged.get, announcers, repeat(UNJUDGED))
 
-    def forget(self, teller: str) -> None:
-        self._judged.pop(teller, None)
+    def forget(self, announcer: str) -> None:
+        self._judged.pop(announcer, None)
 
 
 class Shares:
-    """The ids of each teller's groups, the oldest first. Finds the teller with the most without a look at all of them."""
+    """The ids of each announcer's groups, the oldest first. Finds the one with the most without a look at all."""
 
     def __init__(self) -> None:
         self.ids: dict[str, OrderedDict[bytes, None]] = {}
         self._by_size: dict[int, OrderedDict[str, None]] = {}
 
-    def add(self, teller: str, group_id: bytes) -> None:
-        ids = self.ids.setdefault(teller, OrderedDict())
+    def add(self, announcer: str, group_id: bytes) -> None:
+        ids = self.ids.setdefault(announcer, OrderedDict())
         ids[group_id] = None
-        self._move(teller, len(ids) - 1, len(ids))
+        self._move(announcer, len(ids) - 1, len(ids))
 
-    def remove(self, teller: str, group_id: bytes) -> None:
-        ids = self.ids[teller]
+    def remove(self, announcer: str, group_id: bytes) -> None:
+        ids = self.ids[announcer]
         del ids[group_id]
-        self._move(teller, len(ids) + 1, len(ids))
+        self._move(announcer, len(ids) + 1, len(ids))
         if not ids:
-            del self.ids[teller]
+            del self.ids[announcer]
 
-    def oldest(self, teller: str) -> bytes:
-        return next(iter(self.ids[teller]))
+    def oldest(self, announcer: str) -> bytes:
+        return next(iter(self.ids[announcer]))
 
     def largest(self) -> str:
-        """Return the teller with the most groups; of several, the one that has had so many for the longest time."""
+        """Return the announcer with the most groups; of several, the one that has had so many for the longest time."""
         return next(iter(self._by_size[max(self._by_size)]))
 
-    def _move(self, teller: str, before: int, after: int) -> None:
+    def _move(self, announcer: str, before: int, after: int) -> None:
         if before:
-            del self._by_size[before][teller]
+            del self._by_size[before][announcer]
             if not self._by_size[before]:
                 del self._by_size[before]
         if after:
-            self._by_size.setdefault(after, OrderedDict())[teller] = None
+            self._by_size.setdefault(after, OrderedDict())[announcer] = None
 
 
 MAX_SEEN = 2048
@@ -103,8 +99,8 @@ def never(peer: str) -> bool:
 
 class PullRules(msgspec.Struct, frozen=True):
     max_groups: int = 8192  # groups that are neither trained nor forgotten
-    max_per_teller: int = 512
-    max_asked: int = 32  # bodies being pulled at once for each teller
+    max_per_announcer: int = 512
+    max_asked: int = 32  # bodies being pulled at once for each announcer
     max_sources: int = 8  # peers to ask for one group
     max_done: int = 65536  # ids remembered after they were trained or forgotten
     pull_s: float = 15.0  # timeout of a pull
@@ -125,6 +121,7 @@ class _Entry:
     """One known group, its sources, and the state of its pull."""
 
     __slots__ = (
+        "announcer",
         "asked",
         "attempts",
         "deadline",
@@ -132,18 +129,17 @@ class _Entry:
         "have",
         "header",
         "heard_at",
-        "maker",
         "next_at",
         "sources",
-        "teller",
+        "worker",
     )
 
-    def __init__(self, header: GroupHeader, maker: str, teller: str, now: float) -> None:
+    def __init__(self, header: GroupHeader, worker: str, announcer: str, now: float) -> None:
         self.header = header
-        self.maker = maker
-        self.teller = teller
+        self.worker = worker
+        self.announcer = announcer
         self.heard_at = now
-        self.sources: dict[str, int] = {maker: 0}  # -> failures with it
+        self.sources: dict[str, int] = {worker: 0}  # -> failures with it
         self.have = False
         self.given_up = False
         self.attempts = 0
@@ -161,7 +157,7 @@ class PullQueue:
         self._by_step: dict[int, dict[bytes, _Entry]] = {}  # the same, by the step of their first version
         self._start = 0  # of the groups that the last `to_pull` saw
         self._shares = Shares()
-        self._tellers = Announcers()
+        self._announcers = Announcers()
         self._done: OrderedDict[bytes, None] = OrderedDict()
         self._asked: dict[bytes, None] = {}  # groups being pulled, and some that have arrived since
 
@@ -176,13 +172,13 @@ class PullQueue:
         """Take an announcement; return the headers that are new."""
         return self._learn(announcement.maker, announcement.headers, now, announcement.maker)
 
-    def told(self, holder: str, maker: str, headers: Iterable[GroupHeader], now: float) -> tuple[GroupHeader, ...]:
-        """Take `maker`'s groups that `holder` offered in a digest exchange, as a source in case the maker fails."""
-        return self._learn(maker, headers, now, holder)
+    def told(self, holder: str, worker: str, headers: Iterable[GroupHeader], now: float) -> tuple[GroupHeader, ...]:
+        """Take `worker`'s groups that `holder` offered in a digest exchange, as a source in case the worker fails."""
+        return self._learn(worker, headers, now, holder)
 
-    def own(self, maker: str, header: GroupHeader, now: float) -> None:
+    def own(self, worker: str, header: GroupHeader, now: float) -> None:
         """Add a group whose body is here."""
-        self._learn(maker, (header,), now, maker)
+        self._learn(worker, (header,), now, worker)
         self.have(header.id)
 
     def have(self, group_id: bytes) -> None:
@@ -199,10 +195,17 @@ class PullQueue:
             return False
         return self._fail(entry, now)
 
-    def to_pull(self, now: float, limit: int, is_new: Judge = never, owner_of: Owner = str) -> tuple[Pull, ...]:
+    def let_finish(self, group_ids: Iterable[bytes]) -> None:
+        """Let a pull go on beyond its deadline. The caller must report its end, by `have` or `failed`."""
+        for group_id in group_ids:
+            self._asked.pop(group_id, None)
+
+    def to_pull(
+        self, now: float, limit: int, is_new: Judge = never, owner_of: Owner = str, busy: Container[str] = ()
+    ) -> tuple[Pull, ...]:
         """Return the pulls to start now, with at most `limit` bodies on their way; groups of the newest versions first.
 
-        `owner_of` gives the same name to tellers that share one place.
+        `owner_of` gives the same name to announcers that share one place. Those that are `busy` get no further pull.
         """
         for group_id in tuple(self._asked):
             entry = self._entries.get(group_id)
@@ -218,11 +221,12 @@ class PullQueue:
         by_step = (self._by_step[step].values() for step in sorted(self._by_step, reverse=True))
         entries = itertools.islice(itertools.chain.from_iterable(by_step), self._start, self._start + MAX_SEEN)
         ready = [each for each in entries if not (each.have or each.given_up or each.asked) and now >= each.next_at]
+        ready = [each for each in ready if each.announcer not in busy]
         if ready:
-            self._tellers.look(self._shares.ids, is_new, owner_of)
+            self._announcers.look(self._shares.ids, is_new, owner_of)
         batches: dict[str, list[GroupHeader]] = {}
         for entry in itertools.islice(self._rotated(ready, room, limit // 4), room):
-            # The source with the fewest failures; of several, the first one, which is the maker.
+            # The source with the fewest failures; of several, the first one, which is the worker.
             peer = min(entry.sources, key=entry.sources.__getitem__)
             entry.asked = peer
             self._asked[entry.header.id] = None
@@ -236,16 +240,16 @@ class PullQueue:
         )
 
     def _rotated(self, ready: list[_Entry], room: int, max_new: int) -> Iterator[_Entry]:
-        """Rotate among the tellers, each up to its limit of bodies being pulled, and all new ones up to `max_new`.
+        """Rotate among the announcers, each up to its limit of bodies being pulled, and all new ones up to `max_new`.
 
-        It stops at the first entries of `room` tellers: there may be thousands.
+        It stops at the first entries of `room` announcers: there may be thousands.
         """
-        judged = list(self._tellers.of(self._entries[group_id].teller for group_id in self._asked))
+        judged = list(self._announcers.of(self._entries[group_id].announcer for group_id in self._asked))
         asked = Counter(owner for owner, _ in judged)
         new_room = max_new - sum(is_new for _, is_new in judged)
         rounds: list[list[tuple[_Entry, bool]]] = [[] for _ in range(self._rules.max_asked)]
         num_first_new = 0
-        for entry, (owner, is_new) in zip(ready, self._tellers.of(map(attrgetter("teller"), ready)), strict=True):
+        for entry, (owner, is_new) in zip(ready, self._announcers.of(map(attrgetter("announcer"), ready)), strict=True):
             if (is_new and num_first_new >= new_room) or (number := asked[owner]) >= len(rounds):
                 continue
             rounds[number].append((entry, is_new))
@@ -275,11 +279,17 @@ class PullQueue:
             self._done.pop(group_id, None)
             self._done.pop(short_id(group_id), None)
 
-    def expire(self, now: float, max_age_s: float, min_step: int = 0) -> tuple[bytes, ...]:
-        """Forget groups that were announced over `max_age_s` ago or drawn before version step `min_step`."""
+    def expire(self, now: float, max_age_s: float, min_step: int = 0, grace_s: float = 0.0) -> tuple[bytes, ...]:
+        """Forget groups that were announced over `max_age_s` ago, or begun before the version of step `min_step`.
+
+        With `grace_s`, the latter have so long to be pulled.
+        """
         known_long = itertools.takewhile(lambda each: now - self._entries[each].heard_at > max_age_s, self._entries)
-        drawn_early = (group_id for step, ids in self._by_step.items() if step < min_step for group_id in ids)
-        old = tuple(dict.fromkeys(itertools.islice(itertools.chain(known_long, drawn_early), MAX_EXPIRED)))
+        early = (entry for step, entries in self._by_step.items() if step < min_step for entry in entries.values())
+        begun_early = (
+            each.header.id for each in early if not grace_s or not (each.asked or now - each.heard_at < grace_s)
+        )
+        old = tuple(dict.fromkeys(itertools.islice(itertools.chain(known_long, begun_early), MAX_EXPIRED)))
         self.forget(old)
         return old
 
@@ -288,17 +298,17 @@ class PullQueue:
         return tuple([group_id[:PREFIX_BYTES] for group_id in itertools.islice(reversed(self._entries), limit)])
 
     def missing(self, prefixes: Iterable[bytes]) -> Iterator[tuple[str, GroupHeader]]:
-        """Yield (maker, header) of the groups whose body is here and that a peer with this digest does not know."""
+        """Yield (worker, header) of the groups whose body is here and that a peer with this digest does not know."""
         known = frozenset(prefixes)
         for group_id, entry in self._entries.items():
             if entry.have and group_id[:PREFIX_BYTES] not in known:
-                yield entry.maker, entry.header
+                yield entry.worker, entry.header
 
     def num_waiting(self) -> int:
         """Number of bodies that are not here yet and not given up."""
         return sum(1 for entry in self._entries.values() if not (entry.have or entry.given_up))
 
-    def _learn(self, maker: str, headers: Iterable[GroupHeader], now: float, source: str) -> tuple[GroupHeader, ...]:
+    def _learn(self, worker: str, headers: Iterable[GroupHeader], now: float, source: str) -> tuple[GroupHeader, ...]:
         new = []
         for header in headers:
             entry = self._entries.get(header.id)
@@ -307,7 +317,7 @@ class PullQueue:
                 continue
             if header.id in self._done or short_id(header.id) in self._done:
                 continue
-            entry = _Entry(header, maker, source, now)
+            entry = _Entry(header, worker, source, now)
             entry.sources.setdefault(source, 0)
             self._entries[header.id] = entry
             self._charge(entry)
@@ -315,28 +325,28 @@ class PullQueue:
         return tuple(new)
 
     def _charge(self, entry: _Entry) -> None:
-        """Count the group towards its teller; over a limit, the teller with the most groups loses its oldest one."""
+        """Count the group towards its announcer; over a limit, the announcer with the most groups loses its oldest one."""
         shares = self._shares
-        shares.add(entry.teller, entry.header.id)
+        shares.add(entry.announcer, entry.header.id)
         self._by_step.setdefault(entry.header.version.step, {})[entry.header.id] = entry
-        if len(shares.ids[entry.teller]) > self._rules.max_per_teller:
-            self.forget([shares.oldest(entry.teller)])
+        if len(shares.ids[entry.announcer]) > self._rules.max_per_announcer:
+            self.forget([shares.oldest(entry.announcer)])
         elif len(self._entries) > self._rules.max_groups:
-            self._drop(shares.oldest(shares.largest()))  # not for good: its maker will announce it again
+            self._drop(shares.oldest(shares.largest()))  # not for good: its worker will announce it again
 
     def _uncharge(self, entry: _Entry) -> None:
         step = entry.header.version.step
         del self._by_step[step][entry.header.id]
         if not self._by_step[step]:
             del self._by_step[step]
-        self._shares.remove(entry.teller, entry.header.id)
-        if entry.teller not in self._shares.ids:
-            self._tellers.forget(entry.teller)
+        self._shares.remove(entry.announcer, entry.header.id)
+        if entry.announcer not in self._shares.ids:
+            self._announcers.forget(entry.announcer)
 
     def _another_source(self, entry: _Entry, header: GroupHeader, source: str, now: float) -> None:
-        if source == entry.maker != entry.teller:  # the maker now announces a group that another peer told of
+        if source == entry.worker != entry.announcer:  # the worker now announces a group that another peer told of
             self._uncharge(entry)
-            entry.teller = source
+            entry.announcer = source
             entry.header = header
             self._charge(entry)
         if source in entry.sources or len(entry.sources) >= self._rules.max_sources:

@@ -5,7 +5,8 @@ that are too old.
 
 Invariants: when there are more groups than needed, a group's chance does not depend on its age, so neither on the length of
 its answers nor on the speed of its maker. Each group has one place in a random order, which it keeps: with a new draw each
-step, groups that arrive young would have more draws than others. A batch has at most `groups_per_step` groups, each once; at
+step, groups that arrive young would have more draws than others. Only groups that have waited for OVERDUE versions
+go before that order. A batch has at most `groups_per_step` groups, each once; at
 most half of them come from one peer when three or more peers have groups; none is older than `max_age`. The order of the
 entries does not matter. At most a quarter comes from new peers, however many these are, unless no other peer has had groups
 for `longest_wait_s`: keys cost nothing. New peers take turns in that quarter, so a flood of groups keeps no newcomer out.
@@ -26,6 +27,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Group
 
 CAPPED_FROM_MAKERS = 3
+OVERDUE = 4  # versions of waiting, after which a group goes first: it holds a place of its worker's in-flight quota
 NEW = ""  # stands for all new makers together
 
 
@@ -39,6 +41,7 @@ class Entry(msgspec.Struct, frozen=True):
     teaches: bool = True  # its answers have different rewards
     is_new: bool = False  # few groups of its maker were checked so far
     queued: int = 0  # place of a new maker in the queue of them all
+    num_waited: int = 0  # versions since this leader first saw it
 
     @property
     def source(self) -> str:
@@ -94,7 +97,7 @@ def choose(
     usable = [entry for entry in unique if entry.age is not None and entry.age <= rules.max_age]
     if not usable:
         return Choice((), dropped, rules.longest_wait_s)
-    usable.sort(key=lambda entry: blake3(secret + entry.id).digest())
+    usable.sort(key=lambda entry: (-max(entry.num_waited, OVERDUE - 1), blake3(secret + entry.id).digest()))
     counted = [entry for entry in usable if entry.teaches or not rules.max_beside]
     batch = _fair(_new_first(counted), rules.groups_per_step)
     waited_s = now - max(since, min(entry.admitted_at for entry in usable))
@@ -109,6 +112,17 @@ def choose(
             places = itertools.count()
             batch = [entry for entry in batch if not entry.is_new or next(places) < num_proven // (NEW_PARTS - 1)]
     return Choice(tuple(entry.id for entry in batch), dropped, 0.0)
+
+
+def with_newcomer(choice: Choice, entries: Sequence[Entry], rules: ReplayRules) -> Choice:
+    """Give a new key one place in a batch that has none, as when it is too small for a quarter of it to be a group."""
+    chosen = set(choice.batch)
+    new = [entry for entry in entries if entry.is_new and entry.age is not None and entry.age <= rules.max_age]
+    if not chosen or not new or any(entry.id in chosen for entry in new):
+        return choice
+    first = min(new, key=lambda entry: (entry.queued, entry.id))
+    is_full = len(chosen) >= rules.groups_per_step
+    return msgspec.structs.replace(choice, batch=(*choice.batch[: len(chosen) - is_full], first.id))
 
 
 def _new_first(ordered: list[Entry]) -> list[Entry]:

@@ -1,23 +1,22 @@
 """The state of every rollout group that this node knows: made, announced, pulled, admitted, trained or dropped.
 
-In: groups made here, announcements and digests of peers, verdicts, moves of the head. Out: groups to pull, groups to train
-on, our groups that wait for the learner.
-
-Invariants: this object alone knows the state of groups, in memory (the pull queue) and on disk (the table), and keeps both
-consistent. A group is in at most one manifest of the head's chain. Groups of a branch that lost wait for training again.
+This object alone knows that state, in memory (the pull queue) and on disk (the table), and keeps both consistent. A group
+is in at most one manifest of the head's chain. Groups of a branch that lost wait for training again.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
+from statistics import fmean
 from typing import TypeVar
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.groups import rewards
 from p2prl.groups.difficulty import Difficulty
+from p2prl.groups.outcomes import PASSED_OVER, QUEUE_S, Outcomes
 from p2prl.groups.pull_queue import Judge, Owner, Pull, PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
 from p2prl.records import Announcement, Group, GroupHeader, Hash, Rewards, Version
@@ -28,6 +27,7 @@ from p2prl.versions.store import Versions
 MAX_WANTED = 1024
 MAX_REASONS = 64  # different reasons for refusals that the leader may name
 KNOWN_S = 3600.0  # an announced group that was not trained on by then is forgotten
+STALE_START_S = 120.0  # to pull a group whose first tokens are too old, and whose later ones may not be
 KEEP_BODIES_S = 600.0  # bodies of trained groups are kept so long: they are needed again if their branch loses
 MAX_BODIES_BYTES = 512 * 2**20
 LARGE_BYTES = 2**17
@@ -56,10 +56,13 @@ class Groups:
         self._table = GroupTable(database, context.swarm)
         self._queue = PullQueue()
         self.counts = Counts()
+        self.outcomes = Outcomes(context.now())
+        self._in_time: set[Hash] = set()  # our waiting groups that reached the leader with half of `max_age` to spare
+        self._newest: dict[Hash, Version] = {}  # of waiting groups whose first version is too old
         self._database = database
         self._logged_bytes = 0
         self.period: int | None = None  # of the prompts, once the environment has started
-        # Whether we share the allowance of new makers, until the leader's verdicts say it.
+        # Whether we share the in-flight quota of new workers, until the leader's verdicts say it.
         self.is_new_maker = bool(context.rosters.founder) and not context.can_learn
         self.ready = asyncio.Event()  # set when there is more to train on
         self.arrived_unscored = asyncio.Event()
@@ -78,7 +81,7 @@ class Groups:
     # -- the lottery ------------------------------------------------------------------------------------------------
 
     def knows_difficulty(self, version: Version) -> bool:
-        """Whether this node can tell which prompts are drawn under a version."""
+        """Whether this node can tell which prompts are sampled under a version."""
         return (
             not self._context.recipe.sampling.by_difficulty
             or version.step == self._versions.base.step
@@ -141,13 +144,34 @@ class Groups:
 
     def waiting(self) -> list[StoredGroup]:
         """Return our groups that are in no manifest yet, and drop those that are too old to be trained on."""
-        rows = self._table.own_waiting()
-        old = {row.id for row in rows if not self._is_young(row)}
+        return self._without_old(self._table.own_waiting())
+
+    def num_own_waiting(self) -> int:
+        return len(self._table.own_waiting())
+
+    def staleness(self, row: StoredGroup) -> int | None:
+        """Return the age by which `max_age` decides on a group; None where its version is no longer known.
+
+        That is the age of its first version. Once this is too old, and sampling is not verifiable, it is the age of its
+        newest one: a step masks the older tokens.
+        """
+        recipe = self._context.recipe
+        age = self._versions.age_of(row.version)
+        if age is None or age <= recipe.learner.max_age or recipe.sampling.is_dictated:
+            return age
+        if row.id not in self._newest:
+            group = self._read(self._table.body(row.id))
+            self._newest[row.id] = max(group.versions, key=attrgetter("step")) if group else row.version
+        return self._versions.age_of(self._newest[row.id])
+
+    def _without_old(self, rows: Sequence[StoredGroup]) -> list[StoredGroup]:
+        """Drop the groups that are too old to be trained on, and return the others."""
+        old = {row.id: None for row in rows if not self._is_young(row)}
         self.drop(old, "too_old")
         return [row for row in rows if row.id not in old]
 
     def _is_young(self, row: StoredGroup) -> bool:
-        age = self._versions.age_of(row.version)
+        age = self.staleness(row)
         return age is not None and age <= self._context.recipe.learner.max_age
 
     # -- groups of peers --------------------------------------------------------------------------------------------
@@ -156,12 +180,16 @@ class Groups:
         """Take an announcement; return how many of its groups were known before."""
         return len(announcement.headers) - len(self._queue.heard(announcement, self._context.now()))
 
-    def told(self, holder: str, maker: str, header: GroupHeader) -> None:
-        """Take a group that a peer other than its maker offers."""
-        self._queue.told(holder, maker, (header,), self._context.now())
+    def told(self, holder: str, worker: str, header: GroupHeader) -> None:
+        """Take a group that a peer other than its worker offers."""
+        self._queue.told(holder, worker, (header,), self._context.now())
 
-    def to_pull(self, limit: int, is_new: Judge, owner_of: Owner) -> tuple[Pull, ...]:
-        return self._queue.to_pull(self._context.now(), limit, is_new, owner_of)
+    def to_pull(self, limit: int, is_new: Judge, owner_of: Owner, busy: Container[str] = ()) -> tuple[Pull, ...]:
+        return self._queue.to_pull(self._context.now(), limit, is_new, owner_of, busy)
+
+    def let_finish(self, group_ids: Iterable[Hash]) -> None:
+        """Let a slow pull go on until its bodies have arrived, or `not_sent` is called."""
+        self._queue.let_finish(group_ids)
 
     async def unseal(self, data: bytes) -> codec.Sealed[Group]:
         """Verify and decode a group, while other tasks go on. Raises PeerError."""
@@ -182,16 +210,16 @@ class Groups:
         self._queue.forget(group_ids)
 
     def let_come_again(self, group_ids: Sequence[Hash]) -> None:
-        """Forget groups that could not be judged, so that they are pulled again after the next digest exchange."""
+        """Forget groups that could not be checked, so that they are pulled again after the next digest exchange."""
         self._queue.forget(group_ids)
         self._queue.reopen(group_ids)
 
     def was_judged(self, group_id: Hash) -> bool:
         return self._table.knows(group_id)
 
-    def at_counter(self, maker: str, counter: int) -> Hash | None:
-        """Return the id of the maker's group with this counter."""
-        return self._table.at_counter(maker, counter)
+    def at_counter(self, worker: str, counter: int) -> Hash | None:
+        """Return the id of the worker's group with this counter."""
+        return self._table.at_counter(worker, counter)
 
     def admit(self, group: Group, group_id: Hash, sealed: bytes) -> None:
         """Keep a group of a peer for training."""
@@ -213,11 +241,11 @@ class Groups:
         return self._queue.digest(limit)
 
     def missing(self, prefixes: Iterable[bytes]) -> Iterator[tuple[str, GroupHeader]]:
-        """Yield (maker, header) of groups that we can offer to a peer with this digest."""
+        """Yield (worker, header) of groups that we can offer to a peer with this digest."""
         return self._queue.missing(prefixes)
 
     def body(self, group_id: Hash) -> bytes | None:
-        """Return the sealed group, if it is here."""
+        """Return the signed group, if it is here."""
         return self._table.body(group_id)
 
     # -- rewards, in a swarm with reward code -----------------------------------------------------------------------
@@ -226,10 +254,7 @@ class Groups:
         """Return the waiting groups that have no rewards yet, and drop those that are too old to be trained on."""
         if not self._context.recipe.has_reward_code:
             return []
-        rows = [row for row in self._table.to_train() if not row.has_rewards]
-        old = {row.id for row in rows if not self._is_young(row)}
-        self.drop(old, "too_old")
-        return [row for row in rows if row.id not in old]
+        return self._without_old([row for row in self._table.to_train() if not row.has_rewards])
 
     def take_wanted_rewards(self, limit: int) -> list[Hash]:
         """Return groups to ask the leader's rewards for. Those that were trained on are asked for once."""
@@ -266,6 +291,15 @@ class Groups:
         rows = self._table.to_train()
         return [row for row in rows if row.has_rewards] if self._context.recipe.has_reward_code else rows
 
+    def still_waiting(self, group_ids: Iterable[Hash]) -> list[Hash]:
+        """Return those of the groups that are neither trained on nor given up."""
+        return [row.id for row in self._table.unused(group_ids)]
+
+    def queue_s(self, group_ids: Iterable[Hash]) -> float:
+        """Return the mean time since these groups were admitted here."""
+        now = self._context.unix()
+        return fmean([max(0.0, now - row.updated_at) for row in self._table.unused(group_ids)] or [0.0])
+
     def load(self, group_ids: Iterable[Hash]) -> dict[Hash, Group]:
         """Read groups for a step, and drop those that can't be read."""
         found = {group_id: self._read(self._table.body(group_id)) for group_id in group_ids}
@@ -287,32 +321,45 @@ class Groups:
     def drop(self, group_ids: Iterable[Hash], reason: str) -> None:
         """Give up groups that can no longer be trained on."""
         ids = tuple(group_ids)
-        if ids and reason == "too_old":
-            self.counts.too_old += len({row.id for row in self._table.own_waiting()}.intersection(ids))
+        num_own = sum(row.own for row in self._table.unused(ids))
         self._give_up(ids, "dropped", reason)
+        self.counts.too_old += num_own * (reason == "too_old")
 
     def leader_admitted(self, num: int) -> None:
         """Count groups of ours that the leader took."""
         self.counts.admitted += num
+        self.outcomes.admitted_at = self._context.now()
+
+    def admitted_at(self, group_id: Hash, newest: Version) -> None:
+        """Note that the leader had a group of ours by its version `newest`, which tells whose doing an expiry is."""
+        for row in self._table.unused([group_id]):
+            if 2 * (newest.step - row.version.step) <= self._context.recipe.learner.max_age:
+                self._in_time.add(group_id)
 
     def leader_refused(self, group_id: Hash, reason: str) -> None:
         """Count a refusal by the leader, and give the group up unless the reason says nothing against it."""
         refused = self.counts.refused
-        if reason == "duplicate":
-            return
+        row = self._table.get(group_id)
+        if reason == "duplicate" or (reason == "too_old" and row is not None and row.reason == reason):
+            return  # the latter was counted when this node dropped it
         if len(refused) >= MAX_REASONS and reason not in refused:
             raise BadRecord("too many kinds of refusal")
         refused[reason] = refused.get(reason, 0) + 1
         if reason == "quarantined":
             return
-        row = self._table.get(group_id)
         if row is not None and row.own and row.state in ("own", "admitted"):
             self._give_up((group_id,), "dropped", reason[:64])
 
     def _give_up(self, group_ids: Sequence[Hash], state: str, reason: str) -> None:
-        if group_ids:
-            self._table.set_state(group_ids, state, reason, self._context.unix())
-            self._queue.forget(group_ids)
+        if not group_ids:
+            return
+        own = [row for row in self._table.unused(group_ids) if row.own]
+        self._table.set_state(group_ids, state, reason, self._context.unix())
+        self._queue.forget(group_ids)
+        for row in own:
+            self.outcomes.lost(
+                PASSED_OVER if reason == "too_old" and (row.id in self._in_time or self._leads) else reason
+            )
 
     def _head_moved(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
         """Mark the groups of the head's new versions as trained; groups of an abandoned branch wait again."""
@@ -323,21 +370,36 @@ class Groups:
                 if row.state in ("own", "admitted"):
                     self._queue.own(row.maker, row.header, self._context.now())
             self.announce_at = 0.0
-        self._table.mark_trained(trained := self._table.whole_ids(trained), self._context.unix())
+        trained = self._table.whole_ids(trained)
+        own = [row for row in self._table.unused(trained) if row.own]
+        self._table.mark_trained(trained, self._context.unix())
         self._queue.trained(trained)
+        head = self._versions.manifest(self._versions.head_id)
+        self.outcomes.saw_version(head.metrics.get(QUEUE_S, 0.0) if head else 0.0)
+        for row in own:
+            self.outcomes.trained(self._context.now(), self._context.unix() - row.made_at)
         if self._context.recipe.has_reward_code:
             self._trained_unscored += (row.id for row in map(self._table.get, trained) if row and not row.has_rewards)
 
-    def sample(self, order: str, step: int | None, maker: str, limit: int) -> list[StoredGroup]:
+    def sample(self, order: str, step: int | None, worker: str, limit: int) -> list[StoredGroup]:
         """Return groups that a version was trained on, for people to read. See `GroupTable.sample`."""
-        return self._table.sample(order, step, maker, limit)
+        return self._table.sample(order, step, worker, limit)
 
     # -- upkeep -----------------------------------------------------------------------------------------------------
 
     def expire(self) -> None:
-        """Forget announced groups that are too old to be trained on."""
-        horizon = self._versions.head.step - self._context.recipe.learner.max_age
-        self._queue.expire(self._context.now(), KNOWN_S, max(0, horizon))
+        """Give up announced and admitted groups that are too old to be trained on."""
+        recipe = self._context.recipe
+        horizon = max(0, self._versions.head.step - recipe.learner.max_age)
+        self._queue.expire(self._context.now(), KNOWN_S, horizon, 0.0 if recipe.sampling.is_dictated else STALE_START_S)
+        if not self._leads:  # the leader drops them as it chooses a batch, and counts them for the quota
+            self._without_old([row for row in self._table.to_train() if row.version.step < horizon])
+        self._in_time = set(self.still_waiting(self._in_time))
+        self._newest = {row.id: self._newest[row.id] for row in self._table.unused(self._newest)}
+
+    @property
+    def _leads(self) -> bool:
+        return self._versions.leader == self._context.me
 
     async def prune(self) -> None:
         """Delete bodies that are no longer needed."""

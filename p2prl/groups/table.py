@@ -181,6 +181,10 @@ class GroupTable:
         """Return our groups that are neither trained on the head's chain nor given up, the longest waiting first."""
         return [row for row in self._unused.values() if row.own]
 
+    def unused(self, group_ids: Iterable[bytes]) -> list[StoredGroup]:
+        """Return those of the groups that a step may use."""
+        return [self._unused[group_id] for group_id in group_ids if group_id in self._unused]
+
     def to_train(self) -> list[StoredGroup]:
         """Return all groups that a step may use, ours too, the longest waiting first."""
         return list(self._unused.values())

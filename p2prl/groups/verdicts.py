@@ -113,7 +113,7 @@ class Verdicts:
         if reason == "undrawn_maker":
             self._refuse_all(maker, reason)
         if reason == "weights_gone" and self._groups.counts.refused_here[reason] % WARN_EVERY == 0:
-            fix = "if this goes on, raise storage.cache: audits need the weights of the last max_age versions"
+            fix = "if this goes on, raise storage.cache: audits need room for three states and the deltas of max_age versions"
             self._context.log.warning("groups are dropped: the weights that drew them are not here", fix=fix)
 
     def _refuse_all(self, maker: str, reason: str) -> None:
@@ -155,6 +155,7 @@ class Verdicts:
         for verdict in batch.verdicts:
             if verdict.admitted:
                 self._groups.leader_admitted(1)
+                self._groups.admitted_at(verdict.group_id, self._leadership.newest)
             else:
                 self._groups.leader_refused(verdict.group_id, verdict.reason)
         return b""

@@ -131,7 +131,7 @@ class Tick(msgspec.Struct, frozen=True):
 
 
 class LeaseHeard(msgspec.Struct, frozen=True):
-    """`proven`: the lease names a version of its own term and leader that we have verified, with its votes."""
+    """`proven`: we have verified a version of the lease's term and leader, with its votes."""
 
     lease: Lease
     proven: bool = False

@@ -1,13 +1,11 @@
-"""This node's part in elections: its votes, the leader that it follows, the lease that it renews as leader.
+"""This node's part in elections: its votes, the leader that it follows, and the lease that it renews as leader.
 
-In: ticks, leases by gossip, vote requests by call. Out: votes and renewals; the leader and the standby; heads that leases
-name, to `Versions`.
-
-Invariants: `election.decide` takes every decision. A lease counts only when its own leader sends it. Only peers that may
-learn, by the recipe or by the founder's roster, vote and lead; and they lead only from a version that the roster lets count.
+`election.decide` takes every decision. A lease counts only when its own leader published it. Only peers that may learn, by
+the recipe or by the founder's roster, vote and lead, and they lead only from a version that the roster lets count.
 """
 
 import asyncio
+import math
 import zlib
 from collections.abc import Coroutine, Hashable
 
@@ -23,7 +21,7 @@ from p2prl.leadership.rank import rank
 from p2prl.network.transport import TopicHandler
 from p2prl.peers.store import Peers
 from p2prl.planning.resources import DELTA_SHARE
-from p2prl.records import Lease, Manifest, Vote, VoteReply, VoteRequest
+from p2prl.records import Lease, Manifest, Version, Vote, VoteReply, VoteRequest
 from p2prl.runtime import codec
 from p2prl.runtime.database import Database, mark
 from p2prl.versions.chain.credit import tag_of
@@ -31,19 +29,19 @@ from p2prl.versions.chain.manifest import is_quick
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.candidates import REPEAT_S
 
-# Publishes this node's leases: all of them to the peers that vote, and a few to everybody else.
-#
-# Leases of other leaders go to the handler.
-#
-# In a swarm without a founder each member may vote, so all hear each lease. Leases for everybody are most of an idle node's
-# traffic, so they are compressed against what the receiver knows: the swarm and the publisher.
-
 VOTERS = "lease"
 EVERYBODY = "news"
 PAUSE_S = 4.0  # between two leases for everybody with new versions, unless these are quick
 
 
 class LeaseTopics:
+    """Publishes this node's leases: all of them to the peers that vote, and a few to everybody else.
+
+    Leases of other leaders go to the handler. In a swarm without a founder each member may vote, so all hear each lease.
+    Leases for everybody are most of an idle node's traffic, so they are compressed against the swarm's and the publisher's
+    ids.
+    """
+
     def __init__(self, context: NodeContext, handler: TopicHandler) -> None:
         self._context = context
         self._handler = handler
@@ -99,10 +97,9 @@ def is_news(told: Lease, told_at: float, lease: Lease, now: float, pause_s: floa
     return now - told_at >= (REPEAT_S if lease.manifest_id == told.manifest_id else pause_s)
 
 
-# Finds leaders whose versions nobody can get: following one would end the training for all.
-
 STARVED_S = 60.0  # without a byte of a version that the leader names
-BARRED_S = 1800.0
+BARRED_S = 1800.0  # unless one of its versions arrives
+ONLINE_S = 15.0  # since the last lease and the last answered call; after that, this node's own line may be at fault
 
 
 class Seen(msgspec.Struct, frozen=True):
@@ -114,7 +111,7 @@ class Seen(msgspec.Struct, frozen=True):
 
 
 class Withheld:
-    """Holds no clock."""
+    """Finds leaders whose versions nobody can get: following one would end the training for all. Holds no clock."""
 
     def __init__(self) -> None:
         self._seen = Seen("", False, None)
@@ -134,12 +131,17 @@ class Withheld:
         self._since = now
         return True
 
+    def lift(self, peer: str) -> bool:
+        """End a bar; return whether there was one."""
+        return self._until.pop(peer, None) is not None
+
     def is_barred(self, peer: str, now: float) -> bool:
         return self._until.get(peer, now) > now
 
 
 TICK_S = 0.25
 ALONE_S = 30.0  # without a lease, before this node's owner is told
+OLD_LEASE_S = 120.0  # by this node's clock, after which a lease is no sign of life
 NO_LEARNER = "no_learner"
 NONE_IS_ABLE = "none_is_able"  # notices: none is heard; no member could be one
 SILENT_S = 10.0  # a round of votes takes 2 s and a lease expires after 3.5 s: by then the current term is known
@@ -163,6 +165,10 @@ class Leadership:
         self._sealed_lease = b""  # the newest lease heard or sent
         self._lease: Lease | None = None  # the newest one of the leader that we follow
         self._withheld = Withheld()
+        self._barred_from = b""  # our head when a leader was barred last
+        self._tried_barred_at = -math.inf
+        self._fresh_at: float | None = None  # when our leader's last lease came that was no replay
+        self._lease_age_s = 0.0  # of its newest one
         self._ranked: tuple[object, tuple[str, ...]] = None, ()  # the state of peers and roster, and its candidates
         share = DELTA_SHARE[context.recipe.learner.training]
         self._token_bytes = share * versions.max_bytes / context.recipe.step_tokens
@@ -191,8 +197,16 @@ class Leadership:
 
     @property
     def lease(self) -> bytes:
-        """The newest lease of the leader as it sealed it; b"" while none is known."""
+        """The newest lease of the leader as it signed it; b"" while none is known."""
         return self._sealed_lease if self.leader else b""
+
+    @property
+    def newest(self) -> Version:
+        """The swarm's newest version: the one that the leader names, unless this node's head is as new."""
+        lease = self._lease
+        head = self._versions.head
+        is_followed = lease is not None and lease.leader == self.leader and not self.leads
+        return lease.head if lease is not None and is_followed and lease.head.step > head.step else head
 
     def candidates(self) -> tuple[str, ...]:
         """Return the live peers that may lead, by rank."""
@@ -212,7 +226,7 @@ class Leadership:
         return self.leads or election.standby(self._election, self.candidates()) == self._context.me
 
     def judges(self) -> frozenset[str]:
-        """Return the peers that judge groups: the leader and the standby."""
+        """Return the peers that validate groups: the leader and the standby."""
         standby = election.standby(self._election, self.candidates())
         return frozenset(peer for peer in (self.leader, standby) if peer)
 
@@ -225,7 +239,7 @@ class Leadership:
         self._can_start = can_start
 
     def allowance(self) -> Allowance:
-        """Return how many groups each maker may have in flight: as the leader says, or until it does by our own estimate."""
+        """Return how many groups each worker may have in flight: as the leader says, or until it does by our own estimate."""
         newer = None if self.leads else Allowance.since(self._lease, self._versions.manifest(self._versions.head_id))
         return newer or self._allowance or first(self._context.recipe.learner, self._peers.num_members())
 
@@ -255,15 +269,22 @@ class Leadership:
 
     def _tell_of_silence(self, began: float) -> None:
         """Say that no learner is heard. Peers that show a newcomer an old swarm can't sign its learners' leases."""
-        heard_at = self._election.lease_at
+        heard_at = self._fresh_at
         rosters = self._context.rosters
         is_over = rosters.newest is not None and not rosters.learners()  # which has a notice of its own
-        is_known = is_over or self._context.can_learn or NONE_IS_ABLE in self._context.log.notices
+        is_replayed = self._lease_age_s > OLD_LEASE_S and not self.leads
+        is_known = is_over or (self._context.can_learn and not is_replayed) or NONE_IS_ABLE in self._context.log.notices
         if is_known or self._context.now() - (began if heard_at is None else heard_at) < ALONE_S:
             self._context.log.clear(NO_LEARNER)
             return
         text = "no learner of this swarm is heard, so this node may have an old version of the model"
         fix = "it goes on by itself when one is heard; if it lasts, ask another member for an invite"
+        if is_replayed:
+            text = (
+                f"the leader's signs of life are {self._lease_age_s / 60:.0f} minutes old by this clock: either peers replay "
+                "old ones, and this node has an old version of the model, or one of the two clocks is wrong"
+            )
+            fix = "check this machine's clock; if it is right, ask the founder for an invite"
         self._context.log.notice(NO_LEARNER, text, fix)
 
     def _look_for_versions(self) -> None:
@@ -271,10 +292,13 @@ class Leadership:
         context = self._context
         versions = self._versions
         lease = self._lease
-        if lease is None or lease.leader != self.leader or context.pause.saves_traffic:
+        now = context.now()
+        if lease is None or lease.leader != self.leader:
             return
+        is_online = now - min(self._election.lease_at or -math.inf, context.transport.answered_at) < ONLINE_S
+        is_own_fault = not is_online or versions.cannot_write or context.pause.saves_traffic
         lacks_head = (
-            not (self.leads or versions.is_applying)
+            not (self.leads or versions.is_applying or is_own_fault)
             and versions.may_be_better(lease.manifest_id, lease.num_groups, lease.head)
             and not any(
                 info.held.term == lease.term and info.held.step > versions.head.step
@@ -283,10 +307,27 @@ class Leadership:
             )
         )
         progress = versions.head_id, context.transport.traffic().received.get("weights", 0)
-        if self._withheld.look(Seen(lease.leader, lacks_head, progress), context.now()):
+        if self._withheld.look(Seen(lease.leader, lacks_head, progress), now):
+            self._barred_from = versions.head_id
             context.log.warning(
                 "nobody can get the leader's versions: this node follows another one", leader=lease.leader
             )
+
+    def _is_barred(self, lease: Lease) -> bool:
+        """Whether to ignore a lease. A barred leader's head is still tried now and then, and ends the bar when it comes."""
+        versions = self._versions
+        now = self._context.now()
+        if not self._withheld.is_barred(lease.leader, now):
+            return False
+        if versions.head_id != self._barred_from and versions.is_of(versions.head_id, lease.term, lease.leader):
+            self._withheld.lift(lease.leader)
+            self._context.log.info("the leader's versions arrive again", leader=lease.leader)
+            return False
+        if now - self._tried_barred_at >= ONLINE_S:
+            self._tried_barred_at = now
+            versions.candidates.forgive(lease.leader)
+            versions.heard_of(lease.manifest_id, lease.leader)
+        return True
 
     async def stop(self) -> None:
         """Cancel calls under way, before the database is closed."""
@@ -335,17 +376,33 @@ class Leadership:
             case ballot.BecomeLeader(_, votes):
                 self.votes = votes
             case ballot.Renew(term, sequence, resigns):
-                versions = self._versions
-                peers = self._peers
-                peers.num_told = 0  # we lead: we count
-                name = versions.head_id
-                head = versions.head, name, len(versions.sealed(name) or b""), versions.num_groups
-                last = *self.allowance().in_lease(), peers.num_members(), self.members
-                lease = Lease(term, self._context.me, sequence, *head, self._election.standby, resigns, *last)
-                self._sealed_lease = self._context.seal(lease)
-                self._start(self._topics.publish(lease, self._sealed_lease, versions.manifest(name)), "renew the lease")
+                self._renew(term, sequence, resigns)
             case _:
                 pass
+
+    def _renew(self, term: int, sequence: int, resigns: bool) -> None:
+        versions = self._versions
+        self._peers.num_told = 0  # we lead: we count
+        allowance, new_allowance = self.allowance().in_lease()
+        lease = Lease(
+            term=term,
+            leader=self._context.me,
+            sequence=sequence,
+            head=versions.head,
+            manifest_id=versions.head_id,
+            manifest_bytes=len(versions.sealed(versions.head_id) or b""),
+            num_groups=versions.num_groups,
+            standby=self._election.standby,
+            resigns=resigns,
+            allowance=allowance,
+            new_allowance=new_allowance,
+            num_nodes=self._peers.num_members(),
+            members=self.members,
+            signed_at=max(0, int(self._context.unix())),
+        )
+        self._sealed_lease = self._context.seal(lease)
+        head = versions.manifest(versions.head_id)
+        self._start(self._topics.publish(lease, self._sealed_lease, head), "renew the lease")
 
     def _save_voted_term(self, term: int) -> None:
         """Write the term to the disk, unless a higher one is there."""
@@ -360,15 +417,23 @@ class Leadership:
         if publisher != lease.leader:
             raise BadRecord("sent a lease of another leader", peer=publisher)  # a replay
         self._context.rosters.check(publisher, "claims to lead")
-        self._peers.heard(publisher)
-        if self._withheld.is_barred(publisher, self._context.now()):
+        # An old lease is followed all the same: a wrong clock must not split the swarm.
+        age_s = self._context.unix() - lease.signed_at if lease.signed_at else 0.0
+        if age_s <= OLD_LEASE_S:
+            self._peers.heard(publisher)
+        if self._is_barred(lease):
             return
         before = (self.term, self.leader, self._election.sequence)
-        is_proven = self._versions.is_of(lease.manifest_id, lease.term, lease.leader)
+        is_proven = self._versions.has_version_of(
+            lease.term, lease.leader
+        )  # its newest may come faster than we fetch them
         self._decide(ballot.LeaseHeard(lease, is_proven))
         if (self.term, self.leader, self._election.sequence) != before and self.leader == lease.leader:
             self._sealed_lease = data
             self._lease = lease
+            self._lease_age_s = age_s
+            if age_s <= OLD_LEASE_S:
+                self._fresh_at = self._context.now()
             self.members = lease.members
             self._allowance = Allowance.of(lease)
             self._peers.num_told = lease.num_nodes

@@ -6,7 +6,7 @@ In: `Groups.to_train`. Out: `replay.Choice`.
 import asyncio
 import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from p2prl.core.context import NodeContext
@@ -15,10 +15,10 @@ from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.quota import Demand
-from p2prl.records import Group, Hash, Version
+from p2prl.network.limits import NEW_PARTS
+from p2prl.records import Group, Hash
 from p2prl.runtime import codec
-from p2prl.step_records import DeltaBase, StepInput
-from p2prl.trainer.protocol import Audited
+from p2prl.step_records import DeltaBase
 from p2prl.versions.chain import routes
 from p2prl.versions.store import Versions
 
@@ -30,7 +30,7 @@ class Waiting(NamedTuple):
     """Groups that a step may use, with all that the choice depends on."""
 
     rows: list[StoredGroup]
-    ages: dict[Version, int | None]
+    ages: dict[Hash, int | None]
     new: frozenset[str]  # makers with few good groups so far
     now: float
     unix: float
@@ -49,7 +49,10 @@ class NextBatch:
         self._secret = context.identity.sign(b"p2prl replay 1\0" + context.swarm)  # the same after a restart
         # Waits use the monotonic clock, so that a correction of the clock by NTP does not stop the steps.
         self.last_step_at = -math.inf
+        self._num_since_new = 0  # groups in the batches since the last one with a new key's
+        self.may_choose: Callable[[Hash], bool] = lambda group_id: True
         self._waiting_since: dict[Hash, float] = {}
+        self._first_seen: dict[Hash, int] = {}  # the head's step
         self._queue: dict[str, None] = {}  # new makers, by how long they have waited for a step
 
     async def choose(self) -> replay.Choice:
@@ -61,7 +64,9 @@ class NextBatch:
             self._demand.free(*replay.num_usable(candidates, self._rules))
             proven = (each for each in candidates if not each.is_new)
             self._demand.expired(each.id for each in proven if (each.age or 0) > self._rules.max_age)
-            return replay.choose(candidates, waiting.now, self._rules, since=self.last_step_at, secret=self._secret)
+            choice = replay.choose(candidates, waiting.now, self._rules, since=self.last_step_at, secret=self._secret)
+            is_owed = self._num_since_new >= NEW_PARTS - 1
+            return replay.with_newcomer(choice, candidates, self._rules) if is_owed else choice
 
         return await asyncio.to_thread(choose)
 
@@ -73,20 +78,9 @@ class NextBatch:
             await asyncio.sleep(0)
         for group in batch.values():
             self._queue.pop(group.maker, None)
+        has_new = any(self._verdicts.is_new(group.maker) for group in batch.values())
+        self._num_since_new = 0 if has_new else self._num_since_new + len(batch)
         return batch
-
-    def to_audit(self, batch: Mapping[Hash, Group], term: int) -> StepInput | None:
-        """Return the groups of a batch whose draws must be checked before a step trains on it."""
-        audited = self._verdicts.to_audit(batch, self._versions.head_id, self._versions.has_state)
-        groups = tuple(audited.values())
-        return StepInput(groups, tuple(audited), self.ages(groups), self._versions.head, term, 0.0) if groups else None
-
-    def states(self, audit: StepInput) -> tuple[DeltaBase, ...]:
-        """Return the weights on disk that drew these groups, and others that may stand in for missing ones."""
-        versions = self._versions
-        recent = (manifest.version for _, manifest in itertools.islice(versions.history(), self._rules.max_age + 1))
-        wanted = dict.fromkeys([*(version for group in audit.groups for version in group.versions), *recent])
-        return tuple(DeltaBase(each, str(versions.state_path(each))) for each in wanted if versions.has_state(each))
 
     def state_before(self) -> DeltaBase | None:
         """Return the weights of the head's parent, if they are on disk."""
@@ -94,13 +88,6 @@ class NextBatch:
         if (head := versions.manifest(versions.head_id)) is None or not versions.has_state(head.parent):
             return None
         return DeltaBase(head.parent, str(versions.state_path(head.parent)))
-
-    def audited(self, batch: Mapping[Hash, Group], audit: StepInput, reply: Audited) -> dict[Hash, Group]:
-        """Take the evidence against each answer; return the groups of the batch that can still be trained on."""
-        for group, group_id, evidence in zip(audit.groups, audit.group_ids, reply.evidence, strict=True):
-            self._verdicts.audited(group.maker, group_id, evidence, set(reply.missing).isdisjoint(group.versions))
-        left = {row.id for row in self._groups.to_train()}
-        return {group_id: group for group_id, group in batch.items() if group_id in left}
 
     def ages(self, groups: Sequence[Group]) -> tuple[tuple[int, ...], ...]:
         """Return the ages of each group's versions."""
@@ -130,12 +117,16 @@ class NextBatch:
     def usable(self) -> list[Hash]:
         """Return the waiting groups that are not too old."""
         young = range(self._rules.max_age + 1)
-        return [row.id for row in self._groups.to_train() if self._versions.age_of(row.version) in young]
+        return [row.id for row in self._groups.to_train() if self._groups.staleness(row) in young]
 
     async def waiting(self) -> Waiting:
         rows = self._groups.to_train()
-        versions = self._versions
-        ages = {version: versions.age_of(version) for version in {row.version for row in rows}}
+        young = range(self._rules.max_age + 1)
+        first = {version: self._versions.age_of(version) for version in {row.version for row in rows}}
+        ages = {
+            row.id: first[row.version] if first[row.version] in young else self._groups.staleness(row) for row in rows
+        }
+        rows = [row for row in rows if self.may_choose(row.id) or ages[row.id] not in young]
         makers = list({row.maker for row in rows})
         new = set[str]()
         for start in range(0, len(makers), MAKERS_AT_ONCE):
@@ -150,6 +141,8 @@ class NextBatch:
         since = self._waiting_since = {
             row.id: known.get(row.id, now - max(0.0, unix - row.made_at)) for row in waiting.rows
         }
+        head_step = self._versions.head.step
+        self._first_seen = {row.id: self._first_seen.get(row.id, head_step) for row in waiting.rows}
         queue = self._queue | dict.fromkeys(row.maker for row in waiting.rows if row.maker in waiting.new)
         self._queue = dict.fromkeys(maker for maker in queue if maker in waiting.new)
         order = list(self._queue)
@@ -160,11 +153,12 @@ class NextBatch:
             replay.Entry(
                 row.id,
                 row.maker,
-                waiting.ages[row.version],
+                waiting.ages[row.id],
                 since[row.id],
                 teaches=row.teaches,
                 is_new=row.maker in waiting.new,
                 queued=places.get(row.maker, 0),
+                num_waited=head_step - self._first_seen[row.id],
             )
             for row in waiting.rows
         ]

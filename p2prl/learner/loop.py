@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -21,11 +21,13 @@ from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.errors import P2prlError
 from p2prl.groups import replay, rewards
+from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.quota import Demand
 from p2prl.leadership.state import Leadership
 from p2prl.learner.archive import Archive
+from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.audits import DelegatedAudits
 from p2prl.learner.batch import NextBatch
 from p2prl.learner.committee.leader import Committee, with_parts
@@ -82,47 +84,6 @@ class Suspects:
         return accused
 
 
-# Tells people how training goes: since when the next step is computed, and that nothing is learned.
-
-STANDSTILL_S = 3600.0  # without any difference in rewards, before the status says so
-START_S = 600.0  # the same at the start
-CLEARLY_SOLVED = 0.9  # below this mean reward, the best that the model finds may not be the best there is
-
-
-class Progress:
-    def __init__(self, context: NodeContext) -> None:
-        self._context = context
-        self._learned_at = context.now() - STANDSTILL_S + START_S
-
-    @contextmanager
-    def step(self) -> Iterator[None]:
-        """Note that a step is computed during the block."""
-        measures = self._context.measures
-        measures.step_began_at = self._context.now()
-        try:
-            yield
-        finally:
-            measures.step_began_at = None
-
-    def made(self, metrics: Mapping[str, float], num_groups: int) -> None:
-        """Say so when the answers to each task have had the same reward for long."""
-        now = self._context.now()
-        log = self._context.log
-        if metrics.get("equal_reward_groups", 0.0) < num_groups:
-            self._learned_at = now
-            log.clear("standstill")
-        elif now - self._learned_at >= STANDSTILL_S:
-            fix = "take easier tasks, larger groups, or a model that sometimes solves them"
-            if metrics.get("solved_groups", 0.0) > num_groups / 2:
-                fix = "the tasks are solved: take harder ones, or stop here"
-                reward = metrics["reward_mean"]
-                if reward < CLEARLY_SOLVED or self._context.recipe.has_reward_code:
-                    fix = (
-                        f"the reward is {reward:.2f}. If no answer can earn more, {fix}; if one can, take easier tasks"
-                    )
-            log.notice("standstill", "nothing is learned: all answers to a task get the same reward", fix)
-
-
 STEP_TIMEOUT_S = 900.0
 POLL_S = 0.1
 MIN_S = 1e-3
@@ -164,7 +125,8 @@ class LearnerLoop:
         self._demand = Demand(context.recipe.learner)
         self._next = NextBatch(context, versions, groups, verdicts, self._demand)
         self._audits = DelegatedAudits(context, versions, leadership, groups, verdicts, helper, turns)
-        self._progress = Progress(context)
+        self.audit_queue = AuditQueue(context, versions, weights, groups, verdicts)
+        self._next.may_choose = self.audit_queue.may_choose
         self.last: dict[str, float] = {}  # metrics of our last step
 
     async def run(self) -> None:
@@ -186,6 +148,8 @@ class LearnerLoop:
                 continue
             await self._be_warm()
             if (held := self._holds) is None or held != self._versions.head_id:
+                if helps and held is not None:
+                    self._helper.say_late(held)
                 continue  # it moved while the learner followed
             if context.pause.reason:
                 await asyncio.sleep(POLL_S)
@@ -263,20 +227,25 @@ class LearnerLoop:
 
     async def _drawn(self, batch: dict[Hash, Group]) -> dict[Hash, Group]:
         """Audit some groups of a batch; return those to train on. None are added: new keys could keep us auditing."""
-        if (audit := self._next.to_audit(batch, self._leadership.term)) is None:
+        batch, due = self.audit_queue.plan(batch)
+        if not due:
             return batch
+        groups = tuple(due.values())
+        audit = StepInput(groups, tuple(due), self._next.ages(groups), self._versions.head, self._leadership.term, 0.0)
+        began = self._context.now()
         try:
             reply = await self._score(audit)
         except P2prlError:
             self._suspects.failed(audit.group_ids)
             raise
         if isinstance(reply, protocol.Audited):
-            return await self._drawn(self._next.audited(batch, audit, reply))  # a suspicion makes more groups due
+            batch = self.audit_queue.audited(batch, audit, reply, self._context.now() - began)
+            return await self._drawn(batch)  # a suspicion makes more groups due
         self._give_up(reply, audit.group_ids)
         return {}
 
     async def _score(self, audit: StepInput):
-        states = self._next.states(audit)
+        states = self.audit_queue.states(audit)
         with self._versions.reading(*(state.version for state in states)):
             return await self._request(lambda number: protocol.Audit(number, audit, states))
 
@@ -313,7 +282,7 @@ class LearnerLoop:
             reward_range=rewards.usable(reward_range),
         )
         try:
-            with versions.reading(*(base.version for base in bases)), self._progress.step():
+            with versions.reading(*(base.version for base in bases)), self._stepping():
                 step, receipts, reply = await self._train(step)
         except P2prlError:
             self._suspects.failed(ids)
@@ -336,12 +305,21 @@ class LearnerLoop:
             return False
         self._publish(report, batch, step, receipts)
         await self._archive.keep(report, step)
-        self._progress.made(report.metrics, len(batch))
         if (culprit := self._suspects.worked(step.group_ids)) is not None:
             self._refuse(culprit)
         self._committee.suspicion.judge(step, receipts, report.log_ratios)
         self._check_engines(step, report)
         return True
+
+    @contextmanager
+    def _stepping(self) -> Iterator[None]:
+        """Show in the status that a step is computed during the block."""
+        measures = self._context.measures
+        measures.step_began_at = self._context.now()
+        try:
+            yield
+        finally:
+            measures.step_began_at = None
 
     def _check_engines(self, step: StepInput, report: StepReport) -> None:
         self._engines.add(step, report.log_ratios)
@@ -402,6 +380,7 @@ class LearnerLoop:
         began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._next.last_step_at) if math.isfinite(self._next.last_step_at) else 0.0
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s, age_p50=age_p50, age_p95=age_p95)
+        report.metrics[QUEUE_S] = self._groups.queue_s(batch)
         ages = [of_group[0] for of_group in step.ages]
         context.measures.trained(report, ages, context.unix())
         if not parts:  # of a gradient that this node computed alone
@@ -412,7 +391,7 @@ class LearnerLoop:
         waited = waited_s / max(report.wall_s, MIN_S)
         self._leadership.allow(self._demand.after_step(self._leadership.allowance(), ages, waited))
         report.metrics.update(self._leadership.allowance().in_metrics())
-        self._versions.publish(report, trained, self._leadership.votes, parts, difficulty)
+        self._versions.publish(report, trained, self._leadership.votes, parts, difficulty, self._committee.strikes())
         self._holds = self._versions.head_id
         self._leadership.renew()
         self._committee.published(parts, report.wall_s, waited_s)

@@ -73,6 +73,7 @@ class MeteredTransport:
         self.is_new: Callable[[str], bool] = lambda peer: False
         self._new_turn = asyncio.Lock()
         self._proven_at = -math.inf
+        self.answered_at = -math.inf  # when any peer last answered a call
         self._requests = Quota()
         self._messages = Quota()
         self._loop_time = LoopTime(self._now, cpu)
@@ -200,6 +201,7 @@ class MeteredTransport:
     async def call(self, peer: str, method: str, body: bytes, *, timeout_s: float = 5.0) -> bytes:
         self._sent(method, len(body), peer)
         reply = await self._inner.call(peer, method, body, timeout_s=timeout_s)
+        self.answered_at = self._now()
         self._meter.received(method, len(reply), peer)
         self._down.take(len(reply), self._now())
         return reply

@@ -26,6 +26,7 @@ from p2prl.learner.committee.leader import Committee
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
+from p2prl.node.contribution import Contribution
 from p2prl.node.parts import Parts
 from p2prl.node.succession import NUM_ASKED, Succession
 from p2prl.node.swarm_news import ask_for_heads, serve_news
@@ -96,6 +97,8 @@ class Loops:
         await self._check_network()
         supervisor.start("succession", self.succession.run)
         supervisor.start("membership", self.peers.run)
+        supervisor.start("search", self.peers.search)
+        supervisor.start("contribution", Contribution(self._parts).run)
         supervisor.start("weights", self.follower.run)
         supervisor.start("receive", self.exchange.run)
         supervisor.start("admission", self.admission.run)
@@ -153,6 +156,8 @@ class Loops:
         self.learner = LearnerLoop(context, *owners, committee, helper, standby, process, self._threads, self._turns)
         self.supervisor.start("train", partial(self._work, self.learner.run, process))
         self.supervisor.start("standby", standby.run)
+        if context.recipe.sampling.is_dictated:
+            self.supervisor.start("audits", self.learner.audit_queue.run)
         if context.offers_to_help:
             self.supervisor.start("committee", committee.run)
 

@@ -40,6 +40,8 @@ def why_waiting(parts: Parts, code: str) -> str:
 
 def _instead(parts: Parts, code: str) -> str:
     leadership = parts.leadership
+    if code == "catching_up":
+        return "waits"
     if code == "evaluating":
         return "evaluates a version"
     if leadership.leads:
@@ -71,7 +73,6 @@ def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
     rest = context.pause.rest
     waiting = context.pause.reason or waiting
     last = learner.last if learner is not None else {}
-    head = parts.versions.head
     traffic = context.transport.traffic()
     manifest = parts.versions.manifest(parts.versions.head_id)
     metrics = finite(last or (manifest.metrics if manifest else {}))
@@ -96,7 +97,7 @@ def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
         policy=status.PolicyStatus(
             version=str(loaded) if loaded else "",
             step=loaded.step if loaded else 0,
-            behind=max(0, head.step - loaded.step) if loaded else 0,
+            behind=max(0, parts.leadership.newest.step - loaded.step) if loaded else 0,
             staleness_p50=metrics.get("age_p50", metrics.get("age_mean", 0.0)),
             staleness_p95=metrics.get("age_p95", metrics.get("age_max", 0.0)),
         ),
@@ -121,7 +122,7 @@ def _swarm(parts: Parts) -> status.SwarmStatus:
     return status.SwarmStatus(
         id=parts.context.swarm.hex(),
         recipe=parts.context.recipe.name,
-        policy_version=str(parts.versions.head),
+        policy_version=str(parts.leadership.newest),
         term=parts.leadership.term,
         leader=parts.leadership.leader,
         role="leader" if parts.leadership.leads else "follower",
@@ -149,8 +150,9 @@ def _given(parts: Parts, num_tokens: int) -> status.GivenStatus:
     return status.GivenStatus(
         groups=parts.groups.counts.groups,
         admitted=parts.groups.counts.admitted,
+        trained=parts.groups.outcomes.num_trained,
         refused=dict(parts.groups.counts.refused),
-        waiting=len(parts.groups.waiting()),
+        waiting=parts.groups.num_own_waiting(),
         too_old=parts.groups.counts.too_old,
         tokens=num_tokens,
         sent_bytes=sum(parts.context.transport.traffic().sent.values()),

@@ -1,11 +1,10 @@
-"""Finds peers and stays findable: dials, keeps directory records new, says hello, compares clocks.
+"""Find peers and stay findable: dial, keep directory records new, say hello, compare clocks and rosters.
 
-In: bootstrap addresses, hellos. Out: the state of `Peers`; notices about clock and network.
+Dead bootstraps never end anything: the node goes on and dials again for ever, each time with the peers of its last runs
+too. It also keeps looking while it has some peers, since these may be cut off together with it.
 
-Invariants: dead bootstraps never end anything: the node goes on and dials again for ever, each time with the peers of its
-last runs too. What must end the node is told to `on_fatal`, and only in its first minute: an identity that also runs
-elsewhere, a clock that three peers contradict and that never was right.
-An unsolicited call never changes a notice.
+What must end the node is told to `on_fatal`, and only in its first minute: an identity that also runs elsewhere, or a clock
+that three peers contradict and that never was right. An unsolicited call never changes a notice.
 """
 
 import asyncio
@@ -27,11 +26,6 @@ from p2prl.records import Count, Hello, Version, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.releases import NOTICES
 
-# Detect that every bootstrap belongs to another swarm.
-#
-# Invariants: a node stops only when all bootstraps answered and none is in its swarm, so an unreachable bootstrap never stops
-# it. A node without bootstraps starts a new swarm.
-
 
 class Answer(msgspec.Struct, frozen=True):
     """The swarm and recipe that answered at an address; `swarm` is None without an answer."""
@@ -42,7 +36,10 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def wrong_network(answers: Iterable[Answer], bootstraps: Iterable[str], own: bytes, recipe: str) -> str:
-    """Return the message. `bootstraps` are the user's; `answers` may also come from addresses of earlier runs."""
+    """Return a message if all `bootstraps` answered and nobody is in this swarm, so an unreachable one never stops a node.
+
+    `bootstraps` are the user's; `answers` may also come from addresses of earlier runs.
+    """
     answered = {answer.address: answer for answer in answers}
     named = [answered.get(address, Answer(address)) for address in dict.fromkeys(bootstraps)]
     if not named or any(answer.swarm is None for answer in named):
@@ -62,6 +59,8 @@ def wrong_network(answers: Iterable[Answer], bootstraps: Iterable[str], own: byt
 ROUND_S = 2.0
 MIN_PAUSE_S = 0.25
 REDIAL_S = 5.0
+SEARCH_S = 15.0  # between two searches for a part of the swarm that this node has lost
+NUM_SEARCHED = 4  # remembered addresses in each, beside the bootstraps
 LIST_EVERY = 5  # rounds between two listings of the connections, which grow with the swarm
 HELLO = "p2prl/hello"
 PING = "ping"  # a tenth of a hello's bytes
@@ -84,6 +83,7 @@ class Pong(Wire, frozen=True):
     roster: Annotated[bytes, Meta(max_length=40)] = b""
     held: Version | None = None
     sequence: Count = 0
+    twins: Annotated[bytes, Meta(max_length=32)] = b""  # see `Rosters.twins_mark`
 
 
 class PeersLoop:
@@ -127,6 +127,31 @@ class PeersLoop:
             self._peers.expire()
             # A silent peer costs its timeout: waited for on top of it, the others would fall out of the live set.
             await asyncio.sleep(max(ROUND_S - (context.now() - now), MIN_PAUSE_S))
+
+    async def search(self) -> None:
+        """Dial bootstraps and remembered peers that are not connected, so that the parts of a split swarm meet again.
+
+        In a swarm with a founder it is enough that learners look for each other, and other nodes for any learner.
+        """
+        context = self._context
+        while True:
+            await asyncio.sleep(SEARCH_S)
+            learners = set(context.rosters.learners())
+            is_voter = context.rosters.may_learn(context.me)
+            if not is_voter and not learners.isdisjoint(self._peers.live()):
+                continue
+            if not (connected := await context.transport.peers()):
+                continue  # `run` dials all addresses
+            skipped = {*connected, *self._elsewhere, context.me}
+            named = [address for address in context.config.swarm.join if _peer_of(address) not in skipped]
+            remembered = [
+                address
+                for address in self._peers.known_addresses()
+                if _peer_of(address) not in skipped and address not in named
+                if not (is_voter and learners) or _peer_of(address) in learners
+            ]
+            if lost := named + self._random.sample(remembered, min(NUM_SEARCHED, len(remembered))):
+                await context.transport.join(lost)
 
     def _has_neighbours(self) -> bool:
         """Whether this node needs no further peers. A voter must meet every other voter."""
@@ -186,7 +211,8 @@ class PeersLoop:
         if body:
             await self._rosters.compare(peer, body)
         hello = self._peers.hello()
-        return codec.encode(Pong(hello.clock, hello.roster, self._records.held(), self._records.sequence))
+        twins = self._context.rosters.twins_mark
+        return codec.encode(Pong(hello.clock, hello.roster, self._records.held(), self._records.sequence, twins))
 
     async def _greet_all(self, connected: frozenset[str]) -> None:
         greeted = dict.fromkeys(self._to_greet(connected))
@@ -290,7 +316,7 @@ class PeersLoop:
             raise BadRecord(f"{pong.clock} is no time", peer=peer)
         self._offsets.pop(peer, None)  # the newest comes last
         self._offsets[peer] = offset_s
-        await self._rosters.compare(peer, pong.roster)
+        await self._rosters.compare(peer, pong.roster, pong.twins)
 
     def _failed(self, peer: str, error: PeerError) -> None:
         self._met.pop(peer, None)  # the next run of it may be another release
@@ -334,3 +360,7 @@ class PeersLoop:
                 self._context.log.notice(who, text, fix)
             else:
                 self._context.log.clear(who)
+
+
+def _peer_of(address: str) -> str:
+    return address.rpartition("/")[2]

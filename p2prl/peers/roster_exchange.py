@@ -1,19 +1,28 @@
-"""Exchanges the founder's rosters with peers, and tells this node's owner what they mean.
+"""Exchange the founder's rosters with peers, and tell this node's owner what they mean.
 
-In: the marks of rosters in hellos, the file that `p2prl swarm` writes. Out: the newest roster in `Rosters`, notices.
-
-Invariant: every node says in each hello which roster it has, and fetches a newer one from the peer that names it. So a new
-roster reaches a thousand nodes within seconds and needs no message of its own.
+Every node says in each hello which roster it has, and fetches a newer one from the peer that names it. So a new roster
+reaches a thousand nodes within seconds and needs no message of its own. Twins, which have one number, spread the same way.
 """
 
+from typing import Annotated
+
+from msgspec import Meta
+
 from p2prl.core.context import NodeContext
-from p2prl.core.roster import Taken
+from p2prl.core.roster import MAX_TWINS, Taken
 from p2prl.errors import BadRecord
+from p2prl.records import Wire
+from p2prl.runtime import codec
 from p2prl.runtime.clock import day
 
 METHOD = "p2prl/roster"
+TWINS = "roster_twins"
 WARN_S = 21 * 86400.0
 RENEW = "ask the founder for a new roster, who runs: p2prl swarm roster --renew"
+
+
+class Twins(Wire, frozen=True):
+    rosters: Annotated[tuple[bytes, ...], Meta(max_length=MAX_TWINS)]
 
 
 class RosterExchange:
@@ -21,13 +30,24 @@ class RosterExchange:
         self._context = context
         self._rosters = context.rosters
         context.transport.serve(METHOD, self._on_request)
+        context.transport.serve(TWINS, self._on_twins)
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         return self._rosters.sealed
 
-    async def compare(self, peer: str, mark: bytes) -> None:
-        """Fetch the peer's roster if `mark` is that of a newer one. Raises PeerError."""
-        if not self._rosters.founder or mark <= self._rosters.mark:
+    async def _on_twins(self, peer: str, body: bytes) -> bytes:
+        return codec.encode(Twins(self._rosters.twins))
+
+    async def compare(self, peer: str, mark: bytes, twins_mark: bytes = b"") -> None:
+        """Fetch the peer's roster if `mark` is that of a newer one, and twins of ours that it has. Raises PeerError."""
+        rosters = self._rosters
+        if not rosters.founder:
+            return
+        if twins_mark not in (b"", rosters.twins_mark) and mark >= rosters.mark:
+            reply = await self._context.transport.call(peer, TWINS, b"", timeout_s=3.0)
+            for data in codec.decode(reply, Twins).rosters:
+                self._took(rosters.take(data))
+        if mark <= rosters.mark:
             return
         data = await self._context.transport.call(peer, METHOD, b"", timeout_s=3.0)
         try:
@@ -51,7 +71,7 @@ class RosterExchange:
         if taken is Taken.NEW:
             log.clear("roster_twice")
         elif taken is Taken.TWIN:
-            text = f"the founder signed two different rosters with number {rosters.number}; all nodes use the same one"
+            text = f"the founder signed two different rosters with number {rosters.number}; all nodes merge them"
             log.notice("roster_twice", text, "the founder should look at it (p2prl swarm roster) and sign another")
 
     def _remind(self) -> None:

@@ -248,9 +248,10 @@ class LearnerSection(Section):
     longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
     """After this time a step is made with fewer groups, at least one."""
     max_age: Annotated[int, Field(ge=1, le=100000)] = 64
-    """Tokens older than this many versions are masked. A group with older tokens only is refused."""
+    """Tokens older than this many versions are masked. A group with older tokens only is refused; with dictated draws, a
+    group with any. `p2prl recipe new` writes 256, which admits a worker that is 30 minutes behind at 10 s a version."""
     max_in_flight: Annotated[int, Field(ge=1, le=100000)] = 64
-    """A node pauses when this many of its groups wait for the learner."""
+    """A node pauses when this many of its groups wait for the learner. Those that are on their way don't count."""
     learning_rate: Annotated[float, Field(gt=0, lt=1)] = 1e-6
     optimiser: Literal["adamw", "schedule_free"] = "adamw"
     """schedule_free: a version lies near the average of all steps so far, which calms it as a falling rate would, without a

@@ -21,6 +21,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.errors import P2prlError
 from p2prl.evaluation.evaluator import Evaluator, Trial
+from p2prl.groups.audits import MAX_AUDITED_VERSIONS
 from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.replay import num_places
@@ -38,6 +39,7 @@ from p2prl.versions.store import Versions
 EVAL_ANSWERS = 4  # to each held-out prompt: their mean has half the sampling noise of one answer
 OPINION_ANSWERS = 1  # of a learner that does not lead: enough to see a lie
 IDLE_S = 0.2
+MAX_FREE_VERSIONS = 32  # in one batch where sampling is not verifiable; a group can name 64
 MAX_NAMED = 100  # skipped prompts
 MAX_SKIPPED_IN_A_ROW = 64
 
@@ -72,6 +74,10 @@ class RolloutLoop:
         self._loading = asyncio.Lock()  # held while the engine's version changes, or must not
         self._helpers: list[asyncio.Task[None]] = []  # that change the engine's version
         self._drawing: dict[asyncio.Task[None], int] = {}  # batches in work, with their number of groups
+        self._num_loads = 0
+        self._loads_before: dict[asyncio.Task[None], int] = {}  # by batch in work: `_num_loads` when it began
+        self._loaded_at = -math.inf
+        self._max_versions = MAX_AUDITED_VERSIONS if context.recipe.sampling.is_dictated else MAX_FREE_VERSIONS
         self._batch_s = math.inf  # that the last batch took the engine
         self._places = Places(blake3(context.me.encode()).digest()[0] / 256)
         self._heard_by = context.now() + 1.5 * REPEAT_S  # a leader, if there is one
@@ -116,19 +122,25 @@ class RolloutLoop:
             self.waiting = pause.reason
             await asyncio.sleep(IDLE_S)
             return
-        await self._load_head()
+        if not await self._load_head() and self._has_most_versions():
+            await self._fewer_than(len(self._drawing))  # a new batch would begin under ever older weights
+            return
         waiting = [row.teaches for row in self._groups.waiting()]
         num_waiting = num_places(waiting, recipe) + sum(self._drawing.values())
         num_groups = min(size, self._num_allowed(num_waiting) - num_waiting)
         if num_groups > 0:
             self.waiting = ""
-            self._drawing[asyncio.create_task(self._draw(num_groups), name="draw")] = num_groups
+            task = asyncio.create_task(self._draw(num_groups), name="draw")
+            self._loads_before = {each: self._loads_before[each] for each in self._drawing} | {task: self._num_loads}
+            self._drawing[task] = num_groups
         elif self._drawing:
             self.waiting = ""
             await self._fewer_than(len(self._drawing))
         else:
             is_full = num_waiting >= recipe.learner.max_in_flight
             self.waiting = "waiting_for_learner" if is_full else "resting_until_more_groups_are_needed"
+            if self._leadership.is_far_ahead():
+                self.waiting = "catching_up"
             await asyncio.sleep(IDLE_S)
         if (
             self.num_tokens or not self._drawing
@@ -142,9 +154,10 @@ class RolloutLoop:
             return 0
         allowance = self._leadership.allowance()
         allowed = allowance.new if self._groups.is_new_maker else allowance.proven
-        return self._places.now(
-            min(allowed, self._context.recipe.learner.max_in_flight), num_in_flight, self._context.now()
-        )
+        allowed = min(allowed, self._context.recipe.learner.max_in_flight)
+        if not self._groups.is_new_maker:  # new keys wait in a queue of their own, which is no delay of the network
+            allowed *= self._groups.outcomes.stretch(self._batch_s if math.isfinite(self._batch_s) else 0.0)
+        return self._places.now(allowed, num_in_flight, self._context.now())
 
     async def _fewer_than(self, number: int) -> None:
         """Wait until fewer than `number` batches are in work; raises what a batch or a helper raised."""
@@ -175,16 +188,35 @@ class RolloutLoop:
         while True:
             await self._versions.adopted.wait()
             self._versions.adopted.clear()
-            if self._engine.version is not None:
-                await self._load_head()
+            while self._engine.version is not None and not await self._load_head():
+                if running := [task for task in self._drawing if not task.done()]:
+                    await asyncio.wait(running, timeout=IDLE_S, return_when=asyncio.FIRST_COMPLETED)
 
-    async def _load_head(self) -> None:
+    async def _load_head(self) -> bool:
+        """Return False where the head has to wait for the batches in work."""
         async with self._loading:
             head = self._versions.head
-            if self._engine.version != head or not self._engine.alive:
-                await self._load(head)
+            if self._engine.alive and self._engine.version is not None:
+                if self._engine.version == head:
+                    return True
+                if self._has_most_versions() or self._has_just_loaded():
+                    return False
+            await self._load(head)
+            return True
+
+    def _has_most_versions(self) -> bool:
+        """Whether a batch in work may take no further version: each costs an audit a forward pass, and a state on disk."""
+        began = min((self._loads_before[task] for task in self._drawing if not task.done()), default=self._num_loads)
+        return self._num_loads - began + 1 >= self._max_versions
+
+    def _has_just_loaded(self) -> bool:
+        """Whether to wait with the next version, so that those of a slow batch are spread over all of it."""
+        pause_s = self._batch_s / (self._max_versions - 2) if math.isfinite(self._batch_s) else 0.0
+        return any(not task.done() for task in self._drawing) and self._context.now() - self._loaded_at < pause_s
 
     async def _load(self, head: Version) -> None:
+        self._num_loads += 1
+        self._loaded_at = self._context.now()
         with self._versions.reading(head):
             await self._engine.load(self._versions.state_path(head), head)
 
@@ -280,11 +312,12 @@ class RolloutLoop:
                 batches = await self._answer(HELD_OUT_FROM, num_answers)
                 reward, error = _score(batches)
                 sets = [await self._score_set(place) for place in range(num_sets)]
+                private = await self._score_private()
         except P2prlError as error:
             log.warning("evaluation failed", why=str(error)[:200])
             return
         seen = [reward for of_prompt in _rewards(batches) for reward in of_prompt]
-        await self._evaluator.tried(trial, Score(reward, error, tuple(sets)), (min(seen), max(seen)))
+        await self._evaluator.tried(trial, Score(reward, error, tuple(sets)), (min(seen), max(seen)), private)
         log.info("evaluated", version=str(head.version), reward=round(reward, 4), standard_error=round(error, 4))
         try:
             groups = [group for batch in batches for group in self._make_groups(batch)]
@@ -302,6 +335,13 @@ class RolloutLoop:
             reward, _ = _score(await self._answer(HELD_OUT_FROM, EVAL_ANSWERS))
         self._versions.evaluations.take_average(name.step, reward)
 
+    async def _score_private(self) -> Score | None:
+        """Return the score on the prompts that only this node knows, if it checks another learner's versions."""
+        assert self._environment.ready is not None
+        if not (indices := self._evaluator.private_prompts(self._environment.ready.num_prompts)):
+            return None
+        return Score(*_score(await self._complete(indices, OPINION_ANSWERS)))
+
     async def _score_set(self, place: int) -> float | None:
         """Return the mean reward on one of the recipe's sets; None, and a notice, if it can't be tried."""
         log = self._context.log
@@ -318,12 +358,14 @@ class RolloutLoop:
 
     async def _answer(self, first: int, num_answers: int) -> list[Batch]:
         """Return judged answers to the prompts from index `first` on."""
+        return await self._complete(range(first, first + self._context.recipe.eval.prompts), num_answers)
 
+    async def _complete(self, indices: Sequence[int], num_answers: int) -> list[Batch]:
         def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
-            return [Draw(counter, first + counter) for counter in counters]
+            return [Draw(counter, indices[counter]) for counter in counters]
 
         seed = sampler.call_seed(self._context.me, 0)  # the same for each version, another on each node
-        drawn = self._drawer.draw(range(self._context.recipe.eval.prompts), choose, num_answers, seed)
+        drawn = self._drawer.draw(range(len(indices)), choose, num_answers, seed)
         return [await self._drawer.scored(batch) async for batch in drawn]
 
 

@@ -94,6 +94,7 @@ class LagStatus(Record, frozen=True, kw_only=True):
 class GivenStatus(Record, frozen=True, kw_only=True):
     groups: int = 0  # made
     admitted: int = 0  # by learners
+    trained: int = 0  # in a version
     refused: dict[str, int] = {}  # by reason
     waiting: int = 0  # neither trained on nor too old yet
     too_old: int = 0  # given up here: no step used them in time

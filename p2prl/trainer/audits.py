@@ -22,6 +22,7 @@ import numpy
 import torch
 from torch import Tensor
 
+from p2prl.groups.audits import log_bet
 from p2prl.groups.lottery import numbers_of
 from p2prl.models import inverse_draw
 from p2prl.recipe import Recipe
@@ -52,6 +53,7 @@ LIMITS = {
 SHARES = (0.02, 0.2, 0.98)  # of an answer's tokens that are not drawn: the drawn ones must not hide a typed phrase
 LOG_ODDS_FALSE = math.log(100)
 LOG_ODDS_ABSURD = 100.0  # of an answer with log-probs so low that a step leaves it out
+LOG_PROVEN = math.log(1e12)  # of the bet against a group, from which its other versions are not worth a pass each
 EPS = 1e-4  # sums of probabilities are no more exact
 ANY_AGE = 2**62
 
@@ -68,15 +70,23 @@ def check_draws(
     numbers, masks = _draws(step, rows, swarm, old)
     odds = torch.ones(numbers.shape)
     errors = torch.zeros(numbers.shape)
+    sizes = [len(group.trajectories) for group in step.groups]
+    unscored = rows.batch.mask.clone()  # [B, A]; without the groups that are proven false
     with closing(old.visit(masks)) as versions:
         for version in versions:
-            drawn = replace(rows, batch=replace(rows.batch, mask=rows.batch.mask & masks[version]))
+            drawn = replace(rows, batch=replace(rows.batch, mask=unscored & masks[version]))
             for picked in drawn.micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts):
                 row, offset = drawn.batch.mask[picked].nonzero(as_tuple=True)
                 at = (picked[row], offset)
                 (low, high, own) = _score(policy, rows, picked, row, offset)
                 odds[at] = _odds(low, high, numbers[at], limits)
                 errors[at] = (own - rows.batch.behavior_logp[at]).abs()
+            unscored &= ~masks[version]
+            so_far = _evidence(odds, errors, rows.batch.mask.sum(1), limits).split(sizes)
+            is_proven = torch.tensor([log_bet(each.tolist()) > LOG_PROVEN for each in so_far])
+            unscored[is_proven.repeat_interleave(torch.tensor(sizes))] = False
+            if not unscored.any():
+                break
     found = iter(_evidence(odds, errors, rows.batch.mask.sum(1), limits).tolist())
     return tuple(tuple(next(found) for _ in group.trajectories) for group in step.groups)
 

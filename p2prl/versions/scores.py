@@ -4,7 +4,8 @@ In: what this node measures, and what the learner publishes. Out: the version to
 agree, those since then that are doubtful.
 
 A version is doubtful if a learner says that it measured something else than this node, or if it scores less than half of what
-the best one did here. Both draw their own answers to the same prompts, so small differences are chance.
+the best one did here, on the held-out prompts or on training prompts that only this node knows.
+Both draw their own answers to the same prompts, so small differences are chance.
 
 Invariants: what other nodes tell a learner never makes its versions doubtful. To blame for a false score is who published it,
 not who made the version. The last version of a learner is due too, so that nobody leaves bad weights to the next one unseen.
@@ -62,6 +63,8 @@ class Scores:
         self.doubtful: tuple[Scored, ...] = ()  # in a row
         self._ours: dict[int, tuple[Head, Evaluation]] = {}
         self._best = -math.inf  # reward that was measured here
+        self._private: dict[int, Evaluation] = {}  # on this node's own prompts, by step
+        self._best_private = -math.inf
         self._seen: tuple[float, float] | None = None  # lowest and highest reward of reward code, as measured here
         self._published: dict[int, tuple[Evaluation, str]] = {}
 
@@ -118,8 +121,11 @@ class Scores:
         width = high - low or max(1.0, abs(low))
         return evaluation._replace(reward=(evaluation.reward - low) / width, error=evaluation.error / width)
 
-    def measured(self, head: Head, evaluation: Evaluation) -> None:
-        """Take a score of another learner's version that was measured here."""
+    def measured(self, head: Head, evaluation: Evaluation, private: Evaluation | None = None) -> None:
+        """Take a score of another learner's version that was measured here, and that on our own prompts."""
+        if private is not None:
+            _put(self._private, private.step, private)
+            self._best_private = max(self._best_private, private.reward)
         _put(self._ours, evaluation.step, (head, evaluation))
         self._best = max(self._best, evaluation.reward)
         self._compare(evaluation.step)
@@ -128,8 +134,16 @@ class Scores:
         """Begin anew, where the training went back to an older version, which may do worse."""
         self.doubtful = ()
         self._best = -math.inf
+        self._best_private = -math.inf
+        self._private.clear()
         self._ours.clear()
         self._published.clear()
+
+    def _has_collapsed(self, evaluation: Evaluation, best_reward: float) -> bool:
+        """Whether a score is below half of the best one, by more than chance."""
+        scaled = self._scaled(evaluation)
+        best = self._scaled(evaluation._replace(reward=best_reward))
+        return scaled.reward + ERRORS * scaled.error + SLACK < best.reward / 2
 
     def _compare(self, step: int) -> None:
         if step not in self._ours:
@@ -140,8 +154,10 @@ class Scores:
         if theirs is not None:
             claimed = self._scaled(theirs)
             differs = differ(scaled, claimed._replace(error=min(claimed.error, self._max_error)))
-        best = self._scaled(ours._replace(reward=self._best)).reward
-        if (differs and learner) or scaled.reward + ERRORS * scaled.error + SLACK < best / 2:
+        private = self._private.get(step)
+        if private is not None and self._has_collapsed(private, self._best_private):
+            ours = private
+        if (differs and learner) or ours is private or self._has_collapsed(ours, self._best):
             scored = Scored(head._replace(learner=learner) if differs and learner else head, ours.reward)
             if scored not in self.doubtful:
                 self.doubtful = (*self.doubtful, scored)[-REMEMBERED:]

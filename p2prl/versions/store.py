@@ -149,6 +149,7 @@ class Versions:
         self.unread: frozenset[Hash] = frozenset()  # files of versions that another release made
         self.uploads = RecentUploads()
         self.transfers: dict[Hash, Progress] = {}
+        self.cannot_write = False  # whether following failed last because of this node's own disk
         self.is_applying = False  # whether a version that was fetched is being built
         every = recipe.eval.every if recipe.eval.prompts else 0
         self.scores = Scores(every, recipe.eval.prompts, recipe.eval.average, start=self.base.step)
@@ -207,7 +208,7 @@ class Versions:
         return order_key(num_groups, version) > self.tree.key(self.head_id)
 
     def obey_roster(self) -> None:
-        """Judge all versions by the newest roster, and go back to the version that it goes on from, where it says so."""
+        """Judge all versions by the newest roster, and go back to the newest one that counts, where the head does not."""
         roster = self._context.rosters.newest
         if roster is None:
             return
@@ -217,7 +218,10 @@ class Versions:
             self._context.log.notice(
                 "going_back", text, "wait; if it lasts, no peer has that version: tell the founder"
             )
-            self.candidates.told(roster.go_on_from, "", self.leader)
+            counting = filter(
+                self.tree.counts, () if self._context.rosters.has_stopped else self.tree.ancestors(self.head_id)
+            )
+            self.candidates.told(next(counting, roster.go_on_from), "", self.leader)
             self.news.set()
 
     def heard_of(self, manifest_id: bytes, holder: str) -> None:
@@ -284,6 +288,11 @@ class Versions:
         manifest = self.manifest(manifest_id)
         return manifest is not None and (manifest.version.term, manifest.learner) == (term, learner)
 
+    def has_version_of(self, term: int, learner: str) -> bool:
+        """Whether any manifest in memory has this term and learner."""
+        manifests = (known.manifest for known in reversed(self.known.values()))
+        return any((each.version.term, each.learner) == (term, learner) for each in manifests)
+
     def check(self, manifest: Manifest) -> None:
         """Make the checks that don't need the parent. Raises BadRecord."""
         routes.check(manifest, self.max_bytes)
@@ -314,6 +323,7 @@ class Versions:
         votes: tuple[bytes, ...],
         parts: tuple[PartReceipt, ...] = (),
         difficulty: bytes = b"",
+        strikes: tuple[str, ...] = (),
     ) -> None:
         """Make a manifest for our own step, whose files are in place, and adopt it as the head."""
         parent = self.manifest(self.head_id)
@@ -323,7 +333,9 @@ class Versions:
         grown_on = Parent(self.head, self.head_id, self.num_groups)
         context = self._context
         roster = self._context.rosters.number
-        manifest = make_manifest(report, grown_on, context.me, groups, votes, context.unix(), roster, parts, difficulty)
+        manifest = make_manifest(
+            report, grown_on, context.me, groups, votes, context.unix(), roster, parts, difficulty, strikes
+        )
         sealed = context.seal(manifest)
         manifest_id = codec.sealed_id(sealed)
         self.keep(manifest_id, manifest, sealed)

@@ -19,7 +19,7 @@ from p2prl.groups import exchange as digests
 from p2prl.groups.admission import REASONS
 from p2prl.learner import audits
 from p2prl.node import swarm_news
-from p2prl.peers import cards, lineage_exchange
+from p2prl.peers import cards, lineage_exchange, roster_exchange
 from p2prl.peers import loop as peers_loop
 from p2prl.runtime import codec
 from p2prl.telemetry import metrics, status
@@ -55,6 +55,7 @@ def wire_records() -> list[type[msgspec.Struct]]:
         records,
         cards,
         peers_loop,
+        roster_exchange,
         swarm_news,
         samples,
         exchange,

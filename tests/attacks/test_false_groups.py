@@ -204,9 +204,9 @@ def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
 ) -> None:
     scored, score = dict[LearnerScript, set[tuple[str, int]]](), LearnerScript._evidence
 
-    def evidence(script: LearnerScript, group: Group) -> tuple[float, ...]:
+    def evidence(script: LearnerScript, group: Group, has_weights: bool) -> tuple[float, ...]:
         scored.setdefault(script, set()).add((group.maker, group.counter))
-        return score(script, group)
+        return score(script, group, has_weights)
 
     monkeypatch.setattr(LearnerScript, "_evidence", evidence)
     if lie is not None:

@@ -158,9 +158,9 @@ def test_49_a_leader_cannot_feed_its_standby_groups_that_break_the_rules(
         monkeypatch.setattr(groups, "body", lambda wanted: sealed if wanted == name else body_of(wanted))
         return codec.encode(Lot(0, (name,)))
 
-    def evidence(script: LearnerScript, group: Group) -> tuple[float, ...]:
+    def evidence(script: LearnerScript, group: Group, has_weights: bool) -> tuple[float, ...]:
         scored.add(group.counter)
-        return score(script, group)
+        return score(script, group, has_weights)
 
     monkeypatch.setattr(DelegatedAudits, "_on_ask", lend)
     monkeypatch.setattr(LearnerScript, "_evidence", evidence)

@@ -240,6 +240,7 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: di
     is_other = given.get("objective.name") not in (None, before.objective.name)
     is_starting = not is_other and any(before == recipes.find(name)[0] for name in STARTING)
     document = as_new(found)[1]
+    admit_late_workers(before, document)
     if is_starting:
         _set_default_objective(document)
     for key in ("clip", "options") if is_other else ():  # they belong to the old objective
@@ -349,6 +350,15 @@ def as_new(found: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":
         section, _, key = key.partition(".")
         document.setdefault(section, {}).setdefault(key, value)
     return before, document
+
+
+def admit_late_workers(before: "Recipe", document: "TOMLDocument") -> None:
+    """Raise `max_age` where it comes from a starting recipe, whose limit suits fast machines on one network only."""
+    from p2prl import recipe as recipes
+    from p2prl.recipe.presets import MAX_AGE
+
+    if any(before == recipes.find(name)[0] for name in STARTING):
+        document.setdefault("learner", {})["max_age"] = MAX_AGE
 
 
 def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":

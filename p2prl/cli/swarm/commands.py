@@ -17,7 +17,7 @@ import tomlkit
 
 from p2prl import recipe as recipes
 from p2prl.cli.options import home_of, print_json, reading, wants_json
-from p2prl.cli.recipe.new import as_new
+from p2prl.cli.recipe.new import admit_late_workers, as_new
 from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import DAY_S, days_option, describe, founded, founder_key, key_option, recipe_option, table
 from p2prl.cli.swarm.join import check_reach, create_home, peers_outside
@@ -77,6 +77,7 @@ def create(
     """
     home = home_of(ctx)
     before, document = as_new(recipes.find(recipe, (home.recipes,)))
+    admit_late_workers(before, document)
     _check_peers(learners)
     key = key or home.founder
     outside = peers_outside(home, through) if through or not learners else ()
@@ -142,7 +143,7 @@ def roster(
         echo(f"{text} roster {rosters.number}.", err=True)
         if taken is Taken.TWIN:
             echo(
-                "The founder signed two different rosters with that number. All nodes use the one that is shown here; to be "
+                "The founder signed two different rosters with that number. All nodes merge them as shown here; to be "
                 f"sure what counts, sign another: {home.command} swarm roster --renew",
                 err=True,
             )

@@ -1,9 +1,7 @@
-"""Shares the work on one version's gradient among learners: the leader gives lots, collects their parts and checks some.
+"""Share one version's gradient among learners: the leader assigns work units, collects partial gradients and checks some.
 
-In: the groups of a step; calls of members, see `helper`. Out: the members, for the lease; the files of all parts.
-
-Invariants: `Seats` and `Lots` take the decisions. Parts are files, and no file is read or written on the event loop. The
-leader downloads no more than a part can have. It chooses which parts to compute again when it has them.
+`Seats` and `Lots` take the decisions. Partial gradients ("parts") are files, and no file is read or written on the event
+loop. The leader downloads no more than a part can have, and chooses which parts to compute again only when it has them.
 """
 
 import asyncio
@@ -26,8 +24,9 @@ from p2prl.learner.committee.exchange import download, told_ratios
 from p2prl.learner.committee.member import CommitteeMember, Compute
 from p2prl.learner.committee.scheduler import Lots
 from p2prl.peers.store import Peers
-from p2prl.records import Group, Hash, PartReceipt
+from p2prl.records import MAX_STRIKES, Group, Hash, PartReceipt
 from p2prl.runtime import codec
+from p2prl.runtime.identity import friendly_name
 from p2prl.step_records import LearnerRow, PartFile, StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.parallel.messages import (
@@ -46,12 +45,6 @@ from p2prl.trainer.protocol import gradient_bytes
 from p2prl.versions.chain.credit import learner_rows, tag_of
 from p2prl.versions.store import Versions
 
-# Choose the members of the leader's committee, which of them learn instead of drawing, and which parts to check. No I/O.
-#
-# Invariants: a member keeps its seat until the next review, since starting a learner takes long. A peer that announces a high
-# speed and delivers nothing gives way to all others, and one that lied has no seat. One false part may be chance:
-# another machine's rounding can put an answer on the other side of a clip.
-
 REVIEW_S = 300.0
 IDLE_S = 900.0  # of rounds without a part of a member
 STARVED = 0.25
@@ -61,19 +54,34 @@ PROBATION = 10  # parts that are all checked: the roster's first; a stranger's, 
 CHECKED_SHARE = 1 / 32  # of the other parts
 FIRST_DOUBT = 2
 MAX_DOUBT = 5  # see `is_behind`
-FORGIVEN = 30  # checks, after which a false part no longer counts
+STRUCK_SHARE = 1 / 4  # the same for a member with a strike
+FORGIVEN = 30  # checks, within which a second false part bars a member
+BARRED_AT = 3  # strikes
+NOTICE = "false_gradients"
 
 
 class Seats:
+    """Chooses the members of the committee, which of them train instead of sampling, and which parts to check. No I/O.
+
+    A member keeps its seat until the next review, since starting a trainer takes long. A peer that announces a high speed and
+    delivers nothing gives way to all others. One false part may be chance: another machine's rounding can put a completion on
+    the other side of a clip. But strikes never expire, so patience gains a liar nothing: it is checked more often after the
+    first, and barred at the third.
+    """
+
     def __init__(self, num_seats: int) -> None:
         self.members: tuple[str, ...] = ()
-        self.barred: set[str] = set()
+        self.strikes: Counter[str] = Counter()
         self._num_seats = self._num_learning = num_seats
         self.num_parts: Counter[str] = Counter()
         self._since_false: dict[str, int] = {}  # checks
         self._doubts: Counter[str] = Counter()
         self._idle_s: dict[str, float] = {}
         self._review_at: float | None = None
+
+    @property
+    def barred(self) -> set[str]:
+        return {peer for peer, num in self.strikes.items() if num >= BARRED_AT}
 
     def fill(self, ranked: Sequence[str], seated: Collection[str], now: float) -> None:
         """Seat the first of the peers, and between two reviews those that are `seated`, by this leader or the last."""
@@ -95,7 +103,7 @@ class Seats:
         self.num_parts[peer] += 1
         is_new = self.num_parts[peer] <= (PROBATION if is_stranger else FIRST_PARTS)
         is_doubted = self._doubts[peer] > 0 or self._since_false.get(peer, PROBATION) < PROBATION
-        is_due = is_new or is_doubted or chance < CHECKED_SHARE
+        is_due = is_new or is_doubted or chance < (STRUCK_SHARE if self.strikes[peer] else CHECKED_SHARE)
         if is_due and peer in self._since_false:
             self._since_false[peer] += 1
         return is_due
@@ -110,12 +118,12 @@ class Seats:
         return doubt == MAX_DOUBT
 
     def sent_false_part(self, peer: str) -> None:
-        if self._since_false.get(peer, FORGIVEN) < FORGIVEN:
-            self.barred.add(peer)
+        is_soon = self._since_false.get(peer, FORGIVEN) < FORGIVEN
+        self.strikes[peer] = BARRED_AT if is_soon else min(self.strikes[peer] + 1, BARRED_AT)
         self._since_false[peer] = 0
 
     def after_step(self, delivered: Collection[str], step_s: float, waited_s: float) -> None:
-        """Let one more member draw if groups were missing, and one more learn if they were waiting."""
+        """Let one more member sample if groups were missing, and one more learn if they were waiting."""
         for peer in self.members[: self._num_learning]:
             self._idle_s[peer] = 0.0 if peer in delivered else self._idle_s.get(peer, 0.0) + step_s
         if waited_s > STARVED * step_s:
@@ -126,9 +134,9 @@ class Seats:
 
 TICK_S = 0.2
 SEAT_S = 1.0
-SILENT_S = 4.0  # without a call of a member, until its lots go to others
-HELD_S = 1.0  # that a new leader waits to hear which lots the members have
-Check = Callable[[StepInput], Awaitable[protocol.Reply]]  # compute the lot of a part again
+SILENT_S = 4.0  # without a call of a member, until its work units go to others
+HELD_S = 1.0  # that a new leader waits to hear which work units the members have
+Check = Callable[[StepInput], Awaitable[protocol.Reply]]  # compute the work unit of a part again
 
 
 class Gathered(msgspec.Struct, frozen=True):
@@ -160,6 +168,7 @@ class Committee:
         self._step: StepInput | None = None  # while its round is open
         self._parent_id = b""
         self._term = 0  # of the last round
+        self._roster = context.rosters.number  # under which the strikes were counted
         self._inherited: dict[GroupIds, str] = {}
         self._files: dict[GroupIds, Path] = {}  # of the parts that count; their hashes are the names
         self._heard: dict[str, float] = {}
@@ -177,11 +186,37 @@ class Committee:
         """Keep the seats filled while this node leads."""
         leadership = self._leadership
         while True:
+            self._follow_strikes()
             if leadership.leads:
                 ranked = self._eligible()
                 self._seats.fill(ranked, {*filter(leadership.is_seated, ranked)}, self._context.now())
                 leadership.members = tuple(map(tag_of, self._seats.members))
             await asyncio.sleep(SEAT_S)
+
+    def strikes(self) -> tuple[str, ...]:
+        """Return `Manifest.strikes`, by which they outlive this leader in a swarm with a founder. Learners come first."""
+        rosters = self._context.rosters
+        struck = sorted(self._seats.strikes.elements(), key=lambda peer: (not rosters.may_learn(peer), peer))
+        return tuple(struck[:MAX_STRIKES]) if rosters.founder else ()
+
+    def _follow_strikes(self) -> None:
+        """Take over the strikes that the head names, until the founder signs a new roster, and tell the owner of a bar."""
+        context = self._context
+        if self._roster != context.rosters.number:
+            self._roster = context.rosters.number
+            self._seats.strikes.clear()
+        head = self._versions.manifest(self._versions.head_id)
+        if head is not None and head.roster == self._roster:
+            told = Counter(head.strikes)
+            self._seats.strikes = self._seats.strikes | told if self._leadership.leads or not self._roster else told
+        if not (barred := self._seats.barred):
+            context.log.clear(NOTICE)
+            return
+        names = " and ".join(map(friendly_name, sorted(barred)[:3]))
+        fix = "the founder should revoke it, or pardon it with any new roster" if self._roster else "check that machine"
+        context.log.notice(
+            NOTICE, f"gradients of {names} failed their checks, so it gets no more work in the committee", fix
+        )
 
     def _eligible(self) -> list[str]:
         """Return the peers that may have a seat: the roster, proven peers, new ones; each by speed and uplink."""
@@ -200,7 +235,7 @@ class Committee:
         return sorted(honest, key=lambda peer: (not context.rosters.may_learn(peer), self._peers.is_new(peer)))
 
     async def inherit(self, batch: tuple[Hash, ...], waiting: Callable[[], Collection[Hash]]) -> tuple[Hash, ...]:
-        """Return the batch; in a term's first step, with the lots that members have from the last leader.
+        """Return the batch; in a term's first step, with the work units that members have from the last leader.
 
         Only peers that may lead are asked: a stranger could choose what is trained on.
         """
@@ -210,6 +245,7 @@ class Committee:
             return batch
         self._term = leadership.term
         self._inherited = {}
+        self._follow_strikes()
         rows = learner_rows(self._versions.history())
         self._seats.num_parts |= Counter({peer: row.parts for peer, row in rows.items()})
         peers = [peer for peer in self._eligible() if leadership.is_seated(peer) and context.rosters.may_learn(peer)]
@@ -256,7 +292,7 @@ class Committee:
         return self.refuse(parts, {number: why for number, why in faults.items() if why})
 
     async def _work(self, step: StepInput, compute: Compute) -> bool:
-        """Compute lots until all parts are here; return False if the step can't be made."""
+        """Compute work units until all parts are here; return False if the step can't be made."""
         me = self._context.me
         self._wake()
         while not self._lots.is_over:
@@ -345,6 +381,7 @@ class Committee:
         await self._on_busy(peer)
         if self._seats.gets_lots(peer, request.stops_drawing):
             self._lots.expect(peer)
+            self._lots.wants_work(peer)
         while self._leadership.leads and peer in self._seats.members and request.parent_id == self._versions.head_id:
             step = self._step if request.parent_id == self._parent_id else None
             if step and self._seats.gets_lots(peer, request.stops_drawing) and (lot := self._next_lot(peer)):
@@ -394,7 +431,7 @@ def lot_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
 
 
 def _number(lot: GroupIds) -> int:
-    """Return the number of a lot, which is the same under every leader."""
+    """Return the number of a work unit, which is the same under every leader."""
     return int.from_bytes(codec.content_hash(b"".join(lot))[:6])
 
 

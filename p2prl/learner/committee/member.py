@@ -1,8 +1,6 @@
-"""Computes lots for the leader, as a member of its committee.
+"""Compute work units ("lots") for the leader, as a member of its committee, and offer the partial gradients ("parts").
 
-In: lots, by call. Out: parts, as files that others download.
-
-Invariant: a part belongs to a version, not to a leader. A lot is computed once, however many leaders give it.
+A part belongs to a version, not to a leader. A lot is computed once, however many leaders give it.
 """
 
 import asyncio
@@ -42,6 +40,7 @@ class CommitteeMember:
         self._turns = turns
         self._parent_id = b""
         self._parts: dict[tuple[Lot, Totals], Path | None] = {}  # on that version; None until the lot is computed
+        self._telling: asyncio.Task[bytes] | None = None
         context.transport.serve(wire.HELD, self._on_held)
 
     async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
@@ -58,6 +57,12 @@ class CommitteeMember:
         finally:
             await end_tasks([signs])
         return False
+
+    def say_late(self, parent_id: Hash) -> None:
+        """Tell the leader that our trainer is ready but behind, without waiting: it may then keep work for us."""
+        if self._telling is None or self._telling.done():
+            call = self._call(wire.LOT, LotRequest(parent_id, self._turns.shared))
+            self._telling = asyncio.create_task(call, name="tell the leader that we are late")
 
     async def _deliver(self, lot: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
         groups = await self.fetch(self._leadership.leader, lot.group_ids)

@@ -1,12 +1,14 @@
 """Divide the work of one version among learners that are not equally fast. No I/O, no clock.
 
-In: what learners ask for and deliver, with the time. Out: a lot for an idle learner.
+A learner gets a work unit ("lot") of as many groups as let all partial gradients ("parts") arrive at the same time, by how
+long each took to join, compute and send before. When no group is left, an idle learner gets a copy of a late lot; the first
+part that arrives counts.
 
-A learner gets as many groups as let all parts arrive at the same time, by how long each took to join, compute and send
-before. When no group is left, an idle learner gets a copy of a late lot; the first part that arrives counts.
+A member that needs longer to reach a version than the others need for its whole round would never get a lot, and never be
+measured. So now and then a round keeps a group for such members, and waits for their parts.
 
-Invariants: a group is free or in one lot; a lot has at most one part that counts; the round is over when each lot has one.
-The leader's own lots are never copied: it can't go on before they are done. No speed is taken from a member's word.
+A group is free or in one lot, a lot has at most one part that counts, and the round is over when each lot has one. The
+leader's own lots are never copied: it can't go on before they are done. No speed is taken from a member's word.
 """
 
 import heapq
@@ -29,6 +31,9 @@ GRACE = (
 )
 HOPE = 0.95  # shortens the times of a learner that was too slow for a round, so that it is tried again
 SOON_S = 2.0  # after a round's start: shorter times are mostly chance, so all that deliver by then get equal shares
+MISSED = 4  # rounds in a row without a part of a ready member, before one waits for it
+WAIT_S = 10.0  # at most
+WAIT_SHARE = 0.05  # of the time, for all such waits
 MIN_S = 1e-3
 
 
@@ -66,6 +71,10 @@ class Lots:
         self._expected: list[str] = []  # learners of the round before
         self._coming: set[str] = set()  # to the next round
         self._out: set[str] = set()  # of this round
+        self._ready: set[str] = set()  # members that asked for work since the last round began, under any version
+        self._missed = Counter[str]()  # rounds since the last part of each that counted
+        self._awaited: set[str] = set()  # in this round
+        self._may_wait_at = 0.0
 
     @property
     def is_over(self) -> bool:
@@ -80,6 +89,10 @@ class Lots:
         self._paces.setdefault(peer, Pace(1 / speed if speed else 0.0))
         self._coming.add(peer)
 
+    def wants_work(self, peer: str) -> None:
+        """Note that a member's trainer is ready, though it may hold an older version."""
+        self._ready.add(peer)
+
     def begin(self, sizes: Mapping[Hash, int], inherited: Mapping[GroupIds, str], now: float) -> None:
         """Open a round for groups with so many tokens. `inherited`: lots that learners have from an earlier leader."""
         sends = (self._paces[work.done_by].send_s for work in self.lots.values() if work.done_by)
@@ -89,6 +102,7 @@ class Lots:
             pace.token_s *= HOPE
             pace.send_s = max(pace.send_s * HOPE**4, min(pace.send_s, fastest_s)) or fastest_s
         self._expected = sorted((self._coming | self._asked.keys()) - self._out)
+        self._choose_awaited(now)
         self._asked = {}
         self._coming = set()
         self._out = set()
@@ -97,6 +111,17 @@ class Lots:
             if {*lot} <= {*self._free}:
                 self._paces.setdefault(peer, Pace())
                 self._give(peer, lot, now).is_inherited = True
+
+    def _choose_awaited(self, now: float) -> None:
+        self._missed.update(sorted({*self._missed, *self._ready}))
+        for work in self.lots.values():
+            self._missed.pop(work.done_by, None)
+        is_due = now >= self._may_wait_at and any(self._missed[peer] > MISSED for peer in self._ready)
+        self._awaited = {peer for peer in self._ready if is_due and self._missed[peer]}
+        self._ready = set()
+
+    def _waiting_for(self, now: float) -> set[str]:
+        return self._awaited - self._out if now < self._began + WAIT_S else set()
 
     def ask(self, peer: str, now: float) -> GroupIds:
         """Return a lot for an idle learner, or (). It gets a lot again until it offers the part: replies can be lost."""
@@ -111,7 +136,10 @@ class Lots:
             return ()
         if not self._free:
             return self._copy(peer, now) if now > self._began + SOON_S else ()
-        if lot := tuple(self._free[: self._lot_size(peer, now)]):
+        size = self._lot_size(peer, now)
+        unserved = self._waiting_for(now) - {each for work in self.lots.values() for each in work.begun}
+        size = max(size, 1) if peer in unserved else max(0, min(size, len(self._free) - len(unserved)))
+        if lot := tuple(self._free[:size]):
             self._give(peer, lot, now)
         return lot
 
@@ -132,6 +160,8 @@ class Lots:
         if work is None or work.done_by or peer not in work.begun:
             return False
         work.done_by = peer
+        if self._awaited:
+            self._may_wait_at = self._began + (now - self._began) / WAIT_SHARE
         for other, begun in work.begun.items():
             pace = self._paces[other]
             took_s = now - work.offered.get(other, begun)
@@ -213,7 +243,7 @@ class Lots:
         token_s = self._paces[peer].token_s
         late = dict[GroupIds, float]()
         for lot, work in self.lots.items():
-            if not (work.done_by or work.begun.keys() & {peer, self._leader}):
+            if not (work.done_by or work.begun.keys() & {peer, self._leader, *self._waiting_for(now)}):
                 wait_s = min(self._remaining_s(other, work, now) for other in work.begun)
                 if wait_s > (self._first_s(peer, token_s * work.num_tokens, now) if token_s else LOT_S):
                     late[lot] = wait_s

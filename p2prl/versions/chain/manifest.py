@@ -117,6 +117,7 @@ def make_manifest(
     roster: int = 0,
     parts: tuple[PartReceipt, ...] = (),
     difficulty: bytes = b"",
+    strikes: tuple[str, ...] = (),
 ) -> Manifest:
     metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
     # Releases that know no founder need whole ids, and so does a standby that repeats a step from its parts.
@@ -142,4 +143,5 @@ def make_manifest(
         parts=parts,
         fresh_ess=report.fresh_ess,
         difficulty=difficulty,
+        strikes=strikes,
     )

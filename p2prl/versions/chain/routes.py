@@ -20,6 +20,7 @@ import msgspec
 from p2prl.errors import BadRecord
 from p2prl.records import Content, Hash, Manifest, Version
 from p2prl.versions.chain.contents import check_content
+from p2prl.versions.chain.tree import BASE_ID
 
 ANCHOR = "anchor"
 DELTA = "delta"
@@ -224,7 +225,8 @@ class Needs(msgspec.Struct, frozen=True):
 
 
 Rank = tuple[int, int]  # importance and step: the lowest goes first when the budget is too small
-AUDITED, OLD, PULLED, PART, ALWAYS = range(5)
+AUDITED, OLD, ROOT, PULLED, PART, ALWAYS = range(6)
+NUM_RECENT = 4  # versions under which most audited groups were sampled
 
 
 def to_collect(chain: Iterable[Manifest], held: Held, needs: Needs, beside: Sequence[Manifest] = ()) -> Garbage:
@@ -235,9 +237,11 @@ def to_collect(chain: Iterable[Manifest], held: Held, needs: Needs, beside: Sequ
     * the head's state, and files in use;
     * downloads for versions beside the chain, as one may be the next head;
     * an anchor that peers are downloading from us, or else the newest one, and all deltas since then;
+    * for audits, one state from before the last `max_age` versions and the deltas since, from which any of them is rebuilt;
     * the newest KEEP_ANCHORS anchors and the deltas since, unless these are larger than a state; deltas of the last
       `max_age` versions; contents and anchors beside the chain;
-    * for audits, the states of the last `max_age` versions.
+    * for audits, the states of the last `max_age` versions: the newest few, then evenly spaced ones, so that rebuilding is
+      quick.
 
     When the budget is too small, the oldest of the least important files go first. A peer that never finishes an old anchor
     does not displace the newest one: its anchor is kept only while there is room for it and the deltas since.
@@ -277,8 +281,8 @@ def _on_chain(chain: Sequence[Manifest], held: Held, needs: Needs) -> Iterator[t
     if not chain:
         return
     yield "state", chain[0].version.hash, (ALWAYS, 0)
-    for manifest in chain[: needs.max_age + 1] if needs.audits else ():
-        yield "state", manifest.version.hash, (AUDITED, manifest.version.step)
+    if needs.audits:
+        yield from _for_audits(chain, held, needs.max_age)
     state_bytes = max(held.states.values(), default=0)
     since = list(itertools.accumulate((manifest.contents[0].content_bytes for manifest in chain), initial=0))
     pulled = [{each.kind for each in manifest.contents if each.content_hash in needs.pulled} for manifest in chain]
@@ -299,3 +303,29 @@ def _on_chain(chain: Sequence[Manifest], held: Held, needs: Needs) -> Iterator[t
         rank = (PULLED if number <= last_pulled else OLD) if number else ALWAYS, step
         for content in manifest.contents:
             yield "content", content.content_hash, rank
+
+
+def _for_audits(chain: Sequence[Manifest], held: Held, max_age: int) -> Iterator[tuple[str, Hash, Rank]]:
+    head_step = chain[0].version.step
+    for age, manifest in enumerate(chain[: max_age + 1]):
+        step = manifest.version.step
+        spacing = head_step + 1 if age < NUM_RECENT else step & -step
+        yield "state", manifest.version.hash, (AUDITED, spacing * (head_step + 1) + step)
+    ages = [age for age, manifest in enumerate(chain) if manifest.version.hash in held.states]
+    if chain[-1].parent_id == BASE_ID:
+        ages.append(len(chain))  # the base, which is always here
+    root = next((age for age in ages if age >= max_age), max(ages, default=0))
+    if root < len(chain):
+        yield "state", chain[root].version.hash, (ROOT, chain[root].version.step)
+    for manifest in chain[:root]:
+        yield "content", manifest.contents[0].content_hash, (ROOT, manifest.version.step)
+
+
+def rebuildable(manifests: Iterable[Manifest], held: Held, base: Version) -> set[Hash]:
+    """Return the states that are on the disk, or follow from those by deltas on the disk."""
+    found = {base.hash, *held.states}
+    for manifest in sorted(manifests, key=lambda each: each.version.step):
+        deltas = (each for each in manifest.contents if each.content_hash in held.contents)
+        if any(each.base is not None and each.base.hash in found for each in deltas):
+            found.add(manifest.version.hash)
+    return found

@@ -83,12 +83,20 @@ class HeadCandidates:
         self._pauses[candidate.holder] = _Pause(length_s, now + length_s)
         if len(self._pauses) > 4 * MAX_HOLDERS:
             self._pauses.popitem(last=False)
+        self.resume(candidate, leader)
+
+    def resume(self, candidate: Candidate, leader: str) -> None:
+        """Offer a head again, unless its holder has named another one since."""
         if candidate.holder not in self._told:
             self.told(candidate.manifest_id, candidate.holder, leader)
 
     def done(self, candidate: Candidate) -> None:
         """Clear the pause of a holder that delivered."""
         self._pauses.pop(candidate.holder, None)
+
+    def forgive(self, holder: str) -> None:
+        """Try the holder's head without a pause."""
+        self._pauses.pop(holder, None)
 
     def _ready_at(self, holder: str) -> float:
         pause = self._pauses.get(holder)

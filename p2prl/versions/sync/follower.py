@@ -1,9 +1,10 @@
-"""Follows the best head: fetches its manifests, then its weights by the cheapest path, and adopts it.
+"""Follow the best head: fetch its manifests, then its weights by the cheapest path, and adopt it.
 
-In: heads that leases and peers name (`Versions.heard_of`). Out: `Versions.adopt`.
+A head is adopted only when its whole chain was checked and its weights verified; the old head stays in use until then.
+Waits end for lack of progress, and a new head of the leader interrupts a slow download from another peer.
 
-Invariants: a head is adopted only when its whole chain was checked and its weights verified; the old head stays in use until
-then. Every wait has a timeout, and a new head of the leader interrupts a slow download from another peer.
+On a line that is slower than the versions come, the node adopts what it has reached about once a minute and plans anew. Once
+the deltas that it lacks outweigh an anchor, that plan skips ahead to the anchor.
 """
 
 import asyncio
@@ -29,17 +30,18 @@ from p2prl.versions.sync.candidates import NEWEST, NUM_ASKS, REPEAT_S, Candidate
 from p2prl.versions.sync.manifests import FAILED_S, MAX_NEAR, ManifestExchange
 from p2prl.versions.sync.weights import Holders, WeightsFetcher
 
-# Bounds the history of a node that stays: of old versions it keeps the milestones, like a node that joins late.
-#
-# Invariants: a manifest that names this node's work is in that file before it leaves the chain. The version that the roster
-# goes on from stays. The event loop drops at most MAX_DROPPED versions at a time.
-
 WHOLE_BYTES = 6 * 2**20
 MAX_WHOLE = 2048  # of the newest manifests, which have no gap
 MAX_DROPPED = 32
 
 
 class History:
+    """Bounds the history of a node that stays: of old versions it keeps the milestones, like a node that joins late.
+
+    A manifest that names this node's work is in the journal before it leaves the chain. The version that the roster goes on
+    from stays. The event loop drops at most MAX_DROPPED versions at a time.
+    """
+
     def __init__(self, context: NodeContext, versions: Versions) -> None:
         self._context = context
         self._versions = versions
@@ -124,6 +126,13 @@ class Follower:
         self._pruned_at = self._joined_at = 0  # steps of the head
 
     async def run(self) -> None:
+        try:
+            await self._run()
+        except StoreError:
+            self._versions.cannot_write = True
+            raise
+
+    async def _run(self) -> None:
         versions = self._versions
         now = self._context.now
         versions.settle()
@@ -153,10 +162,12 @@ class Follower:
             await self._wait_for(following, candidate)
             if following.done():
                 await following
+                versions.cannot_write = False
                 versions.candidates.done(candidate)
             else:  # the node rests: try the same head again later
                 versions.candidates.failed(candidate, versions.leader, context.now())
         except PeerError as error:
+            versions.cannot_write = False
             context.log.blame(error)
             context.log.debug("can't follow a new head", why=str(error)[:200])
             versions.candidates.failed(candidate, versions.leader, context.now())
@@ -179,7 +190,9 @@ class Follower:
             is_late = self._context.now() - began >= SPREAD_S
             return self._below(upstream, holder) if served and not is_late else self._holders(holder)
 
-        if versions.is_better(manifest_id):
+        final_id = manifest_id
+        if versions.is_better(final_id):
+            manifest_id = self._next_stop(final_id)
             is_large = self._peers.num_members() > FAN_OUT + 1  # else a search for holders spares the leader
             first = next(iter(holders()), "") if is_large else ""
             await self.weights.obtain(versions.tree.link(manifest_id).version, holders, first)
@@ -187,6 +200,15 @@ class Follower:
             if versions.head == versions.base:
                 self._joined_at = versions.tree.link(manifest_id).version.step
             versions.adopt(manifest_id)
+        if manifest_id != final_id:
+            versions.candidates.resume(Candidate(final_id, holder), versions.leader)
+
+    def _next_stop(self, head: bytes) -> bytes:
+        """Return `head`, or on a slow line an ancestor of it that is better than our head."""
+        tree = self._versions.tree
+        stop = tree.find(self.weights.next_stop(tree.link(head).version)) or head
+        is_on_the_way = stop != head and tree.common_ancestor(stop, head) == stop and self._versions.is_better(stop)
+        return stop if is_on_the_way else head
 
     async def _fetch(self, candidate: Candidate) -> tuple[bytes, str]:
         """Fetch the manifests of a head that a peer named; return the head and the upstream peer."""

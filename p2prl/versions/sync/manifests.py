@@ -1,14 +1,12 @@
-"""Fetches manifests from peers, from a head back to a known one, and serves ours.
+"""Fetch manifests from peers, from a head back to a known one, and serve ours.
 
-In: the head that a peer named, or a version that a group was drawn under. Out: manifests in `Versions`.
-
-Invariants: each manifest is checked when it arrives, and kept as bytes until the branch is complete. Each is by a learner, or
-before the version that the founder's roster goes on from. Their number, size and time are bounded, so that no slow or lying
-peer blocks this node.
+Each manifest is checked when it arrives, and kept as bytes until the branch is complete. Each is by a learner, or before
+the version that the founder's roster goes on from. Their number and size are bounded, and they must come at a minimum rate,
+so that no slow or lying peer blocks this node.
 
 A node that is far behind gets the newest manifests and of the older ones only milestones, so that it joins a long chain as
-fast as a short one. Learners must confirm such a chain: see `chain_check`. It must have every milestone, and
-agree with those that this node has verified: only a chain without gaps can displace these.
+fast as a short one. Learners must confirm such a chain (`attestation`). It must have every milestone, and agree with those
+that this node has verified: only a chain without gaps can displace these.
 """
 
 import asyncio
@@ -20,7 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from p2prl.core.context import NodeContext
-from p2prl.errors import BadRecord, PeerError, Unreachable
+from p2prl.errors import BadRecord, PeerError, Truncated, Unreachable
 from p2prl.records import Count, Manifest, Version, Wire
 from p2prl.runtime import codec
 from p2prl.versions.chain.manifest import packed, unpacked
@@ -28,7 +26,8 @@ from p2prl.versions.store import MAX_BRANCH_BYTES, Versions, is_milestone, miles
 from p2prl.versions.sync.attestation import ChainCheck
 
 MAX_MANIFESTS = 4096  # in one stream; a longer chain takes several
-MANIFESTS_S = 300.0  # timeout for the manifests of one peer
+MANIFESTS_S = 300.0  # for the manifests of one peer, and a second more for each MIN_BYTES_PER_S that have come
+MIN_BYTES_PER_S = 1000
 YIELD_EVERY = 32
 ITEM_S = 10.0  # timeout for one manifest
 NUM_NEAR = 3
@@ -154,9 +153,8 @@ class ManifestExchange:
         for peer in dict.fromkeys([*upstream, *peers]):
             try:
                 near = msgspec.structs.replace(request, known=request.known[:NUM_NEAR], within=MAX_NEAR)
-                async with asyncio.timeout(MANIFESTS_S):
-                    found = await self._take(peer, near, is_vouched, peer in upstream)
-                    found = found if found.ids else await self._take(peer, request, is_vouched, peer in upstream)
+                found = await self._take(peer, near, is_vouched, peer in upstream)
+                found = found if found.ids else await self._take(peer, request, is_vouched, peer in upstream)
                 if found.num_whole < len(found.ids):
                     await self.chain_check.confirm(found.ids, found.steps, found.num_whole, peers)
                     if self._contradicts(found):
@@ -164,8 +162,6 @@ class ManifestExchange:
                 await self._keep(found, request)
                 if done():
                     return
-            except TimeoutError:
-                failure = Unreachable(f"did not send its manifests within {MANIFESTS_S:.0f} s", peer=peer)
             except PeerError as error:
                 failure = error
             if peer in upstream:
@@ -187,8 +183,7 @@ class ManifestExchange:
     async def _take_whole(self, peer: str, request: ManifestsRequest, is_vouched: bool) -> Branch:
         """Return a branch without gaps, and tell the user when the peer has none."""
         try:
-            async with asyncio.timeout(MANIFESTS_S):
-                return await self._take(peer, msgspec.structs.replace(request, may_skip=False), is_vouched, False)
+            return await self._take(peer, msgspec.structs.replace(request, may_skip=False), is_vouched, False)
         except Unreachable:
             text = "peers follow other versions than those that this node verified, and can't show all of theirs"
             fix = (
@@ -216,6 +211,7 @@ class ManifestExchange:
         They stay encoded, since a decoded manifest takes four times the memory, and they may be false.
         """
         left = MAX_BRANCH_BYTES
+        deadline = self._context.now() + MANIFESTS_S
         parent_id = codec.ZERO_HASH
         step = 0
         found = list[bytes]()
@@ -227,9 +223,14 @@ class ManifestExchange:
         is_past = False  # whether the founder's roster goes on from a later version
         while True:
             num_before = len(found)
-            body = codec.encode(request)
-            stream = self._context.transport.stream(peer, "manifests", body, item_timeout_s=item_s, max_bytes=left)
-            async for data in stream:
+            is_cut = False
+            async for data in self._stream(peer, request, item_s, left):
+                if data is None:
+                    is_cut = True
+                    continue
+                deadline += len(data) / MIN_BYTES_PER_S
+                if self._context.now() > deadline:
+                    raise Unreachable("sends its manifests too slowly", peer=peer)
                 item = unpacked(data, found[-1] if len(found) > num_before else self._common(request))
                 sealed = self._unsealed(item)
                 version = sealed.record.version
@@ -254,9 +255,25 @@ class ManifestExchange:
                 step = version.step
                 if len(found) - num_before > MAX_MANIFESTS:
                     raise BadRecord("sent more manifests than the limit", peer=peer)
-            if len(found) - num_before < MAX_MANIFESTS or parent_id in self._versions.tree:
+            if is_cut and (num_whole or len(found) == num_before):
+                raise Truncated("the connection broke during manifests", peer=peer)
+            if (len(found) - num_before < MAX_MANIFESTS and not is_cut) or parent_id in self._versions.tree:
                 return Branch(found, ids, steps, num_whole or len(found))
-            request = ManifestsRequest(parent_id, request.known, may_pack=request.may_pack, may_refer=request.may_refer)
+            may_skip = request.may_skip and is_cut
+            request = ManifestsRequest(parent_id, request.known, None, may_skip, request.may_pack, 0, request.may_refer)
+
+    async def _stream(
+        self, peer: str, request: ManifestsRequest, item_s: float, max_bytes: int
+    ) -> AsyncIterator[bytes | None]:
+        """Yield the peer's manifests, and None where the connection breaks: the caller may go on from there."""
+        body = codec.encode(request)
+        items = self._context.transport.stream(peer, "manifests", body, item_timeout_s=item_s, max_bytes=max_bytes)
+        try:
+            async with contextlib.aclosing(items):
+                async for item in items:
+                    yield item
+        except Truncated:
+            yield None
 
     def _unsealed(self, data: bytes) -> codec.Sealed[Manifest]:
         return codec.unseal(data, Manifest, self._context.swarm, owner=lambda manifest: manifest.learner)

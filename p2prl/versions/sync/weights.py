@@ -1,11 +1,8 @@
-"""Fetches the weights of a version by the cheapest path, fetches damaged files again, deletes old files.
+"""Fetch the weights of a version by the cheapest path, rebuild old ones, fetch damaged files again, and delete old files.
 
-In: manifests, contents from any holder. Out: state files, each verified before it has its name.
-
-Invariants: a state is used only when its hash is the version's. When a content has the right hash and gives a wrong state,
-its publisher is blamed and the content is never used again. When a path fails, the next cheapest is tried, also after an
-interruption; a partial file reduces the cost of its path. Applying deltas stops when the result is no longer wanted. Large
-files are read and written in threads, without torch.
+A state is used only when its hash is the version's. When a content has the right hash and gives a wrong state, its
+publisher is blamed and the content is never used again. When a path fails, the next cheapest is tried, also after an
+interruption; a partial file reduces the cost of its path. Large files are read and written in threads, without torch.
 """
 
 import asyncio
@@ -31,17 +28,15 @@ from p2prl.versions.transfer.piece_scheduler import PATIENCE_S
 from p2prl.versions.transfer.transfer import Options, Surroundings, fetch
 from p2prl.versions.weight_files import WeightStore, wrong_content, wrong_state
 
-# Apply deltas to a state, several in one pass, and find the cause when that fails.
-#
-# Invariants: a state gets its name only when its hash is the version's. Intermediate states are deleted. A damaged file of
-# ours is deleted and no peer is blamed; otherwise the first source that gives a wrong result is refused. Blocking: call it in
-# a thread.
-
 MAX_REWRITES = 4  # times that one pass may change all weights, which a small delta can do
 
 
 class Applier:
-    """`refuse` bars a source and raises BadRecord; `made` is called before a state gets a new file."""
+    """Applies deltas to a state, several in one pass, and finds the cause when that fails. Blocking: call it in a thread.
+
+    Intermediate states are deleted. A damaged file of ours is deleted and no peer is blamed; otherwise `refuse` bars the
+    first source that gives a wrong result, and raises BadRecord. `made` is called before a state gets a new file.
+    """
 
     def __init__(
         self,
@@ -158,6 +153,8 @@ MAX_FETCHES = 4  # contents downloaded at once
 MAX_BAD = 4096
 UNSERVED_S = 60.0  # for which no path uses a content that no peer served
 OLD_S = 1.0  # until a content of an earlier version is given up, when all peers have said that they lack it
+LEG_S = 60.0  # of downloading, after which a node takes up the version that it has reached
+MIN_TIMED_S = 2.0  # a shorter download says little about the line
 MAX_STATES = 4  # size limit of a path, in states; an honest path is an anchor and at most as many bytes of deltas
 
 
@@ -170,6 +167,7 @@ class WeightsFetcher:
         self._bad: OrderedDict[routes.SourceId, None] = OrderedDict()  # sources that gave a wrong result
         self._unserved: dict[Hash, float] = {}  # contents that no peer served lately, and until when they are avoided
         self._in_work: frozenset[Hash] = frozenset()  # contents that are being downloaded or applied
+        self._bytes_per_s = 0.0  # of the last download; 0: it was quick
         self.served = ServedFiles(context, versions)
         base_path = versions.state_path(versions.base)
         self._applier = Applier(versions.files, versions.base, base_path, self._refuse, self.served.made)
@@ -229,7 +227,10 @@ class WeightsFetcher:
         self._in_work = frozenset(source.content.content_hash for source in sources)
         try:
             with self._versions.reading(*([base] if base else []), *(source.version for source in sources)):
+                began = self._context.now()
                 await self._fetch(sources, holders, giver)
+                took_s = self._context.now() - began
+                self._bytes_per_s = path.num_bytes / took_s if took_s >= MIN_TIMED_S else 0.0
                 self._versions.is_applying = True
                 if sources and base is None:
                     await asyncio.to_thread(self._take_anchor, sources[0])
@@ -278,6 +279,27 @@ class WeightsFetcher:
             await asyncio.gather(*tasks)
         finally:
             await end_tasks(tasks)
+
+    async def rebuild(self, target: Version) -> None:
+        """Build an old version from the files here, also while a new one is fetched. Raises P2prlError."""
+        path = self.plan(target)
+        if path is None or path.num_bytes or path.base is None:
+            raise Unreachable(f"version {target} can't be rebuilt from the files here")
+        if path.sources:
+            with self._versions.reading(path.base, *(source.version for source in path.sources)):
+                await self._apply(path.base, path.sources)
+
+    def next_stop(self, target: Version) -> Version:
+        """Return `target`, or on a slow line the version on the way there that takes about LEG_S to download."""
+        path = self._served_path(target) if self._bytes_per_s else None
+        if path is None or path.num_bytes <= self._bytes_per_s * LEG_S:
+            return target
+        num_bytes = 0
+        for source in path.sources:
+            num_bytes += 0 if self._files.has_content(source.content.content_hash) else source.content.content_bytes
+            if num_bytes >= self._bytes_per_s * LEG_S:
+                return source.version
+        return target
 
     async def mend(self, holders: Holders) -> None:
         """Fetch damaged files again, from holders that have them."""

@@ -199,6 +199,9 @@ class PieceScheduler:
                 holder.refuses_since = now
             holder.paused_until = now + min(max(REFUSAL_PAUSE_S, now - holder.refuses_since), MAX_REFUSAL_PAUSE_S)
 
+    def silent_s(self, stream: int, now: float) -> float:
+        return now - self._streams[stream].moved
+
     def expects_more(self, stream: int) -> bool:
         return bool(self._streams[stream].expected)
 

@@ -1,11 +1,8 @@
 """Download a content from many peers at once, verify each piece, and continue after a restart.
 
-In: a content (hash, length, hashes of its pieces), peers that may hold it, a transport. Out: the whole file under its
-name; peers that served wrong pieces, to `blame`.
-
-Invariants: one download of a content at a time. Verified pieces survive every end of a download (an error, a cancellation,
-kill -9). Each stream must make progress. At most one piece a stream and MAX_CHECKED more are in memory. `piece_scheduler.py`
-takes the decisions.
+There is one download of a content at a time. Verified pieces survive every end of a download (an error, a cancellation, kill
+-9). Each stream must make progress, and no limit applies to the whole. At most one piece a stream and MAX_CHECKED more are in
+memory. `piece_scheduler.py` takes the decisions.
 """
 
 import asyncio
@@ -20,12 +17,14 @@ import msgspec
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, P2prlError, PeerError, Truncated, Unreachable
 from p2prl.network.metered_transport import MeteredTransport, closing
+from p2prl.network.transport import MAX_ITEM_BYTES
 from p2prl.records import PIECE_BYTES, Content
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock, SystemClock
 from p2prl.versions.chain.contents import check_content
 from p2prl.versions.transfer.messages import (
     HAVE,
+    MIN_ITEM_BYTES,
     PIECES,
     SMALL_BYTES,
     HaveReply,
@@ -36,13 +35,15 @@ from p2prl.versions.transfer.messages import (
     piece_bytes,
 )
 from p2prl.versions.transfer.partial import Partial, content_path
-from p2prl.versions.transfer.piece_scheduler import PATIENCE_S, Ask, PieceScheduler, Start, Stop
+from p2prl.versions.transfer.piece_scheduler import PATIENCE_S, SILENT_S, Ask, PieceScheduler, Start, Stop
 
 MAX_CONTENT_BYTES = 2**40
 MAX_HEAD_BYTES = 2048  # for a PieceHead
 MAX_CHECKED = 8  # pieces of one download that wait for the disk
 MAX_CORRUPT = 4096
-MIN_SPEED = PIECE_BYTES / 300  # bytes a second for all streams together; or a third of our cap, if that is less
+MIN_SPEED = 2000  # bytes a second for all streams together; or a third of our cap, if that is less
+FIRST_ITEM_BYTES = 32 * 2**10
+ITEM_S = 0.1  # that an item should take: only whole items show progress, and small ones cost time
 ASK_S = 5.0
 TICK_S = 0.2  # between two decisions
 OFFER_S = 1.0  # between two looks at the list of holders
@@ -75,6 +76,7 @@ class Surroundings(msgspec.Struct):
     running: dict[bytes, Progress] = msgspec.field(default_factory=dict)  # by content
     corrupt: set[tuple[bytes, str]] = msgspec.field(default_factory=set)  # a content, and a peer that served it wrongly
     progress: Callable[[int, int], None] = lambda num_bytes, of_bytes: None
+    item_bytes: int = FIRST_ITEM_BYTES  # that the next stream asks for; it follows the speed of the last ones
 
 
 async def fetch(
@@ -226,6 +228,10 @@ class _Download:
             self._last_error = error
             failed = True
         finally:
+            if (
+                self._scheduler.silent_s(start.stream, self._now()) > SILENT_S
+            ):  # perhaps its items were too large for the line
+                self._node.item_bytes = max(MIN_ITEM_BYTES, min(self._node.item_bytes // 4, FIRST_ITEM_BYTES))
             del self._streams[start.stream]
             self._scheduler.ended(start.stream, self._now(), failed=failed)
             if len(self._scheduler.holders) == 1:  # the giver may have failed
@@ -234,7 +240,7 @@ class _Download:
     async def _read_pieces(self, start: Start) -> None:
         scheduler = self._scheduler
         stream = start.stream
-        item_bytes = self._transport.down_item_bytes()
+        item_bytes = min(self._node.item_bytes, self._transport.down_item_bytes())
         request = PieceRequest(self._content.content_hash, start.indexes, item_bytes, start.without)
         max_bytes = len(start.indexes) * (PIECE_BYTES + MAX_HEAD_BYTES)
         items = self._transport.stream(start.peer, PIECES, codec.encode(request), max_bytes=max_bytes)
@@ -256,6 +262,7 @@ class _Download:
 
     async def _read_piece(self, start: Start, head: PieceHead, items: AsyncIterator[bytes], buffer: bytearray) -> None:
         filled = 0
+        began = self._now()
         while filled < head.num_bytes:
             item = await anext(items, b"")
             if not item:
@@ -267,6 +274,9 @@ class _Download:
             self._num_received += len(item)
             if not self._scheduler.received(start.stream, len(item), self._now()):
                 raise Unreachable(f"piece {head.index} comes too slowly", peer=start.peer)
+            if filled >= FIRST_ITEM_BYTES:
+                bytes_per_s = filled / max(self._now() - began, 1e-3)
+                self._node.item_bytes = max(MIN_ITEM_BYTES, min(int(ITEM_S * bytes_per_s), MAX_ITEM_BYTES))
 
     def _head(self, start: Start, item: bytes) -> PieceHead:
         try:

@@ -21,6 +21,9 @@ from tests.unit.groups.nodes import three_nodes
 
 def test_several_nodes_try_a_version(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
+        async with asyncio.timeout(20):  # the scores of the newest evaluated version may be on their way
+            while any(life.parts.versions.evaluations.newest.num_nodes < 3 for life in lives):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
         for evaluations in (life.parts.versions.evaluations for life in lives):
             assert evaluations.newest is not None
             assert evaluations.newest.num_nodes == 3 and evaluations.newest.step % 5 == 0

@@ -23,7 +23,7 @@ def pulled(pulls) -> list[tuple[str, list[int]]]:
 
 
 def known(queue: PullQueue) -> tuple[tuple[str, GroupHeader], ...]:
-    return tuple((entry.maker, entry.header) for entry in queue._entries.values())
+    return tuple((entry.worker, entry.header) for entry in queue._entries.values())
 
 
 def test_a_header_is_new_once():
@@ -111,7 +111,7 @@ def test_old_ones_expire_by_time_and_by_version():
 
 
 def test_one_maker_cant_push_out_the_others():
-    queue = PullQueue(PullRules(max_per_teller=3, max_groups=10))
+    queue = PullQueue(PullRules(max_per_announcer=3, max_groups=10))
     announce(queue, "quiet", header(1))
     for i in range(10, 60):
         announce(queue, "loud", header(i))
@@ -120,7 +120,7 @@ def test_one_maker_cant_push_out_the_others():
 
 
 def test_nobody_can_push_out_a_makers_groups_in_its_name():
-    queue = PullQueue(PullRules(max_per_teller=3))
+    queue = PullQueue(PullRules(max_per_announcer=3))
     announce(queue, "maker", header(1))
     queue.told("liar", "maker", [header(2)], 0.0)  # a group of the maker's that we had not heard of
     announce(queue, "maker", header(2))
@@ -174,7 +174,7 @@ def test_a_digest_exchange_finds_exactly_what_is_missing(ours, theirs):
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 40)), max_size=120))
 def test_tables_are_bounded_whatever_is_announced(plan):
-    queue = PullQueue(PullRules(max_groups=10, max_per_teller=6, max_done=12, max_sources=2))
+    queue = PullQueue(PullRules(max_groups=10, max_per_announcer=6, max_done=12, max_sources=2))
     for now, (maker, i) in enumerate(plan):
         announce(queue, maker, header(i), now=float(now))
         for pull in queue.to_pull(float(now), 4):

@@ -1,7 +1,6 @@
-"""A node tells that a step is computed, and that nothing is learned."""
+"""A node tells that nothing is learned."""
 
-from p2prl.learner.loop import STANDSTILL_S, Progress
-from p2prl.node.parts import Parts
+from p2prl.node.contribution import STANDSTILL_S, Standstill
 from tests.unit.conftest import MakeParts
 from tests.unit.learner.test_loop import TwoClocks
 
@@ -9,7 +8,7 @@ from tests.unit.learner.test_loop import TwoClocks
 def test_an_hour_without_different_rewards_is_a_notice(open_node_parts: MakeParts) -> None:
     clock = TwoClocks()
     parts = open_node_parts(clock=clock)
-    progress, notices = Progress(parts.context), parts.context.log.notices
+    progress, notices = Standstill(parts.context), parts.context.log.notices
     progress.made({"equal_reward_groups": 4.0, "solved_groups": 0.0}, 4)
     assert "standstill" not in notices
     clock.now += STANDSTILL_S
@@ -21,13 +20,3 @@ def test_an_hour_without_different_rewards_is_a_notice(open_node_parts: MakePart
     assert notices["standstill"].fix.startswith("the reward is 0.50. If no answer can earn more")
     progress.made({"equal_reward_groups": 3.0, "solved_groups": 3.0}, 4)
     assert "standstill" not in notices
-
-
-def test_a_step_under_way_is_known_also_when_it_fails(parts: Parts) -> None:
-    progress, measures = Progress(parts.context), parts.context.measures
-    try:
-        with progress.step():
-            assert measures.step_began_at is not None
-            raise ValueError
-    except ValueError:
-        assert measures.step_began_at is None

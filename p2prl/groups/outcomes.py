@@ -1,0 +1,60 @@
+"""What became of this node's own rollout groups: for its owner, and for its in-flight quota. No I/O, no clock."""
+
+import math
+from collections import Counter, deque
+from statistics import fmean, median
+
+TRAINED = ""  # an outcome; the others are reasons for giving a group up
+PASSED_OVER = "passed_over"  # the leader had the group in time, and it grew too old there
+QUEUE_S = "queue_s"  # in a manifest's metrics: the mean time from the admission of its groups to its publication
+REMEMBERED = 16
+TIMED = 32
+MIN_STRETCH = 1.25  # less is noise
+MAX_STRETCH = 8.0
+
+
+class Outcomes:
+    """Times are monotonic seconds."""
+
+    def __init__(self, now: float) -> None:
+        self.num_trained = 0
+        self.trained_at = now  # when a group was last trained on, or the node started
+        self.admitted_at = float("-inf")
+        self.quarantined_by = ""  # the leader that said so last
+        self.num_lost_in_a_row = 0
+        self._recent = deque[str](maxlen=REMEMBERED)
+        self._flights_s = deque[float](maxlen=TIMED)
+        self._queues_s = deque[float](maxlen=TIMED)
+
+    def trained(self, now: float, flight_s: float) -> None:
+        """Count a group that this node saw in a version `flight_s` after making it."""
+        self.num_trained += 1
+        self.trained_at = now
+        self.num_lost_in_a_row = 0
+        self._recent.append(TRAINED)
+        self._flights_s.append(flight_s)
+
+    def saw_version(self, queue_s: float) -> None:
+        """Take QUEUE_S of a new head, whoever's groups it has; 0: it does not tell."""
+        if 0 < queue_s < math.inf:
+            self._queues_s.append(queue_s)
+
+    def lost(self, reason: str) -> None:
+        self.num_lost_in_a_row += 1
+        self._recent.append(reason)
+
+    def recent(self) -> Counter[str]:
+        """Count the outcomes of the last REMEMBERED groups."""
+        return Counter(self._recent)
+
+    def stretch(self, sampling_s: float) -> float:
+        """Return by how much the network lengthens the time that a group is in flight, from 1 to MAX_STRETCH.
+
+        A quota of groups in flight gives a worker a rate of quota / time in flight (Little's law). That time includes the
+        group's way to the leader and the version's way back, so without this factor a distant worker would contribute a
+        fraction of what an equal one nearby does.
+        """
+        if not self._flights_s or not self._queues_s:
+            return 1.0
+        factor = (sampling_s + median(self._flights_s)) / (sampling_s + fmean(self._queues_s))
+        return min(factor, MAX_STRETCH) if factor >= MIN_STRETCH else 1.0

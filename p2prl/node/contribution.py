@@ -1,0 +1,203 @@
+"""Tell a node's owner when its work is not used, why, and what helps. "Health good" means that none of this applies."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping
+from itertools import islice, takewhile
+from typing import NamedTuple
+
+from p2prl.core.context import NodeContext
+from p2prl.groups.admission import REASONS
+from p2prl.groups.outcomes import PASSED_OVER, TRAINED
+from p2prl.leadership.state import NO_LEARNER, NONE_IS_ABLE
+from p2prl.node.parts import Parts
+from p2prl.records import Hash
+from p2prl.runtime.text import quote
+
+LOOK_S = 2.0
+BEHIND_S = 20.0  # too far behind, before it is a problem: every node is when it joins
+PATIENCE_S = 120.0  # without a group in a version, at least
+PATIENCE_VERSIONS = 10
+FIRST_VERSION_S = 1800.0  # while the time of a version is not known
+MAX_READ = 64  # new versions in one look
+CODES = ("behind", "quarantined", "groups_lost", "groups_wait")
+
+SLOW_LINE = "raise or remove swarm.down and swarm.up if you set them, or use a faster connection"
+CHECK_ENGINE = "update p2prl and run `p2prl recipe check`; if it goes on, start the node with --engine transformers"
+WHY = REASONS | {
+    "too_old": "They were too old for the learner when they reached it, or never did.",
+    PASSED_OVER: "The leader had them in time, but had more groups than it could use.",
+}
+REMEDIES = {
+    PASSED_OVER: "nothing is wrong here; new members share a quarter of each batch until 10 of their groups are used",
+    "too_old": f"this machine or its line is too slow for the swarm's versions: let it work without limits, {SLOW_LINE}, "
+    "or ask the founder for a higher learner.max_age",
+    "weights_gone": "nothing is wrong here; if it lasts, the founder should raise the learners' storage.cache",
+    "unknown_version": "it ends by itself once this node follows the leader's versions",
+    "unscored": "nothing is wrong here: the founder's reward code fails",
+    "wrong_precision": "set rollout.dtype to a precision that the recipe takes",
+}
+
+
+class Problem(NamedTuple):
+    message: str
+    fix: str
+
+
+class Facts(NamedTuple):
+    """All that the problems follow from. Durations count only while the node is at work."""
+
+    max_age: int
+    patience_s: float
+    behind: int = 0  # versions
+    too_far_s: float = 0.0  # since it is more than `max_age` behind
+    is_quarantined: bool = False
+    recent: Counter[str] = Counter()  # outcomes of its last groups
+    num_lost_in_a_row: int = 0
+    untrained_s: float = 0.0  # since a group of it was in a version
+    waiting_s: float = 0.0  # the same, while groups of it have been waiting
+    unadmitted_s: float = 0.0  # since the leader admitted one
+    headless_s: float = 0.0  # since it got a new version
+
+
+def find(facts: Facts) -> dict[str, Problem]:
+    """Return the problem that explains most, by its code, or nothing."""
+    if facts.is_quarantined:
+        text = "the leader has this node in quarantine, since too many of its groups were refused; this ends after some hours"
+        return {"quarantined": Problem(text, CHECK_ENGINE)}
+    if facts.too_far_s >= BEHIND_S:
+        text = (
+            f"this node is {facts.behind} versions behind, and the learner takes rollouts of the last {facts.max_age} only; "
+            "it generates none until it has caught up"
+        )
+        return {"behind": Problem(text, f"wait for the download; if it never catches up, {SLOW_LINE}")}
+    losses = Counter({reason: num for reason, num in facts.recent.items() if reason != TRAINED})
+    is_mostly_lost = 2 * losses.total() > facts.recent.total()
+    if facts.num_lost_in_a_row and (is_mostly_lost or facts.untrained_s > facts.patience_s):
+        return {"groups_lost": _lost(losses, facts.recent.total())}
+    if facts.waiting_s > facts.patience_s:
+        return {"groups_wait": _waits(facts)}
+    return {}
+
+
+def _lost(losses: Counter[str], num_recent: int) -> Problem:
+    ((reason, _),) = losses.most_common(1)
+    why = WHY.get(reason, f"The leader says {quote(reason)}.")
+    text = f"{losses.total()} of this node's last {num_recent} groups were not trained on. The usual reason: {why}"
+    return Problem(text.removesuffix("."), REMEDIES.get(reason, CHECK_ENGINE))
+
+
+def _waits(facts: Facts) -> Problem:
+    since = f"no group of this node is known to be trained on for {facts.waiting_s / 60:.0f} minutes"
+    if facts.behind and facts.headless_s > facts.patience_s:
+        return Problem(f"{since}: it is {facts.behind} versions behind, and gets no newer one", SLOW_LINE)
+    if facts.headless_s > facts.patience_s:
+        return Problem(f"{since}: the swarm makes no new version", "the leader's owner should run `p2prl doctor`")
+    if facts.unadmitted_s > facts.patience_s:
+        return Problem(f"{since}: they don't reach the leader, or reach it slowly", SLOW_LINE)
+    return Problem(
+        f"{since}: the leader has them, but has more groups than it can use", "nothing; their turn will come"
+    )
+
+
+STANDSTILL_S = 3600.0  # without any difference in rewards, before the status says so
+START_S = 600.0  # the same at the start
+STANDSTILL_GROUPS = 512  # in a row, which are enough in less time
+CLEARLY_SOLVED = 0.9  # below this mean reward, the best that the model finds may not be the best there is
+
+
+class Standstill:
+    """Says so when the completions of each prompt have had equal rewards for long: such groups have no gradient."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._learned_at = context.now() - STANDSTILL_S + START_S
+        self._num_equal = 0
+
+    def made(self, metrics: Mapping[str, float], num_groups: int) -> None:
+        """Take the metrics of a new version."""
+        now = self._context.now()
+        log = self._context.log
+        if not metrics.get("equal_reward_groups", 0.0) >= num_groups:
+            self._learned_at = now
+            self._num_equal = 0
+            log.clear("standstill")
+            return
+        self._num_equal += num_groups
+        if now - self._learned_at < STANDSTILL_S and self._num_equal < STANDSTILL_GROUPS:
+            return
+        fix = "take easier tasks, larger groups, or a model that sometimes solves them"
+        if metrics.get("solved_groups", 0.0) > num_groups / 2:
+            fix = "the tasks are solved: take harder ones, or stop here"
+            reward = metrics.get("reward_mean", 0.0)
+            if reward < CLEARLY_SOLVED or self._context.recipe.has_reward_code:
+                fix = f"the reward is {reward:.2f}. If no answer can earn more, {fix}; if one can, take easier tasks"
+        log.notice("standstill", "nothing is learned: all answers to a task get the same reward", fix)
+
+
+class Contribution:
+    """Keeps the notices up to date."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._standstill = Standstill(parts.context)
+        self._head_id: Hash = parts.versions.head_id
+        self._rested_at = self._near_at = self._idle_at = self._moved_at = parts.context.now()
+
+    async def run(self) -> None:
+        while True:
+            self.look()
+            await asyncio.sleep(LOOK_S)
+
+    def look(self) -> None:
+        context = self._parts.context
+        self._take_versions()
+        is_explained = context.pause.reason or {NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys()
+        if is_explained or not context.generates:
+            self._rested_at = self._near_at = context.now()
+            problems = {}
+        else:
+            problems = find(self._facts())
+        for code in CODES:
+            if code in problems:
+                context.log.notice(code, *problems[code])
+            else:
+                context.log.clear(code)
+
+    def _take_versions(self) -> None:
+        versions = self._parts.versions
+        new = takewhile(lambda each: each[0] != self._head_id, islice(versions.history(), MAX_READ))
+        for _, manifest in reversed(list(new)):
+            self._standstill.made(manifest.metrics, len(manifest.group_ids))
+            self._moved_at = self._parts.context.now()
+        self._head_id = versions.head_id
+
+    def _facts(self) -> Facts:
+        parts = self._parts
+        now = parts.context.now()
+        outcomes = parts.groups.outcomes
+        if not parts.leadership.is_far_ahead():
+            self._near_at = now
+        if not parts.groups.num_own_waiting():
+            self._idle_at = now
+        trained_at = max(outcomes.trained_at, self._rested_at)
+        return Facts(
+            max_age=parts.context.recipe.learner.max_age,
+            patience_s=self._patience_s(),
+            behind=parts.leadership.newest.step - parts.versions.head.step,
+            too_far_s=now - self._near_at,
+            is_quarantined=outcomes.quarantined_by == parts.leadership.leader != "",
+            recent=outcomes.recent(),
+            num_lost_in_a_row=outcomes.num_lost_in_a_row,
+            untrained_s=now - trained_at,
+            waiting_s=now - max(trained_at, self._idle_at),
+            unadmitted_s=now - max(outcomes.admitted_at, self._idle_at),
+            headless_s=now - self._moved_at,
+        )
+
+    def _patience_s(self) -> float:
+        versions = self._parts.versions
+        if (head := versions.manifest(versions.head_id)) is None:
+            return FIRST_VERSION_S
+        version_s = head.metrics.get("wall_s", 0.0) + self._parts.context.recipe.learner.longest_wait_s
+        return max(PATIENCE_S, PATIENCE_VERSIONS * version_s)

@@ -1,0 +1,128 @@
+"""A swarm heals as soon as an outage is over, and nobody is blamed for it."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from p2prl.peers.loop import SEARCH_S
+from p2prl.versions.sync import follower
+from tests.sim.memory_transport import Link
+from tests.sim.scenarios import BadDisk, Cut, Join, Learning, Pace, Scenario
+from tests.sim.swarm import Swarm, play
+
+PACE = Pace(step_s=4.0, generate_s=4.0)
+SMALL = Scenario(2, 1e4, 1, pace=PACE, learning=Learning(groups_per_step=4), num_learners=1, polls_rarely=True)
+
+
+async def catches_up(swarm: Swarm, node: int, within_s: float) -> bool:
+    step = swarm.best().head.step
+    return await swarm.until(lambda: swarm.lives[node].parts.versions.head.step >= step, within_s)
+
+
+def has_barred(swarm: Swarm) -> bool:
+    return any(line.event.startswith("nobody can get") for line in swarm.recorder.lines)
+
+
+@pytest.mark.parametrize(
+    "fault", [Cut(0, (1,), 75.0), Cut(0, (1,), 100.0, one_way=True), BadDisk(0, 1, 100.0)], ids=str
+)
+def test_a_nodes_own_outage_is_not_its_leaders_fault(fault: Cut | BadDisk) -> None:
+    async def program(swarm: Swarm) -> None:
+        await asyncio.sleep(25)
+        parts = swarm.lives[1].parts
+        assert await swarm.until(lambda: parts.leadership.newest != parts.versions.head, 60, 0.01)
+        await swarm.suffer(fault)
+        assert await catches_up(swarm, 1, 70 if isinstance(fault, BadDisk) else 20)
+        assert not has_barred(swarm)
+
+    play(SMALL, program)
+
+
+def test_a_bar_on_the_leader_ends_when_its_versions_can_be_had_again() -> None:
+    """Two nodes reach each other and hear the leader, but can't call it. A leader that withholds looks the same."""
+
+    async def program(swarm: Swarm) -> None:
+        await asyncio.sleep(25)
+        await swarm.suffer(Cut(0, (1, 2), 100.0, one_way=True))
+        assert has_barred(swarm)
+        assert await catches_up(swarm, 1, 40)
+        since = swarm.now
+        assert await swarm.until(lambda: swarm.trained_by(since).keys() == {0, 1, 2}, 60)
+
+    play(replace(SMALL, num_nodes=3), program)
+
+
+@pytest.mark.parametrize("num_learners", [0, 2], ids=["friends", "founder"])
+def test_two_nodes_that_found_each_other_keep_looking_for_the_swarm(num_learners: int) -> None:
+    """Two machines of one house start again after a power cut, 20 s before their router."""
+
+    async def program(swarm: Swarm) -> None:
+        await asyncio.sleep(15)
+        outage = asyncio.create_task(swarm.suffer(Cut(0, (2, 3), 20.0)))
+        for number in (2, 3):
+            await swarm.kill(number)
+        for number in (2, 3):
+            swarm.start(number)
+        await outage
+        assert await swarm.lives[2].context.transport.peers() == {swarm.places[3].peer}
+        await asyncio.sleep(SEARCH_S + 1)
+        assert len(await swarm.lives[2].context.transport.peers()) == 3
+
+    play(replace(SMALL, num_nodes=4, num_learners=num_learners, num_bootstraps=2), program)
+
+
+def test_a_standby_that_joins_a_thinned_chain_refuses_no_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Announcements reach it before the first lease does."""
+    monkeypatch.setattr(follower, "MAX_WHOLE", 10)
+    for module in ("versions.store", "versions.sync.follower"):
+        monkeypatch.setattr(f"p2prl.{module}.SETTLED", 4)
+    monkeypatch.setattr("p2prl.versions.chain.routes.ANCHOR_EVERY", 4)
+
+    async def program(swarm: Swarm) -> None:
+        await swarm.until(lambda: swarm.best().head.step >= 50, 200)
+        swarm.start(1)
+        began, node = swarm.now, swarm.lives[1].context.transport._inner
+        hear = node._hear
+        node._hear = lambda *message: swarm.now - began > 6 and hear(*message)
+        await asyncio.sleep(14)
+        assert swarm.lives[1].parts.versions.head.step > 50
+        assert swarm.lives[1].parts.groups.counts.refused_here == {}
+
+    learning = Learning(groups_per_step=2, max_in_flight=4, max_age=8)
+    pace = Pace(step_s=0.5, generate_s=0.1)
+    play(Scenario(2, 1e3, 1, events=(Join(900, 1),), pace=pace, learning=learning, num_learners=2), program)
+
+
+def test_groups_that_grew_too_old_leave_the_standbys_store() -> None:
+    async def program(swarm: Swarm) -> None:
+        await swarm.until(lambda: swarm.best().head.step >= 5, 100)
+        leader, standby = swarm.lives[swarm.leader()], swarm.lives[1 - swarm.leader()]
+        swarm.world.network.partition([swarm.places[2].peer], [leader.context.me], one_way=True)
+        leader.loops.exchange._digests.due = list  # so that the worker's groups reach the standby alone
+        assert await swarm.until(
+            lambda: any(not row.own and row.maker != leader.context.me for row in standby.parts.groups.to_train()), 60
+        )
+        await swarm.kill(2)
+        step = swarm.best().head.step
+        await swarm.until(lambda: swarm.best().head.step >= step + 12, 100)
+        assert swarm.places[2].peer not in {row.maker for row in standby.parts.groups.to_train()}
+
+    learning = Learning(groups_per_step=2, max_in_flight=4, max_age=4)
+    play(replace(SMALL, num_nodes=3, num_learners=2, pace=Pace(step_s=1.0), learning=learning), program)
+
+
+def test_a_member_that_reaches_each_version_after_its_round_gets_work_all_the_same() -> None:
+    async def program(swarm: Swarm) -> None:
+        late = swarm.places[2].peer
+        assert await swarm.until(
+            lambda: any(late in {part.member for part in each.manifest.parts} for each in swarm.chain()), 40
+        )
+        step = swarm.best().head.step
+        await asyncio.sleep(10)
+        assert swarm.best().head.step - step > 10, "it holds up the others"
+
+    pace = Pace(step_s=0.1, lot_group_s=0.05, generate_s=0.1, follow_s=0.02, speeds=(4.0, 2.0, 1.0))
+    learning = Learning(groups_per_step=4, max_in_flight=8, committee=3)
+    slow = {2: replace(pace, follow_s=1.5)}
+    play(Scenario(3, 1e3, 1, pace=pace, learning=learning, paces=slow, links={2: Link(0.1)}), program)
