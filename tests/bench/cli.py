@@ -5,6 +5,7 @@ from typing import Any
 import click
 
 from p2prl.errors import P2prlError
+from tests.bench.faults import faults
 from tests.bench.learners import learners
 from tests.bench.long_answers import long_answers
 from tests.bench.node import node
@@ -37,6 +38,7 @@ class Benchmarks(click.Group):
 @click.group(
     cls=Benchmarks,
     commands=[
+        faults,
         learners,
         long_answers,
         node,

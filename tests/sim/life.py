@@ -15,6 +15,7 @@ from blake3 import blake3
 
 from p2prl.config import NodeConfig, NodeSection, StorageSection, SwarmSection
 from p2prl.core.context import make_context
+from p2prl.core.lineage import continued
 from p2prl.core.ports import Ports
 from p2prl.errors import P2prlError, StoreError
 from p2prl.node.loops import Loops
@@ -139,18 +140,21 @@ class Life:
             ),
             storage=StorageSection(cache=world.cache_bytes) if world.cache_bytes else StorageSection(),
         )
+        recipe, _ = continued(place.home, world.recipe, "")
+        prefix = recipe.swarm_id if recipe.is_successor else b""
+        start = world.folder / recipe.start.hash.hex() if recipe.start.step else world.base_path
         boot = blake3(b"boot %d %d %d" % (world.seed, place.number, place.num_lives)).digest(length=8)
         self.context = make_context(
             place.home,
             config,
-            world.recipe,
+            recipe,
             place.identity,
             place.clock,
-            lambda log, pause: world.network.transport(place.peer),
+            lambda log, pause: world.network.transport(place.peer, prefix),
             events=Ring(RING_EVENTS),
             write=self._log,
         )
-        self.parts = open_parts(self.context, place.database, world.base_path, boot)
+        self.parts = open_parts(self.context, place.database, start, boot)
         self._observe()
         pace, gpu = place.pace or world.pace, Gpu()
         if pace.speeds:
@@ -185,7 +189,7 @@ class Life:
 
         def on_made(group: Group, sealed: bytes = b"") -> GroupHeader | None:
             if header := made(group, sealed):
-                recorder.made[header.id] = Made(now(), number, header.version.step)
+                recorder.made[header.id] = Made(now(), number, header.version.step, self.context.swarm)
             return header
 
         def on_give_up(group_ids: Sequence[Hash], state: str, reason: str) -> None:

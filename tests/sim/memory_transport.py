@@ -30,6 +30,7 @@ from p2prl.network.transport import (
 )
 from tests.sim.event_loop import context_of, is_asleep, release
 
+SHARED = "p2prl/"
 MAX_TAIL_S = 8.0
 FRAME_BYTES = 16 * 2**10  # that the streams on a link send in turn
 T = TypeVar("T")
@@ -70,12 +71,13 @@ class MemoryNetwork:
         self.links: dict[str, Link] = {}
         self._wires = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)  # by peer and direction
 
-    def transport(self, peer_id: str) -> "MemoryTransport":
+    def transport(self, peer_id: str, swarm: bytes = b"") -> "MemoryTransport":
         """A new node, or after `crash` (or `stop`) the next life of one, without handlers. It is not started."""
         old = self._nodes.get(peer_id)
         if old is not None and old.is_up:
             raise ValueError(f"{peer_id} is still up: crash or stop it first")
         node = MemoryTransport(self, peer_id)
+        node.swarm = swarm
         self._nodes = dict(sorted((self._nodes | {peer_id: node}).items()))
         return node
 
@@ -182,6 +184,7 @@ class MemoryTransport:
     def __init__(self, network: MemoryNetwork, peer_id: str) -> None:
         self._network, self.peer_id = network, peer_id
         self.context = context_of(peer_id)  # of its handlers
+        self.swarm = b""  # only methods that begin with SHARED reach the nodes of another one
         self.is_up = False
         self.island = 0  # nodes that joined each other share one
         self._rejoin_island = 0
@@ -243,7 +246,7 @@ class MemoryTransport:
         loop = asyncio.get_running_loop()
         self.num_gossiped[topic] += 1
         for node in self._others():
-            if topic not in node._topics:
+            if topic not in node._topics or node.swarm != self.swarm:
                 continue
             if network.chance(network.conditions.loss):
                 network.note("lost", self.peer_id, node.peer_id, topic)
@@ -318,7 +321,7 @@ class MemoryTransport:
         now = asyncio.get_running_loop().time()
         others = self._others()
         for node in (self, *others):
-            node._directory.setdefault(key, {})[self.peer_id] = (value, now, now + ttl_s)
+            node._directory.setdefault(key + self.swarm.hex(), {})[self.peer_id] = (value, now, now + ttl_s)
         return bool(others)
 
     async def get(self, key: str) -> dict[str, bytes]:
@@ -329,7 +332,7 @@ class MemoryTransport:
         newest: dict[str, tuple[bytes, float]] = {}
         records = None
         for node in (self, *self._others()):
-            before, records = records, node._directory.get(key, {})
+            before, records = records, node._directory.get(key + self.swarm.hex(), {})
             if records == before:
                 continue  # most nodes have the same copy
             for peer in [peer for peer, (_, _, expires) in records.items() if expires <= now]:
@@ -368,6 +371,8 @@ class MemoryTransport:
             await asyncio.sleep(self._network.latency())
             raise Unreachable(f"{peer} is not there", peer=peer)
         await self._travel(target, num_bytes, method, deadline)
+        if target.swarm != self.swarm and not method.startswith(SHARED):
+            raise Unreachable(f"{peer} does not speak this swarm's protocol", peer=peer)
         self._network.note("ask", self.peer_id, peer, method)
         for node in (self, target):
             node.num_calls[method.rsplit("/", 1)[-1]] += 1

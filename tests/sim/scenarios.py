@@ -129,7 +129,13 @@ class LearnersDown(msgspec.Struct, frozen=True, tag=True):
     for_s: float
 
 
-Passing = Crash | Cut | Sleep | Skew | BadDisk | SlowBatch | LearnersDown  # faults that end by themselves
+class Continue(msgspec.Struct, frozen=True, tag=True):
+    """The founder continues the run in a successor recipe, at the first learner that runs and from its head."""
+
+    at: float
+
+
+Passing = Continue | Crash | Cut | Sleep | Skew | BadDisk | SlowBatch | LearnersDown  # faults that end by themselves
 Event = Kill | Restart | Join | Leave | Partition | Silence | Rest | Heal | Passing
 
 

@@ -2,8 +2,8 @@
 
 Completions come from the scripted engine, prompts and rewards from the real addition environment, and durations from `Pace`.
 A version is a real weights file that differs from its parent in a few words, and is hashed and verified like any other. As
-the real trainer does, the scripted one refuses a step whose parent it does not hold, pays a forward pass for each version in an
-audited group, and can't confirm a group without the weights that sampled it.
+the real trainer does, the scripted one refuses a step whose parent it does not hold, pays a forward pass for each version in
+an audited group, and can't confirm a group without the weights that sampled it.
 """
 
 import asyncio
@@ -293,6 +293,7 @@ class LearnerScript:
             lambda path: write_version(path, self._weights), self._folders, step.bases, step.anchor
         )
         metrics = {"age_mean": sum(ages) / len(ages), "age_max": max(ages), "reward_mean": sum(rewards) / len(rewards)}
+        metrics["equal_reward_groups"] = sum(not group.teaches for group in step.groups)
         if step.parts or step.term > step.parent.term > 0:
             metrics["optimiser_steps"] = self._num_steps
             metrics |= {f"part_begun_{number}": _read_part(part.path)[1] for number, part in enumerate(step.parts[:8])}

@@ -8,6 +8,8 @@ runs in real time.
 import asyncio
 import contextlib
 import gc
+import math
+import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
@@ -16,6 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from unittest import mock
 
+from p2prl.core.lineage import read_link
 from p2prl.core.roster import write_roster
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.rewards import consent
@@ -37,19 +40,22 @@ from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.identity import Identity
 from p2prl.versions.chain.credit import groups_by_learner
 from p2prl.versions.chain.manifest import short_id
+from p2prl.versions.chain.tree import OrderKey
 from p2prl.versions.store import Versions
 from tests.sim import scenarios
-from tests.sim.event_loop import VirtualLoop, is_asleep
+from tests.sim.event_loop import VirtualLoop, context_of, is_asleep
 from tests.sim.life import Life, Place, World, added, identity_of
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import LAST, LEADER, Scenario
 from tests.sim.scripted_ports import base_weights, write_version
 from tests.sim.trace import End, Fall, Groups, HeadMove, LeaderMove, Published, Recorder, Step, Trace
+from tests.successors import sign, successor_of
 
 SAMPLE_S = 0.25
 LEARNERS_S = 1e7  # time of the learners in the founder's roster
 LARGE = 100  # nodes
 MIN_S = 1e-3  # less may be below a virtual clock's resolution: it would stand still
+SWITCH_S = 2.0  # in which a node starts again with a successor; the fetch of its first version is not simulated
 CONNECTIONS_S = 30.0  # of a partition or a sleep, after which connections are closed
 RARE_POLLS = {
     "p2prl.core.supervisor.LAG_PERIOD_S": 10.0,
@@ -190,6 +196,7 @@ class Swarm:
         self._number_of = {place.peer: place.number for place in self.places}
         if scenario.num_learners:
             self._name_learners(self.places[: scenario.num_learners])
+        self.swarm_id = self.world.recipe.swarm_id  # of the newest recipe
         self._newest = 0  # step of any head
         self._last = -1  # node of the event before
         self._tasks: dict[asyncio.Task, None] = {}  # faults that are under way
@@ -261,7 +268,11 @@ class Swarm:
 
     def best(self) -> Versions:
         """Return the versions of the node with the best head."""
-        return max((life.parts.versions for life in self.lives.values()), key=lambda each: each.tree.key(each.head_id))
+
+        def rank(life: Life) -> tuple[bool, OrderKey]:
+            return life.context.swarm == self.swarm_id, life.parts.versions.tree.key(life.parts.versions.head_id)
+
+        return max(self.lives.values(), key=rank).parts.versions
 
     def chain(self) -> list[Published]:
         """Return the versions of the best chain, the oldest first."""
@@ -328,6 +339,8 @@ class Swarm:
                 }
                 among_friends = sorted({*range(self.scenario.num_bootstraps), *judges})
                 await self._crash(range(self.scenario.num_learners) or among_friends, for_s)
+            case scenarios.Continue():
+                await self._continue()
             case scenarios.Cut(_, side, for_s, one_way):
                 await self._cut([self._place(node).peer for node in side], for_s, one_way)
             case scenarios.Sleep(_, node, for_s):
@@ -352,6 +365,7 @@ class Swarm:
         if place.life is None and not place.is_disk_bad:
             bootstraps = tuple(other.address for other in self.places[: self.scenario.num_bootstraps])
             place.life = Life(self.world, place, bootstraps)
+            place.life.loops.succession.on_switch = lambda: self._spawn(self._crash([number], SWITCH_S))
 
     async def kill(self, number: int) -> None:
         """Kill a node, unless it is suspended."""
@@ -364,7 +378,7 @@ class Swarm:
             self._dying.remove(number)
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        self._tasks[task := asyncio.create_task(work)] = None
+        self._tasks[task := asyncio.create_task(work, context=context_of(""))] = None
         task.add_done_callback(lambda done: self._tasks.pop(done, None))
 
     async def _crash(self, numbers: Sequence[int], for_s: float) -> None:
@@ -373,6 +387,20 @@ class Swarm:
         await asyncio.sleep(for_s)
         for number in numbers:
             self.start(number)
+
+    async def _continue(self) -> None:
+        def learners() -> list[Life]:
+            return [life for life in self.lives.values() if life.context.can_learn and not life.fatal]
+
+        await self.until(learners, math.inf, 1.0)
+        context, versions = learners()[0].context, learners()[0].parts.versions
+        assert context.rosters.newest is not None
+        shutil.copyfile(versions.state_path(versions.head), self.world.folder / versions.head.hash.hex())
+        recipe = successor_of(context.recipe, versions.head, learner={"learning_rate": 1e-4})
+        sealed = sign(context.recipe, recipe, founder_of(self.scenario.seed), context.rosters.newest.learners)
+        context.lineage.add(read_link(sealed, context.recipe))
+        context.lineage.choose(recipe.swarm_id, by_owner=True)
+        self.swarm_id = recipe.swarm_id
 
     async def _cut(self, side: Sequence[str], for_s: float, one_way: bool = False) -> None:
         mend = self._wall(set(side), one_way)

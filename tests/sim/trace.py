@@ -131,6 +131,7 @@ class Made(msgspec.Struct, frozen=True):
     at: float
     node: int
     step: int
+    swarm: Hash
 
 
 class GivenUp(msgspec.Struct, frozen=True):

@@ -1,0 +1,422 @@
+"""A seeded search for faults of the protocol, in the manner of FoundationDB's and TigerBeetle's simulators.
+
+A seed gives a `Scenario`: a swarm of honest nodes, and faults that all end. `check` runs it, watches the nodes while the
+faults last, and then demands that the swarm heals. A scenario replays exactly, `shrink` cuts it down, and saved in
+`regressions/` it is a test.
+"""
+
+import asyncio
+import random
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from p2prl.node import contribution
+from p2prl.peers.reputation import INNOCENT
+from tests.sim.life import Life
+from tests.sim.memory_transport import Conditions, Link
+from tests.sim.scenarios import (
+    LEADER,
+    BadDisk,
+    Continue,
+    Crash,
+    Cut,
+    Event,
+    Join,
+    LearnersDown,
+    Learning,
+    Pace,
+    Scenario,
+    Skew,
+    Sleep,
+    SlowBatch,
+)
+from tests.sim.swarm import Swarm, play
+
+LONG_EVERY = 32  # seeds; these have faults of half an hour to two hours
+LIMIT_S = 1e6
+HEAL_S = 90.0  # and HEAL_VERSIONS, from the last fault to one head. A failed loop starts again within a minute
+HEAL_VERSIONS = 6
+TURN_VERSIONS = 80  # in which every worker must be trained on
+SMALL_CACHE_BYTES = 300_000  # for 8 states, so that audits rebuild old ones
+LOOK_S = 5.0
+MAX_ROWS = 256  # of a table that does not record history
+MAX_TASKS = 64  # of a node
+HISTORY = {  # tables that grow with the run, and their limits
+    "Audits._passed": 4096,
+    "Audits._vouched": 4096,
+    "PullQueue._done": 65536,
+    "Versions.known": 1024,
+    "VersionTree._links": 4096,
+    "VersionTree._by_version": 4096,
+    "VersionTree._chain": 4096,
+    "VersionTree._trained": 65536,
+    "Counted._ids": 4096,
+    "Supervisor.lags": 300,
+    "Groups._trained_unscored": 1024,
+    "GroupExchange._delivered": 512,
+    "Demand._told": 257,
+    "WeightStore._content_bytes": 1024,
+    "WeightStore._state_bytes": 1024,
+}
+
+
+class Violation(NamedTuple):
+    invariant: str
+    detail: str
+
+    def __str__(self) -> str:
+        return f"{self.invariant}: {self.detail}"
+
+
+class Result(msgspec.Struct, frozen=True):
+    """`digest` names every message of the run."""
+
+    violations: tuple[Violation, ...]
+    virtual_s: float
+    num_versions: int
+    healed_after_s: float
+    digest: str
+
+
+def scenario_of(seed: int) -> Scenario:
+    source = random.Random(seed)
+    is_long = seed % LONG_EVERY == LONG_EVERY - 1
+    num_nodes = source.randint(3, 4) if is_long else source.randint(3, 7)
+    num_learners = min(source.choice((0, 0, 1, 2, 3)), num_nodes - 1)
+    step_s = 30.0 if is_long else source.choice((2.0, 4.0, 4.0, 10.0))
+    learning = Learning(
+        groups_per_step=source.choice((2, 4, 4, 8)),
+        longest_wait_s=2 * step_s,
+        max_age=256 if is_long else source.choice((8, 16, 256)),
+        max_in_flight=source.choice((2, 4, 8)),
+        scorers=tuple(range(num_learners or 2)) if source.random() < 0.2 else (),
+        is_dictated=bool(num_learners) and source.random() < 0.7,
+        eval_prompts=source.choice((0, 0, 32)),
+        eval_every=16,
+        committee=source.choice((1, 1, 3)),
+    )
+    events = list[Event]()
+    at = 20.0 + 2 * step_s
+    for _ in range(source.randint(2, 6)):
+        at += source.uniform(0, 5 * step_s + 10)
+        events.append(_fault(source, round(at, 1), num_nodes, is_long, events))
+    if num_learners and source.random() < 0.25:
+        events.append(Continue(round(source.uniform(20.0, at), 1)))
+    if is_long:
+        events += [SlowBatch(100.0, num_nodes - 1, 1800.0), Sleep(200.0, source.choice((LEADER, 1)), 7200.0)]
+    return Scenario(
+        num_nodes=num_nodes,
+        duration_s=LIMIT_S,
+        seed=seed,
+        conditions=Conditions(
+            latency_s=source.choice((0.01, 0.05)),
+            loss=source.choice((0, 0, 0.02)),
+            tail=source.choice((0, 0, 1.5, 1.0)),
+        ),
+        events=tuple(sorted(events, key=lambda event: event.at)),
+        pace=Pace(generate_s=source.choice((0.5, 2.0)) * step_s, step_s=step_s, lot_group_s=step_s / 4),
+        learning=learning,
+        num_bootstraps=source.choice((1, 3)),
+        num_learners=num_learners,
+        links={node: Link(latency_s=0.2) for node in range(num_nodes) if source.random() < 0.2},
+        cache_bytes=source.choice((0, SMALL_CACHE_BYTES)),
+        knows_workers=False,
+        polls_rarely=is_long or source.random() < 0.5,
+    )
+
+
+def _fault(source: random.Random, at: float, num_nodes: int, is_long: bool, before: list[Event]) -> Event:
+    for_s = round(source.uniform(*source.choice(((1, 10), (10, 40), (40, 150)))) * (12 if is_long else 1), 1)
+    node = source.choice((LEADER, source.randrange(num_nodes), source.randrange(num_nodes)))
+    side = tuple(sorted(source.sample(range(num_nodes), source.randint(1, num_nodes - 1))))
+    faults: list[Event] = [
+        Crash(at, node, for_s),
+        Crash(at, node, for_s),
+        Cut(at, side, for_s),
+        Cut(at, (node,), for_s),
+        Cut(at, side, for_s, one_way=True),
+        Sleep(at, node, for_s),
+        SlowBatch(at, node, for_s),
+        BadDisk(at, node, for_s, is_full=source.random() < 0.5),
+        LearnersDown(at, for_s),
+    ]
+    once: list[Event] = [Skew(at, node, for_s, source.choice((-1800, -20, 20, 1800))), Join(at + for_s, num_nodes - 1)]
+    return source.choice(faults + [each for each in once if not any(type(other) is type(each) for other in before)])
+
+
+def check(scenario: Scenario, log: list[str] | None = None) -> Result:
+    """Run a scenario. `log` gets the lines of all nodes' logs."""
+
+    async def program(swarm: Swarm) -> Result:
+        result = await _Search(swarm).run()
+        if log is not None:
+            log.extend(
+                f"{each.at:8.1f} node {each.node} {each.level}: {each.event} {each.values}"
+                for each in swarm.recorder.lines
+            )
+        return result
+
+    return play(scenario, program)
+
+
+def shrink(scenario: Scenario, invariant: str) -> Scenario:
+    """Return a scenario with as few and as short faults as still break this invariant."""
+    while True:
+        simpler = (each for each in _simpler(scenario) if any(v.invariant == invariant for v in check(each).violations))
+        if (found := next(simpler, None)) is None:
+            return scenario
+        scenario = found
+
+
+def _simpler(scenario: Scenario) -> Iterator[Scenario]:
+    events = scenario.events
+    for place in reversed(range(len(events))):
+        yield replace(scenario, events=(*events[:place], *events[place + 1 :]))
+    if (calm := replace(scenario, conditions=Conditions(), links={})) != scenario:
+        yield calm
+    for place, event in enumerate(events):
+        if (for_s := getattr(event, "for_s", 0.0)) >= 20:
+            yield replace(
+                scenario, events=(*events[:place], replace(event, for_s=round(for_s / 2)), *events[place + 1 :])
+            )
+
+
+class _Search:
+    def __init__(self, swarm: Swarm) -> None:
+        self._swarm = swarm
+        self._scenario = swarm.scenario
+        self._version_s = swarm.scenario.pace.step_s + swarm.scenario.learning.longest_wait_s
+        self._found: dict[str, Violation] = {}
+        self._healthy: dict[int, tuple[Life, float]] = {}  # since when each node says "health good"
+
+    async def run(self) -> Result:
+        swarm = self._swarm
+        last_at = max((event.at for event in self._scenario.events), default=0.0)
+        await self._watch(lambda: swarm.now > last_at + 1 and swarm.is_calm, LIMIT_S)
+        for number in range(self._scenario.num_nodes):
+            swarm.start(number)  # those that ended for their clock, or did not start for their disk
+        swarm.world.network.conditions = replace(self._scenario.conditions, tail=0.0, loss=0.0)
+        healed_at = swarm.now
+        healed_after_s = await self._heals()
+        self._check_groups()
+        self._check_logs()
+        self._check_tables()
+        if not self._found and not await self._watch(lambda: not self._complaints(), self._patience_s):
+            self._broke("true status", f"{swarm.now - healed_at:.0f} s after healing: {self._complaints()}")
+        return Result(
+            tuple(self._found.values()), swarm.now, len(swarm.chain()), healed_after_s, swarm.recorder.digest(())
+        )
+
+    async def _heals(self) -> float:
+        swarm = self._swarm
+        began = swarm.now
+        if not await self._watch(lambda: self._have_one_head(began), HEAL_S + HEAL_VERSIONS * self._version_s):
+            heads = {
+                n: (str(life.parts.versions.head), life.parts.leadership.leader[-4:]) for n, life in swarm.lives.items()
+            }
+            moves = any(version.at > began for version in swarm.recorder.published.values())
+            self._broke("one head" if moves else "progress", f"heads and leaders after healing: {heads}")
+            return swarm.now - began
+        united_at = swarm.now
+        everybody = set(range(self._scenario.num_nodes))
+        if not await self._watch(
+            lambda: everybody <= swarm.trained_by(united_at).keys(), TURN_VERSIONS * self._version_s
+        ):
+            self._broke("every worker is trained on", f"not {sorted(everybody - swarm.trained_by(united_at).keys())}")
+        if swarm.now - swarm.chain()[-1].at > HEAL_VERSIONS * self._version_s:
+            self._broke("progress", f"no version since {swarm.chain()[-1].at:.0f} s")
+        self._check_staleness_shown()
+        return united_at - began
+
+    async def _watch(self, is_done: Callable[[], object], within_s: float) -> bool:
+        """Check the invariants of every moment until `is_done()`; return False if that does not come in time."""
+        ends_at = self._swarm.now + within_s
+        while not is_done():
+            if self._swarm.now > ends_at:
+                return False
+            await asyncio.sleep(max(LOOK_S, self._scenario.pace.step_s))
+            self._healthy = {number: each for number, each in self._healthy.items() if number in self._swarm.lives}
+            for number, life in self._swarm.lives.items():
+                self._check_peers(number, life)
+                self._check_health(number, life)
+                if life.fatal is not None:
+                    await self._swarm.kill(number)
+        return True
+
+    def _broke(self, invariant: str, detail: str) -> None:
+        self._found.setdefault(invariant, Violation(invariant, detail))
+
+    # -- the invariants ---------------------------------------------------------------------------------------------
+
+    def _have_one_head(self, since: float) -> bool:
+        """Whether all follow one leader, and versions of one chain that were made after `since`."""
+        swarm = self._swarm
+        best = swarm.best()
+        heads = [life.parts.versions.head_id for life in swarm.lives.values()]
+        are_new = all(head in swarm.recorder.published and swarm.recorder.published[head].at > since for head in heads)
+        leaders = {life.parts.leadership.leader for life in swarm.lives.values()}
+        are_new &= all(life.context.swarm == swarm.swarm_id for life in swarm.lives.values())
+        return (
+            len(heads) == len(swarm.places)
+            and are_new
+            and len(leaders) == 1
+            and all(best.tree.is_on_chain(best.head_id, head) for head in heads)
+        )
+
+    def _check_peers(self, number: int, life: Life) -> None:
+        for place in self._swarm.places:
+            charges = {
+                "quarantines": life.parts.peers.is_quarantined(place.peer),
+                "counts faults of": life.context.log.faults.of(place.peer),
+                "suspects the prompts of": life.loops.verdicts._counters.are_chosen(place.peer),
+            }
+            for charge in filter(charges.get, charges):
+                self._broke(
+                    "no honest peer is blamed", f"{self._swarm.now:.0f} s: node {number} {charge} node {place.number}"
+                )
+        for code in {"doubtful_versions", "stopped_learner", "false_gradients"} & life.context.log.notices.keys():
+            self._broke("no honest peer is blamed", f"{self._swarm.now:.0f} s: node {number} says {code}")
+
+    @property
+    def _patience_s(self) -> float:
+        return max(contribution.PATIENCE_S, 2 * contribution.PATIENCE_VERSIONS * self._version_s)
+
+    def _check_health(self, number: int, life: Life) -> None:
+        """A node that says "health good" for long, and makes groups, has some of them in a version."""
+        now = self._swarm.now
+        before, since = self._healthy.get(number, (None, now))
+        if life.status().health or not life.parts.versions.head.step or before is not life:
+            self._healthy[number] = life, now
+            return
+        if now - since < 2 * self._patience_s:
+            return
+        self._healthy[number] = life, now
+        recorder = self._swarm.recorder
+        has_made = any(
+            each.node == number and since < each.at < since + self._patience_s / 2 for each in recorder.made.values()
+        )
+        trained = (
+            group.maker for version in recorder.published.values() if version.at > since for group in version.groups
+        )
+        if has_made and life.context.me not in trained:
+            self._broke(
+                "true status", f"node {number} was healthy from {since:.0f} s to {now:.0f} s, and not trained on"
+            )
+
+    def _check_staleness_shown(self) -> None:
+        known = [version.manifest.version.step for version in self._swarm.chain() if version.at < self._swarm.now - 15]
+        for number, life in self._swarm.lives.items():
+            policy = life.status().policy
+            if policy.version and policy.step + policy.behind < max(known, default=0):
+                self._broke("true status", f"node {number} shows {policy}, while the swarm is at {max(known)}")
+
+    def _complaints(self) -> dict[int, list[str]]:
+        """Return the problems that nodes show and don't have."""
+        lives = self._swarm.lives
+        codes = {
+            number: {item.code for item in lives[number].status().health} - self._true_codes(number) for number in lives
+        }
+        return {number: sorted(found) for number, found in codes.items() if found}
+
+    def _true_codes(self, number: int) -> set[str]:
+        swarm = self._swarm
+        me = swarm.places[number].peer
+        trained_at = max(
+            (each.at for each in swarm.chain() if any(group.maker == me for group in each.groups)), default=0.0
+        )
+        made = swarm.recorder.made
+        lost_at = max(
+            (each.at for each in swarm.recorder.given_up if made[each.group].node == each.node == number), default=0
+        )
+        facts = {"groups_lost": lost_at > trained_at, "groups_wait": swarm.now - trained_at > contribution.PATIENCE_S}
+        return set(filter(facts.get, facts))
+
+    def _check_groups(self) -> None:
+        swarm = self._swarm
+        recorder = swarm.recorder
+        trained = Counter(group.id for version in swarm.chain() for group in version.groups)
+        for group, times in trained.items():
+            if times > 1:
+                self._broke("no group is trained on twice", f"{group.hex()[:8]} is in {times} versions")
+        for each in recorder.given_up:
+            if each.reason not in INNOCENT:
+                self._broke(
+                    "no honest peer is blamed", f"{each.at:.0f} s: node {each.node} gave up a group as {each.reason}"
+                )
+        waiting = {
+            row.id
+            for life in swarm.lives.values()
+            for row in life.parts.groups.to_train() + life.parts.groups.to_score()
+        }
+        given_up = {each.group: each for each in recorder.given_up if recorder.made[each.group].node == each.node}
+        for group, made in recorder.made.items():
+            if group in trained or group in waiting or made.swarm != swarm.swarm_id:
+                continue
+            if (end := given_up.get(group)) is None:
+                self._broke(
+                    "no group is lost", f"{group.hex()[:8]}, made by node {made.node} at {made.at:.0f} s, vanished"
+                )
+            elif end.reason == "too_old" and not self._may_be_too_old(made.step, end.at):
+                self._broke(
+                    "no group is lost", f"node {made.node} dropped one of version {made.step} at {end.at:.0f} s"
+                )
+
+    def _may_be_too_old(self, step: int, at: float) -> bool:
+        """Staleness counts along two branches where the chain has forked."""
+        published = [
+            version.manifest.version.step for version in self._swarm.recorder.published.values() if version.at <= at
+        ]
+        has_forked = len(published) > len(set(published))
+        return has_forked or max(published, default=0) - step > self._scenario.learning.max_age
+
+    def _check_logs(self) -> None:
+        """Nothing fails but for a bad disk or a wrong clock."""
+        events = self._scenario.events
+        disks = [(event.at, event.at + event.for_s + 1) for event in events if isinstance(event, BadDisk)]
+        has_skew = any(isinstance(event, Skew) for event in events)
+        for line in self._swarm.recorder.lines:
+            text = f"{line.event} {line.values}"
+            is_disk = any(begin <= line.at <= end for begin, end in disks) and "disk" in text
+            if line.level == "error" and not is_disk and not (has_skew and "this clock is" in text):
+                self._broke("no loop fails", f"{line.at:.0f} s: node {line.node}: {text[:300]}")
+            if line.event.startswith("nobody can get") and not any(
+                isinstance(each, Cut) and each.one_way for each in events
+            ):
+                self._broke("no honest peer is blamed", f"{line.at:.0f} s: node {line.node} barred its leader")
+
+    def _check_tables(self) -> None:
+        max_age = self._scenario.learning.max_age
+        for number, life in self._swarm.lives.items():
+            for name, size in table_sizes(life).items():
+                if size > HISTORY.get(name, MAX_ROWS):
+                    self._broke("bounded tables", f"{name} of node {number} has {size} rows")
+            horizon = life.parts.versions.head.step - 2 * max_age - HEAL_VERSIONS
+            if any(
+                row.version.step < horizon and (life.parts.groups.staleness(row) or 0) > max_age + HEAL_VERSIONS
+                for row in life.parts.groups.to_train()
+            ):
+                self._broke("bounded tables", f"node {number} keeps groups that are too old")
+        if (num_tasks := len(asyncio.all_tasks())) > MAX_TASKS * self._scenario.num_nodes:
+            self._broke("bounded tables", f"{num_tasks} tasks run")
+
+
+def table_sizes(life: Life) -> Counter[str]:
+    """Return the length of each container that the node's own objects hold."""
+    sizes = Counter[str]()
+    seen = set[int]()
+    objects: list[object] = [life.parts, life.loops]
+    while objects:
+        owner = objects.pop()
+        for name, value in getattr(owner, "__dict__", {}).items():
+            if id(value) in seen:
+                continue
+            seen.add(id(value))
+            if isinstance(value, dict | list | set | deque):
+                sizes |= {f"{type(owner).__name__}.{name}": len(value)}
+            elif type(value).__module__.startswith("p2prl."):
+                objects.append(value)
+    return sizes
