@@ -1,0 +1,71 @@
+"""Turn surplus rollouts into better batches: train on the groups whose rewards vary most. No I/O, no clock.
+
+A group's advantages, and so its gradient, grow with the spread of its rewards. `replay.choose` first draws a batch blindly,
+without a look at rewards, lengths or arrival times. Further waiting groups then challenge those of the draw, and the losers
+are screened out. Each group competes once.
+
+Screening decides which of a worker's groups are trained on, and hardly how many: its total stays within SLACK of what the
+blind draws gave it. So invented variance buys no places, and a worker whose rewards vary little loses none.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import NamedTuple
+
+SLACK = 4  # places; it lets workers with a single waiting group compete with each other
+
+
+class Candidate(NamedTuple):
+    """An admitted group. `variance` is that of the rewards which the learner computed itself."""
+
+    id: bytes
+    worker: str
+    variance: float
+
+
+class Screened(NamedTuple):
+    """`balances` has, for each worker that took part, the places that it was drawn for minus those that it got, in total."""
+
+    kept: tuple[bytes, ...]
+    screened_out: tuple[bytes, ...]
+    balances: dict[str, int]
+
+
+def reward_variance(rewards: Sequence[float]) -> float:
+    """Return the population variance to 9 digits, so that rounding errors break no ties."""
+    if min(rewards) == max(rewards):
+        return 0.0
+    mean = fmean(rewards)
+    return float(f"{fmean((reward - mean) ** 2 for reward in rewards):.9g}")
+
+
+def screen(drawn: Sequence[Candidate], challengers: Sequence[Candidate], balances: Mapping[str, int]) -> Screened:
+    """Keep as many groups as were drawn. Of equal ones the earlier wins, so both sequences must be in random order.
+
+    No worker gets more than half of the places, unless it was drawn for more.
+
+    >>> screen([Candidate(b"solved", "ann", 0.0)], [Candidate(b"mixed", "bo", 0.25)], {})
+    Screened(kept=(b'mixed',), screened_out=(b'solved',), balances={'bo': -1, 'ann': 1})
+    """
+    ranked = sorted((*drawn, *challengers), key=lambda group: -group.variance)
+    num_drawn = Counter(group.worker for group in drawn)
+    due = {group.worker: balances.get(group.worker, 0) + num_drawn[group.worker] for group in ranked}
+    owed: list[Candidate] = []
+    allowed: list[Candidate] = []
+    num_seen = Counter[str]()
+    for group in ranked:
+        worker = group.worker
+        num_seen[worker] += 1
+        most = min(due[worker] + SLACK, max(num_drawn[worker], len(drawn) // 2, 1))
+        if num_seen[worker] <= due[worker] - SLACK:
+            owed.append(group)
+        elif num_seen[worker] <= most:
+            allowed.append(group)
+    kept = {group.id: group.worker for group in (*owed, *allowed)[: len(drawn)]}
+    num_kept = Counter(kept.values())
+    return Screened(
+        kept=tuple(kept),
+        screened_out=tuple(group.id for group in ranked if group.id not in kept),
+        balances={worker: num - num_kept[worker] for worker, num in due.items()},
+    )
