@@ -75,6 +75,7 @@ class Lots:
         self._missed = Counter[str]()  # rounds since the last part of each that counted
         self._awaited: set[str] = set()  # in this round
         self._may_wait_at = 0.0
+        self._charged_from = 0.0  # when the waits before this round are paid for
 
     @property
     def is_over(self) -> bool:
@@ -116,9 +117,15 @@ class Lots:
         self._missed.update(sorted({*self._missed, *self._ready}))
         for work in self.lots.values():
             self._missed.pop(work.done_by, None)
-        is_due = now >= self._may_wait_at and any(self._missed[peer] > MISSED for peer in self._ready)
+        is_due = any(self._missed[peer] > MISSED and self._may_wait_for(peer, now) for peer in self._ready)
+        self._charged_from = max(self._may_wait_at, now)
         self._awaited = {peer for peer in self._ready if is_due and self._missed[peer]}
         self._ready = set()
+
+    def _may_wait_for(self, peer: str, now: float) -> bool:
+        """A member that was never measured may overdraw the budget by one wait: that for another must not keep it out."""
+        is_measured = self._paces.get(peer, Pace()).token_s > 0
+        return now >= self._may_wait_at - (0.0 if is_measured else WAIT_S / WAIT_SHARE)
 
     def _waiting_for(self, now: float) -> set[str]:
         return self._awaited - self._out if now < self._began + WAIT_S else set()
@@ -161,7 +168,7 @@ class Lots:
             return False
         work.done_by = peer
         if self._awaited:
-            self._may_wait_at = self._began + (now - self._began) / WAIT_SHARE
+            self._may_wait_at = self._charged_from + (now - self._began) / WAIT_SHARE
         for other, begun in work.begun.items():
             pace = self._paces[other]
             took_s = now - work.offered.get(other, begun)

@@ -121,6 +121,9 @@ def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     assert (recipe.load(path).objective.step_size, recipe.load(path).objective.solved) == ("segments", "best")
 
 
+FOR_VOLUNTEERS = {"max_age": 256}
+
+
 def made_from(folder: Path, origin: str, *given: str) -> Path:
     path = folder / f"{len(list(folder.glob('*.toml')))}.toml"
     result = p2prl(folder, "new", "mine", "--from", origin, *(f"--set={each}" for each in given), "--out", str(path))
@@ -137,14 +140,14 @@ def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_pat
     }  # the same steps where answers are short and can earn 1
     assert recipe.load(path).objective == measured.objective.model_copy(update=for_long_answers)
     keys = ("optimiser", "learning_rate") if origin == "addition" else ()
-    changed = {key: getattr(measured.learner, key) for key in keys}
+    changed = {key: getattr(measured.learner, key) for key in keys} | FOR_VOLUNTEERS
     assert recipe.load(path).learner == recipe.find(origin)[0].learner.model_copy(update=changed)
     assert "near = 0.02" not in path.read_text()
 
 
 def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:
     path = made_from(tmp_path, "addition", "learner.optimiser=adamw")
-    assert recipe.load(path).learner == recipe.find("addition")[0].learner
+    assert recipe.load(path).learner == recipe.find("addition")[0].learner.model_copy(update=FOR_VOLUNTEERS)
 
 
 @pytest.mark.parametrize(
