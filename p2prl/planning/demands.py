@@ -10,7 +10,7 @@ CODE_GRADER = "python_tests"
 
 def excess(agreed: Recipe, agreed_plan: MachinePlan | None, recipe: Recipe, plan: MachinePlan | None) -> str:
     """Return what `recipe` takes beyond `agreed`, as a clause; "" if nothing. A plan is None for a model of unknown shape."""
-    if _runs_completions(recipe) and not _runs_completions(agreed):
+    if runs_completions(recipe) and not runs_completions(agreed):
         return "it runs the model's completions as programs, in a sandbox, which you have not agreed to"
     if agreed_plan is None or plan is None:
         return ""
@@ -31,6 +31,6 @@ def _demands(plan: MachinePlan) -> dict[str, int]:
     }
 
 
-def _runs_completions(recipe: Recipe) -> bool:
+def runs_completions(recipe: Recipe) -> bool:
     members = (*recipe.environment.members, *recipe.eval.sets)
     return any(member.params.get("grader") == CODE_GRADER for member in members)

@@ -18,6 +18,8 @@ import msgspec
 from p2prl.errors import BadRecord
 from p2prl.records import Manifest, Roster, Version
 
+REWARD_WINDOW = 400  # completions
+
 # The order of chains: which of two heads a node follows.
 #
 # Invariants: the order is total, and the same on all nodes that have the same roster and know the same versions. A head that
@@ -272,12 +274,10 @@ class VersionTree:
         lost = (group for link in self.branch(ancestor, old_head) for group in self._links[link].group_ids)
         return tuple(group for group in lost if group not in trained)
 
-    def first_last_rewards(self, head: bytes, num_answers: int = 400) -> tuple[float, float] | None:
+    def first_last_rewards(self, head: bytes, num_answers: int = REWARD_WINDOW) -> tuple[float, float] | None:
         """Return the mean rewards of the first and last `num_answers` answers trained on; None before the first step."""
         self._focus(head)
-        first = _mean(_rewards(self._links[link] for link in self._chain), num_answers)
-        last = _mean(_rewards((self._links[link] for link in reversed(self._chain)), newest=True), num_answers)
-        return None if first is None or last is None else (first, last)
+        return first_last_rewards(map(self.link, self._chain), map(self.link, reversed(self._chain)), num_answers)
 
     def prune(self, head: bytes, keep_steps: int) -> tuple[bytes, ...]:
         """Drop versions beside `head`'s chain that are over `keep_steps` behind it, with their descendants."""
@@ -389,7 +389,16 @@ class VersionTree:
         return self._links[manifest_id].version.step
 
 
-def _rewards(links: Iterable[Link], *, newest: bool = False) -> Iterator[tuple[float, int]]:
+def first_last_rewards(
+    oldest_first: Iterable[Link | Manifest], newest_first: Iterable[Link | Manifest], num_answers: int = REWARD_WINDOW
+) -> tuple[float, float] | None:
+    """Return the mean rewards at both ends of a chain, as the status and the public page show them."""
+    first = _mean(_rewards(oldest_first), num_answers)
+    last = _mean(_rewards(newest_first, newest=True), num_answers)
+    return None if first is None or last is None else (first, last)
+
+
+def _rewards(links: Iterable[Link | Manifest], *, newest: bool = False) -> Iterator[tuple[float, int]]:
     """Yield (mean reward, number of answers) of each group, in the order of training or the newest first."""
     for link in links:
         pairs = list(zip(link.group_rewards, link.group_answers, strict=True))
