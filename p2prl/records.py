@@ -14,6 +14,7 @@ PIECE_BYTES = 4 * 2**20
 MAX_DIFFICULTY_BYTES = 4096
 MAX_REWARD_FUNCTIONS = 16
 MAX_STRIKES = 48
+MAX_SCREENED_OUT = 4096  # groups of one version
 MAX_METRICS = 64  # of a manifest that older releases read; swarms with reward code may have twice as many
 NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and what p2prl gives a template
     "self", "conversation", "conversations", "messages", "chat_template", "add_generation_prompt", "tokenize", "padding",
@@ -82,6 +83,9 @@ class Manifest(Wire, frozen=True):
     tag of its maker (`credit.tag_of`). The first manifest of a term carries its `votes` (sealed `Vote`s). The base model has
     no manifest: the `parent_id` of step 1 is 32 zero bytes. Without `parts`, `learner` computed the gradient alone. `rho_on`:
     the effective sample size that the answers would have if fresh; `fresh_ess`: what is known of it, by engines' precision.
+
+    Where screening gave a group its place, `group_rewards[i]` is that of the group which it displaced. So their mean stays an
+    unbiased estimate of the policy's reward.
     """
 
     version: Version
@@ -102,9 +106,8 @@ class Manifest(Wire, frozen=True):
     parts: Annotated[tuple[PartReceipt, ...], Meta(max_length=1024)] = ()
     fresh_ess: Annotated[dict[Name, FreshEss], Meta(max_length=8)] = {}
     difficulty: Annotated[bytes, Meta(max_length=MAX_DIFFICULTY_BYTES)] = b""  # see `groups.difficulty`
-    strikes: Annotated[
-        tuple[PeerId, ...], Meta(max_length=MAX_STRIKES)
-    ] = ()  # a member for each false partial gradient
+    strikes: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_STRIKES)] = ()  # a member for each false gradient
+    screened_out: Annotated[tuple[Tag, ...], Meta(max_length=MAX_SCREENED_OUT)] = ()  # prefixes of group ids
 
 
 class Sampling(Wire, frozen=True):

@@ -5,6 +5,7 @@ from collections import Counter, deque
 from statistics import fmean, median
 
 TRAINED = ""  # an outcome; the others are reasons for giving a group up
+SCREENED_OUT = "screened_out"  # it competed for a place, which is a use and no loss
 PASSED_OVER = "passed_over"  # the leader had the group in time, and it grew too old there
 QUEUE_S = "queue_s"  # in a manifest's metrics: the mean time from the admission of its groups to its publication
 REMEMBERED = 16
@@ -18,7 +19,8 @@ class Outcomes:
 
     def __init__(self, now: float) -> None:
         self.num_trained = 0
-        self.trained_at = now  # when a group was last trained on, or the node started
+        self.num_screened_out = 0
+        self.used_at = now  # when a group was last trained on or screened out, or the node started
         self.admitted_at = float("-inf")
         self.quarantined_by = ""  # the leader that said so last
         self.num_lost_in_a_row = 0
@@ -29,9 +31,16 @@ class Outcomes:
     def trained(self, now: float, flight_s: float) -> None:
         """Count a group that this node saw in a version `flight_s` after making it."""
         self.num_trained += 1
-        self.trained_at = now
+        self._used(TRAINED, now, flight_s)
+
+    def screened_out(self, now: float, flight_s: float) -> None:
+        self.num_screened_out += 1
+        self._used(SCREENED_OUT, now, flight_s)
+
+    def _used(self, outcome: str, now: float, flight_s: float) -> None:
+        self.used_at = now
         self.num_lost_in_a_row = 0
-        self._recent.append(TRAINED)
+        self._recent.append(outcome)
         self._flights_s.append(flight_s)
 
     def saw_version(self, queue_s: float) -> None:

@@ -304,6 +304,10 @@ class PullQueue:
             if entry.have and group_id[:PREFIX_BYTES] not in known:
                 yield entry.worker, entry.header
 
+    def open_groups(self) -> Iterator[tuple[bytes, str]]:
+        """Yield the id and the announcer of each group that is here or still expected."""
+        return ((group_id, entry.announcer) for group_id, entry in self._entries.items() if not entry.given_up)
+
     def num_waiting(self) -> int:
         """Number of bodies that are not here yet and not given up."""
         return sum(1 for entry in self._entries.values() if not (entry.have or entry.given_up))

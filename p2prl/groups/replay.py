@@ -42,6 +42,7 @@ class Entry(msgspec.Struct, frozen=True):
     is_new: bool = False  # few groups of its maker were checked so far
     queued: int = 0  # place of a new maker in the queue of them all
     num_waited: int = 0  # versions since this leader first saw it
+    reward_variance: float = 0.0  # for screening; the draw does not look at it
 
     @property
     def source(self) -> str:
@@ -97,7 +98,7 @@ def choose(
     usable = [entry for entry in unique if entry.age is not None and entry.age <= rules.max_age]
     if not usable:
         return Choice((), dropped, rules.longest_wait_s)
-    usable.sort(key=lambda entry: (-max(entry.num_waited, OVERDUE - 1), blake3(secret + entry.id).digest()))
+    usable = in_order(usable, secret)
     counted = [entry for entry in usable if entry.teaches or not rules.max_beside]
     batch = _fair(_new_first(counted), rules.groups_per_step)
     waited_s = now - max(since, min(entry.admitted_at for entry in usable))
@@ -112,6 +113,11 @@ def choose(
             places = itertools.count()
             batch = [entry for entry in batch if not entry.is_new or next(places) < num_proven // (NEW_PARTS - 1)]
     return Choice(tuple(entry.id for entry in batch), dropped, 0.0)
+
+
+def in_order(entries: Iterable[Entry], secret: bytes) -> list[Entry]:
+    """Return the groups in the order of the draw: overdue ones, then all others at random."""
+    return sorted(entries, key=lambda entry: (-max(entry.num_waited, OVERDUE - 1), blake3(secret + entry.id).digest()))
 
 
 def with_newcomer(choice: Choice, entries: Sequence[Entry], rules: ReplayRules) -> Choice:

@@ -5,7 +5,7 @@ is in at most one manifest of the head's chain. Groups of a branch that lost wai
 """
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
@@ -16,12 +16,13 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.groups import rewards
 from p2prl.groups.difficulty import Difficulty
-from p2prl.groups.outcomes import PASSED_OVER, QUEUE_S, Outcomes
+from p2prl.groups.outcomes import PASSED_OVER, QUEUE_S, SCREENED_OUT, Outcomes
 from p2prl.groups.pull_queue import Judge, Owner, Pull, PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
 from p2prl.records import Announcement, Group, GroupHeader, Hash, Rewards, Version
 from p2prl.runtime import codec
 from p2prl.runtime.database import Database
+from p2prl.versions.chain.manifest import short_id
 from p2prl.versions.store import Versions
 
 MAX_WANTED = 1024
@@ -69,6 +70,7 @@ class Groups:
         self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us
         self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
         versions.on_move = self._head_moved
+        versions.on_screened_out = self._screened_out
         self._drop_unread()
         for row in self._table.own_waiting():
             self._queue.own(row.maker, row.header, context.now())
@@ -291,6 +293,11 @@ class Groups:
         rows = self._table.to_train()
         return [row for row in rows if row.has_rewards] if self._context.recipe.has_reward_code else rows
 
+    def backlog(self) -> Counter[str]:
+        """Count, by announcer, the groups that are yet to be pulled, checked or scored."""
+        ready = {row.id for row in self.to_train()}
+        return Counter(announcer for group_id, announcer in self._queue.open_groups() if group_id not in ready)
+
     def still_waiting(self, group_ids: Iterable[Hash]) -> list[Hash]:
         """Return those of the groups that are neither trained on nor given up."""
         return [row.id for row in self._table.unused(group_ids)]
@@ -357,9 +364,19 @@ class Groups:
         self._table.set_state(group_ids, state, reason, self._context.unix())
         self._queue.forget(group_ids)
         for row in own:
-            self.outcomes.lost(
-                PASSED_OVER if reason == "too_old" and (row.id in self._in_time or self._leads) else reason
-            )
+            if reason == SCREENED_OUT:
+                self.outcomes.screened_out(self._context.now(), self._context.unix() - row.made_at)
+            elif reason == "too_old" and (row.id in self._in_time or self._leads):
+                self.outcomes.lost(PASSED_OVER)
+            else:
+                self.outcomes.lost(reason)
+
+    def _screened_out(self, prefixes: Sequence[bytes]) -> None:
+        """Drop the groups that new versions list as screened out. They stay dropped if that branch loses."""
+        if listed := dict.fromkeys(map(short_id, prefixes)):
+            self.drop([row.id for row in self._table.to_train() if short_id(row.id) in listed], SCREENED_OUT)
+            if self._context.can_learn:
+                self._queue.trained([*listed])
 
     def _head_moved(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
         """Mark the groups of the head's new versions as trained; groups of an abandoned branch wait again."""

@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
+from p2prl.groups.screening import reward_variance
 from p2prl.records import Group, GroupHeader, Rewards, Version
 from p2prl.runtime.database import Database
 from p2prl.versions.chain.manifest import is_short, short_id, span_of
@@ -43,7 +44,7 @@ _SAMPLED = f"""
 _STATE = "CASE WHEN trained THEN 'trained' ELSE state END"
 _COLUMNS = (
     f"id, maker, counter, term, step, hash, own, {_STATE}, reason, reward_mean, num_answers, made_at, content_bytes, "
-    "updated_at, teaches, EXISTS (SELECT 1 FROM rewards WHERE rewards.id = groups.id)"
+    "updated_at, teaches, EXISTS (SELECT 1 FROM rewards WHERE rewards.id = groups.id), reward_variance"
 )
 
 
@@ -64,6 +65,7 @@ class StoredGroup(msgspec.Struct, frozen=True):
     updated_at: float  # when the group was saved, judged, dropped or trained on
     teaches: bool  # its answers have different rewards
     has_rewards: bool = False  # from the leader, in a swarm with reward code
+    reward_variance: float = 0.0
 
     @property
     def header(self) -> GroupHeader:
@@ -91,7 +93,7 @@ class GroupTable:
             values = (
                 header.id, group.maker, group.counter, version.term, version.step, version.hash, own, state, "",
                 header.reward_mean, header.num_answers, group.made_at, now, len(sealed), trained, sealed, self._swarm,
-                group.teaches,
+                group.teaches, reward_variance([trajectory.reward for trajectory in group.trajectories]),
             )  # fmt: skip
             places = ", ".join("?" * len(values))
             is_added = self._db.run(f"INSERT OR IGNORE INTO groups VALUES ({places}) RETURNING 1", values)
@@ -102,13 +104,17 @@ class GroupTable:
         """Save the rewards of a group that is here. It keeps its place in the order of waiting groups."""
         mean = sum(record.totals) / len(record.totals)
         teaches = len(set(record.totals)) > 1
+        variance = reward_variance(record.totals)
         with self._db.transaction():
             self._db.run("INSERT OR REPLACE INTO rewards VALUES (?, ?)", (record.group_id, sealed))
             self._db.run(
-                "UPDATE groups SET reward_mean = ?, teaches = ? WHERE id = ?", (mean, teaches, record.group_id)
+                "UPDATE groups SET reward_mean = ?, teaches = ?, reward_variance = ? WHERE id = ?",
+                (mean, teaches, variance, record.group_id),
             )
         if (row := self._unused.get(record.group_id)) is not None:
-            self._unused[row.id] = msgspec.structs.replace(row, reward_mean=mean, teaches=teaches, has_rewards=True)
+            self._unused[row.id] = msgspec.structs.replace(
+                row, reward_mean=mean, teaches=teaches, has_rewards=True, reward_variance=variance
+            )
 
     def rewards(self, group_id: bytes) -> bytes | None:
         """The sealed `Rewards`."""
@@ -214,8 +220,9 @@ class GroupTable:
                 *rest,
                 teaches=bool(teaches),
                 has_rewards=bool(scored),
+                reward_variance=variance,
             )
-            for group_id, maker, counter, term, step, hash, own, *rest, teaches, scored in rows
+            for group_id, maker, counter, term, step, hash, own, *rest, teaches, scored, variance in rows
         ]
 
     def prune(self, max_bytes: int, older_than: float, num_young: int = 0) -> int:

@@ -75,12 +75,13 @@ class Found(msgspec.Struct, frozen=True):
     age: float
     waited: float = 0.0
     expired: int = 0
+    challengers: float = 0.0  # groups that screening wants beside a step's; `spare` is beyond these too
 
 
 def first(learner: LearnerSection, num_makers: int) -> Allowance:
     """Return the allowance of a swarm that has not trained yet."""
     each = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_makers)
-    return Allowance(each, each / NEW_PARTS)
+    return Allowance(each * (learner.screening if num_makers > 1 else 1), each / NEW_PARTS)
 
 
 def with_floor(allowance: Allowance, learner: LearnerSection, num_makers: int) -> Allowance:
@@ -99,7 +100,7 @@ def after_step(each: float, found: Found, max_age: int) -> float:
     delay = 1 + found.age
     goal = found.wanted * min(1.0, SPARE * max_age)
     expected = max(found.spare + TREND * delay * min(0.0, found.spare - found.before), min(found.spare, goal))
-    in_flight = found.wanted * (1 + delay) + max(0.0, found.spare)
+    in_flight = (found.wanted + found.challengers) * (1 + delay) + max(0.0, found.spare)
     change = (goal - expected) / in_flight / (2 * delay)
     if found.spare < 0:
         room = max(0.0, 1 - YOUNG * found.age / max_age)
@@ -117,6 +118,7 @@ class Demand:
         self._found: Allowance | None = None  # groups to spare when the learner was free, of proven and of new makers
         self._before = Allowance(0.0, 0.0)
         self._expired = set[bytes]()
+        self._challengers = 0.0
         self._waits_since: float | None = None
         self._told = deque[Allowance](maxlen=1 + learner.max_age)  # under the last versions, the newest first
 
@@ -125,6 +127,10 @@ class Demand:
         if self._found is None:
             wanted = self._learner.groups_per_step
             self._found = Allowance(num_proven - wanted, num_new - wanted / NEW_PARTS)
+
+    def can_screen(self, num_challengers: float) -> None:
+        """Take the number of groups that screening could use beside those of the step."""
+        self._challengers = num_challengers
 
     def expired(self, group_ids: Iterable[bytes]) -> None:
         """Count groups of proven makers that grew too old while they waited."""
@@ -143,7 +149,8 @@ class Demand:
         if now - since <= self._learner.longest_wait_s:
             return None
         self._waits_since = now
-        return Allowance(*(min(GROWTH * max(each, 1 / THOUSANDTHS), self._learner.max_in_flight) for each in before))
+        proven, new = (GROWTH * max(each, 1 / THOUSANDTHS) for each in before)
+        return Allowance(min(proven, self._learner.max_quota), min(new, self._learner.max_in_flight))
 
     def after_step(self, before: Allowance, ages: Iterable[int], waited: float) -> Allowance:
         """Return the allowance after a step on groups of these ages, for which the learner waited so many steps' time."""
@@ -155,7 +162,15 @@ class Demand:
         self._before = found
         learner = self._learner
         wanted = self._learner.groups_per_step
-        supply = Found(found.proven, last.proven, wanted, age, waited, len(self._expired))
+        supply = Found(
+            spare=found.proven - self._challengers,
+            before=last.proven - self._challengers,
+            wanted=wanted,
+            age=age,
+            waited=waited,
+            expired=len(self._expired),
+            challengers=self._challengers,
+        )
         self._expired = set()
         proven = after_step(before.proven, supply, learner.max_age)
         new = after_step(before.new, Found(found.new, last.new, wanted / NEW_PARTS, age, waited), learner.max_age)
@@ -164,8 +179,8 @@ class Demand:
         then = self._told[min(round(age), len(self._told) - 1)]
         least = 1 / THOUSANDTHS
         proven = min(proven, max(before.proven, MAX_AHEAD * then.proven))
-        proven = max(least, min(proven, learner.max_in_flight))
-        return Allowance(proven, max(least, min(new, proven)))
+        proven = max(least, min(proven, learner.max_quota))
+        return Allowance(proven, max(least, min(new, proven, learner.max_in_flight)))
 
 
 class Places:

@@ -63,6 +63,10 @@ class AuditQueue:
         is_postponed = group_id in self._postponed and self._is_spent(self._postponed[group_id])
         return not is_postponed and group_id not in self._wanted
 
+    def is_due(self, group_id: Hash) -> bool:
+        """Whether a group was taken out of a batch, and is yet to be audited."""
+        return group_id in self._due
+
     def plan(self, batch: Mapping[Hash, Group]) -> tuple[dict[Hash, Group], dict[Hash, Group]]:
         """Return the batch without the groups that must wait, and the groups to audit now. Call it until there are none."""
         if not self._context.recipe.sampling.is_dictated:

@@ -11,10 +11,12 @@ from typing import NamedTuple
 
 from p2prl.core.context import NodeContext
 from p2prl.groups import replay
+from p2prl.groups.screening import Candidate
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.quota import Demand
+from p2prl.learner.screening import Screener, Selection
 from p2prl.network.limits import NEW_PARTS
 from p2prl.records import Group, Hash
 from p2prl.runtime import codec
@@ -51,6 +53,8 @@ class NextBatch:
         self.last_step_at = -math.inf
         self._num_since_new = 0  # groups in the batches since the last one with a new key's
         self.may_choose: Callable[[Hash], bool] = lambda group_id: True
+        self.screener = Screener(context.recipe.learner)
+        self._entries: list[replay.Entry] = []  # of the last choice
         self._waiting_since: dict[Hash, float] = {}
         self._first_seen: dict[Hash, int] = {}  # the head's step
         self._queue: dict[str, None] = {}  # new makers, by how long they have waited for a step
@@ -60,7 +64,7 @@ class NextBatch:
         waiting = await self.waiting()
 
         def choose() -> replay.Choice:
-            candidates = self.candidates(waiting)
+            candidates = self._entries = self.candidates(waiting)
             self._demand.free(*replay.num_usable(candidates, self._rules))
             proven = (each for each in candidates if not each.is_new)
             self._demand.expired(each.id for each in proven if (each.age or 0) > self._rules.max_age)
@@ -69,6 +73,25 @@ class NextBatch:
             return replay.with_newcomer(choice, candidates, self._rules) if is_owed else choice
 
         return await asyncio.to_thread(choose)
+
+    def screen(self, batch: tuple[Hash, ...], awaits_audit: Callable[[Hash], bool]) -> Selection:
+        """Screen the last choice, and tell the quota how many more groups screening could use.
+
+        Groups of new keys don't compete, since their completions may be forged. Neither do this node's own: generating a
+        surplus would slow its trainer. While the line, the checks or the reward code lag, their backlog counts as supply.
+        """
+        learner = self._context.recipe.learner
+        if learner.screening == 1 or not batch:
+            return Selection(batch)
+        young = range(learner.max_age + 1)
+        counted = (each for each in self._entries if each.age in young and (each.teaches or not learner.fill_step))
+        proven = [each for each in counted if not each.is_new]
+        eligible = [each for each in proven if each.maker != self._context.me and not awaits_audit(each.id)]
+        num_wanted = (learner.screening - 1) * learner.groups_per_step * len(eligible) / max(1, len(proven))
+        backlog = sum(num for peer, num in self._groups.backlog().items() if not self._verdicts.is_new(peer))
+        self._demand.can_screen(max(0.0, num_wanted - backlog))
+        ordered = replay.in_order(eligible, self._secret)
+        return self.screener.select(batch, [Candidate(each.id, each.maker, each.reward_variance) for each in ordered])
 
     async def load(self, group_ids: Sequence[Hash]) -> dict[Hash, Group]:
         """Read the groups of a batch. Other tasks run in between, since a large group takes milliseconds."""
@@ -159,6 +182,7 @@ class NextBatch:
                 is_new=row.maker in waiting.new,
                 queued=places.get(row.maker, 0),
                 num_waited=head_step - self._first_seen[row.id],
+                reward_variance=row.reward_variance,
             )
             for row in waiting.rows
         ]

@@ -13,6 +13,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import fmean
 
 import msgspec
 
@@ -33,6 +34,7 @@ from p2prl.learner.batch import NextBatch
 from p2prl.learner.committee.leader import Committee, with_parts
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.engine_check import EngineCheck
+from p2prl.learner.screening import Selection
 from p2prl.learner.standby import Standby
 from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime.children import ChildDied
@@ -205,16 +207,21 @@ class LearnerLoop:
 
     async def _step_when_full(self) -> None:
         choice = await self._next.choose()
-        chosen = self._audits.in_step = await self._committee.inherit(choice.batch, self._next.usable)
-        batch = await self._next.load(self._suspects.batch(chosen))
+        selection = self._next.screen(choice.batch, self.audit_queue.is_due)
+        chosen = self._audits.in_step = await self._committee.inherit(selection.batch, self._next.usable)
+        if (ids := self._suspects.batch(chosen)) != selection.batch:
+            selection = Selection(ids)
+        # Displaced groups are audited like the others: they earn their workers places, and count in the mean reward.
+        batch = await self._next.load((*ids, *selection.displaced.values()))
         if self._holds != self._versions.head_id:
             return  # the head moved meanwhile
         self._groups.drop(choice.dropped, "too_old")
         if batch:
             async with self._turns.learn():  # until the head is published: the engine goes on with it
-                if not (batch := await self._drawn(batch)):
+                passed = await self._audit(batch)
+                if passed.keys().isdisjoint(ids):
                     return
-                is_published = await self._step(batch)
+                is_published = await self._step(passed, selection)
             if is_published:
                 await self._checkpoint_when_due()
             self._next.last_step_at = self._context.now()
@@ -225,7 +232,7 @@ class LearnerLoop:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
 
-    async def _drawn(self, batch: dict[Hash, Group]) -> dict[Hash, Group]:
+    async def _audit(self, batch: dict[Hash, Group]) -> dict[Hash, Group]:
         """Audit some groups of a batch; return those to train on. None are added: new keys could keep us auditing."""
         batch, due = self.audit_queue.plan(batch)
         if not due:
@@ -240,7 +247,7 @@ class LearnerLoop:
             raise
         if isinstance(reply, protocol.Audited):
             batch = self.audit_queue.audited(batch, audit, reply, self._context.now() - began)
-            return await self._drawn(batch)  # a suspicion makes more groups due
+            return await self._audit(batch)  # a suspicion makes more groups due
         self._give_up(reply, audit.group_ids)
         return {}
 
@@ -249,13 +256,13 @@ class LearnerLoop:
         with self._versions.reading(*(state.version for state in states)):
             return await self._request(lambda number: protocol.Audit(number, audit, states))
 
-    async def _step(self, batch: dict[Hash, Group]) -> bool:
-        """Train on a batch; return whether there is a new head."""
+    async def _step(self, passed: dict[Hash, Group], selection: Selection) -> bool:
+        """Train on the selected groups that passed the audits; return whether there is a new head."""
         versions = self._versions
         leadership = self._leadership
         parent_id = versions.head_id
-        ids = tuple(batch)
-        groups = tuple(batch.values())
+        ids = tuple(group_id for group_id in selection.batch if group_id in passed)
+        groups = tuple(passed[group_id] for group_id in ids)
         ages = self._next.ages(groups)
         parent = versions.manifest(parent_id)
         known = {} if parent is None else parent.fresh_ess
@@ -291,19 +298,21 @@ class LearnerLoop:
             if reply is not None:
                 self._give_up(reply, step.group_ids)
             return False
-        batch = {group_id: batch[group_id] for group_id in step.group_ids}
+        sample = [passed.get(selection.displaced.get(each, each), passed[each]) for each in step.group_ids]
         self._note(reply.notes)
         report: StepReport = reply.report
         if receipts:  # the learner only merged them
             report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
         if reward_range is not None:
-            report.metrics.update(rewards.step_metrics(step.groups, reward_range))
+            report.metrics.update(rewards.step_metrics(sample, reward_range))
+        elif selection.displaced:
+            report.metrics["reward_mean"] = fmean(each.reward for group in sample for each in group.trajectories)
         self.last = report.metrics
         if versions.head_id != parent_id or not leadership.leads or report.version.term != leadership.term:
             self._holds = None  # another head won meanwhile: the groups wait for the next step
             self._weights.discard(report)
             return False
-        self._publish(report, batch, step, receipts)
+        self._publish(report, step, receipts, selection, sample)
         await self._archive.keep(report, step)
         if (culprit := self._suspects.worked(step.group_ids)) is not None:
             self._refuse(culprit)
@@ -372,26 +381,41 @@ class LearnerLoop:
             self._verdicts.refuse(group.maker, group_id, "breaks_step")
 
     def _publish(
-        self, report: StepReport, batch: dict[Hash, Group], step: StepInput, parts: tuple[PartReceipt, ...]
+        self,
+        report: StepReport,
+        step: StepInput,
+        parts: tuple[PartReceipt, ...],
+        selection: Selection,
+        sample: list[Group],
     ) -> None:
+        """`sample` is the batch as it was drawn before screening, whose rewards are therefore unbiased."""
         context = self._context
-        trained = [Trained(id, reward_mean(group), len(group.trajectories), group.maker) for id, group in batch.items()]
+        trained = [
+            Trained(group_id, reward_mean(drawn), len(group.trajectories), group.maker)
+            for group_id, group, drawn in zip(step.group_ids, step.groups, sample, strict=True)
+        ]
+        screened_out = [group_id for group_id in selection.screened_out if not self.audit_queue.is_due(group_id)]
         age_p50, age_p95 = replay.age_quantiles(step.groups, step.ages, (0.5, 0.95))
         began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._next.last_step_at) if math.isfinite(self._next.last_step_at) else 0.0
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s, age_p50=age_p50, age_p95=age_p95)
-        report.metrics[QUEUE_S] = self._groups.queue_s(batch)
+        endings = [each.completion.finish_reason for group in sample for each in group.trajectories]
+        report.metrics["truncated_fraction"] = endings.count("length") / max(1, len(endings))
+        report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
         ages = [of_group[0] for of_group in step.ages]
         context.measures.trained(report, ages, context.unix())
         if not parts:  # of a gradient that this node computed alone
             context.measures.learned(report.num_tokens, report.wall_s)
         self._weights.register(report)
-        scaled = [rewards.normalised(group, step.reward_range) for group in step.groups]
+        scaled = [rewards.normalised(group, step.reward_range) for group in sample]
         difficulty = self._groups.difficulty(step.parent).after(scaled)
         waited = waited_s / max(report.wall_s, MIN_S)
         self._leadership.allow(self._demand.after_step(self._leadership.allowance(), ages, waited))
         report.metrics.update(self._leadership.allowance().in_metrics())
-        self._versions.publish(report, trained, self._leadership.votes, parts, difficulty, self._committee.strikes())
+        self._versions.publish(
+            report, trained, self._leadership.votes, parts, difficulty, self._committee.strikes(), screened_out
+        )
+        self._next.screener.published(selection)
         self._holds = self._versions.head_id
         self._leadership.renew()
         self._committee.published(parts, report.wall_s, waited_s)

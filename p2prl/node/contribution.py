@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from p2prl.core.context import NodeContext
 from p2prl.groups.admission import REASONS
-from p2prl.groups.outcomes import PASSED_OVER, TRAINED
+from p2prl.groups.outcomes import PASSED_OVER, SCREENED_OUT, TRAINED
 from p2prl.leadership.state import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node.parts import Parts
 from p2prl.records import Hash
@@ -71,7 +71,7 @@ def find(facts: Facts) -> dict[str, Problem]:
             "it generates none until it has caught up"
         )
         return {"behind": Problem(text, f"wait for the download; if it never catches up, {SLOW_LINE}")}
-    losses = Counter({reason: num for reason, num in facts.recent.items() if reason != TRAINED})
+    losses = Counter({reason: num for reason, num in facts.recent.items() if reason not in (TRAINED, SCREENED_OUT)})
     is_mostly_lost = 2 * losses.total() > facts.recent.total()
     if facts.num_lost_in_a_row and (is_mostly_lost or facts.untrained_s > facts.patience_s):
         return {"groups_lost": _lost(losses, facts.recent.total())}
@@ -180,7 +180,7 @@ class Contribution:
             self._near_at = now
         if not parts.groups.num_own_waiting():
             self._idle_at = now
-        trained_at = max(outcomes.trained_at, self._rested_at)
+        trained_at = max(outcomes.used_at, self._rested_at)
         return Facts(
             max_age=parts.context.recipe.learner.max_age,
             patience_s=self._patience_s(),

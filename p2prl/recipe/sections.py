@@ -245,13 +245,17 @@ class LearnerSection(Section):
     fill_step: bool = False
     """Groups whose answers all have the same reward have no gradient. With true they don't count in `groups_per_step`,
     so that a step waits for others, and only their forward pass is computed."""
+    screening: Annotated[int, Field(ge=1, le=16)] = 1
+    """Where workers have time to spare, they generate up to this many times the groups of a step, and the learner trains on
+    those whose rewards vary most. 1: they rest instead. `p2prl recipe new` writes 4."""
     longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
     """After this time a step is made with fewer groups, at least one."""
     max_age: Annotated[int, Field(ge=1, le=100000)] = 64
     """Tokens older than this many versions are masked. A group with older tokens only is refused; with dictated draws, a
     group with any. `p2prl recipe new` writes 256, which admits a worker that is 30 minutes behind at 10 s a version."""
     max_in_flight: Annotated[int, Field(ge=1, le=100000)] = 64
-    """A node pauses when this many of its groups wait for the learner. Those that are on their way don't count."""
+    """A node pauses when this many of its groups wait for the learner, times `screening` where its groups are screened.
+    Those that are on their way don't count."""
     learning_rate: Annotated[float, Field(gt=0, lt=1)] = 1e-6
     optimiser: Literal["adamw", "schedule_free"] = "adamw"
     """schedule_free: a version lies near the average of all steps so far, which calms it as a falling rate would, without a
@@ -286,6 +290,11 @@ class LearnerSection(Section):
     founder: Annotated[str, Field(max_length=64)] = ""
     """Peer id of the founder's key, which says who may lead: `p2prl swarm create`. Empty: a swarm among friends."""
     checkpoint_every: Annotated[int, Field(ge=1)] = 20
+
+    @property
+    def max_quota(self) -> int:
+        """The highest in-flight quota of a worker whose groups are screened."""
+        return self.max_in_flight * self.screening
 
     @property
     def max_groups(self) -> int:

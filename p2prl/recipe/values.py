@@ -40,6 +40,7 @@ OLDER_DEFAULTS: dict[int, dict[str, Any]] = {  # by the schema that ended them
         "learner.optimiser": "adamw",
         "learner.versions": 0,
         "learner.fill_step": False,
+        "learner.screening": 1,
         "model.files": "",
         "model.template_options": {},
         "environment.system": "",

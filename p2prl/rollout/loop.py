@@ -154,7 +154,9 @@ class RolloutLoop:
             return 0
         allowance = self._leadership.allowance()
         allowed = allowance.new if self._groups.is_new_maker else allowance.proven
-        allowed = min(allowed, self._context.recipe.learner.max_in_flight)
+        learner = self._context.recipe.learner
+        is_screened = not (self._groups.is_new_maker or self._leadership.leads) and bool(self._leadership.leader)
+        allowed = min(allowed, learner.max_quota if is_screened else learner.max_in_flight)
         if not self._groups.is_new_maker:  # new keys wait in a queue of their own, which is no delay of the network
             allowed *= self._groups.outcomes.stretch(self._batch_s if math.isfinite(self._batch_s) else 0.0)
         return self._places.now(allowed, num_in_flight, self._context.now())

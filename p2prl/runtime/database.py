@@ -67,6 +67,9 @@ MIGRATIONS: tuple[str, ...] = (
     """
     CREATE TABLE rewards (id BLOB PRIMARY KEY, sealed BLOB NOT NULL); -- of groups, in swarms with reward code
     """,
+    """
+    ALTER TABLE groups ADD COLUMN reward_variance REAL NOT NULL DEFAULT 0;
+    """,
 )
 
 

@@ -161,6 +161,7 @@ class Versions:
         self.news = asyncio.Event()  # set when there may be a head to follow or a file to fetch again
         self.adopted = asyncio.Event()  # set with each new head
         self.on_move: Callable[[Sequence[Hash], Sequence[Hash]], None] = lambda returned, trained: None
+        self.on_screened_out: Callable[[Sequence[bytes]], None] = lambda prefixes: None
         self.on_trained: Callable[[Sequence[bytes], bool], None] = lambda makers, anew: None
         context.rosters.on_change = self.obey_roster
         self.obey_roster()
@@ -241,6 +242,9 @@ class Versions:
         returned = self.tree.rollback(before, manifest_id)
         branch = self.tree.branch(self.tree.common_ancestor(before, manifest_id), manifest_id)
         self.on_move(returned, [group for link in branch for group in self.tree.link(link).group_ids])
+        self.on_screened_out(
+            [group for each in filter(None, map(self.manifest, branch)) for group in each.screened_out]
+        )
         manifest = self.manifest(manifest_id)  # None for version 0
         if manifest is not None and manifest.learner != self._context.me:
             self._read_scores(manifest)
@@ -324,6 +328,7 @@ class Versions:
         parts: tuple[PartReceipt, ...] = (),
         difficulty: bytes = b"",
         strikes: tuple[str, ...] = (),
+        screened_out: Sequence[Hash] = (),
     ) -> None:
         """Make a manifest for our own step, whose files are in place, and adopt it as the head."""
         parent = self.manifest(self.head_id)
@@ -334,7 +339,17 @@ class Versions:
         context = self._context
         roster = self._context.rosters.number
         manifest = make_manifest(
-            report, grown_on, context.me, groups, votes, context.unix(), roster, parts, difficulty, strikes
+            report,
+            grown_on,
+            context.me,
+            groups,
+            votes,
+            context.unix(),
+            roster,
+            parts,
+            difficulty,
+            strikes,
+            screened_out,
         )
         sealed = context.seal(manifest)
         manifest_id = codec.sealed_id(sealed)
@@ -349,6 +364,7 @@ class Versions:
             after = b"" if before == manifest.parent_id else before
             self.table.save(manifest_id, self.known[manifest_id].sealed, version.term, version.step, after)
             self.on_move((), manifest.group_ids)
+            self.on_screened_out(manifest.screened_out)
         self.table.save_head(self.head_id)
 
     def prune(self) -> None:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.node import contribution
 from p2prl.peers.reputation import INNOCENT
 from tests.sim.life import Life
@@ -108,7 +109,7 @@ def scenario_of(seed: int) -> Scenario:
         events.append(Continue(round(source.uniform(20.0, at), 1)))
     if is_long:
         events += [SlowBatch(100.0, num_nodes - 1, 1800.0), Sleep(200.0, source.choice((LEADER, 1)), 7200.0)]
-    return Scenario(
+    scenario = Scenario(
         num_nodes=num_nodes,
         duration_s=LIMIT_S,
         seed=seed,
@@ -127,6 +128,9 @@ def scenario_of(seed: int) -> Scenario:
         knows_workers=False,
         polls_rarely=is_long or source.random() < 0.5,
     )
+    if source.random() < 0.6:
+        return scenario
+    return replace(scenario, learning=replace(learning, screening=4), knows_workers=source.random() < 0.5)
 
 
 def _fault(source: random.Random, at: float, num_nodes: int, is_long: bool, before: list[Event]) -> Event:
@@ -302,7 +306,12 @@ class _Search:
         trained = (
             group.maker for version in recorder.published.values() if version.at > since for group in version.groups
         )
-        if has_made and life.context.me not in trained:
+        screened = (
+            recorder.made[each.group].node
+            for each in recorder.given_up
+            if each.reason == SCREENED_OUT and each.at > since
+        )
+        if has_made and life.context.me not in trained and number not in screened:
             self._broke(
                 "true status", f"node {number} was healthy from {since:.0f} s to {now:.0f} s, and not trained on"
             )
@@ -329,9 +338,8 @@ class _Search:
             (each.at for each in swarm.chain() if any(group.maker == me for group in each.groups)), default=0.0
         )
         made = swarm.recorder.made
-        lost_at = max(
-            (each.at for each in swarm.recorder.given_up if made[each.group].node == each.node == number), default=0
-        )
+        lost = (each for each in swarm.recorder.given_up if each.reason != SCREENED_OUT)
+        lost_at = max((each.at for each in lost if made[each.group].node == each.node == number), default=0)
         facts = {"groups_lost": lost_at > trained_at, "groups_wait": swarm.now - trained_at > contribution.PATIENCE_S}
         return set(filter(facts.get, facts))
 
@@ -343,7 +351,7 @@ class _Search:
             if times > 1:
                 self._broke("no group is trained on twice", f"{group.hex()[:8]} is in {times} versions")
         for each in recorder.given_up:
-            if each.reason not in INNOCENT:
+            if each.reason not in {*INNOCENT, SCREENED_OUT}:
                 self._broke(
                     "no honest peer is blamed", f"{each.at:.0f} s: node {each.node} gave up a group as {each.reason}"
                 )

@@ -173,6 +173,7 @@ class Learning(msgspec.Struct, frozen=True):
     eval_every: int = 8
     committee: int = 1
     members: Literal["roster", "any"] = "roster"
+    screening: int = 1
 
 
 class Scenario(msgspec.Struct, frozen=True):

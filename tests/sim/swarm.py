@@ -146,6 +146,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             max_in_flight=numbers.max_in_flight,
             committee=numbers.committee,
             members=numbers.members,
+            screening=numbers.screening,
             founder=founder_of(scenario.seed).peer_id if scenario.num_learners else "",
         ),
         eval=EvalSection(prompts=numbers.eval_prompts, every=numbers.eval_every)

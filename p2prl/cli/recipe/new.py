@@ -197,6 +197,8 @@ def _write(
         for key, value in (("step_size", "segments"), ("solved", "best")):
             document.setdefault("objective", {}).setdefault(key, value)
     set_values(document, given)
+    if isinstance(learner := document.get("learner"), dict) and learner.get("screening") == 1:
+        del learner["screening"]  # older releases refuse a key that they don't know
     if _needs_this_release(document):
         document["needs"] = max(str(document.get("needs", "")), "0.3.0")
     if cards is not None:
@@ -221,6 +223,8 @@ def _write(
 
 
 def _needs_this_release(document: "TOMLDocument") -> bool:
+    if isinstance(learner := document.get("learner"), dict) and "screening" in learner:
+        return True
     environment = document.get("environment")
     if not isinstance(environment, dict):
         return False
@@ -234,13 +238,16 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: di
     A starting recipe gets the default objective, unless the user names another.
     """
     from p2prl import recipe as recipes
-    from p2prl.recipe.presets import TINY_LEARNER
+    from p2prl.recipe.presets import SCREENING, TINY_LEARNER
 
     before = found[0]
     is_other = given.get("objective.name") not in (None, before.objective.name)
-    is_starting = not is_other and any(before == recipes.find(name)[0] for name in STARTING)
+    is_shipped = any(before == recipes.find(name)[0] for name in STARTING)
+    is_starting = is_shipped and not is_other
     document = as_new(found)[1]
     admit_late_workers(before, document)
+    if is_shipped:
+        document.setdefault("learner", {})["screening"] = SCREENING
     if is_starting:
         _set_default_objective(document)
     for key in ("clip", "options") if is_other else ():  # they belong to the old objective
@@ -348,7 +355,9 @@ def as_new(found: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":
     document.pop("parent", None)
     for key, value in recipes.older_defaults(before.schema_).items():  # what the older recipe means without saying it
         section, _, key = key.partition(".")
-        document.setdefault(section, {}).setdefault(key, value)
+        values = getattr(before, section)
+        if getattr(values, key) != type(values).model_fields[key].default:  # older releases may not know the others
+            document.setdefault(section, {}).setdefault(key, value)
     return before, document
 
 

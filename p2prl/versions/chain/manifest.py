@@ -118,6 +118,7 @@ def make_manifest(
     parts: tuple[PartReceipt, ...] = (),
     difficulty: bytes = b"",
     strikes: tuple[str, ...] = (),
+    screened_out: Sequence[Hash] = (),
 ) -> Manifest:
     metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
     # Releases that know no founder need whole ids, and so does a standby that repeats a step from its parts.
@@ -144,4 +145,5 @@ def make_manifest(
         fresh_ess=report.fresh_ess,
         difficulty=difficulty,
         strikes=strikes,
+        screened_out=tuple(group_id[:PREFIX_BYTES] for group_id in screened_out),
     )

@@ -121,7 +121,7 @@ def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     assert (recipe.load(path).objective.step_size, recipe.load(path).objective.solved) == ("segments", "best")
 
 
-FOR_VOLUNTEERS = {"max_age": 256}
+FOR_VOLUNTEERS = {"max_age": 256, "screening": 4}
 
 
 def made_from(folder: Path, origin: str, *given: str) -> Path:
@@ -143,6 +143,12 @@ def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_pat
     changed = {key: getattr(measured.learner, key) for key in keys} | FOR_VOLUNTEERS
     assert recipe.load(path).learner == recipe.find(origin)[0].learner.model_copy(update=changed)
     assert "near = 0.02" not in path.read_text()
+
+
+def test_only_a_recipe_with_screening_needs_the_release_that_brought_it(tmp_path: Path) -> None:
+    assert recipe.load(made_from(tmp_path, "addition")).needs == "0.3.0"
+    path = made_from(tmp_path, "addition", "learner.screening=1")
+    assert not recipe.load(path).needs and "screening" not in path.read_text()
 
 
 def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from p2prl.errors import P2prlError
 from p2prl.leadership.quota import Demand
 from p2prl.learner.batch import RHO_ON_GROUPS, NextBatch
 from p2prl.learner.loop import LearnerLoop
+from p2prl.learner.screening import Selection
 from p2prl.node.parts import Parts
 from p2prl.records import Version
 from tests import factories
@@ -123,5 +124,5 @@ async def test_a_step_that_fails_says_so_and_its_groups_stay(parts: Parts) -> No
     loop._learner = Broken()  # pyright: ignore
     for _ in range(2):
         with pytest.raises(P2prlError, match="no such token"):
-            await loop._step(parts.groups.load([group_id]))
+            await loop._step(parts.groups.load([group_id]), Selection((group_id,)))
     assert [row.id for row in parts.groups.to_train()] == [group_id]

@@ -1,0 +1,62 @@
+"""The leader's side of screening (`groups/screening.py`): which groups compete, and how many the swarm can spare.
+
+Only a standing surplus is screened. A step's worth of groups always stays for the next step, and a burst that is gone after
+STANDING steps is trained on in full, so screening does not make the learner wait.
+"""
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from p2prl.groups.screening import Candidate, screen
+from p2prl.recipe.sections import LearnerSection
+from p2prl.records import MAX_SCREENED_OUT, Hash
+
+STANDING = 4  # steps
+MAX_BALANCES = 16_384  # workers; the one that has been idle longest is forgotten
+
+
+class Selection(NamedTuple):
+    """A batch after screening. `displaced` maps each challenger in it to the drawn group whose place it took."""
+
+    batch: tuple[Hash, ...]
+    displaced: Mapping[Hash, Hash] = {}
+    screened_out: tuple[Hash, ...] = ()
+    balances: Mapping[str, int] = {}
+    surplus: int = 0
+
+
+class Screener:
+    """`select` changes nothing, since a step may fail or be discarded."""
+
+    def __init__(self, learner: LearnerSection) -> None:
+        self._learner = learner
+        self._balances: dict[str, int] = {}
+        self._surpluses = deque([0], maxlen=STANDING - 1)
+
+    def select(self, batch: Sequence[Hash], eligible: Sequence[Candidate]) -> Selection:
+        """Screen a blindly drawn batch. `eligible` has the waiting groups that may compete, in the order of the draw."""
+        in_batch = set(batch)
+        drawn = [group for group in eligible if group.id in in_batch]
+        others = [group for group in eligible if group.id not in in_batch]
+        surplus = max(0, len(others) - self._learner.groups_per_step)
+        num_challengers = min(surplus, *self._surpluses, (self._learner.screening - 1) * len(drawn), MAX_SCREENED_OUT)
+        result = screen(drawn, others[:num_challengers], self._balances)
+        losers = [group_id for group_id in result.screened_out if group_id in in_batch]
+        winners = [group_id for group_id in result.kept if group_id not in in_batch]
+        replacement = dict(zip(losers, winners, strict=True))
+        return Selection(
+            batch=tuple(replacement.get(group_id, group_id) for group_id in batch),
+            displaced=dict(zip(winners, losers, strict=True)),
+            screened_out=result.screened_out,
+            balances=result.balances,
+            surplus=surplus,
+        )
+
+    def published(self, selection: Selection) -> None:
+        self._surpluses.append(selection.surplus)
+        for worker in selection.balances:
+            self._balances.pop(worker, None)
+        self._balances |= {worker: balance for worker, balance in selection.balances.items() if balance}
+        while len(self._balances) > MAX_BALANCES:
+            del self._balances[next(iter(self._balances))]

@@ -1,0 +1,84 @@
+"""Screening in simulated swarms: better batches from a surplus, and no cost without one."""
+
+import asyncio
+from collections import Counter
+from statistics import fmean
+
+import pytest
+from msgspec.structs import replace
+
+from p2prl.groups.outcomes import SCREENED_OUT
+from p2prl.groups.screening import SLACK
+from p2prl.versions.chain.credit import step_row
+from tests.sim import scripted_engine
+from tests.sim.scenarios import Learning, Pace, Scenario
+from tests.sim.swarm import Swarm, play
+
+PACE = Pace(step_s=2.0, generate_s=0.2)
+LEARNING = Learning(groups_per_step=8, max_in_flight=8, longest_wait_s=30.0, screening=4, is_dictated=True)
+SWARM = Scenario(5, 1e4, 1, pace=PACE, learning=LEARNING, num_learners=2, polls_rarely=True)
+
+
+async def last_versions(swarm: Swarm, num: int, after: int):
+    assert await swarm.until(lambda: swarm.best().head.step >= after + num, 3000, 2.0)
+    return [version.manifest for version in swarm.chain()[after:]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scorers", [(), (0, 1)], ids=["grader", "reward code"])
+def test_a_surplus_buys_informative_batches_and_biases_no_reported_reward(monkeypatch, scorers):
+    """A pair of completions has different rewards with a chance of 0.18, and such a pair has a mean of 0.5."""
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.9)
+
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 20, after=20)
+        assert 14 < fmean(len(each.screened_out) for each in versions) <= 24
+        assert fmean(1 - each.metrics["equal_reward_groups"] / 8 for each in versions) > 0.45
+        rewards = [step_row(each).reward_mean for each in versions]
+        assert rewards == pytest.approx([each.metrics["reward_mean"] for each in versions])
+        assert (fmean(rewards) + 5) / 20 > 0.85 if scorers else fmean(rewards) > 0.85
+        assert {each.reason for each in swarm.recorder.given_up} == {SCREENED_OUT}
+        worker = swarm.lives[4].status()
+        assert swarm.lives[4].parts.groups.outcomes.num_screened_out > worker.given.trained > 0
+        assert not (worker.given.refused or worker.given.too_old or worker.health)
+        listed = {prefix for each in versions[:-2] for prefix in each.screened_out}
+        assert not any(row.id[:8] in listed for life in swarm.lives.values() for row in life.parts.groups.to_train())
+
+    play(replace(SWARM, learning=replace(LEARNING, scorers=scorers)), program)
+
+
+@pytest.mark.slow
+def test_a_fast_worker_is_not_favoured():
+    async def program(swarm: Swarm) -> None:
+        await last_versions(swarm, 30, after=0)
+        trained = swarm.trained_by(25)
+        ends = (each for each in swarm.recorder.given_up if each.at >= 25)
+        out = Counter(each.node for each in ends if swarm.recorder.made[each.group].node == each.node)
+        fast_share = trained[3] / (trained[3] + out[3])
+        assert out[3] > 2 * out[4] > 0
+        assert trained[4] >= fast_share * (trained[4] + out[4]) - SLACK > 0
+
+    slow = {4: replace(PACE, generate_s=16.0)}
+    play(replace(SWARM, learning=replace(LEARNING, is_dictated=False), paces=slow), program)
+
+
+@pytest.mark.parametrize(("num_nodes", "generate_s"), [(1, 0.2), (2, 12.0)], ids=["alone", "bursts"])
+def test_nothing_is_screened_out_without_a_standing_surplus_of_workers(num_nodes, generate_s):
+    async def program(swarm: Swarm) -> None:
+        await last_versions(swarm, 16, after=0)
+        assert not swarm.recorder.given_up
+
+    learning = replace(LEARNING, is_dictated=False, max_in_flight=32 if num_nodes == 1 else 8)
+    pace = replace(PACE, generate_s=generate_s)
+    play(replace(SWARM, num_nodes=num_nodes, num_learners=1, pace=pace, learning=learning), program)
+
+
+def test_the_quota_stops_growing_where_the_reward_code_does_not_keep_up():
+    async def program(swarm: Swarm) -> None:
+        await asyncio.sleep(120)
+        assert swarm.lives[0].parts.leadership.allowance().proven < learning.max_in_flight
+        assert len(swarm.lives[0].parts.groups.to_score()) < 24
+        assert fmean(version.manifest.metrics["wait_s"] for version in swarm.chain()[-10:]) < 0.2
+
+    learning = replace(LEARNING, groups_per_step=2, max_in_flight=32, is_dictated=False, scorers=(0,))
+    play(replace(SWARM, num_nodes=3, num_learners=1, learning=learning, pace=replace(PACE, judge_s=0.6)), program)
