@@ -234,6 +234,8 @@ class LearnerLoop:
 
     async def _audit(self, batch: dict[Hash, Group]) -> dict[Hash, Group]:
         """Audit some groups of a batch; return those to train on. None are added: new keys could keep us auditing."""
+        if self._holds != self._versions.head_id:
+            return {}  # the head moved during an audit, or the wait for the GPU
         batch, due = self.audit_queue.plan(batch)
         if not due:
             return batch

@@ -59,6 +59,7 @@ def wrong_network(answers: Iterable[Answer], bootstraps: Iterable[str], own: byt
 ROUND_S = 2.0
 MIN_PAUSE_S = 0.25
 REDIAL_S = 5.0
+REMEASURE_EVERY = 2  # rounds, while this node's clock seems wrong
 SEARCH_S = 15.0  # between two searches for a part of the swarm that this node has lost
 NUM_SEARCHED = 4  # remembered addresses in each, beside the bootstraps
 LIST_EVERY = 5  # rounds between two listings of the connections, which grow with the swarm
@@ -237,6 +238,9 @@ class PeersLoop:
             others = connected | known - live
             learners = frozenset(context.rosters.learners())
             greeted = neighbours.to_call(self._met, live, others, self._round, self._random, learners)
+        if "clock_skew" in context.log.notices and self._round % REMEASURE_EVERY == 0:
+            # The wrong clock may be a peer's, which is right or gone by now, and which no round calls.
+            greeted = (*greeted, *[*self._offsets, *self._peers.others()][:1])
         if self._tells_roster():
             others = self._peers.others()
             greeted = (*greeted, *self._random.sample(others, min(TOLD, len(others))))

@@ -398,9 +398,12 @@ class _Search:
 
     def _check_tables(self) -> None:
         max_age = self._scenario.learning.max_age
+        published = self._swarm.recorder.published.values()
+        # Groups of branches that lost wait again, beyond any quota.
+        num_returned = sum(len(version.groups) for version in published) - self._swarm.trained_by().total()
         for number, life in self._swarm.lives.items():
             for name, size in table_sizes(life).items():
-                if size > HISTORY.get(name, MAX_ROWS):
+                if size > HISTORY.get(name, MAX_ROWS) + num_returned:
                     self._broke("bounded tables", f"{name} of node {number} has {size} rows")
             horizon = life.parts.versions.head.step - 2 * max_age - HEAL_VERSIONS
             if any(

@@ -69,6 +69,7 @@ class MemoryNetwork:
         self._next_island = 0
         self.networks: dict[str, str] = {}  # of peers that are not in the LAN
         self.links: dict[str, Link] = {}
+        self.stands_for: dict[str, float] = {}  # by a stream's method: the bytes on a link for each of its bytes
         self._wires = defaultdict[tuple[str, str], asyncio.Lock](asyncio.Lock)  # by peer and direction
 
     def transport(self, peer_id: str, swarm: bytes = b"") -> "MemoryTransport":
@@ -160,12 +161,16 @@ class MemoryNetwork:
         return self.latency(num_bytes) + sum(self.links[peer].latency_s for peer in (one, other) if peer in self.links)
 
     async def carry(self, sender: str, receiver: str, num_bytes: int) -> None:
-        """Wait until a stream's item has passed the slower of the two links."""
+        """Wait until a stream's item has passed the sender's and the receiver's link."""
         ends = [(self.links[sender].up, sender, "up")] if sender in self.links else []
         ends += [(self.links[receiver].down, receiver, "down")] if receiver in self.links else []
-        if not (limited := [end for end in ends if end[0]]):
-            return
-        rate, peer, direction = min(limited)
+        limited = [end for end in ends if end[0]]
+        if len(limited) == 1:
+            await self._occupy(*limited[0], num_bytes)
+        elif limited:
+            await asyncio.gather(*(self._occupy(*end, num_bytes) for end in limited))
+
+    async def _occupy(self, rate: float, peer: str, direction: str, num_bytes: int) -> None:
         for start in range(0, num_bytes, FRAME_BYTES):
             async with self._wires[peer, direction]:
                 await asyncio.sleep(min(FRAME_BYTES, num_bytes - start) / rate)
@@ -382,7 +387,8 @@ class MemoryTransport:
         try:
             if self._network.links:
                 async with asyncio.timeout_at(deadline):
-                    await self._network.carry(sender, self.peer_id, num_bytes)
+                    factor = self._network.stands_for.get(method.rsplit("/", 1)[-1], 1)
+                    await self._network.carry(sender, self.peer_id, round(factor * num_bytes))
         except TimeoutError:
             raise Unreachable(f"no item of {method} in time", peer=sender) from None
 

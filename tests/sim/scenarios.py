@@ -155,6 +155,9 @@ class Pace(msgspec.Struct, frozen=True):
     liars: tuple[int, ...] = ()  # nodes whose partial gradients are false
     part_bytes: int = 0
     delta_bytes: int = 0  # about; 0: a few words change
+    state_bytes: int = 0  # 0: a few deltas' worth
+    group_s: float = 0.0  # on top of `generate_s` for each group, one after the other
+    publish_s: float = 0.0  # with any, a step takes this, and `step_s` times the share of a full batch that it has
 
 
 class Learning(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ an audited group, and can't confirm a group without the weights that sampled it.
 import asyncio
 import itertools
 import struct
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from pathlib import Path
@@ -56,6 +57,7 @@ class ScriptedChild:
         self._script: Script | None = None
         self._ids = itertools.count()
         self.on_notice: Callable[[Any], None] = lambda notice: None  # it has nothing to say
+        self.busy_s = defaultdict[type, float](float)  # by the kind of request, of those that are answered
         self.delay_s = 0.0  # of the next batch of rollouts
         self.is_disk_bad: Callable[[], bool] = lambda: False
         self._running = asyncio.Event()
@@ -90,6 +92,7 @@ class ScriptedChild:
         if isinstance(request, drawing.Generate):
             takes_s, self.delay_s = takes_s + self.delay_s, 0.0
         await self._spend(takes_s, timeout_s)
+        self.busy_s[type(request)] += takes_s
         if isinstance(request, learning.Train | learning.Compute | learning.Checkpoint) and self.is_disk_bad():
             raise P2prlError("can't write to the disk")
         return finish()
@@ -136,9 +139,14 @@ class EngineScript:
         gpu.engine_awake = pace.has_gpu
         self.notice = drawing.Planned(Plan(self._engine.name, "cuda")) if pace.has_gpu else None
         self.start_s = pace.engine_start_s
+        self._free_at = 0.0
         self.ready = drawing.Ready(self._engine.name, VOCAB_SIZE)
 
     def takes_s(self, request: drawing.Request) -> float:
+        if isinstance(request, drawing.Generate) and self._pace.group_s:
+            now = asyncio.get_running_loop().time()
+            self._free_at = max(self._free_at, now) + self._pace.group_s * len(request.prompts)
+            return self._free_at - now + self._pace.generate_s
         return self._pace.load_s if isinstance(request, drawing.Load) else self._pace.generate_s
 
     def begin(self, request: drawing.Request) -> Callable[[], drawing.Reply]:
@@ -190,7 +198,12 @@ class LearnerScript:
             return self._pace.lot_group_s * (size + forward)
         if isinstance(request, learning.Audit):
             return self._audit_s(request.step.groups)
-        return self._pace.step_s if isinstance(request, learning.Train) else self._pace.follow_s
+        return self._step_s(request.step) if isinstance(request, learning.Train) else self._pace.follow_s
+
+    def _step_s(self, step: StepInput) -> float:
+        if not self._pace.publish_s:
+            return self._pace.step_s
+        return self._pace.publish_s + self._pace.step_s * len(step.groups) / self._recipe.learner.groups_per_step
 
     def _audit_s(self, groups: Sequence[Group]) -> float:
         """The worst case: the real trainer stops at the first version that proves a group false."""
@@ -305,14 +318,14 @@ class LearnerScript:
             metrics=metrics,
             num_answers=len(rewards),
             num_tokens=sum(len(t.completion.token_ids) for group in step.groups for t in group.trajectories),
-            wall_s=self._pace.step_s,
+            wall_s=self._step_s(step),
             log_ratios=tuple(each for part in step.parts for each in told_ratios(Path(part.path))) or log_ratios(step),
             fresh_ess={"": (0.0, 1.0, 1.0, 1)},
         )
 
 
 def base_weights(pace: Pace) -> bytes:
-    return bytes(max(WEIGHTS_BYTES, 4 * pace.delta_bytes))
+    return bytes(max(WEIGHTS_BYTES, 4 * pace.delta_bytes, pace.state_bytes))
 
 
 def log_ratios(step: StepInput, lies: bool = False) -> tuple[tuple[float, ...], ...]:

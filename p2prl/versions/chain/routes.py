@@ -244,16 +244,20 @@ def to_collect(chain: Iterable[Manifest], held: Held, needs: Needs, beside: Sequ
       quick.
 
     When the budget is too small, the oldest of the least important files go first. A peer that never finishes an old anchor
-    does not displace the newest one: its anchor is kept only while there is room for it and the deltas since.
+    does not displace the newest one: its anchor is kept only while there is room for it and the deltas since. States that an
+    audit has rebuilt for a moment don't displace the files that they were rebuilt from.
     """
     ranks: dict[tuple[str, Hash], Rank] = {}
-    for kind, name, rank in (*_used(needs), *_beside(beside), *_on_chain(list(chain), held, needs)):
+    on_chain = list(_on_chain(list(chain), held, needs))
+    for kind, name, rank in (*_used(needs), *_beside(beside), *on_chain):
         ranks[kind, name] = max(rank, ranks.get((kind, name), rank))
     tables: dict[str, Mapping[Hash, int]] = {"state": held.states, "content": held.contents, "part": held.parts}
     kept = {(kind, name): tables[kind][name] for kind, name in ranks if name in tables[kind]}
     total = sum(kept.values())
+    lasting = {name for kind, name, rank in on_chain if kind == "state" and rank[0] >= ROOT}
+    passing_bytes = sum(held.states.get(name, 0) for name in needs.states - lasting) if needs.audits else 0
     for key in sorted(kept, key=lambda key: (ranks[key], key)):
-        if total <= needs.budget or ranks[key][0] == ALWAYS:
+        if total - passing_bytes * (ranks[key][0] >= ROOT) <= needs.budget or ranks[key][0] == ALWAYS:
             break
         total -= kept.pop(key)
     return Garbage(*(frozenset(name for name in table if (kind, name) not in kept) for kind, table in tables.items()))
