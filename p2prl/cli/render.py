@@ -14,9 +14,10 @@ import click
 
 from p2prl.runtime.program import as_typed
 from p2prl.runtime.text import cut, escape
-from p2prl.telemetry.status import PeerRow, Status
+from p2prl.telemetry.status import PeerRow, Status, role_name
 
 MAX_CELL_CHARS = 64
+USE = {"used": "is used", "unused": "is not used (see below)", "pending": "is not trained on yet"}
 REACH = {"yes": "; others can reach it", "no": "; others reach it through relays alone"}
 
 
@@ -91,6 +92,10 @@ def reward(value: float | None) -> str:
     return "-" if value is None else f"{value:.3f}"
 
 
+def percent(share: float | None) -> str:
+    return "-" if share is None else f"{share:.1%}"
+
+
 def status_text(status: Status, now: datetime) -> str:
     """Return the screen of `p2prl status`."""
     node = status.node
@@ -106,25 +111,29 @@ def status_text(status: Status, now: datetime) -> str:
     running = span((now - datetime.fromisoformat(node.started_at)).total_seconds()) if node.started_at else "-"
     relayed = f" ({swarm.peers_relayed} relayed)" if swarm.peers_relayed else ""
     refused = ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(given.refused.items()))
-    rewards = ((training.reward_mean, "in the last step"), (training.reward_first, "at the start"),
-               (training.reward_last, "lately"), (training.eval_reward, "on held-out tasks"),
-               (training.eval_average, "there with averaged weights"), (training.eval_base, "there before training"),
+    start = f"at step {swarm.start_step}" if swarm.start_step else "at the start"
+    since = f" since step {swarm.start_step}" if swarm.start_step else ""
+    rewards = ((training.reward_mean, "in the last step"), (training.reward_first, start),
+               (training.reward_last, "now"), (training.eval_reward, "held-out"),
+               (training.eval_average, "held-out with averaged weights"), (training.eval_base, f"held-out {start}"),
                *((now, f"on {name}") for name, (now, _) in training.eval_sets.items()))  # fmt: skip
     rewards += tuple((value, f"from {name}") for name, value in training.reward_functions.items())
     rows = {
-        "state": status.state.now + (f" ({reasons})" if reasons else "")
+        "state": ("idle" if status.state.is_idle else status.state.now) + (f" ({reasons})" if reasons else "")
                  + ("; this node leads the training" if swarm.role == "leader" else ""),
         "model": (f"version {policy.version} ({f'{policy.behind} behind' if policy.behind else 'up to date'})"
                   if policy.version else "not loaded here")
                  + f"; the swarm's newest is {swarm.policy_version or '-'}"
                  + (f", a change of {size(delta)}" if (delta := training.last.get("delta_bytes", 0)) > 0 else ""),
-        "training": f"{_count(training.step, 'step')} on {_count(training.num_groups, 'group')} of answers; "
+        "training": f"{_count(training.step, 'step')}, {_count(training.num_groups, 'group')}{since}; "
                     f"{training.buffered} more are waiting" + next_step,
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
-        "you gave": f"{_count(given.groups, 'group')} of answers: {given.admitted} accepted, {given.trained} trained on, "
-                    f"{given.waiting} not used yet, "
+        "you gave": f"{_count(given.groups, 'group')}: {given.admitted} accepted, {given.trained} trained on, "
+                    + f"{given.screened_out} screened out, " * bool(given.screened_out) + f"{given.waiting} not used yet, "
                     + f"{given.too_old} grew too old, " * bool(given.too_old) + f"refused: {refused or 'none'}",
-        "speed": f"writing {rates.rollout_tokens_per_s:.0f} tokens/s",
+        "your work": given.use in USE and USE[given.use]
+                     + (f": {percent(given.share)} of the recent training data" if given.share else ""),
+        "speed": f"generating {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
                    f"receiving {size(rates.down_bytes_per_s)}/s; {size(given.sent_bytes)} sent in all"
                    + REACH.get(swarm.reachability, ""),
@@ -133,7 +142,7 @@ def status_text(status: Status, now: datetime) -> str:
     lines = [
         f"{plain(node.name)} ({short(plain(node.peer_id))}) in swarm {plain(swarm.recipe)} ({plain(swarm.id[:8])}), "
         f"p2prl {plain(status.version)}, running for {running}",
-        *(f"{name:<10}{escape(text)}" for name, text in rows.items()),
+        *(f"{name:<10}{escape(text)}" for name, text in rows.items() if text),
         *(f"learner   {line}" for line in learner_lines(status)),
     ]
     for item in status.health:
@@ -161,9 +170,11 @@ def _count(number: int, noun: str) -> str:
 PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "PEER": lambda peer: short(peer.peer_id),
     "NAME": lambda peer: peer.name or "-",
-    "ROLE": lambda peer: peer.role + (", leader" if peer.leader else ""),
-    "PING": lambda peer: "-" if peer.rtt_s is None else span(peer.rtt_s),
+    "ROLE": lambda peer: role_name(peer.role, peer.leader),
+    "LATENCY": lambda peer: "-" if peer.rtt_s is None else span(peer.rtt_s),
     "VERSION": lambda peer: peer.version or "-",
+    "STALENESS": lambda peer: "-" if peer.behind is None else peer.behind,
+    "SHARE": lambda peer: percent(peer.share),
     "ACCEPTED": lambda peer: peer.groups,
     "REFUSED": lambda peer: peer.refused,
     "TRUST": lambda peer: "quarantine" if peer.quarantined else f"{peer.trust:.0%}",
@@ -172,8 +183,8 @@ PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "SENT": lambda peer: size(peer.sent_bytes),
     "SEEN": lambda peer: "now" if peer.seen_s < 2 else span(peer.seen_s),
 }
-NUMBERS = ("PING", "ACCEPTED", "REFUSED", "TRUST", "FAULTS", "RECEIVED", "SENT")
-DROPPED_FIRST = ("SENT", "RECEIVED", "REFUSED", "FAULTS", "SEEN")  # on a narrow terminal
+NUMBERS = ("LATENCY", "STALENESS", "SHARE", "ACCEPTED", "REFUSED", "TRUST", "FAULTS", "RECEIVED", "SENT")
+DROPPED_FIRST = ("SENT", "RECEIVED", "REFUSED", "FAULTS", "SEEN", "ACCEPTED", "VERSION")  # on a narrow terminal
 
 
 def peers_text(peers: Sequence[PeerRow], width: int | None = None) -> str:

@@ -33,10 +33,10 @@ HELP = {  # limit -> what it does, an example
     "idle": ("Work only when this machine was left alone for so long.", "10m"),
     "battery": ("What to do on battery: rest or work.", "rest"),
     "share": ("Work for this share of the time: less power and heat.", "50%"),
-    "temperature": ("Rest while the processor or GPU is over so many degrees Celsius.", "80"),
-    "daily_traffic": ("Rest for the day after so much traffic.", "2GB"),
-    "monthly_traffic": ("Rest for the month after so much traffic.", "50GB"),
-    "free_disk": ("Rest while less disk space is free.", "20GB"),
+    "temperature": ("Pause while the processor or GPU is over so many °C.", "80"),
+    "daily_traffic": ("Pause for the day after so much traffic.", "2GB"),
+    "monthly_traffic": ("Pause for the month after so much traffic.", "50GB"),
+    "free_disk": ("Pause while less disk space is free.", "20GB"),
 }
 
 

@@ -26,10 +26,10 @@ HAND_OVER_S = 30.0  # a resting node still uploads: its newest version may be no
 WHY = {  # code of a reason to wait -> words; those of a `Rest` say more
     "draining": "it finishes its work before it stops",
     "disk_full": "the disk is full",
-    "waiting_for_learner": "earlier answers still wait for the learner",
-    "resting_until_more_groups_are_needed": "the swarm writes more answers than the learner can use",
+    "waiting_for_learner": "enough rollouts are queued for the learner",
+    "resting_until_more_groups_are_needed": "the swarm generates more rollouts than the learner can use",
     "catching_up": "its model is too old for the learner until it has downloaded newer versions",
-    "evaluating": "the learner has enough answers for now",
+    "evaluating": "the learner has enough rollouts for now",
 }
 
 

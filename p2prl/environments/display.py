@@ -6,6 +6,7 @@ Texts come from peers and models: whoever shows them escapes them.
 """
 
 import itertools
+import re
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -14,6 +15,7 @@ import msgspec
 from p2prl.environments.conversation import runs_of
 from p2prl.environments.messages import Judgement
 from p2prl.environments.protocol import HELD_OUT_FROM
+from p2prl.recipe import Recipe
 from p2prl.records import Completion, Prompt, Trajectory, Version
 from p2prl.runtime.text import quote
 
@@ -48,6 +50,8 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     num_tokens: int
     finish_reason: str
     rewards: dict[str, float | None] = {}  # by function, in a swarm with reward code
+    readable_text: str = ""  # to show in place of the turns, where those would mislead a person
+    readable_detail: str = ""
 
 
 class Shown(msgspec.Struct, frozen=True):
@@ -57,6 +61,21 @@ class Shown(msgspec.Struct, frozen=True):
     prompt: str
     answers: tuple[Answer, ...] = ()
     error: str = ""
+
+
+def readable(shown: Shown, recipe: Recipe) -> Shown:
+    """Add the usual spelling to sums of the built-in task, whose model writes the lowest digit first."""
+    if recipe.environment.name != "addition":
+        return shown
+    return msgspec.structs.replace(shown, answers=tuple(map(_highest_digit_first, shown.answers)))
+
+
+def _highest_digit_first(answer: Answer) -> Answer:
+    text = "".join(turn.text for turn in answer.turns)
+    detail = re.sub(r"(?<=^expected )\d+", lambda number: number[0][::-1], answer.detail)
+    if text.strip() != text.strip()[::-1]:
+        detail += f", generated lowest digit first as {text}"
+    return msgspec.structs.replace(answer, readable_text=text[::-1], readable_detail=detail)
 
 
 class Texts(Protocol):

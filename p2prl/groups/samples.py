@@ -15,10 +15,11 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Annotated
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
-from p2prl.environments.display import Reading, Written
+from p2prl.environments.display import Reading, Written, readable
 from p2prl.errors import PeerError
 from p2prl.groups.eval_samples import MAX_BYTES, Evaluated, read_evaluated, shown_group
 from p2prl.groups.exchange import GroupExchange
@@ -127,7 +128,9 @@ class Answers:
         pairs = [(group, others[group.shown.index]) for group in wanted if group.shown.index in others]
         is_exact = beside == one.version.step and step in (None, other.version.step)
         note = "" if is_exact else "these are the nearest versions that were evaluated"
-        return Reading(other.maker, note, tuple(group for pair in pairs[:limit] for group in pair))
+        recipe = self._context.recipe
+        groups = (replace(group, shown=readable(group.shown, recipe)) for pair in pairs[:limit] for group in pair)
+        return Reading(other.maker, note, tuple(groups))
 
     async def _evaluated(self, step: int) -> Evaluated | None:
         """Return the answers of the version nearest to `step`, of those that this node and the leader have."""
@@ -183,9 +186,10 @@ class Answers:
         for group in groups:
             if len(found) == limit or self._context.now() > until:
                 break
-            shown = await shown_group(self._environment, group, most)
+            shown = readable(await shown_group(self._environment, group, most), self._context.recipe)
             about = [group.environment, shown.prompt, *(answer.detail for answer in shown.answers)]
             about += [turn.text for answer in shown.answers for turn in answer.turns]
+            about += [answer.readable_text for answer in shown.answers]
             if task and not any(task.casefold() in text.casefold() for text in about):
                 continue
             version = group.versions[0]

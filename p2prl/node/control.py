@@ -4,6 +4,7 @@ In: requests from `web/`; one `Status` a second. Out: records, time series, logs
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 
 import msgspec
@@ -17,11 +18,14 @@ from p2prl.node.credit import Credits
 from p2prl.node.curve import Curve
 from p2prl.node.parts import Parts
 from p2prl.node.stored_versions import Versions, versions_of
+from p2prl.node.usage import UsageMeter
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.logs import LogLine, Logs
 from p2prl.versions.chain.credit import Credit
+from p2prl.versions.chain.curves import changes_of
 
 LEAVE_S = 10.0  # to finish running work
+MAX_HEADS = 1024
 ROWS_AT_ONCE = 128  # of the table of peers; other tasks run in between
 
 
@@ -38,6 +42,8 @@ class Control:
             parts.versions, parts.context.me, parts.context.home.own_manifests, self._earlier_swarms
         )
         self._curve = Curve(parts.versions, parts.context.lineage)
+        self._heads = deque[tuple[float, int]](maxlen=MAX_HEADS)  # time, newest step
+        self._usage = UsageMeter()
         self.logs_source: Logs | None = None
         self.find_answers: Callable[[], Answers | None] = lambda: None
         self.origins: dict[str, str] = {}
@@ -56,6 +62,9 @@ class Control:
     def record(self, current: status.Status) -> None:
         """Add a row to the time series."""
         self._series.record(self._context.unix(), figures.values(current))
+        step = self._parts.leadership.newest.step
+        if not self._heads or self._heads[-1][1] != step:
+            self._heads.append((self._context.now(), step))
 
     def series(self, names: tuple[str, ...], since_s: float, points: int) -> dict[str, list[float | None]]:
         return self._series.columns(names, self._context.unix() - since_s, points)
@@ -63,9 +72,15 @@ class Control:
     async def curve(self) -> dict[str, list[float | None]]:
         return await self._curve.columns()
 
+    def changes(self) -> tuple[status.Change, ...]:
+        return changes_of(self._context.lineage)
+
+    async def usage(self) -> status.Usage:
+        return await asyncio.to_thread(self._usage.read)
+
     async def peers(self) -> list[status.PeerRow]:
         rows = []
-        for number, row in enumerate(snapshot.peer_rows(self._parts), 1):
+        for number, row in enumerate(snapshot.peer_rows(self._parts, self._heads), 1):
             rows.append(row)
             if number % ROWS_AT_ONCE == 0:
                 await asyncio.sleep(0)
@@ -73,8 +88,8 @@ class Control:
 
     def weights(self) -> status.WeightsReport:
         report = snapshot.weights_report(self._parts)
-        best = find_best(self._context.home.states)
-        return msgspec.structs.replace(report, best=best and (str(best.version), best.reward))
+        best = snapshot.best_here(report.versions, self._parts.versions.base.step, find_best(self._context.home.states))
+        return msgspec.structs.replace(report, best=best)
 
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]:
         return self.logs_source.tail(level, component, since_s, limit) if self.logs_source is not None else []

@@ -1,17 +1,30 @@
-"""Keeps count of what this node gave to the model, as the chain of versions grows."""
+"""Keeps count of what nodes gave to the model, as the chain of versions grows."""
 
-from collections.abc import Callable, Sequence
-from itertools import chain
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, islice
 from pathlib import Path
 
 from p2prl.node import stored_versions
 from p2prl.node.stored_versions import credit_over
+from p2prl.peers.reputation import tag_of
 from p2prl.records import Manifest
 from p2prl.runtime.codec import ZERO_HASH
-from p2prl.versions.chain.credit import Credit, credit_of, kept_in, midnight, stored
+from p2prl.versions.chain.credit import RECENT_VERSIONS, Credit, credit_of, kept_in, midnight, stored
 from p2prl.versions.store import Versions
 
 Earlier = Callable[[], Sequence[stored_versions.Versions]]
+
+
+class Shares:
+    """Each node's share of the recent training data. It comes from signed manifests, so all nodes agree on it."""
+
+    def __init__(self, newest_first: Iterable[Manifest]) -> None:
+        self._groups = Counter(chain.from_iterable(each.makers for each in islice(newest_first, RECENT_VERSIONS)))
+        self._total = self._groups.total()
+
+    def of(self, peer: str) -> float | None:
+        return self._groups[tag_of(peer)] / self._total if self._total else None
 
 
 class Credits:

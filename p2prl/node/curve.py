@@ -34,8 +34,11 @@ class Curve:
         found = curves.columns(curves.merged([curves.inherited(self._lineage), *self._read.values(), newest]))
         base = versions.evaluations.base
         empty: list[float | None] = [None] * len(found["t"])
-        before = [base.reward if base and step is not None and step >= start else None for step in found["t"]]
-        return {"reward": empty, "eval_reward": empty, **found, "eval_base": before}
+        levels = {"eval_base": base.reward if base else None}
+        levels |= {f"eval_set_{number}_base": each for number, each in enumerate(base.sets if base else (), 1)}
+        for name, level in levels.items():
+            found[name] = [level if step is not None and step >= start else None for step in found["t"]]
+        return {"reward": empty, "eval_reward": empty, **found}
 
     def _rows(self, manifest_id: bytes) -> curves.Rows:
         sealed = self._versions.sealed(manifest_id)  # None where the chain was thinned meanwhile

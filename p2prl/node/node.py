@@ -40,6 +40,7 @@ from p2prl.node.inheritance import inherit
 from p2prl.node.loops import Loops
 from p2prl.node.parts import Parts, open_parts
 from p2prl.node.peer_files import is_wanted, lacks_start, missing, serve_data, take_from_peers
+from p2prl.node.public_page import keep_page
 from p2prl.node.sensors import Sensors
 from p2prl.node.status_loop import StatusLoop
 from p2prl.node.throttle import Throttle
@@ -243,6 +244,8 @@ class Node:
         await self.loops.start()
         self.loops.supervisor.start("status", lambda: self._status.run(self.control))
         self.loops.supervisor.start("disk", self._status.watch_disk)
+        if context.recipe.learner.founder:
+            self.loops.supervisor.start("page", lambda: keep_page(context, self._status.status, self.control.peers))
 
     async def _drain(self) -> None:
         """Wait for the current batch to be announced; no new ones are drawn."""

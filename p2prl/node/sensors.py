@@ -95,13 +95,13 @@ class Sensors:
             if others_share(before, self._cpu) > BUSY_CPU:
                 self._used_at = now
                 self._used_by = "other programs use the processor"
-        table = _output("nvidia-smi", "pmon", "-c", "1", "-s", "u")
+        table = output_of("nvidia-smi", "pmon", "-c", "1", "-s", "u")
         if table and (name := busy_on_gpu(table, self._cpu.ours | measure_cpu().ours)) is not None:
             self._used_at = now
             self._used_by = f"{name} uses the GPU"
         if wsl_version():  # its login manager knows only terminals
             return False
-        idle_since = input_ended_at(_output("loginctl", "show-session", "-p", "IdleHint", "-p", "IdleSinceHint"))
+        idle_since = input_ended_at(output_of("loginctl", "show-session", "-p", "IdleHint", "-p", "IdleSinceHint"))
         if idle_since is None:
             return False
         typed_at = now - max(0.0, self._context.unix() - idle_since)
@@ -116,7 +116,7 @@ class Sensors:
         """Return the highest temperature of processors and GPUs in the last COOL_S."""
         found = [
             float(line)
-            for line in _output("nvidia-smi", "--query-gpu=temperature.gpu", "--format=csv,noheader").split()
+            for line in output_of("nvidia-smi", "--query-gpu=temperature.gpu", "--format=csv,noheader").split()
             if line.isdigit()
         ]
         if sys.platform == "linux":
@@ -177,7 +177,7 @@ def _read_days(context: NodeContext) -> dict[str, int]:
         return {}
 
 
-def _output(*command: str) -> str:
+def output_of(*command: str) -> str:
     """Return what a program of the system says; "" where it is missing or fails."""
     program = nvidia_smi() if command[0] == "nvidia-smi" else shutil.which(command[0])
     if program is None:

@@ -4,13 +4,18 @@ In: `Parts`, `Loops`. Out: a `Status`, rows of peers, a report on versions, a li
 are made from these records.
 """
 
-from collections.abc import Iterator
+from bisect import bisect
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
 from p2prl import __version__
 from p2prl.core.pause import WHY
 from p2prl.core.supervisor import Supervisor
+from p2prl.evaluation.best import Best
+from p2prl.leadership.state import NO_LEARNER, NONE_IS_ABLE
+from p2prl.node import contribution
+from p2prl.node.credit import Shares
 from p2prl.node.loops import Loops
 from p2prl.node.parts import Parts
 from p2prl.peers.invites import Invite, invite_text
@@ -25,17 +30,16 @@ from p2prl.versions.chain.routes import Needs
 from p2prl.versions.disk_report import Awaited, Holding, holdings
 from p2prl.versions.evaluation import scores_by_step
 
-# Says why a node draws no groups, and what it does instead.
-
 
 def why_waiting(parts: Parts, code: str) -> str:
-    """Return "" for a node that draws."""
+    """Say why a node generates no rollouts, and what it does instead; "" while it generates."""
     pause = parts.context.pause
     if pause.rest and code == pause.rest.code:
         return pause.rest.why
     if pause.reason or code not in WHY:
         return WHY.get(code, "")
-    return f"{WHY[code]}, so this node {_instead(parts, code)}"
+    instead = _instead(parts, code)
+    return f"{WHY[code]}, so this node {instead}" if instead else WHY[code]
 
 
 def _instead(parts: Parts, code: str) -> str:
@@ -48,7 +52,7 @@ def _instead(parts: Parts, code: str) -> str:
         return "trains the model"
     if leadership.is_seated(parts.context.me):
         return "helps to train the model"
-    return "checks answers and stands by to train" if leadership.stands_by() else "rests"
+    return "checks rollouts and stands by to train" if leadership.stands_by() else ""
 
 
 MAX_VERSIONS = 32  # in a report, besides older ones that are still on this disk
@@ -77,6 +81,7 @@ def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
     manifest = parts.versions.manifest(parts.versions.head_id)
     metrics = finite(last or (manifest.metrics if manifest else {}))
     health = find_problems(parts, supervisor)
+    now = _now(parts, health, loaded is not None)
     return status.Status(
         version=__version__,
         node=status.NodeStatus(
@@ -88,7 +93,8 @@ def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
         ),
         swarm=_swarm(parts),
         state=status.StateStatus(
-            now=_now(parts, health, loaded is not None),
+            now=now,
+            is_idle=now == "working" and waiting in WHY and not _instead(parts, waiting),
             reasons=tuple(sorted({waiting, *(item.code for item in health)} - {""})),
             why=why_waiting(parts, waiting),
             until=rfc3339(rest.until) if rest and rest.until else None,
@@ -138,7 +144,7 @@ def _swarm(parts: Parts) -> status.SwarmStatus:
 def _rates(parts: Parts, rates: Rates) -> status.RateStatus:
     up_cap, down_cap = parts.context.transport.rates
     return status.RateStatus(
-        rollout_tokens_per_s=rates.tokens_per_s,
+        rollout_tokens_per_s=0.0 if parts.context.pause.rest else rates.tokens_per_s,
         up_bytes_per_s=rates.up_bytes_per_s,
         down_bytes_per_s=rates.down_bytes_per_s,
         up_cap_bytes_per_s=up_cap,
@@ -156,7 +162,23 @@ def _given(parts: Parts, num_tokens: int) -> status.GivenStatus:
         too_old=parts.groups.counts.too_old,
         tokens=num_tokens,
         sent_bytes=sum(parts.context.transport.traffic().sent.values()),
+        share=_shares(parts).of(parts.context.me),
+        screened_out=parts.groups.outcomes.num_screened_out,
+        use=_use(parts),
     )
+
+
+def _shares(parts: Parts) -> Shares:
+    return Shares(manifest for _, manifest in parts.versions.history())
+
+
+def _use(parts: Parts) -> str:
+    context = parts.context
+    if not context.generates or context.pause.reason:
+        return ""
+    if {*contribution.CODES, NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys():
+        return "unused"
+    return "used" if parts.groups.outcomes.num_trained else "pending"
 
 
 def _training(parts: Parts, metrics: dict[str, float]) -> status.TrainingStatus:
@@ -249,20 +271,27 @@ def _fetches(parts: Parts) -> Iterator[status.FetchStatus]:
         )
 
 
-def peer_rows(parts: Parts) -> Iterator[status.PeerRow]:
-    """Yield the members of the swarm, then other peers with faults."""
+def peer_rows(parts: Parts, heads: Sequence[tuple[float, int]] = ()) -> Iterator[status.PeerRow]:
+    """Yield the members of the swarm, then other peers with faults.
+
+    `heads` has the times at which this node first saw the last steps. In a large swarm a peer is asked for its version
+    seldom, so that is compared with the newest step of that moment.
+    """
     members = {member.peer_id: member for member in parts.peers.members()}
     strangers = [
         Member(peer, since=parts.context.now()) for peer in parts.context.log.faults.peers() if peer not in members
     ]
-    return (_peer_row(parts, member) for member in (*members.values(), *strangers))
+    shares = _shares(parts)
+    return (_peer_row(parts, member, shares, heads) for member in (*members.values(), *strangers))
 
 
-def _peer_row(parts: Parts, member: Member) -> status.PeerRow:
+def _peer_row(parts: Parts, member: Member, shares: Shares, heads: Sequence[tuple[float, int]]) -> status.PeerRow:
     info = member.info
     peer = member.peer_id
     counts = parts.peers.verdicts(peer)
     traffic = parts.context.transport.with_peer(peer)
+    num_before = bisect(heads, member.measured_at, key=lambda head: head[0])
+    newest_step = heads[num_before - 1][1] if num_before else parts.leadership.newest.step
     return status.PeerRow(
         peer_id=peer,
         name=info.name if info else "",
@@ -280,6 +309,8 @@ def _peer_row(parts: Parts, member: Member) -> status.PeerRow:
         received_bytes=traffic.received_bytes,
         software=info.software if info else "",
         seen_s=parts.context.now() - (member.heard_at if member.heard_at is not None else member.since),
+        behind=max(0, newest_step - info.held.step) if info else None,
+        share=shares.of(peer),
     )
 
 
@@ -314,6 +345,21 @@ def weights_report(parts: Parts) -> status.WeightsReport:
         awaited=_awaited_row(found.awaited),
         versions=tuple(_version_row(each, peers, scores.get(each.version.step)) for each in shown),
     )
+
+
+def best_here(rows: Iterable[status.VersionRow], start_step: int, kept: Best | None) -> tuple[str, float] | None:
+    """Return the best version that is on this disk or can be rebuilt from it, as `export --best` chooses."""
+    here = {start_step}
+    scored = [(kept.reward, kept.version.step, str(kept.version))] if kept else []
+    for row in sorted(rows, key=lambda row: row.step):
+        if row.state_bytes or any(way.held and way.base_step in here for way in row.ways):
+            here.add(row.step)
+            if row.reward is not None:
+                scored.append((row.reward, row.step, row.version))
+    if not scored:
+        return None
+    reward, _, version = max(scored)
+    return version, reward
 
 
 def _awaited_row(awaited: Awaited | None) -> status.AwaitedRow | None:

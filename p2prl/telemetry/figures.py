@@ -28,63 +28,68 @@ class Figure(msgspec.Struct, frozen=True):
     name: str
     panel: str
     label: str
-    text: str  # a sentence for people who are no experts
-    unit: str = ""  # "bytes/s", or "%" for values from 0 to 1
+    text: str  # what it measures, in a sentence
+    unit: str = ""  # "bytes/s", "count", or "%" for values from 0 to 1
     metric: str = ""  # name in Prometheus, without p2prl_
     source: str = ""  # path in the Status; by default, the last step's metric of this name
     pages: tuple[str, ...] = (TRAINING,)
+    error: str = ""  # the curve with its standard error
+    line: str = "noisy"  # which the page smooths; or "exact", "points", "reference"
 
 
 FIGURES: tuple[Figure, ...] = (
-    Figure("reward", "Reward", "training tasks", "Mean score of the answers that the last step learned from.",
-           metric="train_reward_mean", source="training.reward_mean", pages=(OVERVIEW, TRAINING)),
-    Figure("eval_reward", "Reward", "held-out tasks", "Mean score on tasks that are never trained on.",
-           metric="eval_reward", source="training.eval_reward", pages=(OVERVIEW, TRAINING)),
-    Figure("eval_base", "Reward", "before training", "Score on the held-out tasks of the model that the training began with.",
-           source="training.eval_base", pages=(OVERVIEW, TRAINING)),
-    Figure("eval_average", "Averaged weights", "held-out tasks", "Score of the last versions' mean, with eval.average.",
-           source="training.eval_average"),
-    Figure("version", "Training steps", "swarm", "Number of training steps that made the newest version.",
-           metric="swarm_policy_version", source="training.step", pages=(OVERVIEW, WEIGHTS)),
-    Figure("held_version", "Training steps", "this node", "Number of training steps that made the version in use here.",
-           metric="policy_version", source="policy.step", pages=(OVERVIEW, WEIGHTS)),
-    Figure("tokens_per_s", "Writing speed", "tokens/s", "Tokens (pieces of words) that this node writes per second.",
-           source="rates.rollout_tokens_per_s", pages=(OVERVIEW,)),
-    Figure("peers", "Peers", "peers", "Other nodes that are in touch with this one.",
-           source="swarm.peers_alive", pages=(OVERVIEW,)),
-    Figure("up_bytes_per_s", "Traffic", "sent", "Data sent to peers, mostly versions of the model.",
-           "bytes/s", source="rates.up_bytes_per_s", pages=(WEIGHTS,)),
-    Figure("down_bytes_per_s", "Traffic", "received", "Data received from peers.",
-           "bytes/s", source="rates.down_bytes_per_s", pages=(WEIGHTS,)),
-    Figure("loss", "Loss", "loss", "What a step tries to lower. It may stay level while the reward rises.",
-           metric="train_loss"),
-    Figure("staleness_p50", "Age of the answers", "median", "Steps between an answer and its use: half are used sooner.",
-           source="policy.staleness_p50"),
-    Figure("staleness_p95", "Age of the answers", "95 %", "Steps within which 95 % of the answers are used.",
-           source="policy.staleness_p95"),
-    Figure("ess_ratio", "Effective sample size", "before clipping", "Share of the answers that counts, given their age.",
-           "%", metric="train_ess_ratio"),
-    Figure("ess_ratio_weights", "Effective sample size", "as used", "Share that counts with the weights that the step used.",
-           "%", metric="train_ess_weights_ratio"),
-    Figure("weight_top_share", "Heaviest answer", "share", "Largest share that a single answer had in a step.",
-           "%", metric="train_top_weight_ratio"),
-    Figure("clip_fraction", "Clipped", "all", "Share of the answers whose effect on the model was limited.",
-           "%", metric="train_clip_ratio"),
-    Figure("clip_fraction_fresh", "Clipped", "fresh", "Share that was limited among answers of the newest version.",
-           "%", metric="train_clip_fresh_ratio"),
-    Figure("lr_multiplier", "Learning rate", "factor", "Factor on the learning rate: lower when less data counts.",
-           metric="train_lr_multiplier"),
-    Figure("unsolved_multiplier", "Learning rate", "unsolved tasks", "Another one: lower when more tasks are solved.",
-           metric="train_unsolved_multiplier"),
-    Figure("grad_norm", "Gradient norm", "norm", "How far the last step would have gone without a limit.",
-           metric="train_grad_norm"),
-    Figure("grad_multiplier", "Gradient limit", "factor", "Factor on the gradient, below 1 when it is unusually large.",
-           metric="train_grad_multiplier"),
-    Figure("kl", "Divergence", "per token", "How far the model has moved since the answers were written (KL).",
-           metric="train_kl"),
-    Figure("token_kl_base", "Divergence", "from the start", "How far it has moved in all, where the recipe limits that."),
-    Figure("entropy", "Entropy", "per token", "How undecided the model is about its next word; 0: not at all.",
+    Figure("reward", "Reward", "training", "Mean reward of a step's rollouts, before any screening.",
+           metric="train_reward_mean", source="training.reward_mean"),
+    Figure("eval_reward", "Held-out reward", "held-out", "Mean reward on prompts never trained on, ± standard error.",
+           metric="eval_reward", source="training.eval_reward", error="eval_error", line="points"),
+    Figure("eval_base", "Held-out reward", "at the start", "Held-out reward of the version that this recipe starts from.",
+           source="training.eval_base", line="reference"),
+    Figure("eval_average", "Held-out reward", "averaged weights", "Reward of the last versions' mean (eval.average).",
+           source="training.eval_average", line="points"),
+    Figure("no_signal_fraction", "Groups without signal", "share", "Trained groups whose rewards are all equal.", "%"),
+    Figure("completion_length", "Completion length", "tokens", "Mean number of generated tokens."),
+    Figure("truncated_fraction", "Truncated completions", "share", "Completions that were cut at the length limit.", "%"),
+    Figure("entropy", "Entropy", "per token", "Entropy of the next token, in nats. Near 0 the policy stops exploring.",
            metric="train_entropy"),
+    Figure("kl", "KL divergence", "to the sampler", "Per token, between the trained version and the one that generated.",
+           metric="train_kl"),
+    Figure("token_kl_base", "KL divergence", "to the base model", "Per token, where the recipe has a KL penalty."),
+    Figure("ess_ratio", "Effective sample size", "raw", "Share of the batch that counts, by its importance ratios.",
+           "%", metric="train_ess_ratio"),
+    Figure("ess_ratio_weights", "Effective sample size", "as weighted", "Share that counts, by the objective's weights.",
+           "%", metric="train_ess_weights_ratio"),
+    Figure("staleness_p50", "Staleness", "median", "Steps between generating a rollout and training on it.",
+           source="policy.staleness_p50"),
+    Figure("staleness_p95", "Staleness", "95th percentile", "Steps within which 95 % of the rollouts are trained on.",
+           source="policy.staleness_p95"),
+    Figure("lr", "Learning rate", "applied", "The rate that the optimiser used, after its schedule and all factors.",
+           line="exact"),
+    Figure("lr_multiplier", "Step size factors", "sample size", "On the learning rate; falls with the effective sample size.",
+           metric="train_lr_multiplier"),
+    Figure("unsolved_multiplier", "Step size factors", "unsolved", "On the learning rate; falls as prompts are solved.",
+           metric="train_unsolved_multiplier"),
+    Figure("grad_multiplier", "Step size factors", "clipping", "On the gradient; below 1 when it is unusually large.",
+           metric="train_grad_multiplier"),
+    Figure("grad_norm", "Gradient norm", "norm", "Norm of the gradient before clipping.", metric="train_grad_norm"),
+    Figure("loss", "Loss", "loss", "The objective's value. It may stay level while the reward rises.", metric="train_loss"),
+    Figure("clip_fraction", "Clipped", "all", "Share of the importance ratios that the objective clipped.",
+           "%", metric="train_clip_ratio"),
+    Figure("clip_fraction_fresh", "Clipped", "on-policy", "Share that was clipped among rollouts of the newest version.",
+           "%", metric="train_clip_fresh_ratio"),
+    Figure("weight_top_share", "Largest importance weight", "share", "Largest share that one completion had in a step.",
+           "%", metric="train_top_weight_ratio"),
+    Figure("version", "Version", "newest", "Number of training steps that made the newest version.",
+           metric="swarm_policy_version", source="training.step", pages=(WEIGHTS,)),
+    Figure("held_version", "Version", "this node", "Number of training steps that made the version in use here.",
+           metric="policy_version", source="policy.step", pages=(WEIGHTS,)),
+    Figure("tokens_per_s", "Generation", "tokens/s", "Tokens that this node generates per second.",
+           source="rates.rollout_tokens_per_s", pages=(OVERVIEW,)),
+    Figure("up_bytes_per_s", "Traffic", "sent", "Data sent to peers, mostly versions of the model.",
+           "bytes/s", source="rates.up_bytes_per_s", pages=(OVERVIEW, WEIGHTS)),
+    Figure("down_bytes_per_s", "Traffic", "received", "Data received from peers.",
+           "bytes/s", source="rates.down_bytes_per_s", pages=(OVERVIEW, WEIGHTS)),
+    Figure("peers", "Peers", "peers", "Other nodes that are in touch with this one.",
+           "count", source="swarm.peers_alive", pages=(OVERVIEW,)),
     Figure("log_ratio_mean", "", "", "Mean log-ratio to the sampling policy, last step's answers",
            metric="train_log_ratio"),
     Figure("age_mean", "", "", "Mean age of the last step's tokens, versions", metric="train_age_versions"),
@@ -95,11 +100,8 @@ FIGURES: tuple[Figure, ...] = (
 STEP_METRICS = {each.name: each.name for each in FIGURES if not each.source} | {  # figure -> metric of a manifest
     "staleness_p50": "age_p50",
     "staleness_p95": "age_p95",
-    "lr": "lr",
-    "completion_length": "completion_length",
-    "truncated_fraction": "truncated_fraction",
 }
-NUM_FIRST = 3  # that belong to the reward; plots of the recipe's own sets come after them
+NUM_FIRST = 4  # that belong to the reward; plots of the recipe's own sets come after them
 
 IN_STATUS = 0
 IN_METRICS = 1
@@ -117,23 +119,12 @@ def figures_of(status: Status) -> tuple[Figure, ...]:
     sets = []
     for number, name in enumerate(status.training.eval_sets, 1):
         panel = f"Reward on {name}"
-        pages = (OVERVIEW, TRAINING)
-        about = (
-            "Mean score on these tasks, which are never trained on.",
-            "Score of the model that the training began with.",
-        )
         sets += [
-            Figure(f"eval_set_{number}", panel, "trained", about[0], pages=pages),
-            Figure(f"eval_set_{number}_base", panel, "before training", about[1], pages=pages),
+            Figure(f"eval_set_{number}", panel, "held-out", "Mean reward on this evaluation set.", line="points"),
+            Figure(f"eval_set_{number}_base", panel, "at the start", "Where this recipe began.", line="reference"),
         ]
     functions = [
-        Figure(
-            name,
-            "Reward by function",
-            name.removeprefix(FUNCTION_REWARD),
-            "Mean value of each reward function, unweighted.",
-            pages=(OVERVIEW, TRAINING),
-        )
+        Figure(name, f"Reward: {name.removeprefix(FUNCTION_REWARD)}", "mean", "One reward function, before its weight.")
         for name in _function_metrics(status)
     ]
     return (*FIGURES[:NUM_FIRST], *functions, *sets, *FIGURES[NUM_FIRST:])

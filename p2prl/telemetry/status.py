@@ -66,6 +66,7 @@ class StateStatus(Record, frozen=True, kw_only=True):
     why: str = ""  # the node does no new work now, in words
     until: str | None = None
     loops: dict[str, LoopStatus] = {}
+    is_idle: bool = False  # "working", but the swarm needs nothing of it at the moment
 
 
 class PolicyStatus(Record, frozen=True, kw_only=True):
@@ -100,6 +101,9 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     too_old: int = 0  # given up here: no step used them in time
     tokens: int = 0
     sent_bytes: int = 0
+    share: float | None = None  # of the groups that the last steps trained on
+    screened_out: int = 0  # competed for a place in a batch, and lost to a more informative group
+    use: str = ""  # of its work: "used", "unused" (`health` says why) or "pending"; "": it generates nothing now
 
 
 class TrainingStatus(Record, frozen=True, kw_only=True):
@@ -196,6 +200,27 @@ class PeerRow(Record, frozen=True, kw_only=True):
     received_bytes: int = 0
     software: str = ""
     seen_s: float = 0.0  # since its last sign of life
+    behind: int | None = None  # steps by which its version trailed the newest, when it last reported
+    share: float | None = None  # of the groups that the last steps trained on
+
+
+class GpuUsage(Record, frozen=True, kw_only=True):
+    """The use of one card by all programs together."""
+
+    name: str = ""
+    busy_share: float | None = None
+    memory_bytes: int | None = None
+    total_memory_bytes: int | None = None
+
+
+class Usage(Record, frozen=True, kw_only=True):
+    """What the daemon and its child processes take of the machine."""
+
+    cpu_share: float = 0.0  # of all processors
+    num_cpus: int = 0
+    memory_bytes: int = 0  # resident
+    total_memory_bytes: int = 0
+    gpus: tuple[GpuUsage, ...] = ()
 
 
 class StepRow(Record, frozen=True, kw_only=True):
@@ -297,6 +322,13 @@ class ConfigValue(Record, frozen=True, kw_only=True):
     key: str = ""
     value: str | int | float | bool | list[str] | None = None
     origin: str = "default"
+
+
+def role_name(role: str, leads: bool) -> str:
+    """Name a node's role for people. `web/static/peers.js` has the same words."""
+    if role == "resting":
+        return "paused"
+    return "leader" if leads else {"full": "worker", "rollout": "worker"}.get(role, role)
 
 
 def rfc3339(unix: float) -> str:

@@ -31,12 +31,14 @@ from p2prl.telemetry.events import TYPES, Ring
 from p2prl.telemetry.logs import LEVELS, LogLine
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.status import (
+    Change,
     ConfigValue,
     DoctorReport,
     LimitsReport,
     PeerRow,
     Status,
     SwarmRow,
+    Usage,
     WeightsReport,
     encode,
 )
@@ -112,6 +114,8 @@ class Commands(Protocol):
     def weights(self) -> WeightsReport: ...
     def series(self, names: tuple[str, ...], since_s: float, points: int) -> dict[str, list[float | None]]: ...
     async def curve(self) -> dict[str, list[float | None]]: ...
+    def changes(self) -> tuple[Change, ...]: ...
+    async def usage(self) -> Usage: ...
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]: ...
     async def answers(
         self, order: str, step: int | None, peer: str, task: str, limit: int, beside: int | None
@@ -161,6 +165,8 @@ def make_app(status: Callable[[], Status], commands: Commands, events: Ring, met
         Route("/api/v1/figures", reply(lambda: figures.figures_of(status()))),
         Route("/api/v1/series", reply(api.series, SeriesQuery)),
         Route("/api/v1/curve", reply(lambda: commands.curve())),
+        Route("/api/v1/changes", reply(lambda: commands.changes())),
+        Route("/api/v1/usage", reply(lambda: commands.usage())),
         Route("/api/v1/steps", reply(api.steps, StepsQuery)),
         Route("/api/v1/events", api.follow),
         Route("/api/v1/logs", reply(lambda **query: commands.logs(**query), LogsQuery)),

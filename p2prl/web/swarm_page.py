@@ -1,10 +1,8 @@
-"""Make the static page of a public swarm: one HTML file for any web host, without scripts or other files.
-
-In: what the swarm's founder and its nodes say about it. Out: HTML, in which all these words are text.
-"""
+"""The static page of a public swarm: one HTML file without scripts, in which all words of founder and peers stay text."""
 
 import html
-from collections.abc import Sequence
+import shlex
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from string import Template
@@ -12,39 +10,49 @@ from string import Template
 import msgspec
 
 from p2prl.runtime.text import escape
+from p2prl.telemetry.status import Change
+from p2prl.web.swarm_chart import Chart, Point
 
-WIDTH = 600
-HEIGHT = 200
-MAX_POINTS = 150
-Point = tuple[int, float]  # step, reward
+PREVIEW = "preview.png"
 
 
 class Swarm(msgspec.Struct, frozen=True, kw_only=True):
-    """The words and numbers of a page. `steps` are mean rewards of all versions, `held_out` those on held-out tasks."""
+    """The words and numbers of a page."""
 
     name: str
     task: str
     founder: str
     invite: str
     card: str
+    full_name: str = ""  # NAME@FOUNDER
+    url: str = ""  # of this page
+    source: str = ""  # of the repository that p2prl is cloned from
     facts: dict[str, str] = {}
-    members: Sequence[Sequence[str]] = ()  # name, role, accepted groups
-    steps: Sequence[Point] = ()
+    costs: dict[str, str] = {}
+    runs_completions: bool = False
+    members: Sequence[Sequence[str]] = ()  # name, role, share of the training data
+    steps: Sequence[Point] = ()  # training reward
     held_out: Sequence[Point] = ()
+    first_last: tuple[float, float] | None = None  # training reward under the current recipe
+    changes: Sequence[Change] = ()
 
 
 def make_page(swarm: Swarm, now: float) -> str:
     folder = Path(__file__).parent
-    facts = "".join(f"<dt>{_text(name)}</dt><dd>{_text(value)}</dd>" for name, value in swarm.facts.items())
+    programs = "The model writes programs, and your node runs them in a sandbox. " * swarm.runs_completions
     return Template((folder / "swarm_page.html").read_text("utf-8")).substitute(
         style=(folder / "static" / "style.css").read_text("utf-8"),
+        preview=_preview_tags(swarm),
         name=_text(swarm.name),
         task=_text(swarm.task or swarm.name),
         founder=_text(swarm.founder),
-        invite=_text(swarm.invite),
+        install=_install(swarm.source),
+        join=_join(swarm),
         card=_text(swarm.card),
-        chart=_chart(swarm.steps, swarm.held_out),
-        facts=facts,
+        progress=_progress(swarm),
+        facts=_definitions(swarm.facts),
+        costs=_definitions(swarm.costs),
+        programs=programs,
         members=_members(swarm.members),
         written=time_text(now),
     )
@@ -58,51 +66,75 @@ def _text(text: str) -> str:
     return html.escape(escape(text))
 
 
+def _definitions(rows: Mapping[str, str]) -> str:
+    return "".join(f"<dt>{_text(name)}</dt><dd>{_text(value)}</dd>" for name, value in rows.items() if value)
+
+
+def _commands(*commands: Sequence[str]) -> str:
+    return '<pre class="command">' + "\n".join(_text(shlex.join(words)) for words in commands) + "</pre>"
+
+
+def _preview_tags(swarm: Swarm) -> str:
+    """Return the Open Graph tags, from which chats make a link's preview. Its image needs an absolute address."""
+    reward = " Reward: {:.3f} → {:.3f}.".format(*swarm.first_last) if swarm.first_last else ""
+    tags = {
+        "type": "website",
+        "title": swarm.task or swarm.name,
+        "description": f"Volunteers train this model together.{reward} Lend your computer to the swarm {swarm.name}.",
+        "url": swarm.url,
+    }
+    if swarm.url and swarm.steps:
+        path = swarm.url.partition("#")[0].partition("?")[0]
+        folder = path.rpartition("/")[0] if path.endswith(".html") else path.rstrip("/")
+        tags["image"] = f"{folder}/{PREVIEW}"
+    lines = [f'<meta property="og:{name}" content="{_text(value)}">' for name, value in tags.items() if value]
+    layout = "summary_large_image" if "image" in tags else "summary"
+    return "\n".join([*lines, f'<meta name="twitter:card" content="{layout}">'])
+
+
+def _install(source: str) -> str:
+    if not source:
+        return "<p>Ask the founder for the address of p2prl's repository, clone it, and go into its folder.</p>"
+    clone = _commands(("git", "clone", source, "p2prl"), ("cd", "p2prl"))
+    return f'<p>Get <a href="{_text(source)}">p2prl</a>, which is open source:</p>{clone}'
+
+
+def _join(swarm: Swarm) -> str:
+    by_invite = _commands(("bin/p2prl", "run", swarm.invite))
+    if not swarm.url:
+        return by_invite
+    by_name = _commands(("bin/p2prl", "swarms", "add", swarm.url), ("bin/p2prl", "run", swarm.full_name))
+    return f"{by_name}<details><summary>Or with an invite</summary>{by_invite}</details>"
+
+
 def _members(members: Sequence[Sequence[str]]) -> str:
     if not members:
         return ""
     rows = "".join(
-        f'<tr><td class="text">{_text(name)}</td><td>{_text(role)}</td><td class="num">{_text(number)}</td></tr>'
-        for name, role, number in members
+        f'<tr><td class="text">{_text(name)}</td><td>{_text(role)}</td><td class="num">{_text(share)}</td></tr>'
+        for name, role, share in members
     )
     return (
-        '<section><h2>Members</h2><p class="dim">with the number of their groups of answers that learners accepted</p>'
-        '<div class="scroll"><table><tr><th>Name</th><th>Role</th><th class="num">Accepted</th></tr>'
+        '<section><h2>Nodes</h2><p class="dim">With their share of the recent training data.</p>'
+        '<div class="scroll"><table><tr><th>Name</th><th>Role</th><th class="num">Share</th></tr>'
         f"{rows}</table></div></section>"
     )
 
 
-def _chart(steps: Sequence[Point], held_out: Sequence[Point]) -> str:
-    """Draw the rewards; words beside the drawing say the same."""
-    if not steps:
+def _progress(swarm: Swarm) -> str:
+    if not swarm.steps:
         return "<p>There is no version yet.</p>"
-    lines = {"steps": _thinned(steps), "held-out": _thinned(held_out)}
-    values = [value for points in lines.values() for _, value in points]
-    low = min(0.0, *values)
-    high = max(1.0, *values)
-    last = steps[-1][0]
-
-    def drawn(points: Sequence[Point]) -> str:
-        places = ((step / last * WIDTH, HEIGHT * (1 - (value - low) / (high - low))) for step, value in points)
-        return " ".join(f"{x:.1f},{y:.1f}" for x, y in places)
-
-    grid = "".join(f'<line x1="0" x2="{WIDTH}" y1="{y}" y2="{y}"/>' for y in range(0, HEIGHT + 1, HEIGHT // 4))
-    drawing = "".join(f'<polyline class="{name}" points="{drawn(points)}"/>' for name, points in lines.items())
-    first = lines["steps"][0][1]
-    newest = lines["steps"][-1][1]
-    key = "<i></i> reward of the answers that each version learned from"
-    if held_out:
-        key += f'<br><i class="other"></i> reward on held-out tasks, {held_out[-1][1]:.2f} at last'
-    return (
-        f"<p>Mean reward of its answers: {first:.2f} at first, {newest:.2f} now.</p>"
-        f'<div class="chart"><span>{high:.2g}</span><span>{low:.2g}</span><svg viewBox="0 0 {WIDTH} {HEIGHT}" '
-        f'preserveAspectRatio="none" role="img" aria-label="Reward over {last} versions">{grid}{drawing}</svg></div>'
-        f'<p class="dim ends"><span>version 0</span><span>version {last}</span></p><p class="dim">{key}</p>'
-    )
-
-
-def _thinned(points: Sequence[Point]) -> list[Point]:
-    """Return at most MAX_POINTS means of neighbours."""
-    size = -(-len(points) // MAX_POINTS) or 1
-    parts = [points[begin : begin + size] for begin in range(0, len(points), size)]
-    return [(part[-1][0], sum(value for _, value in part) / len(part)) for part in parts]
+    start_step = swarm.changes[-1].step if swarm.changes else 0
+    marks = [change.step for change in swarm.changes if change.step <= start_step]
+    headline = ""
+    if swarm.first_last:
+        start = f"step {start_step:,}" if start_step else "the start"
+        headline = '<p class="big"><span>{:.3f} →</span> <strong>{:.3f}</strong></p>'.format(*swarm.first_last)
+        headline += f'<p class="dim">Training reward at {start} and now. Higher is better.</p>'
+    keys = ['<i class="colour0"></i> training reward, by step']
+    if swarm.held_out:
+        keys.append(f'<i class="colour1"></i> held-out reward, most recently {swarm.held_out[-1][1]:.3f}')
+    if marks:
+        keys.append('<i class="dashed"></i> recipe changed')
+    legend = "".join(f"<span>{key}</span>" for key in keys)
+    return f'{headline}{Chart(swarm.steps, swarm.held_out, marks).html()}<div class="legend">{legend}</div>'

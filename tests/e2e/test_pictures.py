@@ -24,6 +24,17 @@ LOOKS = {  # file: size of the screen, colours, the page's background
     "page-phone.png": ((390, 844), "light", "rgb(251, 251, 249)"),
     "page-dark.png": ((1200, 900), "dark", "rgb(21, 23, 26)"),
 }
+CURVES = [
+    "Held-out reward",
+    "Groups without signal",
+    "Completion length",
+    "Truncated completions",
+    "Entropy",
+    "KL divergence",
+    "Effective sample size",
+    "Staleness",
+    "Learning rate",
+]
 
 
 def test_the_page_of_a_real_swarm_on_three_screens(make_node, tmp_path: Path) -> None:
@@ -46,9 +57,12 @@ def test_the_page_of_a_real_swarm_on_three_screens(make_node, tmp_path: Path) ->
             page.goto(daemon.url)
             expect(page.locator(".plot canvas")).to_have_count(4, timeout=SLOW_MS)
             expect(page.locator("#example pre").first).to_be_visible(timeout=SLOW_MS)
+            expect(page.locator("#usage")).to_contain_text("B of", use_inner_text=True, timeout=SLOW_MS)
             expect(page.locator("body")).to_have_css("background-color", background)
             page.screenshot(path=folder / name)
             size = struct.unpack(">II", (folder / name).read_bytes()[16:24])
             assert size == (width, height) and (folder / name).stat().st_size > 20_000
+        page.click("nav a[href='#training']")
+        expect(page.locator(".charts h2")).to_contain_text(CURVES, timeout=SLOW_MS)
         browser.close()
     assert all((DOCS / name).is_file() for name in LOOKS)

@@ -22,14 +22,14 @@ from p2prl.telemetry.status import LimitsReport
 @click.argument("time", nargs=-1)
 @reading
 def pause(ctx: click.Context, time: tuple[str, ...], as_json: bool) -> None:
-    """Let the node rest: it writes no answers, trains nothing and downloads no versions, and its memory is free.
+    """Pause the node: it generates no rollouts, trains nothing and downloads no versions, and its memory is free.
 
     TIME is a duration such as 2h, or `until 22:00`. Without it, the pause lasts until `p2prl resume`. A leader hands over
     to another node first.
     """
     text = " ".join(time)
     now = _tell(ctx, "pause", {"time": text}, lambda found: rules.paused(found, text, clock.time()))
-    _show(ctx, now, as_json, "The node rests: {}.")
+    _show(ctx, now, as_json, "The node is paused: {}.")
 
 
 @click.command()
@@ -37,7 +37,7 @@ def pause(ctx: click.Context, time: tuple[str, ...], as_json: bool) -> None:
 def resume(ctx: click.Context, as_json: bool) -> None:
     """End the pause. The limits of `p2prl limits` still count."""
     now = _tell(ctx, "resume", {}, rules.resumed)
-    _show(ctx, now, as_json, "The pause is over, but the node still rests: {}.", "The node works again.")
+    _show(ctx, now, as_json, "Your pause is over, but a limit still pauses the node: {}.", "The node works again.")
 
 
 def _options(command: Callable[..., None]) -> Callable[..., None]:
@@ -63,7 +63,7 @@ def limits(ctx: click.Context, as_json: bool, **options: str | None) -> None:
         if each.note and each.value:
             echo(f"{each.name.replace('_', '-')}: {each.note}")
     if now.rests:
-        echo(f"The node rests: {now.rests}.")
+        echo(f"The node is paused: {now.rests}.")
 
 
 def _tell(

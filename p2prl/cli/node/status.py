@@ -56,7 +56,7 @@ def show(reply: bytes, as_json: bool) -> None:
 
 ORDERS = {
     "latency": lambda row: float("inf") if row.rtt_s is None else row.rtt_s,
-    "contribution": lambda row: -row.groups,
+    "contribution": lambda row: (-(row.share or 0.0), -row.groups),
 }
 
 
@@ -67,7 +67,9 @@ ORDERS = {
 def peers(ctx: click.Context, peer: str | None, sort: str | None, as_json: bool) -> None:
     """List the peers this node knows, or only those whose id or name begins with PEER.
 
-    ACCEPTED and REFUSED count a peer's groups of answers. TRUST falls with each one that this node refuses; a peer with
+    STALENESS is how many steps a peer's version is behind, and SHARE its part of the last 32 steps' training data.
+
+    ACCEPTED and REFUSED count the groups that this node checked. TRUST falls with each one that it refuses; a peer with
     too little of it is in quarantine for some hours. FAULTS are errors that an honest peer doesn't make.
     """
     rows = attach(home_of(ctx)).peers()

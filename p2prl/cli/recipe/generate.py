@@ -61,6 +61,7 @@ def generate(
     """
     from p2prl import config as configs
     from p2prl import recipe as recipes
+    from p2prl.environments.display import readable
     from p2prl.node.local_rollouts import greedy, local_rollouts
     from p2prl.runtime.children import open_log
 
@@ -80,7 +81,9 @@ def generate(
     show = (lambda shown, number: say(f"prompt {number} of {count}")) if in_json else shower(ctx.color, count)
     with open_log(home) as child_log:
         rollouts = local_rollouts(greedy(chosen) if is_greedy else chosen, home, settings, say, child_log)
-        found = asyncio.run(run(rollouts, count, seed, weights, show))
+        found = asyncio.run(
+            run(rollouts, count, seed, weights, lambda shown, number: show(readable(shown, chosen), number))
+        )
     report = summary(chosen, rollouts, found, seed)
     if in_json:
         print_json(report)
@@ -176,10 +179,15 @@ def printer(color: bool | None) -> "Callable[[Shown, str], None]":
             answer = distinct[key]
             style = "green" if answer.reward >= 1 else "red" if answer.reward <= 0 else "yellow"
             cut = "" if answer.finish_reason == "stop" else ", cut at the longest length"
-            if any(turn.pieces for turn in answer.turns):
+            if not answer.readable_text and any(turn.pieces for turn in answer.turns):
                 cut += "; [N] ends what version N wrote"
             size = f"{answer.num_tokens} tokens{cut}" + (f", {times} times" if times > 1 else "")
-            console.print(f"{answer.reward:6.3f}  {escape(answer.detail)}  ({size})", style=style)
+            console.print(
+                f"{answer.reward:6.3f}  {escape(answer.readable_detail or answer.detail)}  ({size})", style=style
+            )
+            if answer.readable_text:
+                indented(answer.readable_text)
+                continue
             for turn in answer.turns:
                 text = "".join(f"{piece.text}[{piece.step}]" for piece in turn.pieces) or turn.text or "(nothing)"
                 indented(text) if turn.drawn else indented(f"environment: {text}", "dim")

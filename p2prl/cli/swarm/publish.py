@@ -1,36 +1,30 @@
-"""`p2prl swarm card`: sign a card, by which strangers find the swarm.
+"""`p2prl swarm card` and `swarm page`: the signed card and the web page by which strangers find a swarm."""
 
-In: the founder's key, the recipe, the addresses of the running node. Out: a text for chats and web pages; the card in the
-home, whose node passes it on.
-"""
-
-import math
-import os
 import re
+import subprocess
 import time
 from pathlib import Path
 
 import click
+import msgspec
 
 from p2prl.api.client import Daemon
+from p2prl.api.node import attach
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import DAY_S, days_option, founded, founder_key, key_option, recipe_option
 from p2prl.errors import ConfigError, NoDaemon, PeerError
 from p2prl.network.addresses import check, is_public
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.public_page import WRITE_S, Site, nodes_of, site_file, write_page
 from p2prl.peers.cards import Card, Cards, read_card
-from p2prl.peers.invites import Invite, invite_text
 from p2prl.recipe import Recipe, title_of
-from p2prl.records import Manifest
 from p2prl.runtime import codec
-from p2prl.runtime.identity import unique_name
-from p2prl.runtime.paths import Home
+from p2prl.runtime.paths import Home, replace_file
 from p2prl.telemetry.status import PeerRow, Status, SwarmStatus
-from p2prl.versions.chain.credit import step_row
-from p2prl.web.swarm_page import Point, Swarm, make_page, time_text
 
 MAX_ADDRESSES = 8
+CHECKOUT = Path(__file__).parents[3]
+REPOSITORY = re.compile(r"https://[\w.-]+(:\d+)?/[\w./~%+-]+")  # no user, password or query: it is published
 MEND = "Let the node's TCP port in at your router or firewall, and name the address there in swarm.address."
 
 
@@ -109,88 +103,55 @@ def _memory(home: Home, recipe: Recipe) -> int:
         return 0
 
 
-# `p2prl swarm page`: write the swarm's web page, for any host that serves files.
-
-MAX_MEMBERS = 100
-
-
 @click.command()
 @click.argument("folder", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+@click.option(
+    "--source", metavar="URL", help="The repository that visitors clone p2prl from. Default: this clone's origin."
+)
+@click.option("--keep/--no-keep", default=None, help="Have this home's node keep the page up to date, or no longer.")
 @recipe_option
 @click.pass_context
-def page(ctx: click.Context, folder: Path, name: str | None) -> None:
-    """Write the swarm's web page into DIR: what it learned, who takes part, how to join.
+def page(ctx: click.Context, folder: Path, source: str | None, keep: bool | None, name: str | None) -> None:
+    """Write the swarm's web page into DIR: its progress, how to join, and what that costs and risks.
 
-    It is one file without scripts. Any web host will do, also a free one for static pages. Write it again from time to
-    time, for example with cron.
+    It has no scripts, so any host for static files will do.
     """
+    if source and not REPOSITORY.fullmatch(source):
+        raise ConfigError("--source must be like https://HOST/PATH, without a user or token, since the page shows it")
     home = home_of(ctx)
     recipe, _ = founded(home, name)
-    now = time.time()
-    cards = [each for each in Cards(home.passed_cards).all(now) if each.swarm == recipe.root_id]
-    listed = next((each for each in cards if each.founder == recipe.learner.founder), None)
-    if listed is None:
-        raise ConfigError("this swarm has no card yet, which says how to join. Sign one: p2prl swarm card")
-    versions = read_versions(home)
-    chain = versions.chain if versions.recipe == recipe else ()
-    rows = [step_row(manifest) for manifest in chain]
-    nodes = _members(home, recipe.swarm_id)
-    num_versions, num_groups = (chain[-1].version.step, chain[-1].num_groups) if chain else (0, 0)
-    facts = {
-        "Model": listed.card.model,
-        "Versions": f"{num_versions:,}" + (f", the last one on {time_text(rows[-1].at)}" if rows else ""),
-        "Learned from": f"{num_groups:,} groups of answers",
-        "Nodes": f"{len(nodes):,}" if nodes else "",
-        "You need": f"{listed.card.memory_bytes / 1e9:.1f} GB of memory" if listed.card.memory_bytes else "",
-    }
-    text = make_page(
-        Swarm(
-            name=recipe.name,
-            task=listed.card.task,
-            founder=unique_name(listed.founder),
-            invite=invite_text(Invite(recipe.swarm_id, listed.card.addresses)),
-            card=listed.text,
-            facts={name: value for name, value in facts.items() if value},
-            members=nodes[:MAX_MEMBERS],
-            steps=[(row.step, row.reward_mean) for row in rows if row.reward_mean is not None],
-            held_out=_held_out(chain),
-        ),
-        now,
-    )
-    folder.mkdir(parents=True, exist_ok=True)
-    staged = folder / f".index.{os.getpid()}"
-    staged.write_text(text, "utf-8")
-    staged.replace(folder / "index.html")
+    if keep is False:
+        site_file(home, recipe).unlink(missing_ok=True)
+        echo("The node no longer updates the page.")
+    site = Site(folder=str(folder.absolute()), source=_origin() if source is None else source)
+    written = write_page(home, recipe, site, _nodes(home, recipe))
     echo(f"Wrote {folder / 'index.html'}. Whoever has its address can type: p2prl swarms add ADDRESS")
+    if keep:
+        replace_file(site_file(home, recipe), msgspec.json.encode(site))
+        echo(f"While this home's node runs, it updates the page every {WRITE_S / 60:.0f} minutes.")
+    if site.source:
+        echo(f"It tells visitors to clone {site.source}", err=True)
+    else:
+        echo("! It has no install command. Name a repository that visitors can clone: --source URL", err=True)
+    if not written.url:
+        echo("For a shorter join command and an image in link previews: p2prl swarm card --page ADDRESS", err=True)
 
 
-def _members(home: Home, swarm: bytes) -> list[tuple[str, str, str]]:
-    """Return this node and its peers, those with the most accepted groups first; none while no node runs."""
+def _origin() -> str:
+    """Return the address that this p2prl was cloned from, if it can be published; else ""."""
+    command = ["git", "config", "--file", CHECKOUT / ".git" / "config", "remote.origin.url"]
     try:
-        daemon = Daemon.find(home)
-        status = daemon.read("/api/v1/status", Status)
-        peers = daemon.read("/api/v1/peers", list[PeerRow])
+        url = subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+    except OSError:
+        return ""
+    return url if REPOSITORY.fullmatch(url) else ""
+
+
+def _nodes(home: Home, recipe: Recipe) -> list[PeerRow]:
+    """Return no nodes unless one of this swarm runs here."""
+    try:
+        node = attach(home)
+        status = node.status()
+        return nodes_of(status, node.peers()) if status.swarm.id == recipe.swarm_id.hex() else []
     except NoDaemon:
         return []
-    if status.swarm.id != swarm.hex():
-        return []
-    leads = status.swarm.role == "leader"
-    rows = [(status.node.name, _role(status.node.role, leads), status.given.admitted)]
-    rows += [(peer.name, _role(peer.role, peer.leader), peer.groups) for peer in peers if peer.name]
-    return [(name, role, f"{number:,}") for name, role, number in sorted(rows, key=lambda row: -row[2])]
-
-
-def _role(role: str, leads: bool) -> str:
-    words = {"full": "writes answers", "rollout": "writes answers", "learner": "trains", "relay": "passes data on"}
-    return "leads the training" if leads else (words | {"resting": "rests"}).get(role, "")
-
-
-def _held_out(chain: tuple[Manifest, ...]) -> list[Point]:
-    """Return the rewards on held-out tasks that learners published."""
-    found: dict[int, float] = {}
-    for metrics in (manifest.metrics for manifest in chain):
-        step = metrics.get("eval_step", math.nan)
-        reward = metrics.get("eval_reward", math.nan)
-        if math.isfinite(step) and math.isfinite(reward):
-            found[int(step)] = reward
-    return sorted(found.items())

@@ -57,6 +57,7 @@ def add(ctx: click.Context, source: str) -> None:
     """Take the card of a swarm: its text, a file, or the address of a web page that holds it."""
     home = home_of(ctx)
     for listed in cards_in(read_source(source), time.time()):
+        home.create()
         Cards(home.cards).add(listed)
         echo(f"Added {listed.name}: {listed.card.task}\n  to join: {home.command} run {listed.name}")
 

@@ -1,125 +1,269 @@
-// The first page: the swarm, this computer, and its controls.
+// The node view: its state and controls first, then what it gives and takes, and its swarm.
 import { html, nothing } from './vendor/lit-html.js';
-import { amount, bytes, count, number, plain, row, short, table } from './words.js';
-import { card, cards, panels } from './plots.js';
+import { detailOf, textOf } from './answers.js';
+import { limits } from './limits.js';
+import { nodesOf } from './peers.js';
 import { picture } from './picture.js';
+import { activity, chart } from './plots.js';
+import { runView } from './training.js';
+import { amount, bar, bytes, count, number, options, percent, plain, refusal, reward, row, sentence } from './words.js';
 
-const MAX_PEERS = 8;
-const score = (value) => (value === null ? '-' : value.toFixed(2));
-const COLOURS = { working: 'ok', degraded: 'bad' };
-const DOES = { full: 'It writes answers to tasks.', rollout: 'It writes answers to tasks.', learner: 'It is ready to train the model.',
-  relay: 'It connects other computers.' };
-const STATES = { starting: 'It is loading the model.', joining: 'It is looking for the swarm.', draining: 'It finishes its work, then stops.',
-  stopping: 'It is stopping.', degraded: 'It has a problem: see below.' };
-const PAUSES = { 'for an hour': '1h', 'for 8 hours': '8h', 'until 8:00': 'until 8:00', 'until I say so': '' };
+const COLOURS = { working: 'ok', idle: 'ok', degraded: 'bad' };
+const ROLES = { learner: 'Ready to train the model.', relay: 'Connecting other nodes.' };
+const STATES = {
+  starting: 'Loading the model.',
+  joining: 'Looking for the swarm.',
+  draining: 'Finishing its work before it stops.',
+  stopping: 'Stopping.',
+  degraded: 'A part of this node has failed.',
+};
+const USES = {
+  used: ['ok', 'Your work is used.'],
+  unused: ['bad', 'Your work is not being used.'],
+  pending: ['dim', 'Your first rollouts are on their way.'],
+};
+const REACH = {
+  yes: 'It works from anywhere.',
+  no: 'From outside your network, it works only through other nodes that can be reached.',
+  unknown: 'Whether it works from outside your network is not known yet.',
+};
+const PAUSES = [
+  ['1h', 'for an hour'],
+  ['8h', 'for 8 hours'],
+  ['until 8:00', 'until 8:00'],
+  ['', 'until I resume'],
+];
+const SCREENING = 'When there are more than needed, the learner screens out the least informative ones.';
+const LEAVE =
+  'The node stops. To start it again: p2prl run\nAs a service, it comes back with the machine, until: p2prl service remove';
 
-export function overview(state, send, span) {
-  const [[, rewards] = ['', []], ...others] = panels(state.figures, 'overview');
-  return html`<h1>${state.recipe?.title || `The swarm ${state.status.swarm.recipe}`}</h1>
-    <p class="lead">People lend their computers to teach this to ${model(state.recipe)}, without a data centre. The
-      computers write answers to tasks, and the model learns from the better ones. This page is the view from one of them.</p>
-    <div class="cards halves"><div>${rewards.length ? card(state.curve, ['How good the model is', rewards], progress(state.status.training), 'by training step') : nothing}
-      ${members(state)}${learners(state)}${example(state)}</div>
-      <div>${here(state, send)}${gave(state)}${limits(state, send)}${swarms(state, send)}</div></div>
-    <h2>More figures</h2>${span}${cards(state.series, others)}`;
+export const overview = (state, actions) => html`
+  ${header(state, actions)}${usage(state)}
+  <div class="cards">
+    <div>${progress(state)}${example(state.example)}</div>
+    <div>${contribution(state)}${limits(state, actions)}</div>
+  </div>
+  ${activity(state, actions)}${otherSwarm(state, actions)}
+`;
+
+function doing({ node, swarm, state }) {
+  if (state.why && state.now !== 'degraded') return sentence(state.why);
+  return (
+    STATES[state.now] ??
+    (swarm.role === 'leader' ? 'Leading the training.' : (ROLES[node.role] ?? 'Generating rollouts.'))
+  );
 }
 
-const progress = (train) => html`
-  <p class="big"><span>${score(train.reward_first)}</span> <span aria-label="then">→</span> <strong>${score(train.reward_last)}</strong></p>
-  <p>Mean score of its answers at the start and now, ${Object.keys(train.reward_functions ?? {}).length ? '' : 'where 1 is perfect, '}after ${count(train.step, 'training step')}.
-    ${train.eval_reward === null ? nothing : html`On tasks that it never trained on, version ${train.eval_version} gets
-      <strong>${score(train.eval_reward)}</strong>${train.eval_base === null ? '' : `, and before the training ${score(train.eval_base)}`}.
-      ${train.eval_nodes > 1 ? `${train.eval_nodes} computers found this, ${score(train.eval_spread)} apart.` : ''}`}
-</p>`;
-
-/** A task with its best and its worst answer. */
-function example({ example: group }) {
-  if (!group) return nothing;
-  const answers = group.shown.answers.toSorted((one, two) => two.reward - one.reward);
-  const [best, worst] = [answers[0], answers.at(-1)];
-  const answer = (each, now) => html`<p>An answer with score <strong>${score(each.reward)}</strong>${now}:</p>
-    <pre>${each.turns.filter((turn) => turn.drawn).map((turn) => turn.text).join('\n') || '(nothing)'}</pre>`;
-  return html`<section id="example"><h2>A task that it learned from</h2><pre>${group.shown.prompt}</pre>
-    ${best.reward > worst.reward ? [answer(best, ', more likely from now on'), answer(worst, ', less likely')] : answer(best, '')}
-    <p><a href="#answers">More answers</a></p></section>`;
-}
-
-function model(recipe) {
-  const source = recipe?.model?.source ?? '';
-  return !source || source.startsWith('builtin:') ? 'a small language model' : `the language model ${source.replace(/^.*[:/]|(@|==).*$/g, '')}`;
-}
-
-const refusal = (text) => (text ? html`<p class="bad" role="alert">${text}</p>` : nothing);
-
-const problems = (health) => html`<ul class="health">${health.map((item) => html`<li>
-  <strong class=${item.level === 'error' ? 'bad' : 'warn'}>${item.level}:</strong> ${item.message}
-  ${item.fix ? html`<br><span class="dim">To do: ${item.fix}</span>` : nothing}</li>`)}</ul>`;
-
-function members({ status: { node, swarm, state: { now } }, peers }) {
-  const others = peers.filter((peer) => peer.version || peer.groups).toSorted((one, two) => two.groups - one.groups);
-  const rests = (peer) => (peer.role === 'resting' ? html`<span class="dim">rests</span>` : nothing);
-  const leads = html`<span class="dim">trains the model now</span>`;
-  return html`<section><h2>Who takes part</h2><p>${count(swarm.peers_alive + 1, 'computer')}${swarm.peers_alive ? ', with this one' : ': this one'}.</p>
-    <ul class="members"><li><strong>${node.name}</strong> <span class="dim">this computer</span> ${swarm.role === 'leader' && now !== 'paused' ? leads : nothing}</li>
-      ${others.slice(0, MAX_PEERS).map((peer) => html`<li>${peer.name} ${peer.leader && peer.role !== 'resting' ? leads : rests(peer)}</li>`)}</ul></section>`;
-}
-
-/** The committee's work on the last versions. */
-function learners({ status: { node, training }, peers }) {
-  const rows = Object.entries(training.learners).map(([id, work]) => ({ id, ...work })).filter((each) => each.parts);
-  const name = ({ id }) => [node, ...peers].find((peer) => peer.peer_id === id)?.name || short(id);
-  return rows.length ? html`<section><h2>Who trains the model</h2>${table('learners', [['computer', name],
-    ['share', (each) => amount(each.share, '%'), 'num'], ['tokens/s', (each) => number(each.tokens_per_s), 'num'],
-    ['parts checked', (each) => `${each.checked} of ${each.parts}`, 'num']], rows)}</section>` : nothing;
-}
-
-function here({ status: { node, swarm, state: now, rates, health }, mistake }, send) {
-  const rests = now.now === 'paused';
-  const why = now.now === 'degraded' ? '' : now.why;
-  const does = STATES[now.now] ?? (swarm.role === 'leader' ? 'It trains the model for all now.' : DOES[node.role] ?? '');
-  const pause = (event) => { event.preventDefault(); send('pause', { time: new FormData(event.target).get('time') }); };
-  return html`<section><h2>This computer</h2>
-    <p role="status"><span id="state" class="badge ${COLOURS[now.now] ?? 'warn'}">${why && !rests ? 'waiting' : now.now}</span>
-      <span id="why">${why ? `${rests ? 'It rests' : 'It waits'}: ${why}.` : does}</span></p>
-    ${rests ? nothing : html`<p>It writes ${number(Math.round(rates.rollout_tokens_per_s))} pieces of words a second, sends
-      ${amount(rates.up_bytes_per_s, 'bytes/s')} and receives ${amount(rates.down_bytes_per_s, 'bytes/s')}.</p>`}
-    ${now.reasons.includes('user') ? html`<button id="resume" @click=${() => send('resume')}>Go on</button>` : html`
-      <form id="pause" @submit=${pause}><button>Let it rest</button><label><span class="dim">how long</span>
-        <select name="time">${Object.entries(PAUSES).map(([text, time]) => html`<option value=${time}>${text}</option>`)}</select></label></form>`}
-    ${refusal(mistake.pause ?? mistake.resume)}${health.length ? problems(health) : nothing}</section>`;
-}
-
-function gave({ status: { given, swarm, training }, credit, recipe }) {
-  const refused = Object.entries(given.refused).map(([why, times]) => `${number(times)} ${plain(why)}`).join(', ');
-  const share = ({ groups, of_groups: all }) => (groups ? `${count(groups, 'group')}, ${amount(groups / all, '%')} of all` : 'none');
-  return html`<section id="gave"><h2>What this computer gave</h2>
-    <p class="dim">A group is several answers to one task.</p>
-    <dl>${credit ? html`${row('used today', share(credit.today))}
-        ${row('used so far', `${share(credit.ever)}, in ${count(credit.ever.versions, 'version')}`)}` : nothing}
-      ${row('since its start', `${count(given.groups, 'group')} written, ${number(given.waiting)} not used yet${given.too_old ? `, ${number(given.too_old)} grew too old` : ''}`)}
-      ${row('refused', refused || 'none')}${row('sent', bytes(given.sent_bytes))}</dl>
-    ${credit?.ever.groups ? picture('my-part', 'A picture of it to share', 'My computer helps to teach a language model:', recipe?.title ?? '',
-      `Its answers scored ${score(training.reward_first)} at the start, and ${score(training.reward_last)} now.${Object.keys(training.reward_functions ?? {}).length ? '' : ' 1 is perfect.'}`,
-      `${amount(credit.ever.groups / credit.ever.of_groups, '%')} of what it learned from was written by my computer.`, `Swarm ${swarm.recipe}, p2prl`) : nothing}</section>`;
-}
-
-const swarms = ({ swarms: known = [], mistake }, send) => html`<section id="swarm"><h2>Another swarm</h2>
-  <form @submit=${(event) => { event.preventDefault(); send('join', { swarm: new FormData(event.target).get('swarm') }); }}>
-    <input name="swarm" required list="known" aria-label="Swarm" placeholder="its invite or name">
-    <datalist id="known">${known.map(({ name, task }) => html`<option value=${name}>${task}</option>`)}</datalist><button>Join it instead</button></form>${refusal(mistake.join ?? mistake.stop)}
-  <button id="leave" @click=${() => confirm('The node stops. To start it again: p2prl run\nAs a service, it comes back with the machine, until: p2prl service remove') && send('stop')}>Leave this swarm</button></section>`;
-
-function limits({ limits: report, mistake }, send) {
-  if (!report) return nothing;
-  const save = (event) => {
+function header({ status, mistake, invite }, { send, show }) {
+  const word = status.state.is_idle ? 'idle' : status.state.now;
+  const [useColour, useText] = USES[status.given.use] ?? [];
+  const pause = (event) => {
     event.preventDefault();
-    const values = Object.fromEntries(new FormData(event.target));
-    send('limits', Object.fromEntries(report.limits.filter((each) => values[each.name] !== each.value)
-      .map((each) => [each.name, values[each.name] || 'off'])));
+    send('pause', { time: event.target.elements.time.value });
   };
-  return html`<section><details><summary><h2>When it may work</h2> <span class="dim">${report.limits.filter((each) => each.value && each.name !== 'battery')
-      .map((each) => `${plain(each.name)}: ${each.value}`).join(', ') || 'at any time'}</span></summary>
-    <form id="limits" @submit=${save}>${report.limits.map((each) => html`<label>${each.text}
-      <input name=${each.name} .value=${each.value} placeholder="no limit; such as ${each.example}">
-      ${each.note ? html`<span class="warn">${each.note}</span>` : nothing}</label>`)}<button>Save</button></form>${refusal(mistake.limits)}</details></section>`;
+  const command = `p2prl run '${status.swarm.invite}'`;
+  const toggleInvite = async () => {
+    show({ invite: invite ? '' : 'shown' });
+    if (invite) return;
+    await navigator.clipboard?.writeText(command).then(
+      () => show({ invite: 'copied' }),
+      () => {},
+    );
+  };
+  const resumeButton = html`<button id="resume" class="primary" @click=${() => send('resume')}>Resume</button>`;
+  const pauseForm = html`
+    <form id="pause" @submit=${pause}>
+      <button class="primary">Pause</button>
+      <select name="time" aria-label="How long">
+        ${options(PAUSES, '1h')}
+      </select>
+    </form>
+  `;
+  const invitation = html`
+    <div id="invite">
+      <pre class="command">${command}</pre>
+      <p class="dim">
+        ${invite === 'copied' ? 'Copied.' : ''} A friend gets p2prl as you did, and runs this.
+        ${REACH[status.swarm.reachability]}
+      </p>
+    </div>
+  `;
+  return html`
+    <section>
+      <div class="toolbar">
+        <h1 id="state" aria-live="polite" class=${COLOURS[word] ?? 'warn'}>${word}</h1>
+        <div class="buttons">
+          ${status.state.reasons.includes('user') ? resumeButton : pauseForm}
+          <button ?disabled=${!status.swarm.invite} aria-expanded=${Boolean(invite)} @click=${toggleInvite}>
+            Invite
+          </button>
+        </div>
+      </div>
+      <p class="doing">
+        <strong id="use" class=${useColour ?? nothing}>${useText}</strong>
+        <span id="why">${doing(status)}</span>
+      </p>
+      ${refusal(mistake.pause ?? mistake.resume)}${status.health.map(problem)}${invite ? invitation : nothing}
+    </section>
+  `;
+}
+
+const problem = ({ level, message, fix }) => html`
+  <div class="problem">
+    <strong class=${level === 'error' ? 'bad' : 'warn'}>${level}:</strong>
+    ${message} ${fix ? html`<div class="dim">What to do: ${fix}</div>` : nothing}
+  </div>
+`;
+
+function usage({ usage: used, status: { rates } }) {
+  const tile = (label, value, note, share = null) => html`
+    <section>
+      <span class="dim">${label}</span>
+      <strong>${value}</strong>
+      ${share === null ? nothing : bar(share, 1, label)}
+      <span class="dim">${note}</span>
+    </section>
+  `;
+  const gpu = (card) =>
+    tile(
+      card.name,
+      percent(card.busy_share),
+      `${bytes(card.memory_bytes)} of ${bytes(card.total_memory_bytes)}, all programs`,
+      card.busy_share,
+    );
+  const tiles = [
+    tile('Processor', percent(used?.cpu_share), `of ${count(used?.num_cpus, 'thread')}`, used?.cpu_share ?? 0),
+    tile(
+      'Memory',
+      bytes(used?.memory_bytes),
+      `of ${bytes(used?.total_memory_bytes)}`,
+      used ? used.memory_bytes / used.total_memory_bytes : 0,
+    ),
+    used?.gpus.map(gpu),
+    tile('Generation', number(Math.round(rates.rollout_tokens_per_s)), 'tokens/s'),
+    tile('Traffic', `↓ ${amount(rates.down_bytes_per_s, 'bytes/s')}`, `↑ ${amount(rates.up_bytes_per_s, 'bytes/s')}`),
+  ];
+  return html`<div id="usage" class="tiles">${tiles}</div>`;
+}
+
+const startOf = (swarm) => (swarm.start_step ? `step ${number(swarm.start_step)}` : 'the start');
+
+function progress(state) {
+  const { training, swarm } = state.status;
+  const leader = nodesOf(state).find((node) => node.leader)?.name;
+  const figures = state.figures.filter((figure) => ['reward', 'eval_reward'].includes(figure.name));
+  const headline = html`
+    <p class="big">
+      <span>${reward(training.reward_first)} →</span>
+      <strong>${reward(training.reward_last)}</strong>
+    </p>
+    <p class="dim">Training reward at ${startOf(swarm)} and now. Higher is better.</p>
+  `;
+  const measured =
+    `version ${training.eval_version}` +
+    (training.eval_nodes > 1
+      ? `, measured by ${training.eval_nodes} nodes, ${reward(training.eval_spread)} apart`
+      : '');
+  const heldOut = `${reward(training.eval_base)} → ${reward(training.eval_reward)} (${measured})`;
+  const nodes = count(swarm.peers_alive + 1, 'node') + (leader ? `, led by ${leader}` : '');
+  return html`
+    <section id="progress">
+      <h2>${state.recipe?.title || swarm.recipe}</h2>
+      ${training.reward_last === null ? html`<p class="dim">Waiting for this recipe's first step.</p>` : headline}
+      ${chart('Reward', figures, runView(state))}
+      <dl>
+        ${training.eval_reward === null ? nothing : row('Held-out', heldOut)}
+        ${row('Model', state.recipe?.model?.source.replace(/^.*[:/]|(@|==).*$/g, '') ?? '-')}
+        ${row('Swarm', html`<a href="#peers">${nodes}</a>`)}
+      </dl>
+    </section>
+  `;
+}
+
+/** A prompt with its best and its worst completion. */
+function example(group) {
+  if (!group) return nothing;
+  const ranked = group.shown.answers.toSorted((one, two) => two.reward - one.reward);
+  const shown = ranked[0].reward > ranked.at(-1).reward ? [ranked[0], ranked.at(-1)] : [ranked[0]];
+  const completion = (answer) => html`
+    <li>
+      <pre>${textOf(answer)}</pre>
+      <span class="dim">
+        <b>Reward ${number(answer.reward)}</b>
+        ${detailOf(answer)}
+      </span>
+    </li>
+  `;
+  return html`
+    <section id="example">
+      <h2>A prompt that the model trained on</h2>
+      <pre>${group.shown.prompt}</pre>
+      <ul class="completions">
+        ${shown.map(completion)}
+      </ul>
+      <a href="#answers">More answers</a>
+    </section>
+  `;
+}
+
+function contribution({ status: { given, swarm, training }, credit, recipe }) {
+  const trained = ({ groups, of_groups: all }) =>
+    groups ? `${count(groups, 'group')}, ${percent(groups / all)} of all` : 'none';
+  const outcomes = [
+    [given.trained, 'trained on'],
+    [given.screened_out, 'screened out'],
+    [given.waiting, 'not used yet'],
+    [given.too_old, 'grew too old'],
+    ...Object.entries(given.refused).map(([why, times]) => [times, `refused (${plain(why)})`]),
+  ]
+    .filter(([times]) => times)
+    .map(([times, what]) => `${number(times)} ${what}`);
+  const card = () =>
+    picture(
+      'my-part',
+      'Save as a picture',
+      'My computer helps to train a language model:',
+      recipe?.title ?? '',
+      `Its reward was ${reward(training.reward_first)} at ${startOf(swarm)}, and is ${reward(
+        training.reward_last,
+      )} now.`,
+      `My computer generated ${percent(credit.ever.groups / credit.ever.of_groups)} of its training data.`,
+      `Swarm ${swarm.recipe}, p2prl`,
+    );
+  return html`
+    <section id="gave">
+      <h2>Your contribution</h2>
+      <dl>
+        ${given.share === null ? nothing : row('Share', `${percent(given.share)} of the recent training data`)}
+        ${credit ? [row('Today', trained(credit.today)), row('Whole run', trained(credit.ever))] : nothing}
+        ${row('Since start', [`${count(given.groups, 'group')} generated`, ...outcomes].join(', '))}
+        ${row('Sent', bytes(given.sent_bytes))}
+      </dl>
+      <p class="dim about">
+        A group is several rollouts: the model's attempts at one prompt. ${given.screened_out ? SCREENING : nothing}
+        ${credit?.ever.groups ? card() : nothing}
+      </p>
+    </section>
+  `;
+}
+
+function otherSwarm({ swarms, mistake }, { send }) {
+  const join = (event) => {
+    event.preventDefault();
+    send('join', { swarm: event.target.elements.swarm.value });
+  };
+  return html`
+    <section id="swarm">
+      <h2>Another swarm</h2>
+      <form @submit=${join}>
+        <input name="swarm" required list="known" aria-label="Swarm" placeholder="its invite or name" />
+        <datalist id="known">${options(swarms.map(({ name, task }) => [name, task]))}</datalist>
+        <button>Join it instead</button>
+        <button id="leave" type="button" class="bad" @click=${() => confirm(LEAVE) && send('stop')}>
+          Leave this swarm
+        </button>
+      </form>
+      ${refusal(mistake.join ?? mistake.stop)}
+    </section>
+  `;
 }

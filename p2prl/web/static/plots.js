@@ -1,79 +1,267 @@
-// The figures that the node lists for a page, plotted by uPlot: one plot a panel, made once and fed afterwards.
-import { html } from './vendor/lit-html.js';
-import { amount, number } from './words.js';
+// Line charts, drawn by uPlot. Charts with the same kind of x axis share their cursor.
+import { html, nothing, render } from './vendor/lit-html.js';
+import { axisRange, hasValues, smoothed, tickLabels } from './series.js';
+import { amount, number, options } from './words.js';
 
 const HEIGHT = 180;
-const plots = new Map();
+const NUM_COLOURS = 8;
+const MAX_DOTS = 40;
+const FONT = '11px system-ui, sans-serif';
+const WINDOWS = [
+  [900, '15 minutes'],
+  [21600, '6 hours'],
+  [604800, '7 days'],
+];
+const WHOLE = [1, 10, 100, 1e3, 1e4, 1e5, 1e6, 1e7].flatMap((power) => [power, 2 * power, 5 * power]);
+const dark = matchMedia('(prefers-color-scheme: dark)');
 
-/** Titles of a page's panels with their figures, in the order of the node's list. */
-export function panels(figures, page) {
-  const found = new Map();
-  for (const figure of figures) {
-    if (figure.panel && figure.pages.includes(page)) found.set(figure.panel, [...(found.get(figure.panel) ?? []), figure]);
+export const figuresOf = (figures, page) => figures.filter((figure) => figure.panel && figure.pages.includes(page));
+
+/**
+ * `view` has `columns` by figure and their `x` values, and may have `isTime`, `smoothing`, `marks` (the steps at which
+ * the recipe changed), `zoom` and `onZoom`.
+ */
+export function chart(title, figures, view) {
+  const lines = figures.filter((figure) => hasValues(view.columns[figure.name]));
+  return lines.length
+    ? html`<line-chart .spec=${{ title, lines, smoothing: 0, marks: [], ...view }}></line-chart>`
+    : nothing;
+}
+
+/** A card for each panel that has values. */
+export function cards(figures, view) {
+  const panels = Map.groupBy(
+    figures.filter((figure) => hasValues(view.columns[figure.name])),
+    (figure) => figure.panel,
+  );
+  const card = ([title, lines]) => html`
+    <section>
+      <h2>${title}</h2>
+      ${chart(title, lines, view)}
+      <p class="dim about">${lines[0].text}</p>
+    </section>
+  `;
+  return html`<div class="cards charts">${[...panels].map(card)}</div>`;
+}
+
+/** This node's own figures on the current page, by the clock. */
+export const activity = (state, actions) => html`
+  <div class="toolbar">
+    <h2>Activity</h2>
+    <label>
+      Last
+      <select id="window" @change=${(event) => actions.reload({ window: Number(event.target.value) })}>
+        ${options(WINDOWS, state.window)}
+      </select>
+    </label>
+  </div>
+  ${cards(figuresOf(state.figures, state.page), { columns: state.series, x: state.series.t, isTime: true })}
+`;
+
+const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
+
+function clock(unix, gapS = 0) {
+  const date = new Date(unix * 1000);
+  const day = date.toLocaleDateString('en-GB', { month: 'short', day: 'numeric' });
+  const time = date.toLocaleTimeString('en-GB', { timeStyle: gapS < 60 ? 'medium' : 'short' });
+  if (gapS >= 86400) return day;
+  return date.toDateString() === new Date().toDateString() ? time : `${day}\n${time}`;
+}
+
+class LineChart extends HTMLElement {
+  #spec;
+  #plot = null;
+  #shape = '';
+  #hidden = new Set();
+  #canvas = Object.assign(document.createElement('div'), { className: 'plot', role: 'img' });
+  #legend = Object.assign(document.createElement('div'), { className: 'legend' });
+  #observer = new ResizeObserver(() => this.#plot?.setSize({ width: this.clientWidth, height: HEIGHT }));
+
+  set spec(spec) {
+    const before = this.#spec;
+    this.#spec = spec;
+    if (this.isConnected) this.#update(['columns', 'smoothing', 'zoom'].some((key) => spec[key] !== before?.[key]));
   }
-  return [...found];
+
+  connectedCallback() {
+    this.append(this.#canvas, this.#legend);
+    this.#observer.observe(this);
+    this.#update(true);
+  }
+
+  disconnectedCallback() {
+    this.#observer.disconnect();
+    this.#plot?.destroy();
+    this.#plot = null;
+    this.#shape = '';
+  }
+
+  #update(hasNewData) {
+    const { title, lines, isTime, marks } = this.#spec;
+    const shape = JSON.stringify([lines, isTime, marks, dark.matches, [...this.#hidden]]);
+    if (shape === this.#shape && !hasNewData) return;
+    const { series, data, bands } = this.#layers();
+    if (shape === this.#shape) {
+      this.#plot.setData(data);
+    } else {
+      this.#shape = shape;
+      this.#plot?.destroy();
+      this.#plot = new globalThis.uPlot({ ...this.#options(), series, bands }, data, this.#canvas);
+      this.#canvas.ariaLabel = `${title} by ${isTime ? 'time' : 'step'}`;
+    }
+    this.#showLegend();
+  }
+
+  /** Each line with what lies behind it: its unsmoothed values, or its error band. */
+  #layers() {
+    const { lines, columns, x, smoothing, marks } = this.#spec;
+    const breaks = marks.map((mark) => columns.t.findIndex((step) => step > mark));
+    const series = [{}];
+    const data = [x];
+    const bands = [];
+    const add = (values, style) => {
+      series.push({ spanGaps: true, points: { show: false }, ...style });
+      return data.push(values) - 1;
+    };
+    lines.forEach((figure, place) => {
+      if (this.#hidden.has(figure.name)) return;
+      const values = columns[figure.name];
+      const stroke = colour(`plot${place % NUM_COLOURS}`);
+      if (figure.error) {
+        const edge = (sign) =>
+          values.map((value, at) => (value === null ? null : value + sign * (columns[figure.error]?.[at] ?? 0)));
+        bands.push({ series: [1, -1].map((sign) => add(edge(sign), { stroke: 'transparent' })), fill: `${stroke}28` });
+      }
+      if (figure.line === 'reference') {
+        add(values, { stroke: colour('dim'), dash: [5, 5] });
+        return;
+      }
+      const maxDots = figure.line === 'points' ? MAX_DOTS : 1;
+      const show = (plot, index) => plot.data[index].filter((value) => value !== null).length <= maxDots;
+      const isNoisy = figure.line === 'noisy';
+      if (isNoisy) add(values, { stroke: `${stroke}40` });
+      add(isNoisy ? smoothed(values, smoothing, breaks) : values, {
+        stroke,
+        width: 1.75,
+        points: { show, size: 5, fill: stroke },
+      });
+    });
+    return { series, data, bands };
+  }
+
+  #options() {
+    const {
+      isTime,
+      lines: [{ unit }],
+      onZoom,
+    } = this.#spec;
+    const axis = {
+      stroke: colour('dim'),
+      font: FONT,
+      grid: { stroke: colour('grid'), width: 1 },
+      ticks: { show: false },
+    };
+    const timeAxis = {
+      space: 70,
+      size: 36,
+      values: (_plot, ticks, _axis, _space, gapS) => ticks.map((tick) => clock(tick, gapS)),
+    };
+    const stepAxis = { space: 50, size: 24, incrs: WHOLE, values: (_plot, ticks) => ticks.map(number) };
+    const valueAxis = {
+      space: 24,
+      size: (_plot, labels) => Math.max(48, ...(labels ?? []).map((label) => 8 + 7 * label.length)),
+      values: (_plot, ticks) => tickLabels(ticks, unit),
+      ...(unit === 'count' && { incrs: WHOLE }),
+    };
+    const xRange = () => {
+      const { x, zoom } = this.#spec;
+      const [min, max] = zoom ?? [x[0], x.at(-1)];
+      return [min, Math.max(max, min + (isTime ? 20 : 1))];
+    };
+    return {
+      width: this.clientWidth,
+      height: HEIGHT,
+      padding: [8, isTime ? 26 : 16, 0, 0],
+      legend: { show: false },
+      cursor: {
+        y: false,
+        points: { show: false },
+        drag: { x: Boolean(onZoom), setScale: false },
+        sync: { key: isTime ? 'time' : 'step', filters: { pub: (type) => type === 'mousemove' } },
+      },
+      scales: {
+        x: { time: Boolean(isTime), range: xRange },
+        y: { range: (_plot, min, max) => axisRange(min, max, unit) },
+      },
+      axes: [
+        { ...axis, ...(isTime ? timeAxis : stepAxis) },
+        { ...axis, ...valueAxis },
+      ],
+      hooks: {
+        draw: [(plot) => this.#drawMarks(plot)],
+        setCursor: [() => this.#showLegend()],
+        setSelect: [
+          ({ select: { left, width }, posToVal }) =>
+            width > 4 && onZoom([left, left + width].map((at) => posToVal(at, 'x'))),
+        ],
+        setData: [(plot) => plot.setSelect({ width: 0, height: 0 }, false)],
+      },
+    };
+  }
+
+  #drawMarks(plot) {
+    const { marks, columns, x } = this.#spec;
+    const mark = (step) => {
+      const at = this.#spec.isTime ? x[columns.t.findLastIndex((each) => each <= step)] : step;
+      const element = Object.assign(document.createElement('div'), {
+        className: 'mark',
+        textContent: number(step),
+      });
+      element.hidden = !(plot.scales.x.min <= at && at <= plot.scales.x.max);
+      element.style.left = `${plot.valToPos(at, 'x')}px`;
+      return element;
+    };
+    for (const element of plot.over.querySelectorAll('.mark')) element.remove();
+    plot.over.append(...marks.map(mark));
+  }
+
+  /** The unsmoothed values at the cursor, or the newest ones. Evaluations are sparse, so the last one before counts. */
+  #showLegend() {
+    const { lines, columns, x, isTime } = this.#spec;
+    const cursor = Math.min(this.#plot?.cursor.idx ?? Infinity, x.length - 1);
+    const key = (figure, place) => {
+      const values = columns[figure.name];
+      const at =
+        figure.line === 'points' ? values.findLastIndex((value, index) => index <= cursor && value !== null) : cursor;
+      const error = columns[figure.error]?.[at];
+      const text = amount(values[at], figure.unit) + (error ? ` ± ${error.toPrecision(2)}` : '');
+      const swatch = figure.line === 'reference' ? 'dashed' : `colour${place % NUM_COLOURS}`;
+      return html`
+        <button
+          title=${figure.text}
+          aria-pressed=${!this.#hidden.has(figure.name)}
+          @click=${() => this.#toggle(figure.name)}
+        >
+          <i class=${swatch}></i>
+          ${figure.label}
+          <b>${text}</b>
+        </button>
+      `;
+    };
+    render(
+      html`
+        <span class="at">${isTime ? clock(x[cursor]) : `step ${number(x[cursor])}`}</span>
+        ${lines.map(key)}
+      `,
+      this.#legend,
+    );
+  }
+
+  #toggle(name) {
+    const isLast = this.#spec.lines.every((line) => line.name === name || this.#hidden.has(line.name));
+    if (!this.#hidden.delete(name) && !isLast) this.#hidden.add(name);
+    this.#update(true);
+  }
 }
 
-const hasValues = (series, figures) => figures.some((each) => series[each.name]?.some((value) => value !== null));
-
-export const cards = (series, list) => html`<div class="cards">${list.map((panel) => card(series, panel))}</div>`;
-
-const explain = (figures) => html`<p class="dim">${figures.map((each, index) => html`${index ? html`<br>` : ''}
-  ${figures.length > 1 ? `${each.label}: ` : ''}${each.text}`)}</p>`;
-
-export const card = (series, [title, figures], words = explain(figures), over = 'over time') => html`<section><h2>${title}</h2>${words}
-  ${hasValues(series, figures) ? html`<div class="plot" role="img" aria-label="${title} ${over}"></div>`
-    : html`<p>${figures[0].name in series ? 'No values yet.' : 'Loading.'}</p>`}</section>`;
-
-/** Draw into the elements that `card` made. `list` has the series and figures of each; `curve` is the series by training step. */
-export function draw(list, curve) {
-  for (const element of plots.keys()) if (!element.isConnected) forget(element);
-  const shown = list.filter((each) => hasValues(...each));
-  document.querySelectorAll('.plot').forEach((element, index) => {
-    const [series, figures] = shown[index];
-    const data = [series.t, ...figures.map((each) => series[each.name])];
-    const known = plots.get(element);
-    if (known?.series === series) return;
-    const plot = known?.plot ?? new window.uPlot(options(element, figures, series === curve), data, element);
-    const observer = known?.observer ?? new ResizeObserver(() => plot.setSize({ width: element.clientWidth, height: HEIGHT }));
-    if (known) plot.setData(data);
-    else observer.observe(element);
-    plots.set(element, { plot, observer, series });
-  });
-}
-
-function forget(element) {
-  const { plot, observer } = plots.get(element);
-  observer.disconnect();
-  plot.destroy();
-  plots.delete(element);
-}
-
-/** 24 hours, with seconds where less than ten minutes are shown, with the day where more than one is. */
-function clock(seconds, plot) {
-  const shown = plot.scales.x.max - plot.scales.x.min;
-  const text = new Date(seconds * 1000).toLocaleTimeString([], { hour12: false, timeStyle: shown < 600 ? 'medium' : 'short' });
-  return shown < 86400 ? text : `${new Date(seconds * 1000).toLocaleDateString([], { month: 'short', day: 'numeric' })} ${text}`;
-}
-
-function options(element, figures, byStep) {
-  const place = byStep ? (step) => (Number.isInteger(step) ? `step ${number(step)}` : '') : clock;
-  const css = getComputedStyle(document.documentElement);
-  const colour = (name) => css.getPropertyValue(name).trim();
-  const grid = { stroke: colour('--grid'), width: 1 };
-  const axis = { stroke: colour('--dim'), grid, ticks: grid };
-  const latest = (plot, index) => plot.data[index].findLast((value) => value !== null);
-  return {
-    width: element.clientWidth, height: HEIGHT, padding: [null, 36, null, null], cursor: { drag: { x: true, y: false } }, scales: { x: { time: !byStep } },
-    axes: [{ ...axis, space: 80, values: (plot, ticks) => ticks.map((tick) => place(tick, plot)) },
-      { ...axis, size: 85, values: (plot, ticks) => ticks.map((tick) => amount(tick, figures[0].unit)) }],
-    series: [{ label: 'At', value: (plot, value) => (value === null ? 'latest' : place(value, plot)) },
-      ...figures.map((each, index) => ({
-        label: each.label, stroke: colour(`--plot${index + 1}`), width: 1.5, spanGaps: true,
-        points: { show: false, fill: colour('--card') },
-        value: (plot, value, line, at) => amount(at === null ? latest(plot, line) : value, each.unit),
-      }))],
-  };
-}
-
-matchMedia('(prefers-color-scheme: dark)').addEventListener('change', () => [...plots.keys()].forEach(forget));
+customElements.define('line-chart', LineChart);

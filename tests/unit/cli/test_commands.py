@@ -70,7 +70,7 @@ def test_peers_names_reach_the_terminal_without_control_characters(home: Path, n
     assert result.exit_code == 0 and "\x1b" not in result.output
     assert "<img src=x onerror=alert(1)>\\x1b[31m" in result.output
     assert json.loads(p2prl(home, "peers", "--json").stdout)[0]["name"] == HOSTILE
-    assert p2prl(home, "peers", "--sort", "contribution").output.splitlines()[1].split()[1] == "amber-fox"
+    assert p2prl(home, "peers", "--sort", "contribution").output.splitlines()[2].split()[1] == "amber-fox"  # by share
     assert len(p2prl(home, "peers", "amber").output.splitlines()) == 2
     assert p2prl(home, "peers", "nobody").exit_code == 1
 

@@ -16,7 +16,7 @@ def p2prl(home: Path, *args: str) -> Result:
 
 
 def test_the_running_node_is_told(home: Path, node: Served) -> None:
-    assert "The node rests: your pause lasts until" in p2prl(home, "pause", "2h").output
+    assert "The node is paused: your pause lasts until" in p2prl(home, "pause", "2h").output
     assert p2prl(home, "limits", "--battery", "work", "--idle", "10m").exit_code == 0
     assert (node.node.set.battery, node.node.set.idle) == ("work", "10m") and node.node.set.paused_until
     assert p2prl(home, "resume").output == "The node works again.\n"

@@ -59,7 +59,7 @@ def test_a_narrow_terminal_gets_fewer_columns() -> None:
     peers = [PeerRow(peer_id="a", name="amber-fox", role="full", groups=7, trust=0.8)]
     assert "RECEIVED" in peers_text(peers) and "80%" in peers_text(peers)
     narrow = peers_text(peers, 60)
-    assert max(map(len, narrow.splitlines())) <= 60 and "ACCEPTED" in narrow and "RECEIVED" not in narrow
+    assert max(map(len, narrow.splitlines())) <= 60 and "SHARE" in narrow and "RECEIVED" not in narrow
 
 
 def test_long_lines_break_between_words_below_their_text() -> None:

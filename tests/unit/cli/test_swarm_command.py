@@ -1,18 +1,23 @@
 """`p2prl swarm`: found a swarm with one command, change who learns, with the founder's key here or on another machine."""
 
+import asyncio
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner, Result
 
 from p2prl import recipe
 from p2prl.cli.main import group
+from p2prl.cli.swarm import publish
 from p2prl.core.roster import Rosters
+from p2prl.node import public_page
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
+from p2prl.telemetry.status import PeerRow, Status
 from tests import factories
 
 ANN = factories.identity(1).peer_id
@@ -153,3 +158,52 @@ def test_the_page_of_a_swarm_brings_its_card(tmp_path: Path) -> None:
         made["name"]
         in CliRunner().invoke(group, ["--home", str(tmp_path / "x"), "swarms", "add", str(site / "index.html")]).output
     )
+    assert (tmp_path / "x" / "state").stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(("user", "is_shown"), [("", True), ("ann:secret@", False)])
+def test_the_page_names_the_repository_but_never_a_token(tmp_path, monkeypatch, user, is_shown):
+    url = f"https://{user}example.org/p2prl.git"
+    (tmp_path / ".git").mkdir()
+    (tmp_path / ".git" / "config").write_text(f'[remote "origin"]\nurl = {url}\n')
+    monkeypatch.setattr(publish, "CHECKOUT", tmp_path)
+    command = page_command(tmp_path)
+    assert ("no install command" not in p2prl(tmp_path, *command).output) == is_shown
+    p2prl(tmp_path, *command, "--source", url, fails=not is_shown)
+    assert (url in (tmp_path / "site" / "index.html").read_text()) == is_shown
+
+
+def page_command(root):
+    p2prl(root, "create", "addition", "--name", "sums")
+    p2prl(root, "card", "--recipe", "sums", "--address", f"/ip4/127.0.0.1/tcp/9/p2p/{ANN}")
+    return "page", str(root / "site"), "--recipe", "sums"
+
+
+def test_a_node_keeps_the_page_up_to_date_and_says_when_it_cannot(tmp_path, monkeypatch):
+    monkeypatch.setattr(public_page, "FIRST_WRITE_S", 0.0)
+    command = page_command(tmp_path)
+    home = Home.locate(tmp_path)
+    index = tmp_path / "site" / "index.html"
+
+    async def peers():
+        return [PeerRow(name="newcomer"), PeerRow(name="cheat", quarantined=True)]
+
+    async def problem_of_a_round():
+        said = asyncio.Queue()
+        log = SimpleNamespace(
+            clear=lambda code: said.put_nowait(""), notice=lambda code, text, fix: said.put_nowait(text)
+        )
+        context = SimpleNamespace(home=home, recipe=recipe.find("sums", (home.recipes,))[0], log=log)
+        async with asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(public_page.keep_page(context, Status, peers))
+            problem = await said.get()
+            task.cancel()
+        return problem
+
+    for flag in ("--keep", "--no-keep", "--keep"):
+        p2prl(tmp_path, *command, flag)
+        assert asyncio.run(problem_of_a_round()) == ""
+        assert ("newcomer" in index.read_text()) == (flag == "--keep") and "cheat" not in index.read_text()
+    shutil.rmtree(index.parent)
+    index.parent.touch()
+    assert "can't write the page" in asyncio.run(problem_of_a_round())

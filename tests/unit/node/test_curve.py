@@ -1,14 +1,17 @@
 """The curve of the whole run, from the chain of versions."""
 
+import math
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from p2prl.node import curve, status
+from p2prl.node.credit import Shares
 from p2prl.node.curve import Curve
 from p2prl.recipe.sections import EvalSection
 from p2prl.versions.chain.credit import step_row
+from p2prl.versions.chain.tree import first_last_rewards
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace
 from tests.unit.groups.nodes import three_nodes
@@ -24,6 +27,14 @@ def test_a_node_shows_the_run_from_its_first_step_in_few_points(
         assert newest is not None and versions.evaluations.base is not None and len(rewards) > 8
         scores = {row.step: row.reward for row in status.weights_report(parts).versions}
         assert scores[newest.step] == newest.score.reward
+        own = next(life for life in lives if life.parts is parts).status()
+        peers = list(status.peer_rows(parts))
+        assert own.given.use == "used" and own.given.share + sum(peer.share for peer in peers) == pytest.approx(1)
+        heads = [(-math.inf, 1000), (math.inf, 2000)]  # the second came after the peers' last reports
+        assert {peer.step + peer.behind for peer in status.peer_rows(parts, heads)} == {1000}
+        chain = [manifest for _, manifest in versions.history()][::-1]  # as the public page reads it
+        assert first_last_rewards(chain, reversed(chain)) == (own.training.reward_first, own.training.reward_last)
+        assert Shares(reversed(chain)).of(parts.context.me) == own.given.share
         for most in (256, 4):
             monkeypatch.setattr(curve, "MAX_POINTS", most)
             found = await Curve(versions, parts.context.lineage).columns()  # as after a restart: it has seen nothing

@@ -11,7 +11,7 @@ ENOUGH = "waiting_for_learner"
 def test_a_sampler_rests_evaluates_or_helps(open_node_parts: MakeParts) -> None:
     parts = open_node_parts(config=NodeConfig(node=NodeSection(role="rollout")))
     assert why_waiting(parts, "") == ""
-    assert why_waiting(parts, ENOUGH) == "earlier answers still wait for the learner, so this node rests"
+    assert why_waiting(parts, ENOUGH) == "enough rollouts are queued for the learner"
     assert why_waiting(parts, "evaluating").endswith("so this node evaluates a version")
     parts.leadership.members = (tag_of(parts.context.me),)
     assert why_waiting(parts, ENOUGH).endswith("so this node helps to train the model")
@@ -20,4 +20,4 @@ def test_a_sampler_rests_evaluates_or_helps(open_node_parts: MakeParts) -> None:
 
 
 def test_the_next_learner_stands_by(open_node_parts: MakeParts) -> None:
-    assert why_waiting(open_node_parts(), ENOUGH).endswith("so this node checks answers and stands by to train")
+    assert why_waiting(open_node_parts(), ENOUGH).endswith("so this node checks rollouts and stands by to train")

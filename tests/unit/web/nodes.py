@@ -43,6 +43,7 @@ def status(**over: object) -> s.Status:
             peers_relayed=1,
             reachability="direct",
             addresses=(f"/ip4/127.0.0.1/tcp/7001/p2p/{PEER}",),
+            invite="p2prl://sums",
         ),
         "state": s.StateStatus(now="working"),
         "policy": s.PolicyStatus(version="1.41.cafecafe", step=41, behind=1, staleness_p50=1.0, staleness_p95=3.0),
@@ -50,7 +51,14 @@ def status(**over: object) -> s.Status:
             rollout_tokens_per_s=1840.0, up_bytes_per_s=1.2e6, down_bytes_per_s=3.4e6, up_cap_bytes_per_s=2e6
         ),
         "given": s.GivenStatus(
-            groups=1204, admitted=1150, refused={"stale": 4}, waiting=50, too_old=3, tokens=31000, sent_bytes=740000
+            groups=1204,
+            admitted=1150,
+            refused={"stale": 4},
+            waiting=50,
+            too_old=3,
+            screened_out=9,
+            tokens=31000,
+            sent_bytes=740000,
         ),
         "training": s.TrainingStatus(
             step=42,
@@ -107,6 +115,8 @@ class Node:
                 step=42,
                 groups=812,
                 leader=True,
+                share=0.625,
+                behind=0,
             ),
             s.PeerRow(
                 peer_id=PEER[::-1],
@@ -117,6 +127,8 @@ class Node:
                 groups=900,
                 version="1.39.cafecafe",
                 step=39,
+                share=0.0625,
+                behind=3,
                 received_bytes=4_000_000,
                 sent_bytes=1_200_000,
             ),
@@ -153,7 +165,26 @@ class Node:
         return self.numbers.columns(names, 0.0, points)
 
     async def curve(self) -> dict[str, list[float | None]]:
-        return {"t": [0, 1, 42], "reward": [None, 0.5, 0.8], "eval_reward": [0.5, None, 0.7], "eval_base": [0.5] * 3}
+        return {
+            "t": [0, 1, 21, 42],
+            "at": [None, STARTED_AT, STARTED_AT + 600, STARTED_AT + 900],
+            "reward": [None, 0.5, 0.6, 0.8],
+            "eval_reward": [0.5, None, None, 0.7],
+            "eval_error": [0.03, None, None, 0.02],
+            "eval_base": [0.5] * 4,
+            "eval_set_1": [0.2, None, None, 0.4],
+            "lr": [None, 2e-6, 2e-6, 5e-7],
+            "entropy": [None] * 4,
+            "novelty": [None, 0.1, 0.2, 0.3],
+            f"reward/{HOSTILE}": [None, -3.0, -2.0, None],
+        }
+
+    def changes(self) -> tuple[s.Change, ...]:
+        return s.Change(step=30, settings=("given up",)), s.Change(step=21, settings=(HOSTILE,))
+
+    async def usage(self) -> s.Usage:
+        gpu = s.GpuUsage(name="RTX 3060", busy_share=0.97, memory_bytes=9 * 10**9, total_memory_bytes=12 * 10**9)
+        return s.Usage(cpu_share=0.25, num_cpus=8, memory_bytes=2 * 10**9, total_memory_bytes=16 * 10**9, gpus=(gpu,))
 
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]:
         lines = [

@@ -12,11 +12,15 @@ from playwright.async_api import Page, async_playwright, expect
 
 from p2prl.telemetry import figures
 from p2prl.telemetry.events import Ring
-from p2prl.telemetry.status import RateStatus, StepRow, encode
-from tests.unit.web.nodes import HOSTILE, STARTED_AT, TOKEN, Served, served
+from p2prl.telemetry.status import GivenStatus, HealthItem, RateStatus, StateStatus, StepRow, encode
+from p2prl.web.swarm_page import make_page
+from tests.unit.web.nodes import HOSTILE, STARTED_AT, TOKEN, Served, served, status
+from tests.unit.web.test_swarm_page import swarm
 
 pytestmark = pytest.mark.needs("chromium")
 SLOW_MS = 30_000
+PHONE = {"width": 390, "height": 800}
+expect.set_options(timeout=SLOW_MS)
 
 
 @pytest.fixture
@@ -50,7 +54,7 @@ async def log_in(page: Page, node: Served) -> None:
 
 async def check_on_a_phone(page: Page) -> None:
     """Fail when the page is wider than a phone's screen."""
-    await page.set_viewport_size({"width": 390, "height": 800})
+    await page.set_viewport_size(PHONE)
     async with asyncio.timeout(SLOW_MS / 1000):  # plots follow a moment later
         while await page.evaluate("document.documentElement.scrollWidth") > 390:
             await page.wait_for_timeout(50)
@@ -80,17 +84,16 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         assert "login" not in page.url
         await expect(page.locator("#state")).to_have_text("working", timeout=SLOW_MS)
         await expect(page.locator("main")).to_contain_text("enable NTP")
-        await expect(page.locator(".plot canvas")).to_have_count(5, timeout=SLOW_MS)
-        await expect(page.locator("section", has_text="Reward on longer sums")).to_contain_text("before training")
-        await expect(page.locator("h1")).to_have_text(f"Learns to add numbers. {HOSTILE}")
+        await expect(page.locator(".plot canvas")).to_have_count(4, timeout=SLOW_MS)
+        await expect(page.locator("#progress h2")).to_have_text(f"Learns to add numbers. {HOSTILE}")
         await expect(page.locator("#example pre").first).to_have_text(f"2 + 2 = {HOSTILE}", timeout=SLOW_MS)
-        await expect(page.locator("#learners td")).to_contain_text(["25 %", "660", "2 of 5"])
-        await expect(page.locator("#gave")).to_contain_text("1,157 groups, 12.9 % of all", timeout=SLOW_MS)
-        await expect(page.locator("#gave")).to_contain_text("3 grew too old")
-        await expect(page.get_by_role("img", name="How good the model is by training step")).to_be_visible()
+        await expect(page.locator("#gave")).to_contain_text("1,157 groups, 12.9% of all", timeout=SLOW_MS)
+        await expect(page.locator("#gave")).to_contain_text("9 screened out, 50 not used yet, 3 grew too old")
+        await expect(page.get_by_role("img", name="Reward by step")).to_be_visible()
         await check_on_a_phone(page)
 
         await page.click("nav a[href='#peers']")
+        await expect(page.locator("#learners td")).to_contain_text(["25.0%", "660", "2 of 5"])
         await expect(page.locator("td.text").first).to_contain_text(HOSTILE, timeout=SLOW_MS)
         assert await page.locator("main img").count() == 0
         await check_on_a_phone(page)
@@ -99,17 +102,25 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         await expect(page.locator("#steps tbody tr")).to_have_count(1, timeout=SLOW_MS)
         node.ring.publish("step", step(42))
         await expect(page.locator("#steps tbody tr").first).to_contain_text("1.42.deadbeef", timeout=SLOW_MS)
-        shown = figures.figures_of(node.node.status)
-        num_panels = len({figure.panel for figure in shown if figure.panel and "training" in figure.pages})
-        await expect(page.locator(".plot canvas")).to_have_count(num_panels, timeout=SLOW_MS)
+        with_values = [
+            "Reward",
+            "Held-out reward",
+            "Reward on longer sums",
+            "Learning rate",
+            "Novelty",
+            f"Reward: {HOSTILE}",
+        ]
+        await expect(page.locator(".charts h2")).to_have_text(with_values)
+        await expect(page.locator("#changes")).to_contain_text(HOSTILE)
         await expect(page.locator("section", has_text="Novelty")).to_contain_text("How new the answers are.")
         await check_on_a_phone(page)
 
         await page.click("nav a[href='#answers']")
         await expect(page.locator(".group pre").first).to_have_text(f"2 + 2 = {HOSTILE}", timeout=SLOW_MS)
         await expect(page.locator(".group li")).to_have_count(2)
-        await expect(page.locator(".group li").last).to_contain_text("expected 4, 1 token, cut")
+        await expect(page.locator(".group li").last).to_contain_text("expected 4, 1 token, truncated")
         await expect(page.locator(".group li sup")).to_have_text(["41", "42"])
+        assert await page.locator("pre:has(sup)").text_content() == f"it is 41{HOSTILE}42"
         await page.fill("#ask [name=beside]", "0")
         await page.click("#ask button")
         await expect(page.locator(".pairs h2 code")).to_have_text(["1.0.cafecafe", "1.41.cafecafe"], timeout=SLOW_MS)
@@ -125,7 +136,7 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         await page.click("nav a[href='#weights']")
         await expect(page.locator("#versions tbody tr")).to_have_count(13, timeout=SLOW_MS)
         newest = page.locator("#versions tbody tr").first
-        await expect(newest).to_contain_text("changes since step 41: 1.1 MB, 0.42 %")
+        await expect(newest).to_contain_text("changes since step 41: 1.1 MB, 0.42%")
         await expect(page.locator("#versions tbody tr").nth(2)).to_contain_text("whole model: 269.1 MB")
         await expect(page.locator("#versions tbody tr").last).to_contain_text("(not here)")
         await expect(page.locator("main")).to_contain_text(
@@ -153,24 +164,122 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
 async def test_a_pause_and_limits_are_set_with_the_keyboard(page: Page) -> None:
     async with served() as node:
         await log_in(page, node)
-        await page.locator("#pause select").select_option("until I say so")
+        await page.locator("#pause select").select_option("until I resume")
         await page.locator("#pause button").press("Enter")
         await expect(page.locator("#pause")).to_have_count(0, timeout=SLOW_MS)
-        await expect(page.locator("#why")).to_have_text("It rests: your pause lasts until you resume it.")
+        await expect(page.locator("#why")).to_have_text("Your pause lasts until you resume it.")
         await page.locator("#resume").press("Enter")
         await expect(page.locator("#pause")).to_have_count(1, timeout=SLOW_MS)
-        await page.locator("summary").press("Enter")
+        await page.get_by_label("Working hours").select_option("other")
         await page.get_by_label("Work only at these times").fill("22:00-25:00")
         await page.keyboard.press("Enter")
-        await expect(page.locator("details .bad")).to_contain_text("'25:00' is no time of day", timeout=SLOW_MS)
+        await expect(page.locator("#limits .bad")).to_contain_text("'25:00' is no time of day", timeout=SLOW_MS)
         await page.get_by_label("Work only at these times").fill("22:00-7:00")
         await page.keyboard.press("Enter")
-        await expect(page.locator("summary")).to_contain_text("hours: 22:00-7:00", timeout=SLOW_MS)
+        await expect(page.locator("#limits")).to_contain_text("the node works", timeout=SLOW_MS)
         assert (node.node.set.hours, node.node.set.battery) == ("22:00-7:00", "rest")
+        for label, key in (
+            ("Power", "Home"),
+            ("Pause on battery", "Space"),
+            ("Traffic a day", "1"),
+            ("Pause above", "7"),
+        ):
+            async with page.expect_response(lambda reply: reply.request.method == "POST"):
+                await page.get_by_label(label).press(key)
+        limits = node.node.set
+        assert (limits.share, limits.battery, limits.daily_traffic, limits.temperature) == ("10%", "work", "1GB", "70")
         await page.press("nav a[href='#weights']", "Enter")
         await page.press(".skip", "Enter")
         await expect(page.locator("main")).to_be_focused()
         assert page.url.endswith("#weights")
+
+
+async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
+    await page.set_viewport_size(PHONE)
+    await page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    async with served() as node:
+        lost = HealthItem(code="groups_lost", message="9 of 10 groups were too old", fix="use a faster line")
+        node.node.status = status(
+            state=StateStatus(now="working", is_idle=True), given=GivenStatus(use="unused"), health=(lost,)
+        )
+        await log_in(page, node)
+        for text in (
+            "idle",
+            "Pause",
+            "Your work is not being used.",
+            "What to do: use a faster line",
+            "25.0%",
+            "2.0 GB",
+            "97.0%",
+        ):
+            await expect(page.get_by_text(text, exact=True)).to_be_in_viewport()
+        await page.get_by_role("button", name="Invite").click()
+        await expect(page.locator("#invite")).to_contain_text("Copied")
+        assert await page.evaluate("navigator.clipboard.readText()") == "p2prl run 'p2prl://sums'"
+
+        await page.click("nav a[href='#peers']")
+        first = page.locator("#peers tbody tr").first.locator("td")
+        await expect(first).to_contain_text(["leader", "62.5%", "23 ms", "0 steps"])
+        await expect(first.nth(3)).to_be_in_viewport(ratio=0.99)
+        await page.get_by_label("Sort by").select_option("staleness")
+        await expect(first).to_contain_text(
+            ["amber-fox", f"{0.0625:.1%}", "3 steps"]
+        )  # a tie, rounded as in the terminal
+        await page.get_by_role("button", name="amber-fox").click()
+        await expect(page.locator("#peers dl")).to_contain_text("4.0 MB received")
+        await page.get_by_label("Find a peer").fill("otter")
+        await expect(page.locator("#peers tbody tr")).to_have_text([re.compile("this node")])
+
+    points = [(step, step / 9000) for step in range(1, 9000)]
+    await page.goto("about:blank")
+    await page.set_content(
+        make_page(swarm(steps=points, invite="p2prl://" + "a" * 300, members=[("n" * 64, "worker", "1%")]), 0)
+    )
+    await expect(page.get_by_role("link", name="Join this swarm")).to_be_in_viewport()
+    await check_on_a_phone(page)
+
+
+@pytest.mark.slow
+async def test_the_charts_share_cursor_zoom_smoothing_and_axis(page):
+    async with served() as node:
+        complaints = complaints_of(page)
+        await log_in(page, node)
+        await page.click("nav a[href='#training']")
+        rate = page.locator(".charts section", has_text="Learning rate")
+        await expect(rate.locator("b")).to_have_text("5.00e-7")
+        await expect(page.locator(".charts")).to_contain_text("0.700 ± 0.020")
+        await expect(rate.locator(".mark")).to_have_text("21")
+        first = page.locator(".u-over").first
+        await first.hover()
+        await expect(page.locator(".legend .at")).to_have_text(["step 21"] * 5)
+        await expect(rate.locator("b")).to_have_text("2.00e-6")
+
+        await first.drag_to(first, source_position={"x": 5, "y": 50}, target_position={"x": 80, "y": 50})
+        await expect(rate.locator(".mark")).to_be_hidden()
+        await page.get_by_role("button", name="Whole run").click()
+        await expect(rate.locator(".mark")).to_be_visible()
+
+        pixels = "document.querySelector('canvas').toDataURL()"
+        before = await page.evaluate(pixels)
+        await page.get_by_label("Smoothing").press("End")
+        await expect(page.locator(".sticky")).to_contain_text("0.99")
+        assert await page.evaluate(pixels) != before
+        await page.get_by_role("button", name="at the start").click()
+        await expect(page.get_by_role("button", name="at the start")).to_have_attribute("aria-pressed", "false")
+        await page.get_by_label("X axis").select_option("time")
+        await expect(rate.get_by_role("img", name="Learning rate by time")).to_be_visible()
+        assert complaints == []
+
+        async def call(*words):
+            return await page.evaluate(
+                "async ([name, ...rest]) => (await import('/static/series.js'))[name](...rest)", list(words)
+            )
+
+        assert await call("smoothed", [3, None, 6, 100], 0.5, [3]) == [3, None, 5, 100]
+        assert await call("tickLabels", [0.0039, 0.004, 0.0041], "%") == ["0.39%", "0.40%", "0.41%"]
+        assert await call("tickLabels", [0, 2.5e-7, 5e-7], "") == ["0", "2.5e-7", "5.0e-7"]
+        assert await call("axisRange", 1, 1, "%") == [0.9, 1]
+        assert await call("timesOf", {"t": [0, 1, 2, 3], "at": [None, 5, 4, 6]}) == [5, 5, 5, 6]
 
 
 async def test_another_swarm_is_chosen_and_this_one_left(page: Page) -> None:
@@ -245,8 +354,8 @@ async def test_a_page_that_is_left_open_does_not_grow(page: Page) -> None:
             for tab in ("peers", "training", "answers", "weights", "logs", "overview"):
                 await page.click(f"nav a[href='#{tab}']")
                 await expect(page.locator("main")).to_have_attribute("data-page", tab, timeout=SLOW_MS)
-            await expect(page.locator("main")).to_contain_text(f"writes {number:,} pieces", timeout=SLOW_MS)
-            await expect(page.locator(".plot canvas")).to_have_count(5, timeout=SLOW_MS)
+            await expect(page.locator("#usage")).to_contain_text(f"{number:,}", timeout=SLOW_MS)
+            await expect(page.locator(".plot canvas")).to_have_count(4, timeout=SLOW_MS)
             await probe.send("HeapProfiler.collectGarbage")
             found = {each["name"]: each["value"] for each in (await probe.send("Performance.getMetrics"))["metrics"]}
             sizes.append((found["Nodes"], found["JSEventListeners"], found["JSHeapUsedSize"]))

@@ -1,0 +1,148 @@
+"""Writes a public swarm's web page from the founder's home, once or for as long as the node runs."""
+
+import asyncio
+import os
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import pairwise
+from pathlib import Path
+from statistics import fmean, median
+
+import msgspec
+
+from p2prl.config import StorageSection
+from p2prl.core.context import NodeContext
+from p2prl.core.lineage import Lineage
+from p2prl.errors import ConfigError, P2prlError, StoreError
+from p2prl.node.credit import Shares
+from p2prl.node.stored_versions import versions_of
+from p2prl.peers.cards import Cards
+from p2prl.peers.invites import Invite, invite_text
+from p2prl.planning.demands import runs_completions
+from p2prl.recipe import Recipe
+from p2prl.records import Manifest
+from p2prl.runtime.identity import unique_name
+from p2prl.runtime.paths import Home
+from p2prl.telemetry.status import PeerRow, Status, role_name
+from p2prl.versions.chain.credit import RECENT_VERSIONS
+from p2prl.versions.chain.curves import changes_of
+from p2prl.versions.chain.tree import first_last_rewards
+from p2prl.web.swarm_chart import Chart
+from p2prl.web.swarm_page import PREVIEW, Swarm, make_page, time_text
+
+MAX_MEMBERS = 100
+FIRST_WRITE_S = 30.0  # until the node knows its peers
+WRITE_S = 300.0
+NOTICE = "public_page"
+
+
+class Site(msgspec.Struct, frozen=True):
+    """Where the page goes, and the repository that it tells visitors to clone."""
+
+    folder: str
+    source: str = ""
+
+
+def site_file(home: Home, recipe: Recipe) -> Path:
+    """The `Site` that a node keeps up to date, also under the recipe's successors."""
+    return home.state / f"public-page-{recipe.root_id.hex()[:16]}.json"
+
+
+def nodes_of(status: Status, peers: Sequence[PeerRow]) -> list[PeerRow]:
+    """Return a node and its named peers. A quarantined stranger gets no place on the founder's page."""
+    node = status.node
+    role = "resting" if status.state.now == "paused" else node.role
+    own = PeerRow(peer_id=node.peer_id, name=node.name, role=role, leader=status.swarm.role == "leader")
+    return [own, *(peer for peer in peers if peer.name and not peer.quarantined)]
+
+
+def write_page(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) -> Swarm:
+    """Write index.html and the preview image. Raises ConfigError without a valid card, and StoreError."""
+    swarm = _describe(home, recipe, site, nodes)
+    files = {PREVIEW: Chart(swarm.steps, swarm.held_out).png()} if swarm.steps and swarm.url else {}
+    files["index.html"] = make_page(swarm, time.time()).encode()
+    folder = Path(site.folder)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, content in files.items():
+            staged = folder / f".{name}.{os.getpid()}"
+            staged.write_bytes(content)
+            staged.chmod(0o644)  # a web server reads it as another user
+            staged.replace(folder / name)
+    except OSError as error:
+        raise StoreError(f"can't write the page into {folder}: {error.strerror}. Name another folder") from None
+    return swarm
+
+
+async def keep_page(
+    context: NodeContext, status: Callable[[], Status], peers: Callable[[], Awaitable[list[PeerRow]]]
+) -> None:
+    """Rewrite the page that `p2prl swarm page --keep` named, if there is one."""
+    file = site_file(context.home, context.recipe)
+    await asyncio.sleep(FIRST_WRITE_S)
+    while True:
+        try:
+            if file.exists():
+                site = msgspec.json.decode(file.read_bytes(), type=Site)
+                nodes = nodes_of(status(), await peers())
+                await asyncio.to_thread(write_page, context.home, context.recipe, site, nodes)
+            context.log.clear(NOTICE)
+        except (P2prlError, OSError, msgspec.DecodeError) as error:
+            fix = f"then run `{context.home.command} swarm page DIR` with --keep or --no-keep"
+            context.log.notice(NOTICE, f"the public page is not updated: {error}", fix)
+        await asyncio.sleep(WRITE_S)
+
+
+def _describe(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) -> Swarm:
+    cards = [each for each in Cards(home.passed_cards).all(time.time()) if each.swarm == recipe.root_id]
+    listed = next((each for each in cards if each.founder == recipe.learner.founder), None)
+    if listed is None:
+        raise ConfigError("this swarm has no card yet, or its card has expired. Sign one: p2prl swarm card")
+    card = listed.card
+    versions = versions_of(home, recipe, "")
+    chain = versions.chain
+    rows = versions.curves()
+    shares = Shares(reversed(chain))
+    ranked = sorted(((shares.of(node.peer_id) or 0.0, node) for node in nodes), key=lambda each: -each[0])
+    last = f", the last one on {time_text(chain[-1].published_at)}" if chain else ""
+    return Swarm(
+        name=recipe.name,
+        full_name=listed.name,
+        task=card.task,
+        founder=unique_name(listed.founder),
+        invite=invite_text(Invite(recipe.swarm_id, card.addresses)),
+        card=listed.text,
+        url=card.page,
+        source=site.source,
+        facts={
+            "Model": card.model,
+            "Steps": f"{versions.head.step:,}{last}",
+            "Nodes": f"{len(nodes):,}" if nodes else "",
+        },
+        costs={
+            "Memory": f"About {card.memory_bytes / 1e9:.1f} GB without a GPU." if card.memory_bytes else "",
+            "Disk": "1.6 GB for p2prl, or 5.5 GB with an NVIDIA card; the model; and by default up to "
+            f"{StorageSection().cache / 1e9:.0f} GB of its versions.",
+            "Traffic": _traffic(chain[-RECENT_VERSIONS:]),
+        },
+        runs_completions=runs_completions(recipe),
+        members=[
+            (node.name, role_name(node.role, node.leader), f"{share:.1%}") for share, node in ranked[:MAX_MEMBERS]
+        ],
+        steps=[(step, row["reward"]) for step, row in rows.items() if "reward" in row],
+        held_out=[(step, row["eval_reward"]) for step, row in rows.items() if "eval_reward" in row],
+        first_last=first_last_rewards(chain, reversed(chain)),
+        changes=changes_of(Lineage(recipe, home)),
+    )
+
+
+def _traffic(recent: Sequence[Manifest]) -> str:
+    """Estimate from the median time between versions, which a night without nodes does not lower."""
+    gaps_s = [newer.published_at - older.published_at for older, newer in pairwise(recent)]
+    if not gaps_s or not median(gaps_s) > 0:
+        return "The model once, then the changes of each version."
+    daily_bytes = fmean(each.contents[0].content_bytes for each in recent) * 86400 / median(gaps_s)
+    return (
+        f"The model once, then about {max(0.1, daily_bytes / 1e9):,.1f} GB a day at the current pace, and as much again "
+        "for each peer that downloads from you."
+    )

@@ -1,0 +1,50 @@
+"""What the node view shows: the use of the machine and of the node's work, the best version, the demo's sums."""
+
+import psutil
+
+from p2prl.environments.display import Answer, Shown, Turn, readable
+from p2prl.node.status import best_here
+from p2prl.node.usage import UsageMeter, parse_gpus
+from p2prl.recipe import find
+from p2prl.telemetry.status import GpuUsage, VersionRow, WayRow
+from tests.parts import status_of
+
+
+def test_the_meter_sees_this_process():
+    usage = UsageMeter().read()
+    assert usage.memory_bytes > psutil.Process().memory_info().rss / 2
+    assert 0 <= usage.cpu_share <= 1 <= usage.num_cpus
+
+
+def test_what_a_gpu_does_not_report_stays_unknown():
+    assert parse_gpus("RTX 3060, 97, 1024, 12288\nGB10, [N/A], [N/A], [N/A]\nNo devices were found") == (
+        GpuUsage(name="RTX 3060", busy_share=0.97, memory_bytes=2**30, total_memory_bytes=12 * 2**30),
+        GpuUsage(name="GB10"),
+    )
+
+
+def test_the_status_says_whether_the_work_is_used(parts):
+    assert status_of(parts, {}).given.use == "pending"
+    parts.context.log.notice("groups_lost", "too old", "")
+    assert status_of(parts, {}).given.use == "unused"
+    parts.context.pause.pause("")
+    assert status_of(parts, {}).given.use == ""
+
+
+def test_the_best_version_is_one_that_can_be_rebuilt_here():
+    rows = [
+        VersionRow(step=step, version=str(step), reward=step / 10, ways=(WayRow(base_step=step - 1, held=step != 3),))
+        for step in (4, 3, 2, 1)
+    ]
+    assert best_here(rows, 0, None) == ("2", 0.2)
+    assert best_here(rows[:2], 0, None) is None
+
+
+def test_only_the_demos_sums_are_turned_around_and_their_tokens_stay():
+    shown = Shown(0, "18+22=", (Answer((Turn("14"),), 0.0, "expected 04", 3, "stop"),))
+    demo, _ = find("addition")
+    (answer,) = readable(shown, demo).answers
+    assert answer.readable_text == "41" and answer.readable_detail.startswith("expected 40,")
+    assert answer.turns == (Turn("14"),)
+    other = demo.model_copy(update={"environment": demo.environment.model_copy(update={"name": "dataset:sums.jsonl"})})
+    assert readable(shown, other) == shown
