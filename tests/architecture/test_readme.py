@@ -1,5 +1,6 @@
 """README and docs name only commands, options and files that exist."""
 
+import json
 import re
 import shlex
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from p2prl import config
 from p2prl.cli.main import group
 from p2prl.errors import ConfigError
 from p2prl.runtime.installer import EXTRAS
+from tests.architecture.surface import LIST
 from tests.bench.cli import bench
 
 ROOT = Path(__file__).parents[2]
@@ -66,6 +68,12 @@ def test_every_command_exists(page: Path) -> None:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_every_setting_exists(page: Path) -> None:
     check_settings(page.read_text())
+
+
+def test_the_manual_names_every_route() -> None:
+    rows = re.findall(r"^\| (?:GET|POST)[^|]*", (ROOT / "docs" / "steering.md").read_text(), re.MULTILINE)
+    named = {f"/api/v1/{name}" for name in re.findall(r"`([\w-]+)`", "".join(rows))}
+    assert named == {route for route in json.loads(LIST.read_text())["routes"] if route.startswith("/api/")}
 
 
 def test_the_pages_name_commands_of_each_program() -> None:
