@@ -383,3 +383,12 @@ def test_a_partial_download_of_a_better_version_outlives_old_ones() -> None:
     assert wide == Garbage(frozenset(), frozenset(), frozenset({anchor(9).content_hash}))
     tight = routes.to_collect(manifests, held, Needs(0, STATE_BYTES + 700), beside)
     assert tight.states == {version(1).hash} and tight.parts == {anchor(9).content_hash}
+
+
+def test_states_rebuilt_for_an_audit_do_not_displace_the_deltas_that_later_audits_need() -> None:
+    chain = chain_of(*((delta(step, 10),) for step in range(1, 9)))
+    states = {version(step).hash: STATE_BYTES for step in (3, 4, 5, 7, 8)}
+    held = Held(states, {manifest.contents[0].content_hash: 10 for manifest in chain}, {})
+    rebuilt = frozenset(version(step).hash for step in (3, 4, 5))
+    garbage = routes.to_collect(chain, held, Needs(64, 3 * STATE_BYTES, states=rebuilt, audits=True))
+    assert garbage.states == {version(7).hash} and not garbage.contents
