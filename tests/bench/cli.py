@@ -9,15 +9,19 @@ from tests.bench.faults import faults
 from tests.bench.learners import learners
 from tests.bench.long_answers import long_answers
 from tests.bench.node import node
+from tests.bench.off_policy import off_policy
 from tests.bench.real_model import real_model
 from tests.bench.replay import replay
 from tests.bench.rollout import rollout
 from tests.bench.scale import scale
 from tests.bench.staleness_study import staleness
 from tests.bench.step import step
+from tests.bench.swarm import swarm
 from tests.bench.thinning import thinning
+from tests.bench.version import version
 from tests.bench.warm_start import warm_start
 from tests.bench.weights import weights
+from tests.bench.workers import workers
 
 INTERRUPTED = 130
 
@@ -42,14 +46,18 @@ class Benchmarks(click.Group):
         learners,
         long_answers,
         node,
+        off_policy,
         real_model,
         replay,
         rollout,
         scale,
         staleness,
         step,
+        swarm,
         thinning,
+        version,
         weights,
+        workers,
         warm_start,
     ],
 )

@@ -29,7 +29,7 @@ class NoPlots(P2prlError):
 
 def draw(folder: Path, runs: Sequence[Run], rows: Sequence[Row], traces: Sequence[Trace]) -> list[Path]:
     """Write the plots to `folder`; returns their files."""
-    Figure, colors = _figure(), _colors(runs)
+    Figure, colors = figure_class(), _colors(runs)
     ages = sorted({run.age for run in runs})
     kept = list(zip(runs, traces, strict=True))
     figures = {
@@ -47,7 +47,7 @@ def draw(folder: Path, runs: Sequence[Run], rows: Sequence[Row], traces: Sequenc
     return [folder / name for name in figures]
 
 
-def _figure() -> Any:
+def figure_class() -> Any:
     try:
         from matplotlib.figure import Figure
     except ImportError as error:
@@ -101,7 +101,7 @@ def _over_steps(figure: Any, kept: Sequence[tuple[Run, Trace]], ages: Sequence[i
 
 def over_training(kept: Sequence[tuple[Run, Trace]], title: str) -> Any:
     """Return a figure with the reward and what explains it, for each objective. Raises NoPlots."""
-    figure, colors = _figure()(figsize=(9, 13), layout="constrained"), _colors([run for run, _ in kept])
+    figure, colors = figure_class()(figsize=(9, 13), layout="constrained"), _colors([run for run, _ in kept])
     panels = figure.subplots(1 + len(DIAGNOSIS), 1, sharex=True)
     for objective, color in colors.items():
         mine = [(run, trace) for run, trace in kept if run.objective == objective]

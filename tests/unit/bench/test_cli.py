@@ -22,9 +22,11 @@ def test_each_listed_benchmark_is_there() -> None:
         "scale",
         "staleness",
         "step",
+        "swarm",
         "thinning",
         "weights",
         "warm-start",
+        "workers",
     }
     for name in bench.commands:
         assert name in listing.output
