@@ -12,6 +12,7 @@ import msgspec
 from p2prl.core.supervisor import Supervisor
 from p2prl.environments.display import Reading
 from p2prl.evaluation.best import find_best
+from p2prl.evaluation.curves import changes_of
 from p2prl.groups.samples import Answers
 from p2prl.node import status as snapshot
 from p2prl.node.credit import Credits
@@ -22,7 +23,6 @@ from p2prl.node.usage import UsageMeter
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.logs import LogLine, Logs
 from p2prl.versions.chain.credit import Credit
-from p2prl.versions.chain.curves import changes_of
 
 LEAVE_S = 10.0  # to finish running work
 MAX_HEADS = 1024
@@ -41,11 +41,12 @@ class Control:
         self._credits = Credits(
             parts.versions, parts.context.me, parts.context.home.own_manifests, self._earlier_swarms
         )
-        self._curve = Curve(parts.versions, parts.context.lineage)
+        self._curve = Curve(parts.versions, parts.context.lineage, parts.evaluation.results)
         self._heads = deque[tuple[float, int]](maxlen=MAX_HEADS)  # time, newest step
         self._usage = UsageMeter()
         self.logs_source: Logs | None = None
         self.find_answers: Callable[[], Answers | None] = lambda: None
+        self.child_pids: Callable[[], list[int]] = list
         self.origins: dict[str, str] = {}
         self.title = ""  # of the recipe, for people
         self.list_swarms: Callable[[], list[status.SwarmRow]] = list
@@ -76,7 +77,7 @@ class Control:
         return changes_of(self._context.lineage)
 
     async def usage(self) -> status.Usage:
-        return await asyncio.to_thread(self._usage.read)
+        return await asyncio.to_thread(self._usage.read, self.child_pids())
 
     async def peers(self) -> list[status.PeerRow]:
         rows = []

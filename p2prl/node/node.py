@@ -141,6 +141,7 @@ class Node:
         self._status = StatusLoop(parts, self.loops, plan)
         self._sensors = Sensors(parts.context)
         self.control = Control(parts, self.loops.supervisor, self.stop)
+        self.control.child_pids = lambda: [child.pid for child in children if child.pid]
         self.control.find_answers = lambda: self.loops.answers
         self._server: Server | None = None
         self.on_started: Callable[[], None] = lambda: None

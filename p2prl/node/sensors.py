@@ -8,6 +8,7 @@ Invariant: what the system does not tell stays None; nothing is guessed.
 import asyncio
 import contextlib
 import math
+import os
 import re
 import shutil
 import subprocess
@@ -148,15 +149,15 @@ class Sensors:
             self._context.log.debug("the traffic of today was not saved", why=str(error)[:200])
 
 
-def measure_cpu() -> CpuTimes:
-    """Read the times of all processors, and those of this process and its children."""
+def measure_cpu(more_pids: Collection[int] = ()) -> CpuTimes:
+    """Read the times of all processors, and those of this process, its children and `more_pids`."""
     times = psutil.cpu_times()._asdict()
     ours = {}
     ended = 0.0
-    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+    for pid in {os.getpid(), *(child.pid for child in psutil.Process().children(recursive=True)), *more_pids}:
         with contextlib.suppress(psutil.NoSuchProcess):
-            used = process.cpu_times()
-            ours[process.pid] = used.user + used.system
+            used = psutil.Process(pid).cpu_times()
+            ours[pid] = used.user + used.system
             ended += used.children_user + used.children_system
     whole = sum(value for name, value in times.items() if not name.startswith("guest"))
     return CpuTimes(whole, whole - times["idle"] - times.get("iowait", 0.0), ours, ended)

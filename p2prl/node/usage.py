@@ -2,6 +2,7 @@
 
 import contextlib
 import time
+from collections.abc import Collection
 
 import psutil
 
@@ -18,13 +19,16 @@ class UsageMeter:
     def __init__(self) -> None:
         self._last: tuple[float, CpuTimes] | None = None
 
-    def read(self) -> Usage:
-        """Return the use since the last call, if that was recent. Blocks: not for the event loop."""
+    def read(self, child_pids: Collection[int] = ()) -> Usage:
+        """Return the use since the last call, if that was recent. Blocks: not for the event loop.
+
+        `child_pids` are needed where a fork server started the children, as in the demo: they are no descendants then.
+        """
         if self._last is None or time.monotonic() - self._last[0] > MAX_WINDOW_S:
-            self._last = time.monotonic(), measure_cpu()
+            self._last = time.monotonic(), measure_cpu(child_pids)
         began, before = self._last
         time.sleep(max(0.0, began + MIN_WINDOW_S - time.monotonic()))
-        after = measure_cpu()
+        after = measure_cpu(child_pids)
         self._last = time.monotonic(), after
         busy = (after.busy - before.busy) / max(after.whole - before.whole, 1e-3)
         memory_bytes = 0

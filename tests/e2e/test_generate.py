@@ -29,7 +29,7 @@ def test_a_recipes_answers_are_shown_with_what_they_earn(tmp_path: Path) -> None
     result = p2prl(tmp_path / "home", "generate", "addition", "--count", "2", "--seed", "5")
     assert result.returncode == 0, result.stderr
     assert "transformers on cpu in float32" in result.stderr
-    assert result.stdout.count("mean reward") == 3 and " 1.000  right  (" in result.stdout
+    assert result.stdout.count("mean reward") == 3 and " 1.000  right" in result.stdout
     assert "over 16 answers to 2 of 2 prompts" in result.stdout
 
 

@@ -210,7 +210,6 @@ function contribution({ status: { given, swarm, training }, credit, recipe }) {
   const trained = ({ groups, of_groups: all }) =>
     groups ? `${count(groups, 'group')}, ${percent(groups / all)} of all` : 'none';
   const outcomes = [
-    [given.trained, 'trained on'],
     [given.screened_out, 'screened out'],
     [given.waiting, 'not used yet'],
     [given.too_old, 'grew too old'],
@@ -235,7 +234,7 @@ function contribution({ status: { given, swarm, training }, credit, recipe }) {
       <h2>Your contribution</h2>
       <dl>
         ${given.share === null ? nothing : row('Share', `${percent(given.share)} of the recent training data`)}
-        ${credit ? [row('Today', trained(credit.today)), row('Whole run', trained(credit.ever))] : nothing}
+        ${credit ? [row('Used today', trained(credit.today)), row('Used in all', trained(credit.ever))] : nothing}
         ${row('Since start', [`${count(given.groups, 'group')} generated`, ...outcomes].join(', '))}
         ${row('Sent', bytes(given.sent_bytes))}
       </dl>

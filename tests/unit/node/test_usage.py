@@ -1,8 +1,11 @@
 """What the node view shows: the use of the machine and of the node's work, the best version, the demo's sums."""
 
+import os
+
 import psutil
 
 from p2prl.environments.display import Answer, Shown, Turn, readable
+from p2prl.node.sensors import measure_cpu
 from p2prl.node.status import best_here
 from p2prl.node.usage import UsageMeter, parse_gpus
 from p2prl.recipe import find
@@ -14,6 +17,7 @@ def test_the_meter_sees_this_process():
     usage = UsageMeter().read()
     assert usage.memory_bytes > psutil.Process().memory_info().rss / 2
     assert 0 <= usage.cpu_share <= 1 <= usage.num_cpus
+    assert os.getppid() in measure_cpu([os.getppid()]).ours.keys() - measure_cpu().ours.keys()
 
 
 def test_what_a_gpu_does_not_report_stays_unknown():
