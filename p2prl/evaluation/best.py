@@ -16,6 +16,7 @@ from p2prl.records import Version
 
 if TYPE_CHECKING:
     from p2prl.core.context import NodeContext
+    from p2prl.evaluation.store import EvaluationStore
     from p2prl.versions.store import Versions
 
 NAME = re.compile(r"best-(-?\d\.\d{4}|-?\d\.\d{6}e[-+]\d+)-(\d+)\.(\d+)\.([0-9a-f]{64})")
@@ -32,25 +33,26 @@ class Best(NamedTuple):
 class BestKeeper:
     """Learners keep the best of all versions that they had, other nodes the best of those that they evaluated."""
 
-    def __init__(self, context: "NodeContext", versions: "Versions") -> None:
+    def __init__(self, context: "NodeContext", versions: "Versions", store: "EvaluationStore") -> None:
         self._context = context
         self._versions = versions
+        self._store = store
         self._seen: object = None
 
     def moved(self, version: Version) -> None:
         """Take a new version of the head's chain, and the score that came with it."""
-        seen = self._versions.evaluations.newest, self._context.rosters.number
+        seen = self._store.results.newest, self._context.rosters.number
         if seen != self._seen:
             self._seen = seen
             self.update()
-        if self._context.can_learn and not self._versions.scores.is_last(version):
+        if self._context.can_learn and not self._store.scores.is_last(version):
             self.update(version)
 
     def update(self, candidate: Version | None = None) -> None:
         """Keep a candidate, give the newest median to its version, and drop versions that the founder took back."""
         versions = self._versions
         states = self._context.home.states
-        newest = self._versions.evaluations.newest
+        newest = self._store.results.newest
         try:
             kept = {each.version: each.path for each in _kept(states)}
             is_new = candidate is not None and candidate not in kept

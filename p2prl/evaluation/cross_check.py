@@ -17,6 +17,7 @@ from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
+from p2prl.evaluation.store import EvaluationStore
 from p2prl.records import Count, Hash, PeerId, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.database import Database, mark
@@ -58,10 +59,11 @@ class Opinion(Wire, frozen=True):
 
 
 class CrossCheck:
-    def __init__(self, context: NodeContext, database: Database, versions: Versions) -> None:
+    def __init__(self, context: NodeContext, database: Database, versions: Versions, store: EvaluationStore) -> None:
         self._context = context
         self._database = database
         self._versions = versions
+        self._store = store
         self._newest: dict[str, tuple[Opinion, float]] = {}  # by judge, with the time at which it was heard
         self._sure: dict[tuple[str, str], tuple[Opinion, bytes]] = {}  # by judge and learner, as sealed
         self._good_step = -1  # as it was saved last
@@ -93,7 +95,7 @@ class CrossCheck:
 
     def _own(self) -> Opinion | None:
         context = self._context
-        scores = self._versions.scores
+        scores = self._store.scores
         roster = self._context.rosters.newest
         last = scores.doubtful[-1] if scores.doubtful else scores.agreed
         if roster is None or last is None or not context.can_learn:
@@ -137,8 +139,8 @@ class CrossCheck:
         now = self._context.now()
         if self._scored_since != self._since:  # the founder chose a version
             self._scored_since = self._since
-            self._versions.scores.agreed = None
-            self._versions.scores.forget()
+            self._store.scores.agreed = None
+            self._store.scores.forget()
         self._sure = {name: each for name, each in self._sure.items() if each[0].since == self._since}
         self._newest = {
             judge: (opinion, at)
@@ -147,12 +149,12 @@ class CrossCheck:
         }
         self._stop_learners([opinion for opinion, _ in self._sure.values()])
         doubts = [each for each, _ in self._newest.values() if each.num_doubtful and rosters.may_learn(each.learner)]
-        self._versions.scores.is_doubted = bool(doubts)
+        self._store.scores.is_doubted = bool(doubts)
         accused = {each.learner for each in doubts}
         agreed = [(each.agreed_step, each.agreed) for judge, (each, _) in self._newest.items() if judge not in accused]
         good, good_id = max(agreed, default=(0, b""))
         manifest = self._versions.manifest(good_id) if doubts else None
-        self._versions.scores.preferred = manifest and manifest.version
+        self._store.scores.preferred = manifest and manifest.version
         self._save_good_step(good if doubts else -1)
         if not doubts:
             log.clear(NOTICE)
@@ -173,7 +175,7 @@ class CrossCheck:
             return
         good = min((opinion for opinions in stopped.values() for opinion in opinions), key=lambda each: each.good)
         if self._context.rosters.stop(frozenset(stopped), good.agreed):
-            self._versions.scores.forget()
+            self._store.scores.forget()
         names = " and ".join(map(friendly_name, sorted(stopped)))
         text = f"two learners stopped {names} for bad versions; the training went on from version {good.agreed_step}"
         fix = f"the founder should decide: p2prl swarm revoke NAME --go-on-from {good.agreed_step}"

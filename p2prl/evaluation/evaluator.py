@@ -19,6 +19,9 @@ from blake3 import blake3
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.evaluation.best import BestKeeper
+from p2prl.evaluation.results import Score
+from p2prl.evaluation.scores import Head, Measurement
+from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.lottery import prompt_index
 from p2prl.leadership.state import Leadership
 from p2prl.models.average import write_average
@@ -26,8 +29,6 @@ from p2prl.peers.store import Peers
 from p2prl.records import Version, Wire
 from p2prl.runtime import codec
 from p2prl.step_records import UNIT_RANGE
-from p2prl.versions.evaluation import Score
-from p2prl.versions.scores import Evaluation, Head
 from p2prl.versions.store import Versions
 
 METHOD = "score"
@@ -54,18 +55,21 @@ class Trial(NamedTuple):
 
 
 class Evaluator:
-    def __init__(self, context: NodeContext, peers: Peers, versions: Versions, leadership: Leadership) -> None:
+    def __init__(
+        self, context: NodeContext, peers: Peers, versions: Versions, leadership: Leadership, store: EvaluationStore
+    ) -> None:
         self._context = context
         self._peers = peers
         self._versions = versions
+        self._store = store
         self._leadership = leadership
-        self._best = BestKeeper(context, versions)
-        versions.scores.on_move = self._best.moved
+        self._best = BestKeeper(context, versions, store)
+        store.scores.on_move = self._best.moved
         context.transport.serve(METHOD, self._on_score)
 
     def due(self) -> Trial | None:
         """Return the version that this node must try now; it is due no more."""
-        scores = self._versions.scores
+        scores = self._store.scores
         leadership = self._leadership
         judges = self._has_opinion and (leadership.stands_by() or scores.is_doubted)
         scores.is_scored_here = leadership.leads or judges
@@ -93,6 +97,10 @@ class Evaluator:
             yield path, Version(last.term, last.step, name)
         finally:
             await asyncio.to_thread(path.unlink, missing_ok=True)
+
+    def averaged(self, step: int, reward: float) -> None:
+        """Take the reward of the weights that `average` gave."""
+        self._store.results.take_average(step, reward)
 
     @property
     def _has_opinion(self) -> bool:
@@ -138,12 +146,12 @@ class Evaluator:
         `seen`: the lowest and highest reward of a completion. `private`: the score on `private_prompts`.
         """
         (manifest_id, version, _) = trial.head
-        scores = self._versions.scores
+        scores = self._store.scores
         if self._has_opinion and self._versions.tree.counts(manifest_id):
             if self._context.recipe.has_reward_code:
                 scores.saw(*seen)
-            on_private = private and Evaluation(private.reward, private.error, version.step)
-            scores.measured(trial.head, Evaluation(score.reward, score.error, version.step), on_private)
+            on_private = private and Measurement(private.reward, private.error, version.step)
+            scores.measured(trial.head, Measurement(score.reward, score.error, version.step), on_private)
         if trial.is_opinion:
             return
         self._take(self._context.me, version, score)
@@ -167,11 +175,11 @@ class Evaluator:
         tree = self._versions.tree
         found = tree.find(report.version)
         is_ours = found is not None and tree.is_on_chain(self._versions.head_id, found)
-        is_due = bool(self._versions.scores.every) and not self._versions.scores.is_last(report.version)
+        is_due = bool(self._store.scores.every) and not self._store.scores.is_last(report.version)
         if is_ours and is_due and not self._peers.is_new(peer) and not self._peers.is_quarantined(peer):
             self._take(peer, report.version, Score(report.rewards[0], report.error, sets))
         return b""
 
     def _take(self, peer: str, version: Version, score: Score) -> None:
-        self._versions.evaluations.take(peer, version.step, score, self._versions.head.step)
+        self._store.results.take(peer, version.step, score, self._versions.head.step)
         self._best.update(version)

@@ -23,7 +23,7 @@ from p2prl.records import Announcement, Group, GroupHeader, Hash, Rewards, Versi
 from p2prl.runtime import codec
 from p2prl.runtime.database import Database
 from p2prl.versions.chain.manifest import short_id
-from p2prl.versions.store import Versions
+from p2prl.versions.store import HeadMove, Versions
 
 MAX_WANTED = 1024
 MAX_REASONS = 64  # different reasons for refusals that the leader may name
@@ -69,8 +69,7 @@ class Groups:
         self.arrived_unscored = asyncio.Event()
         self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us
         self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
-        versions.on_move = self._head_moved
-        versions.on_screened_out = self._screened_out
+        versions.subscribe(self._head_moved)
         self._drop_unread()
         for row in self._table.own_waiting():
             self._queue.own(row.maker, row.header, context.now())
@@ -378,7 +377,11 @@ class Groups:
             if self._context.can_learn:
                 self._queue.trained([*listed])
 
-    def _head_moved(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
+    def _head_moved(self, move: HeadMove) -> None:
+        self._mark(move.returned, move.trained)
+        self._screened_out(move.screened_out)
+
+    def _mark(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
         """Mark the groups of the head's new versions as trained; groups of an abandoned branch wait again."""
         if returned := self._table.whole_ids(returned):
             self._table.unmark_trained(returned)

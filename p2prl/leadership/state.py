@@ -325,8 +325,7 @@ class Leadership:
             return False
         if now - self._tried_barred_at >= ONLINE_S:
             self._tried_barred_at = now
-            versions.candidates.forgive(lease.leader)
-            versions.heard_of(lease.manifest_id, lease.leader)
+            versions.retry(lease.manifest_id, lease.leader)
         return True
 
     async def stop(self) -> None:

@@ -6,7 +6,8 @@ Invariant: at most MAX_POINTS versions and the head are looked at, and each is r
 import asyncio
 
 from p2prl.core.lineage import Lineage
-from p2prl.versions.chain import curves
+from p2prl.evaluation import curves
+from p2prl.evaluation.results import Evaluations
 from p2prl.versions.chain.credit import stored
 from p2prl.versions.store import Versions
 
@@ -14,8 +15,9 @@ MAX_POINTS = 512
 
 
 class Curve:
-    def __init__(self, versions: Versions, lineage: Lineage) -> None:
+    def __init__(self, versions: Versions, lineage: Lineage, results: Evaluations) -> None:
         self._versions = versions
+        self._results = results
         self._lineage = lineage
         self._read: dict[bytes, curves.Rows] = {}  # by manifest
 
@@ -30,9 +32,9 @@ class Curve:
         self._read = await asyncio.to_thread(
             lambda: {link.id: known.get(link.id) or self._rows(link.id) for link in chosen}
         )
-        newest = curves.held_out(versions.evaluations, versions.head.step, start)
+        newest = curves.held_out(self._results, versions.head.step, start)
         found = curves.columns(curves.merged([curves.inherited(self._lineage), *self._read.values(), newest]))
-        base = versions.evaluations.base
+        base = self._results.base
         empty: list[float | None] = [None] * len(found["t"])
         levels = {"eval_base": base.reward if base else None}
         levels |= {f"eval_set_{number}_base": each for number, each in enumerate(base.sets if base else (), 1)}

@@ -109,9 +109,8 @@ class Loops:
         shared = self._threads, self._turns
         if context.offers_to_learn or context.offers_to_help:
             self._start_learner(self.exchange)
-        evaluator = Evaluator(
-            context, peers, versions, leadership
-        )  # also where there is no engine: others try the versions
+        # A node without an engine needs it too, to take the scores of others.
+        evaluator = Evaluator(context, peers, versions, leadership, self._parts.evaluation)
         if context.generates:
             self.rollout = RolloutLoop(
                 context,

@@ -1,4 +1,4 @@
-"""The owners of a node's state, restored from its home: peers, versions, leadership, groups.
+"""The owners of a node's state, restored from its home: peers, versions, leadership, groups, evaluations.
 
 In: a `NodeContext`, the node's database, the weights of version 0. Out: `Parts`, for the daemon, the simulator and the tests.
 """
@@ -9,6 +9,7 @@ from pathlib import Path
 
 from p2prl.core.context import NodeContext
 from p2prl.evaluation.cross_check import CrossCheck
+from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.store import Groups
 from p2prl.leadership.state import Leadership
 from p2prl.peers.store import Peers
@@ -24,6 +25,7 @@ class Parts:
     versions: Versions
     leadership: Leadership
     groups: Groups
+    evaluation: EvaluationStore
     opinions: CrossCheck
 
 
@@ -32,9 +34,12 @@ def open_parts(context: NodeContext, database: Database, base_path: Path, boot_i
     peers = Peers(context, database, boot_id or secrets.token_bytes(8))
     versions = Versions(context, database, base_path)
     restore(context, versions)
-    versions.on_trained = peers.trained
     leadership = Leadership(context, database, peers, versions)
     groups = Groups(context, database, versions)
+    evaluation = EvaluationStore(context, versions)
+    versions.subscribe(lambda move: peers.trained(move.workers, move.is_reset))
     if database.notice:
         context.log.found("store_corrupt", database.notice, "check the disk")
-    return Parts(context, peers, versions, leadership, groups, CrossCheck(context, database, versions))
+    return Parts(
+        context, peers, versions, leadership, groups, evaluation, CrossCheck(context, database, versions, evaluation)
+    )

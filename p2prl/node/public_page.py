@@ -14,6 +14,7 @@ from p2prl.config import StorageSection
 from p2prl.core.context import NodeContext
 from p2prl.core.lineage import Lineage
 from p2prl.errors import ConfigError, P2prlError, StoreError
+from p2prl.evaluation.curves import changes_of
 from p2prl.node.credit import Shares
 from p2prl.node.stored_versions import versions_of
 from p2prl.peers.cards import Cards
@@ -25,7 +26,6 @@ from p2prl.runtime.identity import unique_name
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import PeerRow, Status, role_name
 from p2prl.versions.chain.credit import RECENT_VERSIONS
-from p2prl.versions.chain.curves import changes_of
 from p2prl.versions.chain.tree import first_last_rewards
 from p2prl.web.swarm_chart import Chart
 from p2prl.web.swarm_page import PREVIEW, Swarm, make_page, time_text

@@ -13,6 +13,7 @@ from p2prl import __version__
 from p2prl.core.pause import WHY
 from p2prl.core.supervisor import Supervisor
 from p2prl.evaluation.best import Best
+from p2prl.evaluation.results import scores_by_step
 from p2prl.leadership.state import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node import contribution
 from p2prl.node.credit import Shares
@@ -28,7 +29,6 @@ from p2prl.telemetry.status import finite, rfc3339
 from p2prl.versions.chain.credit import learner_rows
 from p2prl.versions.chain.routes import Needs
 from p2prl.versions.disk_report import Awaited, Holding, holdings
-from p2prl.versions.evaluation import scores_by_step
 
 
 def why_waiting(parts: Parts, code: str) -> str:
@@ -183,7 +183,7 @@ def _use(parts: Parts) -> str:
 
 def _training(parts: Parts, metrics: dict[str, float]) -> status.TrainingStatus:
     first, last = parts.versions.tree.first_last_rewards(parts.versions.head_id) or (None, None)
-    evaluations = parts.versions.evaluations
+    evaluations = parts.evaluation.results
     began_at = parts.context.measures.step_began_at
     evaluation = evaluations.newest
     base = evaluations.base
@@ -332,7 +332,7 @@ def weights_report(parts: Parts) -> status.WeightsReport:
     found = holdings(chain, files, needs, versions.base, versions.beside())
     peers = {peer: info.held for peer, info in parts.peers.infos().items()}
     scores = scores_by_step(reversed(chain))  # later versions know the scores of more nodes
-    if newest := versions.evaluations.newest:
+    if newest := parts.evaluation.results.newest:
         scores[newest.step] = newest.score.reward
     shown = [each for number, each in enumerate(found.versions) if number < MAX_VERSIONS or each.kept]
     return status.WeightsReport(

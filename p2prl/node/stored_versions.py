@@ -15,18 +15,18 @@ from pathlib import Path
 
 from p2prl.core.lineage import Lineage
 from p2prl.errors import BadRecord, ConfigError, PeerError, StoreError, WrongSwarm
+from p2prl.evaluation import curves
 from p2prl.evaluation.best import find_best
+from p2prl.evaluation.curves import Rows
+from p2prl.evaluation.results import Evaluations, scores_by_step
 from p2prl.recipe import Recipe, find, parse
 from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime import codec
 from p2prl.runtime.database import mark
 from p2prl.runtime.paths import Home
-from p2prl.versions.chain import curves
 from p2prl.versions.chain.credit import Credit, credit_of, kept_in
-from p2prl.versions.chain.curves import Rows
 from p2prl.versions.chain.routes import WeightSource, cheapest, sources_of
 from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
-from p2prl.versions.evaluation import Evaluations, scores_by_step
 from p2prl.versions.transfer.partial import content_path
 
 _NAME = re.compile("[0-9a-f]{64}")

@@ -21,6 +21,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.errors import P2prlError
 from p2prl.evaluation.evaluator import Evaluator, Trial
+from p2prl.evaluation.results import Score
 from p2prl.groups.audits import MAX_AUDITED_VERSIONS
 from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
@@ -33,7 +34,6 @@ from p2prl.rollout import sampler
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.sampler import Batch, Draw, Sampler
 from p2prl.runtime.text import quote
-from p2prl.versions.evaluation import Score
 from p2prl.versions.store import Versions
 
 EVAL_ANSWERS = 4  # to each held-out prompt: their mean has half the sampling noise of one answer
@@ -188,8 +188,7 @@ class RolloutLoop:
     async def _follow_head(self) -> None:
         """Load each new head at once, while batches go on."""
         while True:
-            await self._versions.adopted.wait()
-            self._versions.adopted.clear()
+            await self._versions.wait_for_head()
             while self._engine.version is not None and not await self._load_head():
                 if running := [task for task in self._drawing if not task.done()]:
                     await asyncio.wait(running, timeout=IDLE_S, return_when=asyncio.FIRST_COMPLETED)
@@ -335,7 +334,7 @@ class RolloutLoop:
         async with self._evaluator.average(trial) as (path, name), self._loading:
             await self._engine.load(path, name)
             reward, _ = _score(await self._answer(HELD_OUT_FROM, EVAL_ANSWERS))
-        self._versions.evaluations.take_average(name.step, reward)
+        self._evaluator.averaged(name.step, reward)
 
     async def _score_private(self) -> Score | None:
         """Return the score on the prompts that only this node knows, if it checks another learner's versions."""

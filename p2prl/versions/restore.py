@@ -15,7 +15,7 @@ from p2prl.errors import PeerError, StoreError, WrongSwarm
 from p2prl.records import Hash, Manifest
 from p2prl.runtime import codec
 from p2prl.versions.chain.tree import MissingParent
-from p2prl.versions.store import Known, Versions
+from p2prl.versions.store import Versions
 from p2prl.versions.transfer.partial import part_paths
 from p2prl.versions.weight_files import WeightStore, wrong_state
 
@@ -28,9 +28,7 @@ def restore(context: NodeContext, versions: Versions) -> None:
     _take_from_older(context, versions)
     _spare_unread(context, versions, num_unread)
     usable = [name for name, known in versions.known.items() if versions.has_state(known.manifest.version)]
-    versions.head_id = _newest_whole(context, versions, [codec.ZERO_HASH, *usable])
-    if (head := versions.manifest(versions.head_id)) is not None:
-        versions.evaluations.read(head.metrics)
+    versions.restore_head(_newest_whole(context, versions, [codec.ZERO_HASH, *usable]))
 
 
 def _take_up_chain(context: NodeContext, versions: Versions) -> int:
@@ -42,13 +40,11 @@ def _take_up_chain(context: NodeContext, versions: Versions) -> int:
             sealed = codec.unseal(data, Manifest, context.swarm)
             if sealed.id != manifest_id:
                 continue
-            versions.tree.add(manifest_id, sealed.record, after.get(manifest_id, b""))
+            versions.restore_manifest(manifest_id, sealed.record, data, after.get(manifest_id, b""))
         except (WrongSwarm, MissingParent):
             continue  # it is another recipe's, or its parent is gone: fetched again when needed
         except PeerError:
             num_unread += 1
-            continue
-        versions.known[manifest_id] = Known(sealed.record, data)
     return num_unread
 
 
@@ -70,7 +66,7 @@ def _spare_unread(context: NodeContext, versions: Versions, num_unread: int) -> 
         unread |= (held.states.keys() - states) | ((held.contents.keys() | held.parts.keys()) - contents)
     if not num_unread or not unread:
         return
-    versions.unread = frozenset(unread)
+    versions.spare(unread)
     text = (
         f"{num_unread} versions in the store can't be read by this p2prl: another release made them. {len(unread)} files "
         "of weights that may be theirs are kept"

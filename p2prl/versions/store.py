@@ -35,8 +35,6 @@ from p2prl.versions.chain.credit import step_row
 from p2prl.versions.chain.manifest import Parent, Trained, check_mandate, make_manifest
 from p2prl.versions.chain.table import ManifestTable
 from p2prl.versions.chain.tree import OrderKey, VersionTree, order_key
-from p2prl.versions.evaluation import Evaluations
-from p2prl.versions.scores import Evaluation, Head, Scores
 from p2prl.versions.sync.candidates import HeadCandidates
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from p2prl.versions.transfer.transfer import Progress
@@ -130,6 +128,26 @@ class Known(NamedTuple):
     sealed: bytes
 
 
+class HeadMove(NamedTuple):
+    """What a new head changes. `Versions.settle` repeats only the groups of earlier moves."""
+
+    trained: Sequence[Hash]
+    screened_out: Sequence[bytes]
+    returned: Sequence[Hash] = ()  # groups of the branch that lost
+    head: Manifest | None = None
+    branch: Sequence[Hash] = ()  # the manifests that joined the chain, the oldest first
+    workers: Sequence[bytes] = ()  # a tag for each trained group; with `is_reset`, of the whole chain in memory
+    is_reset: bool = False  # whether a roster took the last head back
+
+
+class Pins(NamedTuple):
+    """What must stay beside the head. `preferred` is downloaded if it is missing."""
+
+    states: tuple[Hash, ...] = ()
+    preferred: Version | None = None
+    manifest_id: Hash | None = None
+
+
 class Versions:
     def __init__(self, context: NodeContext, database: Database, base_path: Path) -> None:
         recipe = context.recipe
@@ -151,18 +169,14 @@ class Versions:
         self.transfers: dict[Hash, Progress] = {}
         self.cannot_write = False  # whether following failed last because of this node's own disk
         self.is_applying = False  # whether a version that was fetched is being built
-        every = recipe.eval.every if recipe.eval.prompts else 0
-        self.scores = Scores(every, recipe.eval.prompts, recipe.eval.average, start=self.base.step)
-        self.scores.moved(Head(ZERO_HASH, self.base, ""))
-        self.evaluations = Evaluations(len(recipe.eval.sets), start=self.base.step)
         self.term_changes: list[tuple[int, float]] = []
         self.leader = ""  # this peer's heads are followed first
         self.candidates = HeadCandidates()
         self.news = asyncio.Event()  # set when there may be a head to follow or a file to fetch again
         self.adopted = asyncio.Event()  # set with each new head
-        self.on_move: Callable[[Sequence[Hash], Sequence[Hash]], None] = lambda returned, trained: None
-        self.on_screened_out: Callable[[Sequence[bytes]], None] = lambda prefixes: None
-        self.on_trained: Callable[[Sequence[bytes], bool], None] = lambda makers, anew: None
+        self._subscribers: list[Callable[[HeadMove], None]] = []
+        self._pins: Callable[[], Pins] = Pins
+        self._metrics: Callable[[], Mapping[str, float]] = dict
         context.rosters.on_change = self.obey_roster
         self.obey_roster()
 
@@ -235,41 +249,97 @@ class Versions:
         """Follow the heads of this peer first."""
         self.leader = leader
 
+    def retry(self, manifest_id: bytes, holder: str) -> None:
+        """Do as `heard_of` does, without the pause that the holder's failures have earned."""
+        self.candidates.forgive(holder)
+        self.heard_of(manifest_id, holder)
+
     def adopt(self, manifest_id: bytes) -> None:
-        """Make a version whose weights are here the head, and pass the groups whose state changes to `on_move`."""
+        """Make a version whose weights are here the head, and tell the subscribers."""
         before = self.head_id
         self.head_id = manifest_id
         returned = self.tree.rollback(before, manifest_id)
         branch = self.tree.branch(self.tree.common_ancestor(before, manifest_id), manifest_id)
-        self.on_move(returned, [group for link in branch for group in self.tree.link(link).group_ids])
-        self.on_screened_out(
-            [group for each in filter(None, map(self.manifest, branch)) for group in each.screened_out]
+        manifests = [*filter(None, map(self.manifest, branch))]
+        is_reset = not self.tree.counts(before)
+        counted = [manifest for _, manifest in self.history()] if is_reset else manifests
+        move = HeadMove(
+            trained=[group for link in branch for group in self.tree.link(link).group_ids],
+            screened_out=[group for manifest in manifests for group in manifest.screened_out],
+            returned=returned,
+            head=self.manifest(manifest_id),
+            branch=branch,
+            workers=[tag for manifest in counted for tag in manifest.makers],
+            is_reset=is_reset,
         )
-        manifest = self.manifest(manifest_id)  # None for version 0
-        if manifest is not None and manifest.learner != self._context.me:
-            self._read_scores(manifest)
-        for link in branch:
-            self.scores.moved(self._head(link), self._head(self.tree.link(link).parent_id))
+        self._tell(move)
         self.table.save_head(manifest_id)
         if self.head_counts:
             self._context.log.clear("going_back")
-        for link in branch[-16:]:
-            self._context.log.events.publish("step", step_row(self.known[link].manifest))
+        for manifest in manifests[-16:]:
+            self._context.log.events.publish("step", step_row(manifest))
         self.adopted.set()
         self.news.set()
-        counted = [name for name, _ in self.history()] if (anew := not self.tree.counts(before)) else branch
-        self.on_trained([tag for each in filter(None, map(self.manifest, counted)) for tag in each.makers], anew)
 
-    def _read_scores(self, manifest: Manifest) -> None:
-        self.evaluations.read(manifest.metrics)
-        if (told := self.evaluations.newest) is not None:
-            own = manifest.metrics.get("eval_own", math.nan)
-            reward, learner = (own, manifest.learner) if math.isfinite(own) else (told.score.reward, "")
-            self.scores.published(Evaluation(reward, told.score.error, told.step), learner)
+    # -- for the owners of other state ------------------------------------------------------------------------------
 
-    def _head(self, manifest_id: bytes) -> Head:
-        link = self.tree.link(manifest_id)
-        return Head(manifest_id, link.version, link.learner)
+    def subscribe(self, on_move: Callable[[HeadMove], None]) -> None:
+        """Call `on_move` with each new head, before that is saved and after earlier subscribers."""
+        self._subscribers.append(on_move)
+
+    def _tell(self, move: HeadMove) -> None:
+        for on_move in self._subscribers:
+            on_move(move)
+
+    def consult(self, *, pins: Callable[[], Pins], metrics: Callable[[], Mapping[str, float]]) -> None:
+        """Ask `pins` before anything is deleted, and add `metrics` to each manifest that this node publishes."""
+        self._pins = pins
+        self._metrics = metrics
+
+    def pins(self) -> Pins:
+        return self._pins()
+
+    async def wait_for_head(self) -> None:
+        """Return once the head has moved since the last return. There must be one caller only."""
+        await self.adopted.wait()
+        self.adopted.clear()
+
+    # -- for `restore` and `sync` -----------------------------------------------------------------------------------
+
+    def restore_manifest(self, manifest_id: bytes, manifest: Manifest, sealed: bytes, after: bytes) -> None:
+        """Take a manifest that an earlier run has checked and saved. Raises BadRecord, or MissingParent."""
+        self.tree.add(manifest_id, manifest, after)
+        self.known[manifest_id] = Known(manifest, sealed)
+
+    def restore_head(self, manifest_id: bytes) -> None:
+        self.head_id = manifest_id
+
+    def spare(self, files: AbstractSet[Hash]) -> None:
+        """Never delete these files, which may be another release's."""
+        self.unread = frozenset(files)
+
+    def follows(self, *heads: bytes) -> None:
+        """Keep the branches of these heads, in place of those named before."""
+        self.following = set(heads)
+
+    def attempted(self, *, disk_failed: bool) -> None:
+        """Note the end of an attempt to follow a head."""
+        self.cannot_write = disk_failed
+
+    @contextmanager
+    def applying(self) -> Iterator[None]:
+        """Count the block as progress of a download, although no byte arrives."""
+        self.is_applying = True
+        try:
+            yield
+        finally:
+            self.is_applying = False
+
+    def thin(self, gone: set[bytes]) -> None:
+        """Take old versions out of the head's chain. Raises StoreError."""
+        parents = self.tree.parents_without(gone)
+        self.table.forget(gone, parents)
+        self.tree.skip(self.head_id, gone, parents)
 
     # -- manifests --------------------------------------------------------------------------------------------------
 
@@ -334,7 +404,7 @@ class Versions:
         parent = self.manifest(self.head_id)
         if parent is not None and (parent.version.term, parent.learner) == (report.version.term, self._context.me):
             votes = ()  # the first manifest of the term has them
-        report.metrics.update(self.evaluations.metrics(self._context.me))
+        report.metrics.update(self._metrics())
         grown_on = Parent(self.head, self.head_id, self.num_groups)
         context = self._context
         roster = self._context.rosters.number
@@ -363,8 +433,7 @@ class Versions:
             before = self.tree.link(manifest_id).parent_id
             after = b"" if before == manifest.parent_id else before
             self.table.save(manifest_id, self.known[manifest_id].sealed, version.term, version.step, after)
-            self.on_move((), manifest.group_ids)
-            self.on_screened_out(manifest.screened_out)
+            self._tell(HeadMove(trained=manifest.group_ids, screened_out=manifest.screened_out))
         self.table.save_head(self.head_id)
 
     def prune(self) -> None:

@@ -14,13 +14,13 @@ import pytest
 
 from p2prl.evaluation.cross_check import DOUBTFUL
 from p2prl.evaluation.evaluator import ScoreReport
+from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.groups.lottery import Numbers
 from p2prl.peers import store
 from p2prl.recipe.sections import EvalSection
 from p2prl.records import Completion, Sampling, Segment, Version
 from p2prl.rollout.engine import Between, Drawn, nothing_between
 from p2prl.runtime import codec
-from p2prl.versions.scores import Evaluation, Head, Scores
 from tests.attacks.siege import TIME_S, Siege, besieged, trains_on
 from tests.sim.life import Life, Place
 from tests.sim.scripted_engine import END_ID, ScriptedEngine, stamped
@@ -85,7 +85,7 @@ async def agreeing(siege: Siege) -> Scores:
 
     def look() -> list[Scores]:
         others = (life for life in siege.lives if life.context.can_learn and not life.parts.leadership.leads)
-        found.extend(life.parts.versions.scores for life in others)
+        found.extend(life.parts.evaluation.scores for life in others)
         found[:] = [scores for scores in found if scores.agreed and scores.agreed.head.version.step]
         return found
 
@@ -128,7 +128,7 @@ async def test_one_other_learner_stops_nobody_but_warns_all(siege: Siege) -> Non
     await asyncio.sleep(10)
     assert siege.are_on(evil) == len(siege.lives) and siege.life(2).context.rosters.may_learn(thief.context.me)
     await trains_on(siege)
-    good = siege.life(2).parts.versions.scores.preferred
+    good = siege.life(2).parts.evaluation.scores.preferred
     assert good is not None and good.step < siege.life(2).parts.versions.tree.link(evil).version.step
     siege.places.append(Place(siege.world, len(siege.places)))
     joiner = siege.start(len(siege.places) - 1).parts.versions
@@ -164,8 +164,8 @@ def test_32_false_scores_of_another_learners_versions_make_their_publisher_doubt
     thief, scores = "thief", Scores(1, 64)
     for step in (1, 2, 3):
         made = Head(bytes([step]) * 32, Version(1, step, bytes(32)), "honest")
-        scores.measured(made, Evaluation(0.6, 0.03, step))
-        scores.published(Evaluation(0.1, 1e9, step), thief)  # nor does a huge error excuse it
+        scores.measured(made, Measurement(0.6, 0.03, step))
+        scores.published(Measurement(0.1, 1e9, step), thief)  # nor does a huge error excuse it
     assert [doubted.head.learner for doubted in scores.doubtful] == [thief] * 3
 
 
@@ -179,7 +179,7 @@ async def test_33_who_publishes_noise_and_hands_over_at_once_is_to_blame(siege: 
     siege.publish_alone(thief)
     await siege.claim(thief, 1)
     await siege.kill(thief)
-    seen = [life.parts.versions.scores for life in siege.lives[:2]]  # one of them leads now, the other judges
+    seen = [life.parts.evaluation.scores for life in siege.lives[:2]]  # one of them leads now, the other judges
     await siege.until(lambda: any(len(scores.doubtful) >= DOUBTFUL for scores in seen), 120)
     assert {scores.doubtful[0].head.learner for scores in seen if scores.doubtful} == {thief.context.me}
     assert all(siege.lives[-1].context.rosters.may_learn(life.context.me) for life in siege.lives[:2])

@@ -22,6 +22,7 @@ from p2prl.environments.judge import Judge
 from p2prl.environments.messages import judge_group
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.spec import open_environment, spec_of
+from p2prl.evaluation.scores import OPINION_EVERY
 from p2prl.groups import admission
 from p2prl.groups.audits import BATCHES, ONE_IN
 from p2prl.groups.lottery import prompt_index
@@ -30,7 +31,6 @@ from p2prl.records import Group, Version
 from p2prl.runtime import codec
 from p2prl.trainer.audits import check_draws
 from p2prl.trainer.model.policy import Policy
-from p2prl.versions.scores import OPINION_EVERY
 from tests import factories
 from tests.bench.draw_rates import step_of
 from tests.bench.report import median

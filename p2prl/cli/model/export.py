@@ -188,9 +188,9 @@ def request_of(
     earlier: tuple[tuple[str, str], ...] = (),
 ) -> bytes:  # fmt: skip
     from p2prl.core.lineage import Lineage
+    from p2prl.evaluation.curves import changes_of
     from p2prl.models.card import training_of
     from p2prl.models.lora_rule import lora_of
-    from p2prl.versions.chain.curves import changes_of
 
     recipe = versions.recipe
     training = training_of(

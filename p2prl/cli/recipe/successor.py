@@ -309,10 +309,10 @@ def _sign(
 ) -> "Link":
     from p2prl.core.lineage import read_link
     from p2prl.core.roster import Rosters
+    from p2prl.evaluation import curves
     from p2prl.records import Roster, Successor
     from p2prl.runtime import codec
     from p2prl.runtime.clock import SystemClock
-    from p2prl.versions.chain import curves
 
     parent = versions.recipe
     roster = b""

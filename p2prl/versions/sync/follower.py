@@ -59,9 +59,7 @@ class History:
             gone = {link.id for link in old} & {
                 link.id for link in islice(self._old(), MAX_DROPPED)
             }  # after a new roster
-            parents = tree.parents_without(gone)
-            versions.table.forget(gone, parents)
-            tree.skip(versions.head_id, gone, parents)
+            versions.thin(gone)
         await versions.table.compact()
 
     def _old(self) -> Iterator[Link]:
@@ -70,7 +68,7 @@ class History:
         rosters = self._context.rosters
         mean_bytes = fmean([len(known.sealed) for known in versions.known.values()] or [1])
         num_whole = max(min(MAX_WHOLE, WHOLE_BYTES / mean_bytes), self._context.recipe.learner.max_age + SETTLED + 1)
-        good = versions.scores.agreed and versions.scores.agreed.head.manifest_id  # learners may go back to this one
+        good = versions.pins().manifest_id  # learners may go back to this one
         for link in versions.tree.chain(versions.head_id) if versions.head_counts else ():
             if link.version.step >= versions.head.step - num_whole or link.id in versions.known:
                 return
@@ -129,7 +127,7 @@ class Follower:
         try:
             await self._run()
         except StoreError:
-            self._versions.cannot_write = True
+            self._versions.attempted(disk_failed=True)
             raise
 
     async def _run(self) -> None:
@@ -162,12 +160,12 @@ class Follower:
             await self._wait_for(following, candidate)
             if following.done():
                 await following
-                versions.cannot_write = False
+                versions.attempted(disk_failed=False)
                 versions.candidates.done(candidate)
             else:  # the node rests: try the same head again later
                 versions.candidates.failed(candidate, versions.leader, context.now())
         except PeerError as error:
-            versions.cannot_write = False
+            versions.attempted(disk_failed=False)
             context.log.blame(error)
             context.log.debug("can't follow a new head", why=str(error)[:200])
             versions.candidates.failed(candidate, versions.leader, context.now())
@@ -324,7 +322,7 @@ class Follower:
 
     async def _mend(self) -> None:
         """Fetch damaged files again, or the preferred version, unless there is a new head."""
-        good = self._versions.scores.preferred
+        good = self._versions.pins().preferred
 
         def holders() -> tuple[str, ...]:
             return self._holders(self._versions.leader)

@@ -93,7 +93,7 @@ class ManifestExchange:
             self._arrived.set()
             self._arrived.clear()
         finally:
-            self._versions.following = {self._followed}
+            self._versions.follows(self._followed)
             self._versions.limit_branches()
         if head not in tree:
             raise BadRecord(f"the manifests up to the head have more than {MAX_BRANCH_BYTES} bytes")
@@ -203,7 +203,7 @@ class ManifestExchange:
             self._versions.keep(sealed.id, sealed.record, data, after)
             before = sealed.id
             if request.version is None:
-                self._versions.following = {self._followed, sealed.id}
+                self._versions.follows(self._followed, sealed.id)
 
     async def _take(self, peer: str, request: ManifestsRequest, is_vouched: bool, is_upstream: bool) -> Branch:
         """Return the manifests of `peer`, back to one whose parent is known here, or to its oldest one.

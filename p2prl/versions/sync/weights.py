@@ -231,19 +231,21 @@ class WeightsFetcher:
                 await self._fetch(sources, holders, giver)
                 took_s = self._context.now() - began
                 self._bytes_per_s = path.num_bytes / took_s if took_s >= MIN_TIMED_S else 0.0
-                self._versions.is_applying = True
-                if sources and base is None:
-                    await asyncio.to_thread(self._take_anchor, sources[0])
-                    base = sources[0].version
-                    sources = sources[1:]
-                if sources:
-                    assert base is not None, "a path begins at a state or an anchor"
-                    await self._apply(base, sources)
+                with self._versions.applying():
+                    await self._build(base, sources)
         finally:
             for name in self._in_work:  # also files that were completed during a cancellation
                 self._files.found_content(name)
             self._in_work = frozenset()
-            self._versions.is_applying = False
+
+    async def _build(self, base: Version | None, sources: Sequence[WeightSource]) -> None:
+        if sources and base is None:
+            await asyncio.to_thread(self._take_anchor, sources[0])
+            base = sources[0].version
+            sources = sources[1:]
+        if sources:
+            assert base is not None, "a path begins at a state or an anchor"
+            await self._apply(base, sources)
 
     async def _fetch(self, sources: Sequence[WeightSource], holders: Holders, giver: str = "") -> None:
         context = self._context
@@ -390,13 +392,14 @@ class WeightsFetcher:
         history = [manifest for _, manifest in versions.history()]
         floor = versions.head.step - context.recipe.learner.max_age
         beside = [m for m in versions.beside() if m.version.step >= floor]  # one may be the next head
-        if (good := versions.scores.preferred) and not versions.has_state(good) and (path := self.plan(good)):
+        pins = versions.pins()
+        if (good := pins.preferred) and not versions.has_state(good) and (path := self.plan(good)):
             wanted = {source.version for source in path.sources}  # its download goes on between new heads
             beside += [manifest for manifest in history if manifest.version in wanted]
         needs = routes.Needs(
             context.recipe.learner.max_age,
             context.config.storage.cache,
-            states=frozenset((*versions.in_use, *versions.scores.kept)),
+            states=frozenset((*versions.in_use, *pins.states)),
             contents=self._in_work,
             pulled=versions.uploads.now(context.now()),
             audits=context.recipe.sampling.is_dictated and context.can_learn,

@@ -8,11 +8,11 @@ import pytest
 
 from p2prl.errors import BadRecord
 from p2prl.evaluation.cross_check import Opinion
+from p2prl.evaluation.scores import Head, Measurement
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.parts import Parts
 from p2prl.records import Version
 from p2prl.runtime import codec
-from p2prl.versions.scores import Evaluation, Head
 from tests import factories
 from tests.parts import database_of, make_parts
 from tests.unit.core.test_roster import FOUNDER, RECIPE, HandClock
@@ -56,13 +56,13 @@ def test_the_order_of_opinions_does_not_matter(opened: list[Parts]) -> None:
 def test_going_back_to_an_early_version_makes_no_learner_doubtful(opened: list[Parts]) -> None:
     """Such a version scores less than half of what later ones did, which were given up."""
     node = opened[0]
-    scores, newest = node.versions.scores, node.context.rosters.newest
+    scores, newest = node.evaluation.scores, node.context.rosters.newest
     assert newest is not None
-    scores.measured(Head(bytes(32), Version(1, 90, bytes(32)), ACCUSED.peer_id), Evaluation(0.8, 0.02, 90))
+    scores.measured(Head(bytes(32), Version(1, 90, bytes(32)), ACCUSED.peer_id), Measurement(0.8, 0.02, 90))
     back = make_roster(newest, factories.NOW, go_on_from=bytes(range(32)))
     node.context.rosters.take(codec.seal(back, FOUNDER, RECIPE.swarm_id))
     node.opinions._conclude()
-    scores.measured(Head(bytes(32), Version(2, 100, bytes(32)), ACCUSED.peer_id), Evaluation(0.1, 0.02, 100))
+    scores.measured(Head(bytes(32), Version(2, 100, bytes(32)), ACCUSED.peer_id), Measurement(0.1, 0.02, 100))
     assert scores.doubtful == ()
 
 

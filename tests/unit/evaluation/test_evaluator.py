@@ -9,10 +9,11 @@ import pytest
 from p2prl.errors import BadRecord
 from p2prl.evaluation.best import UNSCORED, BestKeeper, find_best, keep_if_best
 from p2prl.evaluation.evaluator import Evaluator, ScoreReport
+from p2prl.evaluation.results import scores_by_step
+from p2prl.evaluation.store import EvaluationStore
 from p2prl.node.parts import Parts
 from p2prl.recipe.sections import EvalSection, MixMember
 from p2prl.runtime import codec
-from p2prl.versions.evaluation import scores_by_step
 from tests import factories
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace
@@ -22,9 +23,9 @@ from tests.unit.groups.nodes import three_nodes
 def test_several_nodes_try_a_version(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         async with asyncio.timeout(20):  # the scores of the newest evaluated version may be on their way
-            while any(life.parts.versions.evaluations.newest.num_nodes < 3 for life in lives):  # noqa: ASYNC110
+            while any(life.parts.evaluation.results.newest.num_nodes < 3 for life in lives):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
-        for evaluations in (life.parts.versions.evaluations for life in lives):
+        for evaluations in (life.parts.evaluation.results for life in lives):
             assert evaluations.newest is not None
             assert evaluations.newest.num_nodes == 3 and evaluations.newest.step % 5 == 0
             assert None not in evaluations.newest.score.sets and evaluations.base is not None
@@ -36,20 +37,20 @@ def test_several_nodes_try_a_version(memory_path: Path) -> None:
 
 async def test_a_false_report_is_its_senders_fault(parts: Parts) -> None:
     evaluator, peer = (
-        Evaluator(parts.context, parts.peers, parts.versions, parts.leadership),
+        Evaluator(parts.context, parts.peers, parts.versions, parts.leadership, parts.evaluation),
         factories.identity(1).peer_id,
     )
     for rewards in ((float("nan"),), (2.0,), ()):
         with pytest.raises(BadRecord):
             await evaluator._on_score(peer, codec.encode(ScoreReport(parts.versions.base, rewards, 0.0)))
     await evaluator._on_score(peer, codec.encode(ScoreReport(factories.version(3), (0.5,), 0.0)))
-    assert parts.versions.evaluations.newest is None, "of a version that is not on the chain"
+    assert parts.evaluation.results.newest is None, "of a version that is not on the chain"
     await evaluator._on_score(peer, codec.encode(ScoreReport(parts.versions.base, (0.5,), 0.0)))
-    assert parts.versions.evaluations.newest is not None
+    assert parts.evaluation.results.newest is not None
 
 
 async def test_in_a_large_swarm_few_nodes_try_a_version_though_each_knows_few_others(parts: Parts) -> None:
-    evaluator = Evaluator(parts.context, parts.peers, parts.versions, parts.leadership)
+    evaluator = Evaluator(parts.context, parts.peers, parts.versions, parts.leadership, parts.evaluation)
     parts.peers.num_listed = 1000
     wanted = parts.context.recipe.eval.nodes
     num_chosen = sum(evaluator._is_chosen(factories.version(step)) for step in range(10_000))
@@ -78,7 +79,7 @@ def test_a_leader_that_evaluates_nothing_keeps_the_best_and_resting_nodes_are_pa
         await leader.kill()
         place = lives.index(leader)
         lives[place] = Life(leader.world, places[place], ())
-        assert lives[place].parts.versions.evaluations.newest is not None, "the score outlives a restart"
+        assert lives[place].parts.evaluation.results.newest is not None, "the score outlives a restart"
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, EvalSection(prompts=4, every=5, nodes=1))
 
@@ -106,7 +107,7 @@ def test_a_version_that_the_founder_took_back_is_not_the_best(
         context, versions = lives[0].context, lives[0].parts.versions
         assert find_best(context.home.states) is not None
         monkeypatch.setattr(versions.tree, "counts", lambda manifest_id: False)
-        BestKeeper(context, versions).moved(versions.head)
+        BestKeeper(context, versions, EvaluationStore(context, versions)).moved(versions.head)
         assert find_best(context.home.states) is None and versions.state_path(versions.head).exists()
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, EvalSection(prompts=4, every=5))

@@ -6,9 +6,9 @@ from itertools import pairwise
 from pathlib import Path
 
 from p2prl.environments.display import Answer, Shown
+from p2prl.evaluation.scores import Head, Scores
 from p2prl.groups.eval_samples import MAX_VERSIONS, Evaluated, read_evaluated, write_evaluated
 from p2prl.recipe.sections import EvalSection
-from p2prl.versions.scores import Head, Scores
 from tests import factories
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace

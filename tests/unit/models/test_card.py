@@ -6,12 +6,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from p2prl.evaluation.results import scores_by_step
 from p2prl.models.card import Facts, Training, card, training_of
 from p2prl.models.export import licence_of
 from p2prl.records import Manifest
 from p2prl.runtime.identity import friendly_name
 from p2prl.versions.chain.credit import tag_of
-from p2prl.versions.evaluation import scores_by_step
 from tests import factories
 
 RECIPE = {

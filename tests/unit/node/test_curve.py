@@ -22,9 +22,9 @@ def test_a_node_shows_the_run_from_its_first_step_in_few_points(
 ) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         parts = next(life.parts for life in lives if life.parts.leadership.leads)
-        versions, newest = parts.versions, parts.versions.evaluations.newest
+        versions, newest = parts.versions, parts.evaluation.results.newest
         rewards = {row.step: row.reward_mean for row in (step_row(each) for _, each in versions.history())}
-        assert newest is not None and versions.evaluations.base is not None and len(rewards) > 8
+        assert newest is not None and parts.evaluation.results.base is not None and len(rewards) > 8
         scores = {row.step: row.reward for row in status.weights_report(parts).versions}
         assert scores[newest.step] == newest.score.reward
         own = next(life for life in lives if life.parts is parts).status()
@@ -37,11 +37,13 @@ def test_a_node_shows_the_run_from_its_first_step_in_few_points(
         assert Shares(reversed(chain)).of(parts.context.me) == own.given.share
         for most in (256, 4):
             monkeypatch.setattr(curve, "MAX_POINTS", most)
-            found = await Curve(versions, parts.context.lineage).columns()  # as after a restart: it has seen nothing
+            found = await Curve(
+                versions, parts.context.lineage, parts.evaluation.results
+            ).columns()  # as after a restart: it has seen nothing
             points = {step: value for step, value in zip(found["t"], found["reward"], strict=True) if value is not None}
             assert points.items() <= rewards.items() and {1, max(rewards)} <= points.keys()
             assert len(points) <= most + 1 and (most == 4 or points == rewards)
             assert found["eval_reward"][found["t"].index(newest.step)] == newest.score.reward
-            assert set(found["eval_base"]) == {versions.evaluations.base.reward}
+            assert set(found["eval_base"]) == {parts.evaluation.results.base.reward}
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, EvalSection(prompts=4, every=3))

@@ -122,7 +122,7 @@ async def make_loop(
     opened = open_environment(spec_of(recipe.environment, (), recipe.eval.sets))
     environment, swarm = ScriptedEnvironment(Pace(judge_s=0.0), opened), cast("GroupExchange", Swarm())
     ports = cast("ChildPort", engine), environment
-    evaluator = Evaluator(parts.context, parts.peers, parts.versions, parts.leadership)
+    evaluator = Evaluator(parts.context, parts.peers, parts.versions, parts.leadership, parts.evaluation)
     return RolloutLoop(
         parts.context, parts.versions, parts.leadership, parts.groups, swarm, evaluator, *ports, 1, GpuLock()
     ), parts
@@ -268,8 +268,8 @@ async def test_a_leader_evaluates_on_held_out_prompts_after_its_first_groups(tmp
     await engine.answer()
     await engine.until(lambda: len(engine.queue) == 1)
     await engine.answer()  # to the second set
-    await _until(lambda: parts.versions.evaluations.newest is not None)
-    evaluation = parts.versions.evaluations.newest
+    await _until(lambda: parts.evaluation.results.newest is not None)
+    evaluation = parts.evaluation.results.newest
     assert evaluation is not None
     assert evaluation.step == 0 and 0.3 < evaluation.score.reward < 0.7 and evaluation.score.error > 0
     assert evaluation.score.sets[0] is None and evaluation.score.sets[1] is not None

@@ -39,7 +39,7 @@ def test_a_surplus_buys_informative_batches_and_biases_no_reported_reward(monkey
         assert (fmean(rewards) + 5) / 20 > 0.85 if scorers else fmean(rewards) > 0.85
         assert {each.reason for each in swarm.recorder.given_up} == {SCREENED_OUT}
         worker = swarm.lives[4].status()
-        assert swarm.lives[4].parts.groups.outcomes.num_screened_out > worker.given.trained > 0
+        assert worker.given.screened_out > worker.given.trained > 0
         assert not (worker.given.refused or worker.given.too_old or worker.health)
         listed = {prefix for each in versions[:-2] for prefix in each.screened_out}
         assert not any(row.id[:8] in listed for life in swarm.lives.values() for row in life.parts.groups.to_train())

@@ -23,7 +23,7 @@ REMEMBERED = 8
 OPINION_EVERY = 2  # of the versions that the leader scores
 
 
-class Evaluation(NamedTuple):
+class Measurement(NamedTuple):
     """Mean reward on held-out prompts under the version of `step`, with its standard error."""
 
     reward: float
@@ -61,12 +61,12 @@ class Scores:
         self.on_move: Callable[[Version], None] = lambda version: None  # where versions are scored at all
         self.agreed: Scored | None = None
         self.doubtful: tuple[Scored, ...] = ()  # in a row
-        self._ours: dict[int, tuple[Head, Evaluation]] = {}
+        self._ours: dict[int, tuple[Head, Measurement]] = {}
         self._best = -math.inf  # reward that was measured here
-        self._private: dict[int, Evaluation] = {}  # on this node's own prompts, by step
+        self._private: dict[int, Measurement] = {}  # on this node's own prompts, by step
         self._best_private = -math.inf
         self._seen: tuple[float, float] | None = None  # lowest and highest reward of reward code, as measured here
-        self._published: dict[int, tuple[Evaluation, str]] = {}
+        self._published: dict[int, tuple[Measurement, str]] = {}
 
     @property
     def kept(self) -> tuple[Hash, ...]:
@@ -106,7 +106,7 @@ class Scores:
         if self.every:
             self.on_move(head.version)
 
-    def published(self, evaluation: Evaluation, learner: str = "") -> None:
+    def published(self, evaluation: Measurement, learner: str = "") -> None:
         """Take the score that `learner` publishes as its own, or "" for one that it has from other nodes."""
         _put(self._published, evaluation.step, (evaluation, learner))
         self._compare(evaluation.step)
@@ -116,12 +116,12 @@ class Scores:
         before = self._seen or (low, high)
         self._seen = min(low, before[0]), max(high, before[1])
 
-    def _scaled(self, evaluation: Evaluation) -> Evaluation:
+    def _scaled(self, evaluation: Measurement) -> Measurement:
         low, high = self._seen or (0.0, 1.0)
         width = high - low or max(1.0, abs(low))
         return evaluation._replace(reward=(evaluation.reward - low) / width, error=evaluation.error / width)
 
-    def measured(self, head: Head, evaluation: Evaluation, private: Evaluation | None = None) -> None:
+    def measured(self, head: Head, evaluation: Measurement, private: Measurement | None = None) -> None:
         """Take a score of another learner's version that was measured here, and that on our own prompts."""
         if private is not None:
             _put(self._private, private.step, private)
@@ -139,7 +139,7 @@ class Scores:
         self._ours.clear()
         self._published.clear()
 
-    def _has_collapsed(self, evaluation: Evaluation, best_reward: float) -> bool:
+    def _has_collapsed(self, evaluation: Measurement, best_reward: float) -> bool:
         """Whether a score is below half of the best one, by more than chance."""
         scaled = self._scaled(evaluation)
         best = self._scaled(evaluation._replace(reward=best_reward))
@@ -166,7 +166,7 @@ class Scores:
             self.doubtful = ()
 
 
-def differ(one: Evaluation, other: Evaluation) -> bool:
+def differ(one: Measurement, other: Measurement) -> bool:
     """Whether two scores of one version differ by more than chance."""
     return not abs(one.reward - other.reward) <= ERRORS * math.hypot(one.error, other.error) + SLACK
 

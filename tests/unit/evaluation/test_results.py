@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from p2prl.versions.evaluation import MAX_NODES, Evaluations, Score
+from p2prl.evaluation.results import MAX_NODES, Evaluations, Score
 
 
 def scored(*rewards: float, step: int = 20, num_sets: int = 0) -> Evaluations:

@@ -1,7 +1,7 @@
 """A second opinion: chance makes no version doubtful, a lie does, and so does a collapse."""
 
+from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.records import Version
-from p2prl.versions.scores import Evaluation, Head, Scores
 
 
 def head(step: int) -> Head:
@@ -12,9 +12,9 @@ def judged(*pairs: tuple[float | None, float]) -> Scores:
     """Return the scores after versions 1, 2, ... whose learner publishes the first number; the second is measured here."""
     scores = Scores(1)
     for step, (published, measured) in enumerate(pairs, 1):
-        scores.measured(head(step), Evaluation(measured, 0.03, step))
+        scores.measured(head(step), Measurement(measured, 0.03, step))
         if published is not None:
-            scores.published(Evaluation(published, 0.03, step), "learner")
+            scores.published(Measurement(published, 0.03, step), "learner")
     return scores
 
 
@@ -55,8 +55,8 @@ def test_the_last_version_of_a_learner_is_due_before_those_of_the_next() -> None
 
 def test_scores_from_other_nodes_confirm_a_version_but_make_none_doubtful() -> None:
     scores = Scores(1)
-    scores.measured(head(1), Evaluation(0.6, 0.03, 1))
-    scores.published(Evaluation(0.1, 0.03, 1))
+    scores.measured(head(1), Measurement(0.6, 0.03, 1))
+    scores.published(Measurement(0.1, 0.03, 1))
     assert scores.doubtful == () and scores.agreed is None
-    scores.published(Evaluation(0.6, 0.03, 1))
+    scores.published(Measurement(0.6, 0.03, 1))
     assert scores.agreed is not None

@@ -8,12 +8,12 @@ import math
 from collections.abc import Iterable
 
 from p2prl.core.lineage import Lineage
+from p2prl.evaluation.results import Evaluations
 from p2prl.records import Manifest
 from p2prl.step_records import FUNCTION_REWARD
 from p2prl.telemetry.figures import STEP_METRICS
 from p2prl.telemetry.status import Change, finite
 from p2prl.versions.chain.credit import step_row
-from p2prl.versions.evaluation import Evaluations
 
 MAX_ROWS = 256
 MAX_SETS = 4

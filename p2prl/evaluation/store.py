@@ -1,0 +1,52 @@
+"""The owner of all that a node knows about the quality of versions.
+
+It follows the head, pins the weights that evaluations still need, and adds the newest results to this node's manifests.
+"""
+
+import math
+
+from p2prl.core.context import NodeContext
+from p2prl.evaluation.results import Evaluations
+from p2prl.evaluation.scores import Head, Measurement, Scores
+from p2prl.records import Hash, Manifest
+from p2prl.runtime.codec import ZERO_HASH
+from p2prl.versions.store import HeadMove, Pins, Versions
+
+
+class EvaluationStore:
+    """`results` are the swarm's held-out rewards. `scores` are this node's own, against which it checks the leader's."""
+
+    def __init__(self, context: NodeContext, versions: Versions) -> None:
+        self._me = context.me
+        self._versions = versions
+        section = context.recipe.eval
+        start = versions.base.step
+        self.scores = Scores(section.every if section.prompts else 0, section.prompts, section.average, start=start)
+        self.scores.moved(Head(ZERO_HASH, versions.base, ""))
+        self.results = Evaluations(len(section.sets), start=start)
+        if (head := versions.manifest(versions.head_id)) is not None:
+            self.results.read(head.metrics)
+        versions.subscribe(self._head_moved)
+        versions.consult(pins=self._pins, metrics=lambda: self.results.metrics(self._me))
+
+    def _pins(self) -> Pins:
+        scores = self.scores
+        agreed_id = scores.agreed.head.manifest_id if scores.agreed else None
+        return Pins(states=scores.kept, preferred=scores.preferred, manifest_id=agreed_id)
+
+    def _head_moved(self, move: HeadMove) -> None:
+        if move.head is not None and move.head.learner != self._me:
+            self._read(move.head)
+        for manifest_id in move.branch:
+            self.scores.moved(self._head(manifest_id), self._head(self._versions.tree.link(manifest_id).parent_id))
+
+    def _read(self, manifest: Manifest) -> None:
+        self.results.read(manifest.metrics)
+        if (told := self.results.newest) is not None:
+            own = manifest.metrics.get("eval_own", math.nan)
+            reward, learner = (own, manifest.learner) if math.isfinite(own) else (told.score.reward, "")
+            self.scores.published(Measurement(reward, told.score.error, told.step), learner)
+
+    def _head(self, manifest_id: Hash) -> Head:
+        link = self._versions.tree.link(manifest_id)
+        return Head(manifest_id, link.version, link.learner)
