@@ -63,6 +63,11 @@ class Family:
     outer_settings: dict = field(default_factory=dict)
 
     @property
+    def is_packed(self):
+        """Whether the trainer packs sequences and the engine batches continuously. gpt-oss has attention sinks."""
+        return self.model_type not in ("gpt_oss", "mamba", "qwen3_5_text") and self.kind != HYBRID
+
+    @property
     def name(self):
         return self.outer or self.model_type
 
@@ -173,10 +178,10 @@ def logprobs(model, prompt, completion):
 
 
 def table():
-    rows = [("family", "`model_type`", "kind", "trainer shares prompts"), ("---",) * 4]
-    rows += [
-        (each.title, f"`{name}`", each.kind, "yes" if each.shares_prompts else "no") for name, each in FAMILIES.items()
-    ]
+    rows = [("family", "`model_type`", "kind", "trainer shares prompts", "packing, continuous batching"), ("---",) * 5]
+    words = {True: "yes", False: "no"}
+    for name, each in FAMILIES.items():
+        rows.append((each.title, f"`{name}`", each.kind, words[each.shares_prompts], words[each.is_packed]))
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
 

@@ -25,6 +25,11 @@ def keep_attention_fused() -> None:
     sdpa_attention.use_gqa_in_sdpa = use_groups
 
 
+def fuses_grouped_queries(key: Tensor, *, is_masked: bool) -> bool:
+    """Whether torch has a fused kernel for fewer key heads than query heads."""
+    return key.is_cpu or (key.is_cuda and not is_masked and _has_flash(key.dtype))
+
+
 def _has_flash(dtype: torch.dtype) -> bool:
     is_narrow = dtype != torch.float32 or torch.is_autocast_enabled("cuda")
     return is_narrow and torch.cuda.is_bf16_supported(including_emulation=False)

@@ -26,6 +26,7 @@ MAX_BATCH_TOKENS = {"cpu": 2**16, "cuda": 2**20, "mps": 2**18}  # with more in w
 SHARE = {"cpu": 0.5, "cuda": 0.85, "mps": 0.5}  # of the free memory; the learner and other programs need some too
 KILL_SHARE = 0.2  # of the free memory: the system does not kill an engine for using less
 MIN_PROMPT = 32  # tokens that must fit before an answer of full length
+LARGE_FROM = 20_000_000  # parameters; a smaller model gains nothing from bfloat16
 FALLBACK = "int8"  # where the usual precision is too large
 
 
@@ -52,7 +53,8 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
 class Machine(msgspec.Struct, frozen=True):
     """The best device there is, its memory, and the engines that are installed. `total_bytes`: 0 for a CPU's.
 
-    `num_gpus`: how many like this one an engine may use. `dtypes`: those that it computes in natively.
+    `num_gpus`: how many like this one an engine may use. `dtypes`: those that it runs. `cpu_dtypes`: those that
+    the CPU multiplies natively; empty where that is not known.
     """
 
     device: Literal["cpu", "cuda", "mps"]
@@ -61,6 +63,7 @@ class Machine(msgspec.Struct, frozen=True):
     total_bytes: int = 0
     num_gpus: int = 1
     dtypes: tuple[str, ...] = WIDE
+    cpu_dtypes: tuple[str, ...] = ()
 
 
 class Model(msgspec.Struct, frozen=True):
@@ -133,9 +136,7 @@ def decide(wish: Wish, machine: Machine, model: Model) -> Plan:
     if wish.dtype == AUTO and FALLBACK in wish.precisions:
         attempts += [(kind, FALLBACK, 1) for kind in choices if FALLBACK in kind.precisions and kind.on]
     for kind, asked, num_gpus in attempts:
-        dtype = kind.on[machine.device].dtype if asked == AUTO and machine.device in kind.on else asked
-        if asked == AUTO and dtype in WIDE and dtype not in machine.dtypes:
-            dtype = "float32"
+        dtype = _fastest_dtype(kind, wish, machine, model) if asked == AUTO else asked
         obstacle = _obstacle(kind, dtype, wish, machine, model)
         if not obstacle and not kind.on:
             return Plan(kind.name, machine.device, why=why)
@@ -148,6 +149,21 @@ def decide(wish: Wish, machine: Machine, model: Model) -> Plan:
             f"{machine.device}): free some, {less}or run a recipe with a smaller model"
         )
     raise ConfigError(why)
+
+
+def _fastest_dtype(kind: EngineKind, wish: Wish, machine: Machine, model: Model) -> str:
+    if machine.device not in kind.on:
+        return AUTO
+    if _is_bound_by_cpu(machine, model) and kind.name in BUILT_IN:
+        admitted = [dtype for dtype in machine.cpu_dtypes if dtype in wish.precisions]
+        return min(admitted, key=PRECISIONS.__getitem__, default="bfloat16")
+    dtype = kind.on[machine.device].dtype
+    return "float32" if dtype in WIDE and dtype not in machine.dtypes else dtype
+
+
+def _is_bound_by_cpu(machine: Machine, model: Model) -> bool:
+    """Whether a known CPU's matrix products, and not Python, decide the speed."""
+    return machine.device == "cpu" and bool(machine.cpu_dtypes) and model.num_parameters >= LARGE_FROM
 
 
 def _obstacle(kind: EngineKind, dtype: str, wish: Wish, machine: Machine, model: Model) -> str:

@@ -14,7 +14,7 @@ from p2prl.models.load import ModelFiles
 from p2prl.models.shape import BUILTIN, Shape, prepared_shape
 from p2prl.models.state import open_state
 from p2prl.planning.engine import Machine, Model
-from p2prl.runtime.accelerator import look
+from p2prl.runtime.accelerator import cpu_dtypes, look
 
 CGROUP = Path("/sys/fs/cgroup")
 
@@ -31,9 +31,8 @@ def measure(device: str = "auto", splits: bool = False) -> Machine:
     if device == "cuda":
         raise ConfigError("the GPU that generated here is gone: look at nvidia-smi and the system's log, then restart")
     # On an Apple GPU, which shares the processor's memory, this is untested.
-    return Machine(
-        "mps" if device == "auto" and torch.backends.mps.is_available() else "cpu", free_memory(), installed()
-    )
+    kind = "mps" if device == "auto" and torch.backends.mps.is_available() else "cpu"
+    return Machine(kind, free_memory(), installed(), cpu_dtypes=cpu_dtypes())
 
 
 def free_memory(cgroup: Path = CGROUP) -> int:

@@ -29,7 +29,7 @@ from p2prl.planning.trainer import (
     num_trained,
 )
 from p2prl.recipe import Recipe
-from p2prl.runtime.accelerator import first_gpu, gpus
+from p2prl.runtime.accelerator import cpu_dtypes, first_gpu, gpus
 
 GPU_OVERHEAD = GIB
 CPU_OVERHEAD = GIB // 2  # of a process with torch, apart from its model
@@ -126,7 +126,7 @@ def measure_machine(config: NodeConfig) -> Hardware:
     gpu = first_gpu()
     free_bytes = free_memory()
     num_gpus = max(1, len(gpus()))
-    machine = Machine("cpu", free_bytes, installed())
+    machine = Machine("cpu", free_bytes, installed(), cpu_dtypes=cpu_dtypes())
     if gpu.total_bytes:
         num_engines = num_gpus if config.rollout.gpus == "all" else 1
         machine = Machine("cuda", gpu.free_bytes, installed(), num_gpus=num_engines, dtypes=gpu.dtypes)

@@ -22,6 +22,7 @@ WEIGHT_BYTES = 2
 OPTIMISER_BYTES = 10
 GRADIENT_BYTES = 4
 MAX_LOGITS = 2**24  # at once, in float32
+GPU_TILE = 2**23  # values of the output layer that are converted at once: enough to hide the launch of a kernel
 MAX_SHARING = 10**9  # trained parameters; see `may_share_prompts`
 
 # Bytes of a token in each layer, for each hidden value, query, key or value, and unit of the gated layer. Counted on the CPU.
@@ -117,19 +118,20 @@ def _activation_bytes(shape: Shape, learner: LearnerSection, norms: bool) -> tup
     def in_layer(each: Sequence[float], less: Sequence[float] = (0, 0, 0, 0)) -> int:
         return round(sum(size * (num_bytes - saved) for size, num_bytes, saved in zip(sizes, each, less, strict=True)))
 
+    compute = "float32" if learner.compute == "auto" else learner.compute  # which needs more
     is_frozen = learner.training == "lora"
     are_plain = not shape.has_head_norms
     saved = in_layer(
-        SAVED_BYTES[learner.compute], (NORM_BYTES * is_frozen, NORM_BYTES * are_plain, NORM_BYTES * are_plain / 2, 0)
+        SAVED_BYTES[compute], (NORM_BYTES * is_frozen, NORM_BYTES * are_plain, NORM_BYTES * are_plain / 2, 0)
     )
-    passing = in_layer(PASSING_BYTES[learner.compute])
+    passing = in_layer(PASSING_BYTES[compute])
     lasting = saved
     if learner.gradient_checkpointing:
         passing = passing + saved - 4 * shape.hidden
         lasting = 4 * shape.hidden
     if norms:  # what they keep takes the place of what the backward pass frees
         untrained = NORM_BYTES * (is_frozen or are_plain)
-        kept = in_layer(SCORE_BYTES[learner.compute], (2 * NORM_BYTES * is_frozen, untrained, untrained / 2, 0))
+        kept = in_layer(SCORE_BYTES[compute], (2 * NORM_BYTES * is_frozen, untrained, untrained / 2, 0))
         more = max(0, kept - lasting)
         lasting = lasting + more
         passing = max(0, passing - more)
@@ -137,10 +139,10 @@ def _activation_bytes(shape: Shape, learner: LearnerSection, norms: bool) -> tup
 
 
 def _logit_bytes(shape: Shape, learner: LearnerSection, num_drawn: int) -> int:
-    """Return the memory of a slice of tokens: two values a logit, then one, and the output layer with its gradient."""
+    """Return the memory of a slice of logits with a tile of the output layer, or else of that layer's gradients."""
     at_once = max(shape.vocab_size, min(num_drawn * shape.vocab_size, MAX_LOGITS))
     backward = at_once + 2 * shape.num_embedded if learner.training == "full" else 0
-    return 4 * max(2 * at_once + shape.num_embedded, backward)
+    return 4 * max(2 * at_once + min(shape.num_embedded, GPU_TILE), backward)
 
 
 # The most tokens of one forward pass on this machine: what the recipe allows, less where memory ran out.

@@ -267,8 +267,8 @@ class LearnerSection(Section):
     max_grad_norm: Annotated[float, Field(gt=0)] = 1.0
     relative_grad_norm: Annotated[float, Field(ge=0)] = 1.0
     """Clip gradients to this many times their usual norm too, which follows from Adam's second moments; 0: don't."""
-    compute: Literal["float32", "bfloat16"] = "float32"
-    """Arithmetic of the forward pass. Published weights are rounded to bf16 from float32 masters either way."""
+    compute: Literal["float32", "bfloat16", "auto"] = "float32"
+    """Arithmetic of the forward pass. auto: bfloat16 where the learner's hardware has it. Masters are always float32."""
     training: Literal["full", "lora"] = "full"
     """full: all weights. lora: low-rank updates of some layers; a version is then these updates alone."""
     lora: LoraSection = LoraSection()

@@ -1,22 +1,18 @@
-"""Generation with transformers and torch: the engine that always works.
+"""Generation with transformers and torch: the engine that runs everywhere.
 
-In: prompts, versions as files. Out: completions with float32 log-probs of the distribution that was sampled from.
+A request's prompts are batched continuously: the next group starts as soon as enough completions have ended. Shared prefixes
+run once. When the weights change, the KV cache is rebuilt from all tokens so far, so that each further token is sampled from
+the new version alone. transformers' own continuous batching offers neither that nor sampling by given random numbers.
 
-Prompts are answered in batches, token by token over a key-value cache. A prompt is run once for all of its answers, and so
-are the tokens with which several of them begin; finished answers leave the batch. When the weights change, the cache is made
-anew from all tokens so far, so that each further token is drawn from the new version alone.
+Each of the `Shortcuts` is wrong for some models. The probe finds out, and switches it off.
 
-Some models get padding, a prompt in several parts, or a cache wrong. The probe finds out, and switches that off.
-
-In float32 (the weights are bf16-valued) the log-probs agree with the learner's, in bf16 up to its rounding; the logits are
-always float32. One seed, one batch, one torch version and one number of threads give one result. Runs on the CPU and CUDA;
-MPS is untested.
+In float32 (the weights are bf16-valued) the log-probs agree with the trainer's, in bf16 up to its rounding; the logits are
+always float32. One seed, one request, one torch version and one number of threads give one result.
 """
 
-import inspect
 from collections import deque
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from functools import partial
 from pathlib import Path
 from types import MethodType
 from typing import Any, NamedTuple
@@ -24,16 +20,21 @@ from typing import Any, NamedTuple
 import torch
 import transformers
 from torch import Tensor
-from transformers import DynamicCache
 
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.groups.lottery import Numbers
 from p2prl.models import inverse_draw
 from p2prl.models.attention import keep_attention_fused
 from p2prl.models.load import load_module, prepare
+from p2prl.models.packed_attention import may_pack
 from p2prl.models.stop_strings import StopStrings, load_stop_strings
 from p2prl.planning.engine import Plan
 from p2prl.records import Completion, Sampling, Version
+from p2prl.rollout.decoding.batch import Row, RunningBatch
+from p2prl.rollout.decoding.decoder import Decoder, to_device
+from p2prl.rollout.decoding.padded import PaddedDecoder
+from p2prl.rollout.decoding.sampling import sample
+from p2prl.rollout.decoding.slots import SlotDecoder
 from p2prl.rollout.engine import (
     MAX_VERSIONS,
     Between,
@@ -49,25 +50,50 @@ from p2prl.rollout.messages import Setup
 from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.runtime.accelerator import is_out_of_memory
 
-BATCH_TOKENS = 2**16  # cache positions of one batch: rows x (longest prompt + longest answer)
-FILL_FLOPS = {"cpu": 2**40, "cuda": 2**46}  # of one forward over prompts: some seconds, then a sign of life
-FILL_POSITIONS = 2**13  # at most in one such forward: bounds the memory of activations
+BATCH_TOKENS = 2**16  # positions of the KV cache: slots x (longest prompt + longest completion)
+FILL_FLOPS = {"cpu": 2**38, "cuda": 2**46}  # of one prefill pass: some seconds, then a heartbeat
+FILL_POSITIONS = 2**13  # at most in one such pass, which bounds the memory of activations
+FLOAT32_WEIGHT = "float32_weight"  # the attribute of an output layer that caches its conversion
 
 
 class Shortcuts(NamedTuple):
+    slots: bool = False  # continuous batching over a preallocated cache
     pads: bool = True  # prompts of unequal length share a batch
     splits: bool = True  # a long prompt fills the cache in several passes
     caches: bool = True  # else each token takes a pass over the whole text
 
 
 CONFIGURATIONS = {  # fastest first, with what each switches off
-    Shortcuts(): "",
+    Shortcuts(slots=True): "",
+    Shortcuts(): "continuous batching is",
     Shortcuts(splits=False): "prefill in several passes is",
     Shortcuts(pads=False): "padding is",
     Shortcuts(pads=False, splits=False): "padding and prefill in several passes are",
     Shortcuts(pads=False, splits=False, caches=False): "the key-value cache is",
 }
 PROBE_FILL_POSITIONS = 32  # so that the probe's short prompts are split
+
+
+class Request(NamedTuple):
+    """One call of `generate`. `versions` and `completions` (by prompt) fill as it proceeds."""
+
+    prompts: Sequence[Sequence[int]]
+    group_size: int
+    sampling: Sampling
+    uniform: Tensor  # [rows, max_new_tokens]: the random number of each token
+    between: Between
+    versions: list[Version]
+    completions: list[list[Completion]]
+
+    def new_rows(self, prompt: int) -> list[Row]:
+        indices = range(prompt * self.group_size, (prompt + 1) * self.group_size)
+        return [Row(index=index, prompt=self.prompts[prompt], stamps=Stamps(self.versions)) for index in indices]
+
+    def is_finished(self, row: Row) -> bool:
+        return row.has_stopped or len(row.tokens) == self.sampling.max_new_tokens
+
+    def max_length(self, prompt: int) -> int:
+        return len(self.prompts[prompt]) + self.sampling.max_new_tokens
 
 
 def open_engine(setup: Setup, plan: Plan) -> Engine:
@@ -95,13 +121,13 @@ class TransformersEngine(Engine):
         self._weights = weights
         self._device = weights.device
         self._module: Any = weights.module.eval().requires_grad_(False)
-        head = self._module.get_output_embeddings()
+        head = self._head = self._module.get_output_embeddings()
         if type(head) is torch.nn.Linear and head.weight.dtype == torch.bfloat16:
             head.forward = MethodType(float32_logits, head)
         self._stop_ids = frozenset(stop_ids)
         self._pad_id = pad_id
         self._stops = stops or StopStrings((), lambda _: "", ())
-        self._cache: DynamicCache | None = None  # of the batch in work
+        self._batch: RunningBatch | None = None
         flops = FILL_FLOPS.get(self._device.type, 2**40)
         self._fill_positions = min(FILL_POSITIONS, flops // (2 * weights.num_values))  # two for each value and position
         self.name = f"transformers {transformers.__version__} torch {torch.__version__} {weights.precision}"
@@ -110,8 +136,7 @@ class TransformersEngine(Engine):
         config = self._module.config.get_text_config()
         self.context = max(0, getattr(config, "max_position_embeddings", None) or 0) or self.context
         self.vocab_size = config.vocab_size
-        self._arguments = inspect.signature(self._module.forward).parameters.keys()
-        self._shortcuts = Shortcuts()
+        self._shortcuts = Shortcuts(slots=may_pack(self._module))
         self._is_probed = False
 
     def configurations(self) -> Iterator[str]:
@@ -127,7 +152,7 @@ class TransformersEngine(Engine):
         self._is_probed = False
 
     def sleep(self) -> None:
-        self._cache = None
+        self._drop_caches()
         self._weights.move(torch.device("cpu"))
         if self._device.type == "cuda":
             torch.cuda.empty_cache()
@@ -137,7 +162,14 @@ class TransformersEngine(Engine):
             self._weights.load(weights, version.step)
         except (BadRecord, StoreError) as error:
             raise EngineError(f"can't load {version}: {error}") from error
+        self._drop_caches()
         self.version = version
+
+    def _drop_caches(self) -> None:
+        """Forget what was computed from the weights."""
+        vars(self._head).pop(FLOAT32_WEIGHT, None)
+        if self._batch is not None:
+            self._batch.drop_cache()
 
     def generate(
         self,
@@ -158,141 +190,107 @@ class TransformersEngine(Engine):
                 f"a prompt of {longest} tokens and an answer of {sampling.max_new_tokens} are over the {self.context} "
                 "that this model was made for; run a recipe with shorter ones"
             )
-        generator = torch.Generator(self._device).manual_seed(seed)
-        completions: list[list[Completion]] = [[] for _ in prompts]
-        versions = [version]
-        left = deque(sorted(range(len(prompts)), key=lambda place: len(prompts[place])))
-        with torch.inference_mode():
-            while left and self.version == version:
-                needed = [num_answers * (len(prompts[place]) + sampling.max_new_tokens) for place in left]  # rising
-                size = sum(number * each <= self.batch_tokens for number, each in enumerate(needed, 1))
-                batch = [prompts[place] for place in islice(left, max(1, size))]
-                if not self._shortcuts.pads:
-                    batch = [prompt for prompt in batch if len(prompt) == len(batch[0])]
-                if numbers:
-                    of_prompts = [numbers[place] for place in islice(left, len(batch))]
-                    given = self._numbers(of_prompts, num_answers, sampling.max_new_tokens)
-                else:
-                    shape = len(batch) * num_answers, sampling.max_new_tokens
-                    given = torch.rand(shape, generator=generator, device=self._device)
-                try:
-                    rows = self._draw(batch, num_answers, sampling, given, versions, between)
-                except (RuntimeError, MemoryError, IndexError) as error:
-                    self._give_in(error, batch, num_answers, sampling)
-                    continue
-                for first in range(0, len(rows), num_answers):
-                    completions[left.popleft()] = rows[first : first + num_answers]
-        return Drawn(completions, tuple(versions))
+        request = Request(
+            prompts=prompts,
+            group_size=num_answers,
+            sampling=sampling,
+            uniform=self._uniform(len(prompts), num_answers, sampling.max_new_tokens, seed, numbers),
+            between=between,
+            versions=[version],
+            completions=[[] for _ in prompts],
+        )
+        waiting = sorted(range(len(prompts)), key=lambda prompt: len(prompts[prompt]))
+        while waiting and self.version == version:
+            chosen, num_groups = self._plan_batch(request, waiting)
+            try:
+                self._run(request, chosen, num_groups)
+            except (RuntimeError, MemoryError, IndexError) as error:
+                self._shrink_cache(error, num_groups, num_answers, request.max_length(chosen[-1]))
+            finally:
+                self._batch = None
+            waiting = [prompt for prompt in waiting if not request.completions[prompt]]
+        return Drawn(request.completions, tuple(request.versions))
 
-    def _numbers(self, numbers: Sequence[Numbers], num_answers: int, num_tokens: int) -> Tensor:
-        """Return the number of each token of each row [R, T]."""
-        rows = (numbers_of_row(numbers, row, num_answers) for row in range(len(numbers) * num_answers))
-        data = b"".join(row.take(num_tokens) for row in rows)
-        return inverse_draw.uniform(data).view(-1, num_tokens).to(self._device)
+    def _uniform(self, num_prompts: int, group_size: int, length: int, seed: int, numbers: Sequence[Numbers]) -> Tensor:
+        num_rows = num_prompts * group_size
+        if not numbers:
+            generator = torch.Generator(self._device).manual_seed(seed)
+            return torch.rand((num_rows, length), generator=generator, device=self._device)
+        data = b"".join(numbers_of_row(numbers, row, group_size).take(length) for row in range(num_rows))
+        return inverse_draw.uniform(data).view(num_rows, length).to(self._device)
 
-    def _give_in(self, error: Exception, batch: Sequence[Sequence[int]], num_answers: int, sampling: Sampling) -> None:
-        """Lower the bound where memory ran out; raise EngineError for any other error, and for a single prompt."""
-        if not is_out_of_memory(error) or len(batch) < 2:
+    def _plan_batch(self, request: Request, waiting: list[int]) -> tuple[list[int], int]:
+        """Return which of the waiting prompts, shortest first, share the next cache, and how many it holds at once."""
+        shortest = request.max_length(waiting[0])
+        longest = 2 * shortest if self._shortcuts.pads else shortest  # every slot is as long as the longest
+        similar = [prompt for prompt in waiting if request.max_length(prompt) <= longest]
+        group_tokens = request.group_size * request.max_length(similar[-1])
+        num_groups = max(1, min(len(similar), self.batch_tokens // group_tokens))
+        return similar if self._shortcuts.slots else similar[:num_groups], num_groups
+
+    def _shrink_cache(self, error: Exception, num_groups: int, group_size: int, length: int) -> None:
+        """Halve the cache where memory ran out. Raises EngineError for any other error, and for a single group."""
+        if not is_out_of_memory(error) or num_groups < 2:
             raise EngineError(
-                f"generating {len(batch)} x {num_answers} answers failed: {str(error)[:300]}; "
-                "if memory ran out, free some, or run a recipe with a smaller model, group or answer"
+                f"generating {num_groups} x {group_size} completions failed: {str(error)[:300]}; "
+                "if memory ran out, free some, or run a recipe with a smaller model, group_size or max_new_tokens"
             ) from error
-        used = len(batch) * num_answers * (max(map(len, batch)) + sampling.max_new_tokens)
-        self.batch_tokens = min(self.batch_tokens, used) // 2
+        self.batch_tokens = num_groups * group_size * length // 2
         if self._device.type == "cuda":
             torch.cuda.empty_cache()
 
-    # -- one batch ----------------------------------------------------------------------------------------------------
+    @torch.inference_mode()
+    def _run(self, request: Request, prompts: list[int], num_groups: int) -> None:
+        """Complete these prompts, `num_groups` at a time. None is started after the weights have changed."""
+        num_slots = num_groups * request.group_size
+        new_decoder = partial(self._new_decoder, num_slots, request.max_length(prompts[-1]))
+        batch = self._batch = RunningBatch(new_decoder, heartbeat=partial(request.between, False))
+        waiting = deque(prompts)
+        started: dict[int, list[Row]] = {}
+        while batch.rows or waiting:
+            joining: list[Row] = []
+            while waiting and len(batch.rows) + len(joining) + request.group_size <= num_slots:
+                prompt = waiting.popleft()
+                started[prompt] = request.new_rows(prompt)
+                joining += started[prompt]
+            self._add_tokens(request, batch.advance(joining), batch.rows)
+            batch.rows = [row for row in batch.rows if not request.is_finished(row)]
+            for prompt in started.keys() - {row.index // request.group_size for row in batch.rows}:
+                request.completions[prompt] = [
+                    make_completion(row.tokens, row.logprobs, row.stamps, row.has_stopped)
+                    for row in started.pop(prompt)
+                ]
+            if batch.rows:
+                request.between(len(request.versions) < MAX_VERSIONS)
+            if self.version != request.versions[0]:
+                waiting.clear()
+            if not self._shortcuts.caches:
+                batch.drop_cache()
 
-    def _draw(
-        self,
-        prompts: Sequence[Sequence[int]],
-        num_answers: int,
-        sampling: Sampling,
-        numbers: Tensor,
-        versions: list[Version],
-        between: Between,
-    ) -> list[Completion]:
-        """Return completions in the order prompt 0 answer 0, prompt 0 answer 1, ..., drawn by numbers [R, T]."""
-        padded = len(set(map(len, prompts))) > 1
-        mask, logits = self._fill(prompts, padded, between)
-        rows = list(range(len(prompts) * num_answers))  # that go on
-        line = torch.arange(len(prompts), device=self._device).repeat_interleave(num_answers)  # of the cache, by row
-        answers = [list[int]() for _ in rows]
-        logprobs = [list[float]() for _ in rows]
-        stamps = Stamps(versions)
-        stopped = set[int]()
-        for number in range(sampling.max_new_tokens):
-            version = self.version
-            assert version is not None
-            likely = filtered_logprobs(logits, sampling)[line]
-            tokens = inverse_draw.draw(likely, numbers[rows, number])  # [R, 1]
-            stamps.add(version)
-            for row, token, value in zip(
-                rows, tokens[:, 0].tolist(), likely.gather(1, tokens)[:, 0].tolist(), strict=True
-            ):
-                answers[row].append(token)
-                logprobs[row].append(value)
-                if token in self._stop_ids or self._stops.complete(answers[row]):
-                    stopped.add(row)
-            going = [place for place, row in enumerate(rows) if row not in stopped]
-            if not going or number + 1 == sampling.max_new_tokens:
-                break
-            kept = torch.tensor(going, device=self._device)
-            rows = [rows[place] for place in going]
-            # Rows with the same text so far share a line.
-            texts, line = torch.unique(line[kept] * logits.shape[1] + tokens[kept, 0], return_inverse=True)
-            before = texts // logits.shape[1]
-            tokens = texts[:, None] % logits.shape[1]
-            if self._cache is not None and before.tolist() != list(range(len(mask))):
-                self._cache.reorder_cache(before)
-                mask = mask[before]
-            del logits, likely  # an engine that sleeps leaves little behind
-            between(len(versions) < MAX_VERSIONS)
-            if self.version == version and self._cache is not None:
-                mask = torch.cat([mask, mask.new_ones(len(mask), 1)], 1)
-                logits = self._forward(tokens, mask, padded, self._cache)
-            else:
-                so_far = [[*prompts[row // num_answers], *answers[row]] for row in rows]
-                mask, logits = self._fill(so_far, padded, between)
-                line = torch.arange(len(rows), device=self._device)
-        self._cache = None
-        return [
-            make_completion(token_ids, values, stamps, row in stopped)
-            for row, (token_ids, values) in enumerate(zip(answers, logprobs, strict=True))
-        ]
+    def _add_tokens(self, request: Request, logits: Tensor, rows: Sequence[Row]) -> None:
+        assert self.version is not None
+        sampling = request.sampling
+        places = to_device([row.index * sampling.max_new_tokens + len(row.tokens) for row in rows], self._device)
+        sampled = sample(logits, [row.slot for row in rows], request.uniform.flatten()[places], sampling)
+        for row, (token, logprob) in zip(rows, sampled, strict=True):
+            row.tokens.append(token)
+            row.logprobs.append(logprob)
+            row.stamps.add(self.version)
+            row.has_stopped = token in self._stop_ids or self._stops.complete(row.tokens)
 
-    def _fill(self, texts: Sequence[Sequence[int]], padded: bool, between: Between) -> tuple[Tensor, Tensor]:
-        """Make the cache of these tokens. Return the mask [R, T] of their left padding, and the logits [R, V] after them."""
-        self._cache = None  # the old one goes first
-        longest = max(map(len, texts))
-        cache = DynamicCache(config=self._module.config) if self._shortcuts.caches else None
-        ids = torch.tensor([[self._pad_id] * (longest - len(text)) + list(text) for text in texts], device=self._device)
-        mask = torch.tensor([[0] * (longest - len(text)) + [1] * len(text) for text in texts], device=self._device)
-        positions = PROBE_FILL_POSITIONS if self._is_probed else self._fill_positions
-        width = max(1, positions // len(ids)) if self._shortcuts.splits else longest
-        logits = ids
-        for begin in range(0, longest, width):
-            if begin:
-                between(False)
-            logits = self._forward(ids[:, begin : begin + width], mask[:, : begin + width], padded, cache)
-        self._cache = cache
-        return mask, logits
-
-    def _forward(self, ids: Tensor, mask: Tensor, padded: bool, cache: DynamicCache | None) -> Tensor:
-        optional = {
-            "position_ids": (mask.cumsum(1)[:, -ids.shape[1] :] - 1).clamp(min=0),
-            "past_key_values": cache,
-            "cache_params": cache,  # its name in state-space models
-            "logits_to_keep": 1,
-        }
-        output = self._module(
-            input_ids=ids,
-            attention_mask=mask if padded else None,
-            use_cache=cache is not None,
-            **{name: value for name, value in optional.items() if name in self._arguments},
+    def _new_decoder(self, num_slots: int, max_length: int) -> Decoder:
+        budget = PROBE_FILL_POSITIONS if self._is_probed else max(1, self._fill_positions)
+        if self._shortcuts.slots:
+            return SlotDecoder(
+                self._module, self._device, num_slots=num_slots, max_length=max_length, prefill_tokens=budget
+            )
+        return PaddedDecoder(
+            self._module,
+            self._device,
+            pad_id=self._pad_id,
+            prefill_tokens=budget if self._shortcuts.splits else 0,
+            caches=self._shortcuts.caches,
         )
-        return output.logits[:, -1]
 
 
 def float32_logits(head: torch.nn.Linear, hidden: Tensor) -> Tensor:
@@ -303,19 +301,7 @@ def float32_logits(head: torch.nn.Linear, hidden: Tensor) -> Tensor:
             0, hidden.shape[:-1]
         )
     else:
-        logits = torch.nn.functional.linear(hidden.float(), head.weight.float())
+        if FLOAT32_WEIGHT not in vars(head):
+            vars(head)[FLOAT32_WEIGHT] = head.weight.float()
+        logits = torch.nn.functional.linear(hidden.float(), vars(head)[FLOAT32_WEIGHT])
     return logits if head.bias is None else logits + head.bias
-
-
-def filtered_logprobs(logits: Tensor, sampling: Sampling) -> Tensor:
-    """Return float32 log-probs [R, V] after temperature, top-k and top-p; -inf for what the filters exclude."""
-    logprobs = torch.log_softmax(logits.float() / sampling.temperature, -1)
-    if 0 < sampling.top_k < logprobs.shape[-1]:
-        floor = logprobs.topk(sampling.top_k, -1).values[:, -1:]
-        logprobs = torch.log_softmax(logprobs.masked_fill(logprobs < floor, float("-inf")), -1)
-    if sampling.top_p < 1.0:
-        ordered, order = logprobs.sort(-1, descending=True)
-        before = ordered.exp().cumsum(-1) - ordered.exp()  # the most likely token has 0 before it: always kept
-        excluded = torch.zeros_like(before, dtype=torch.bool).scatter(1, order, before >= sampling.top_p)
-        logprobs = torch.log_softmax(logprobs.masked_fill(excluded, float("-inf")), -1)
-    return logprobs

@@ -20,6 +20,7 @@ ROOT = Path("/")
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 PROBE_S = 180.0  # torch's first import from a slow disk
 BFLOAT16_FROM = 80  # NVIDIA's compute capability 8.0, the RTX 30 series
+CPU_BFLOAT16_FLAGS = {"avx512_bf16", "amx_bf16"}
 MIN_AMD_BYTES = 3 * 10**9  # below it, graphics in the processor
 WINDOWS_BYTES = 2**30  # of a GPU's memory, left to the desktop of Windows
 OUT_OF_MEMORY = ("allocate memory", "out of memory", "_alloc_failed", "outofmemory")
@@ -97,6 +98,15 @@ def first_gpu() -> Gpu:
 
 def accelerator_bytes() -> int:
     return first_gpu().total_bytes
+
+
+def cpu_dtypes() -> tuple[str, ...]:
+    """Return the dtypes that the CPU multiplies natively. Emulated bfloat16 is several times slower than float32."""
+    try:
+        flags = set((ROOT / "proc/cpuinfo").read_text().split())
+    except OSError:  # not Linux
+        flags = set()
+    return ("float32", "bfloat16") if flags & CPU_BFLOAT16_FLAGS else ("float32",)
 
 
 def hide_unusable_gpus() -> None:

@@ -75,7 +75,7 @@ def check_draws(
     with closing(old.visit(masks)) as versions:
         for version in versions:
             drawn = replace(rows, batch=replace(rows.batch, mask=unscored & masks[version]))
-            for picked in drawn.micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts):
+            for picked in policy.micro_batches(drawn, recipe.learner.micro_batch_tokens):
                 row, offset = drawn.batch.mask[picked].nonzero(as_tuple=True)
                 at = (picked[row], offset)
                 (low, high, own) = _score(policy, rows, picked, row, offset)
@@ -119,7 +119,7 @@ def _score(policy: Policy, rows: Rows, picked: Tensor, row: Tensor, offset: Tens
     row = row.to(device)
     found = list[Tensor]()
     tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
-    for part, logprobs in policy.head.distributions(policy.answer_states(ids, row, position), tokens):
+    for part, logprobs in policy.head.distributions(policy.completion_states(ids, row, position), tokens):
         own = logprobs.gather(1, tokens.ids[part, None])[:, 0]
         found.append(torch.stack([*inverse_draw.interval(logprobs, tokens.ids[part]), own]))
     return torch.cat(found, 1).cpu()

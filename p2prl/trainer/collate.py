@@ -9,7 +9,6 @@ turns; an answer whose parts contradict each other is left out, never its group;
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 import numpy
 import torch
@@ -19,67 +18,8 @@ from p2prl.errors import LearnerError
 from p2prl.objectives.batch import Batch
 from p2prl.records import Completion, Group
 from p2prl.step_records import StepInput
-
-# Run a prompt once for all of its answers, and equal answers once.
-#
-# Invariant: values and gradients are those of one plain pass over whole rows, up to rounding: under causal attention a
-# prompt's keys and values don't depend on what follows, and the gradients of all its answers add up in them.
-
-_MIN_COLUMNS = 16
-_MIN_SAVING = 0.25  # of all tokens; below it the second pass costs more than it saves
-_KEYS_AND_VALUES = 0.1  # of a token's memory in a pass: each answer has a copy of its prompt's
-
-
-def cheaper_passes(
-    given: list[list[int]], budget: int, group: Sequence[int], prompt: Sequence[int], length: Sequence[int]
-) -> list[list[int]]:
-    """Return passes that keep the rows of a group together, unless the `given` ones have fewer tokens."""
-
-    def tokens(rows: list[int]) -> float:
-        shared = min(prompt[row] for row in rows) - 1
-        whole = len(rows) * max(length[row] for row in rows)
-        saved = (len(rows) - len({group[row] for row in rows})) * shared
-        pays = shared >= _MIN_COLUMNS and saved >= _MIN_SAVING * whole
-        return whole - pays * (1 - _KEYS_AND_VALUES) * saved
-
-    if len(given) < 2 or max(prompt) <= _MIN_COLUMNS:
-        return given
-    passes: list[list[int]] = []
-    for row in sorted(range(len(group)), key=lambda row: (prompt[row], group[row], -length[row])):
-        if not passes or tokens([*passes[-1], row]) > budget:
-            passes.append([])
-        passes[-1].append(row)
-    return min(given, passes, key=lambda each: sum(map(tokens, each)))
-
-
-def distinct_rows(ids: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the distinct rows of ids [B, T], and for each of `rows` its number among them."""
-    distinct, number = torch.unique(ids, dim=0, return_inverse=True)
-    return distinct, number[rows]
-
-
-def distinct_prompts(ids: Tensor, num_columns: int) -> tuple[Tensor, Tensor] | None:
-    """Return the distinct prompts [U, num_columns] and each row's number among them; None where sharing doesn't pay."""
-    if num_columns < _MIN_COLUMNS:
-        return None
-    distinct, number = torch.unique(ids[:, :num_columns], dim=0, return_inverse=True)
-    saved = (len(ids) - len(distinct)) * num_columns
-    return (distinct, number) if saved >= _MIN_SAVING * ids.numel() else None
-
-
-def run_prompts(module: torch.nn.Module, distinct: Tensor, number: Tensor) -> tuple[Any, Tensor]:
-    """Return a cache with the keys and values of each row's prompt, and a 0 that depends on the pass's result.
-
-    With the 0 in a loss, the backward pass enters each layer by its output, which is where FSDP gathers its weights.
-    """
-    from transformers import DynamicCache  # only a learner process has transformers
-
-    model: Any = module
-    cache: Any = DynamicCache(config=model.config)
-    result = model(input_ids=distinct, past_key_values=cache, use_cache=True, logits_to_keep=number[:1] * 0).logits
-    cache.reorder_cache(number)
-    return cache, result[:0].sum()
-
+from p2prl.trainer.packing import packed_micro_batches
+from p2prl.trainer.shared_prompt import cheaper_passes
 
 # A row shorter than this share of its micro-batch's longest starts a new one, once that has enough tokens for a pass.
 _MIN_FILL = 0.75
@@ -119,6 +59,13 @@ class Rows:
         if shares_prompts:
             passes = cheaper_passes(passes, budget, group, prompt, length)
         return [live[numbers] for numbers in passes]
+
+    def packed_micro_batches(self, budget: int) -> list[Tensor]:
+        """Return the numbers of the live rows (long [N]), at most `budget` distinct tokens at a time."""
+        live = self.batch.live.nonzero().flatten()
+        rows = zip(self.ids[live].tolist(), self.length[live].tolist(), strict=True)
+        inputs = [ids[: length - 1] for ids, length in rows]  # the last token is only predicted
+        return [live[numbers] for numbers in packed_micro_batches(inputs, budget)]
 
     def group_batches(self, budget: int, enough: int) -> list[list[Tensor]]:
         """Return micro-batches of whole groups: of one where it has `enough` tokens.

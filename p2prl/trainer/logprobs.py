@@ -92,7 +92,7 @@ def token_logprobs(policy: Policy, rows: Rows, batch: Batch, picked: Tensor) -> 
     row, offset = batch.mask.nonzero(as_tuple=True)
     position = rows.prompt_length[picked].to(device)[row] + offset
     tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
-    chosen, entropy = policy.head.logprobs(policy.answer_states(ids, row, position), tokens)
+    chosen, entropy = policy.head.logprobs(policy.completion_states(ids, row, position), tokens)
     empty = torch.zeros(batch.mask.shape, dtype=torch.float32, device=device)
     return TokenLogprobs(empty.index_put((row, offset), chosen), empty.index_put((row, offset), entropy))
 
@@ -127,7 +127,7 @@ def with_base(policy: Policy, rows: Rows, budget: int) -> Rows:
 def all_logprobs(policy: Policy, rows: Rows, budget: int) -> Tensor:
     """Return the log-probs [B, A] of all rows, on the CPU."""
     found = torch.zeros(rows.batch.mask.shape)
-    for picked, counts in policy.ranks.deal(rows.micro_batches(budget, policy.shares_prompts)):
+    for picked, counts in policy.ranks.deal(policy.micro_batches(rows, budget)):
         logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp.cpu()
         found[picked] = logp if counts else 0.0
     return torch.stack(policy.ranks.tell(found)).sum(0)

@@ -64,6 +64,7 @@ EPS = 1e-8
 WARM_STEPS = 5
 SLACK = 1.01  # for rounding
 _SLICE = 2**22  # values of a parameter that are worked on at once
+_CPU_SLICE = 2**17  # for each thread: the passes over a slice then run in its cache
 
 
 class Rate(NamedTuple):
@@ -158,15 +159,16 @@ class Optimiser:
 
     def usual_square(self) -> float:
         """Return the mean square of recent gradients, summed over all values."""
-        total = sum(square.sum(dtype=torch.float64).item() for _, square in self._averages.values())
+        parts = (part for _, square in self._averages.values() for part in slices_of(square))
+        total = sum(part.sum(dtype=torch.float64).item() for part in parts)
         return total / (1 - self._learner.betas[1] ** self.num_steps) if self.num_steps else 0.0
 
     @torch.no_grad()
     def preview(self, name: str, gradient: Tensor, rate: Rate) -> Tensor:
         """Return the parameter's bf16 value after a step, which is not made."""
         result = torch.empty(gradient.shape, dtype=torch.bfloat16, device=gradient.device)
-        for part, master, _, _ in self._advance(name, gradient, rate):
-            result.view(-1)[part] = master.bfloat16()
+        for part, master, _, _ in self._advance(name, gradient, rate, copies=True):
+            result.view(-1)[part] = master
         return result
 
     @torch.no_grad()
@@ -177,24 +179,31 @@ class Optimiser:
             rest = self._rest[name].view(-1)
             if name not in self._averages:
                 self._averages[name] = (self._zeros(name), self._zeros(name))
-            for part, master, *moved in self._advance(name, gradient, rate):
+            for part, master, *moved in self._advance(name, gradient, rate, copies=False):
                 value[part], rest[part] = _split(master)
                 for average, new in zip(self._averages[name], moved, strict=True):
-                    average.view(-1)[part] = new
+                    if average.device != new.device:
+                        average.view(-1)[part] = new
         self.num_steps += 1
 
-    def _advance(self, name: str, gradient: Tensor, rate: Rate) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
-        """Yield slices with the master and Adam's averages after the step, as copies on the gradient's device."""
+    def _advance(
+        self, name: str, gradient: Tensor, rate: Rate, *, copies: bool
+    ) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
+        """Yield slices with the master and Adam's averages after the step, on the gradient's device.
+
+        Averages that lie on that device are updated in place, unless it `copies` them.
+        """
         learner = self._learner
         device = gradient.device
         value = self._trained[name].detach().view(-1)
         rest = self._rest[name].view(-1)
-        gradient = gradient.flatten()
-        for begin in range(0, len(value), _SLICE):
-            part = slice(begin, begin + _SLICE)
+        gradient = gradient.contiguous().view(-1)
+        size = _slice_size(gradient)
+        for begin in range(0, len(value), size):
+            part = slice(begin, begin + size)
             master = _join(value[part], rest[part].to(device))
             if name in self._averages:
-                mean, square = (average.view(-1)[part].to(device, copy=True) for average in self._averages[name])
+                mean, square = (average.view(-1)[part].to(device, copy=copies) for average in self._averages[name])
             else:
                 mean = torch.zeros_like(master)
                 square = torch.zeros_like(master)
@@ -203,7 +212,8 @@ class Optimiser:
             else:
                 adamw(
                     [master], [gradient[part]], [mean], [square], [], [torch.tensor(float(self.num_steps))],
-                    foreach=False, amsgrad=False, beta1=learner.betas[0], beta2=learner.betas[1], lr=rate.learning_rate,
+                    foreach=False, fused=gradient.is_cpu,
+                    amsgrad=False, beta1=learner.betas[0], beta2=learner.betas[1], lr=rate.learning_rate,
                     weight_decay=learner.weight_decay, eps=EPS, maximize=False,
                 )  # fmt: skip
             yield part, master, mean, square
@@ -231,6 +241,15 @@ class Optimiser:
 
     def _zeros(self, name: str) -> Tensor:
         return torch.zeros(self._trained[name].shape, device=self._device)
+
+
+def slices_of(value: Tensor) -> tuple[Tensor, ...]:
+    """Return flat views for a reduction in float64, for which a CPU first converts its whole input."""
+    return value.flatten().split(_slice_size(value)) if value.is_cpu else (value,)
+
+
+def _slice_size(value: Tensor) -> int:
+    return min(_SLICE, _CPU_SLICE * torch.get_num_threads()) if value.is_cpu else _SLICE
 
 
 def _split(master: Tensor) -> tuple[Tensor, Tensor]:

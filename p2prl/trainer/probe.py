@@ -35,8 +35,8 @@ def probe_trainer(recipe: Recipe, cache: Path) -> tuple[float, list[str]]:
         reason = f"{type(error).__name__}: {str(error)[:300]}"
         raise ConfigError(f"the trainer can't run this model: {reason}; use another model") from error
     gap = float((found.detach() - wanted).abs().mean())
-    if not gap <= TOLERANCES[recipe.learner.compute]:
-        remedy = 'set learner.compute = "float32", or ' if recipe.learner.compute != "float32" else ""
+    if not gap <= TOLERANCES[policy.compute]:
+        remedy = 'set learner.compute = "float32", or ' if policy.compute != "float32" else ""
         raise ConfigError(
             f"the trainer's log-probs differ from plain transformers by {gap:.2g} in the mean; {remedy}use another model"
         )
@@ -49,4 +49,4 @@ def _logprobs(policy: Policy, prompt: list[int], completions: list[list[int]]) -
     is_completion = torch.arange(ids.shape[1]).expand_as(ids) >= len(prompt)
     rows, positions = is_completion.nonzero(as_tuple=True)
     tokens = Tokens(ids[rows, positions], torch.ones(len(rows)), rows, len(ids))
-    return policy.head.logprobs(policy.answer_states(ids, rows, positions), tokens)[0]
+    return policy.head.logprobs(policy.completion_states(ids, rows, positions), tokens)[0]

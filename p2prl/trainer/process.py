@@ -24,6 +24,7 @@ from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.recipe import Recipe
 from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.trainer import protocol
+from p2prl.trainer.heap import trim_heap
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import check_objective, recipe_objective
@@ -103,6 +104,7 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
         if setup.rank:
             pipe.receive()  # until the first process has passed the reason on, and hangs up
         return 1
+    trim_heap()
     pipe.send(ready)
     while not isinstance(request := pipe.receive(), protocol.Stop):
         if others is not None:
@@ -111,6 +113,7 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
         if others is not None:
             others.compare(reply)
         pipe.send(reply)
+        trim_heap()
     return 0
 
 

@@ -12,8 +12,8 @@ from blake3 import blake3
 from p2prl.records import Hash, Name, Version
 from p2prl.step_records import DeltaBase, StepInput, StepReport
 
-# Of the learner process: glibc gives large tensors back at once, which takes a fifth less memory and little time.
-ENVIRON = {"MALLOC_MMAP_THRESHOLD_": str(2**20), "MALLOC_TRIM_THRESHOLD_": str(2**20)}
+# Of the trainer process: glibc reuses the memory of freed tensors, since page faults would take a third of a step on a CPU.
+ENVIRON = {"MALLOC_MMAP_THRESHOLD_": str(2**23), "MALLOC_TRIM_THRESHOLD_": str(2**30)}
 
 
 class Setup(msgspec.Struct, frozen=True, tag=True):

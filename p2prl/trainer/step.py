@@ -34,7 +34,7 @@ from p2prl.trainer.metrics import Part, driving_ess, merge, step_metrics, summar
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import recipe_objective
-from p2prl.trainer.optimiser import gradient_factor, remaining_share, thinned_factor, unsolved_share
+from p2prl.trainer.optimiser import gradient_factor, remaining_share, slices_of, thinned_factor, unsolved_share
 
 # The gradient of an objective that needs score norms before it can weigh its answers (VCPO's baseline).
 #
@@ -130,7 +130,7 @@ def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Re
         step, groups=tuple(group for group, _ in groups), group_ids=(), ages=tuple(ages for _, ages in groups)
     )
     rows = collate(chosen, recipe.learner.max_age)
-    for picked in rows.micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts):
+    for picked in policy.micro_batches(rows, recipe.learner.micro_batch_tokens):
         batch = rows.batch.split(picked).to(policy.device)
         part = with_ess(part, batch, token_logprobs(policy, rows, batch, picked).logp, objective)
     return driving_ess(part, recipe)
@@ -179,7 +179,7 @@ def _with_gradient(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_
     if norms:
         batches = rows.group_batches(budget, long_enough_for(policy.module, policy.device.type))
     else:
-        batches = [[picked] for picked in rows.micro_batches(budget, policy.shares_prompts)]
+        batches = [[picked] for picked in policy.micro_batches(rows, budget)]
     shares_prompts = policy.shares_prompts
     policy.shares_prompts = shares_prompts and norms is None
     policy.zero_gradient()
@@ -242,7 +242,7 @@ def _measure_equal(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_
     """Measure the groups whose rewards are all equal, and return the rows of the others, which have a gradient."""
     equal = rows.batch.group_spread == 0
     objective = recipe_objective(recipe)
-    passes = rows.only(equal).micro_batches(recipe.learner.micro_batch_tokens, policy.shares_prompts)
+    passes = policy.micro_batches(rows.only(equal), recipe.learner.micro_batch_tokens)
     for picked, counts in policy.ranks.deal(passes):
         batch = rows.batch.split(picked).to(policy.device)
         tokens = token_logprobs(policy, rows, batch, picked)
@@ -267,7 +267,8 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
     if section.step_size == "none" and multiplier > 0:
         multiplier = 1.0
     divisor = max(part.num_answers if per == "answer" else part.num_tokens, 1)
-    norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in part.gradient]
+    slices = chain.from_iterable(map(slices_of, part.gradient))
+    norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in slices]
     norm = math.hypot(*policy.ranks.tell(math.hypot(*norms))) / divisor
     solved_from = section.solved_from(part.maxima.get("reward_max", 0.0))
     unsolved = unsolved_share(part.lowest, solved_from) if section.step_unsolved else 1.0

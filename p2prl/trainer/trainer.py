@@ -264,7 +264,8 @@ class Learner:
         Several processes can't go on after a pass failed on one: they begin anew, with the size that is remembered.
         """
         # Each process probed this by itself: they load one after the other, so they could not compare then.
-        self._policy.shares_prompts = all(self.ranks.tell(self._policy.shares_prompts))
+        if len(set(self.ranks.tell((self._policy.shares_prompts, self._policy.packs_sequences)))) > 1:
+            self._policy.shares_prompts = False
         while True:
             size = {"micro_batch_tokens": min(self.ranks.tell(self.pass_size.tokens))}
             recipe = self._recipe.model_copy(update={"learner": self._recipe.learner.model_copy(update=size)})

@@ -50,7 +50,7 @@ def _differences(policy: Policy, prompt: Sequence[int], answer: Completion, temp
     with torch.no_grad():
         row = torch.zeros_like(positions)
         tokens = Tokens(ids[0, positions], torch.full(positions.shape, temperature), row, 1)
-        logprobs, _ = policy.head.logprobs(policy.answer_states(ids, row, positions), tokens)
+        logprobs, _ = policy.head.logprobs(policy.completion_states(ids, row, positions), tokens)
     recorded = torch.frombuffer(bytearray(answer.logprobs), dtype=torch.float32)
     return logprobs.double() - recorded.double()
 

@@ -137,7 +137,7 @@ def right_answer_probability(policy: Policy, right: Sequence[tuple[tuple[int, ..
     position = torch.tensor([len(prompt) + place for prompt, answer in right for place in range(len(answer))])
     ids = torch.nn.utils.rnn.pad_sequence([torch.tensor(prompt + answer) for prompt, answer in right], batch_first=True)
     tokens = Tokens(ids[row, position], torch.ones(len(row)), row, len(right))
-    logprobs, _ = policy.head.logprobs(policy.answer_states(ids, row, position), tokens)
+    logprobs, _ = policy.head.logprobs(policy.completion_states(ids, row, position), tokens)
     return torch.zeros(len(right)).index_add(0, row, logprobs).exp().mean().item()
 
 

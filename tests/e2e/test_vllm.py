@@ -19,8 +19,8 @@ from p2prl.models.stop_strings import load_stop_strings
 from p2prl.models.tensors import load_into, write_state, write_tensors
 from p2prl.records import Completion, Sampling, Tokens, Version
 from p2prl.rollout import messages
+from p2prl.rollout.decoding.sampling import filtered_logprobs
 from p2prl.rollout.engine import numbers_of_row
-from p2prl.rollout.transformers_engine import filtered_logprobs
 from p2prl.runtime.children import Child
 from tests import tiny_model
 

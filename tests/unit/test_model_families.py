@@ -128,6 +128,7 @@ def check_full_step(case, step):
     recipe = recipe_of(case)
     policy = Policy.load(recipe, case.cache)
     assert policy.shares_prompts == case.family.shares_prompts, policy.notes
+    assert policy.packs_sequences == case.family.is_packed, policy.notes
     assert_agrees(case.plain, step, trainer_logprobs(policy, step))
     check_gradient(case, policy, step)
     parent = DeltaBase(step.parent, str(case.files.weights))

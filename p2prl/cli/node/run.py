@@ -69,6 +69,7 @@ def run(
     lists them), or a recipe file. Without it, the node goes on with the recipe that it ran last. At its first start, it
     shows the public swarms that live, and you choose one. The variable P2PRL_INVITE can stand for RECIPE.
     """
+    from p2prl.cli.node.vllm_offer import offer_vllm
     from p2prl.cli.swarm.join import set_up
     from p2prl.network.addresses import check
     from p2prl.node.disk import check_room
@@ -85,6 +86,7 @@ def run(
     if join:
         overrides += (f"swarm.join={[check(address) for address in join]}",)
     setup = set_up(home, recipe or "", overrides, may_ask=not yes)
+    offer_vllm(setup.recipe, home, setup.settings, may_ask=not yes)
     _settle_reward_code(home, setup, recipe or "", trust_code)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < NUM_FILES:

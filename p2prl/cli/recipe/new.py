@@ -223,7 +223,9 @@ def _write(
 
 
 def _needs_this_release(document: "TOMLDocument") -> bool:
-    if isinstance(learner := document.get("learner"), dict) and "screening" in learner:
+    if isinstance(learner := document.get("learner"), dict) and (
+        "screening" in learner or learner.get("compute") == "auto"
+    ):
         return True
     environment = document.get("environment")
     if not isinstance(environment, dict):
@@ -238,7 +240,7 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: di
     A starting recipe gets the default objective, unless the user names another.
     """
     from p2prl import recipe as recipes
-    from p2prl.recipe.presets import SCREENING, TINY_LEARNER
+    from p2prl.recipe.presets import COMPUTE, SCREENING, TINY_LEARNER
 
     before = found[0]
     is_other = given.get("objective.name") not in (None, before.objective.name)
@@ -260,6 +262,9 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: di
         document.setdefault("learner", {}).update(optimiser="adamw", learning_rate=LORA_RATE if is_lora else SMALL_RATE)
     elif is_tiny and is_starting and given.get("learner.optimiser") != "adamw":
         document.setdefault("learner", {}).update(TINY_LEARNER)
+    has_committee = given.get("learner.committee", before.learner.committee) != 1
+    if is_shipped and (model or before.model.source).startswith("hf:") and not has_committee:
+        document.setdefault("learner", {}).setdefault("compute", COMPUTE)
     return document
 
 

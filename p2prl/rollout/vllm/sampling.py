@@ -24,7 +24,7 @@ from vllm.v1.worker.gpu.sample.logits_processor import (  # pyright: ignore[repo
 from p2prl.groups.lottery import Numbers
 from p2prl.models import inverse_draw
 from p2prl.records import Sampling
-from p2prl.rollout.transformers_engine import filtered_logprobs
+from p2prl.rollout.decoding.sampling import filtered_logprobs
 
 MAX_ROWS = 64  # of logits in work at once, which bounds the memory
 NAME = "p2prl"  # of our arguments to a request

@@ -1,7 +1,7 @@
 """Log-probs from the hidden states before a model's output layer, without the logits of all tokens at once.
 
-In: a causal language model, its last hidden states, tokens. Out: log-probs and entropies in float32, whatever the model
-computes in, as engines have them too. Each slice of tokens has logits for a moment, and again in the backward pass.
+Log-probs and entropies are float32 whatever the model computes in, as in the engines. The layer's weight is converted one
+tile at a time. A micro-batch with up to `MAX_LOGITS` keeps them for the backward pass; a larger one computes them again.
 
 Invariants: log-probs are of logits / temperature. A model that changes its output layer's result, as by a soft cap, is run
 to its end, and then all logits are there at once.
@@ -15,9 +15,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2prl.planning.trainer import GPU_TILE
 from p2prl.trainer.model.layers import needs_weight
 
 MAX_LOGITS = 2**24  # at once
+CPU_TILE = 2**19  # values that are worked on together, so that they stay in the cache
 
 
 @dataclass(frozen=True)
@@ -140,46 +142,67 @@ class HeadUse:
 class _Logprobs(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, hidden: Tensor, weight: Tensor, ids: Tensor, temperature: Tensor) -> tuple[Tensor, ...]:
-        wide = weight.float()
         logp, entropy, total = (torch.empty(len(ids), device=hidden.device) for _ in range(3))
-        for part in _slices(len(ids), len(wide)):
-            logits = nn.functional.linear(hidden[part].float(), wide).div_(temperature[part, None])
-            every = logits.log_softmax(-1)  # the very bits that whole logits give
-            total[part] = logits.amax(-1) - every.amax(-1)
+        parts = _slices(len(ids), len(weight))
+        kept = None
+        for part in parts:
+            states = hidden[part].float()
+            logits = states.new_empty(len(states), len(weight))
+            for tile in _tiles(weight):
+                logits[:, tile] = _logits(states, weight[tile].float(), temperature[part])
+            for rows in _tiles(logits):
+                every = logits[rows].log_softmax(-1)
+                total[part][rows] = logits[rows].amax(-1) - every.amax(-1)
+                logp[part][rows] = every.gather(1, ids[part][rows, None]).squeeze(1)
+                entropy[part][rows] = _entropy(every)
+            kept = logits if len(parts) == 1 else None
             del logits
-            logp[part] = every.gather(1, ids[part, None]).squeeze(1)
-            entropy[part] = _entropy(every)
-            del every
-        ctx.save_for_backward(hidden, weight, ids, temperature, total)
+        ctx.save_for_backward(hidden, weight, ids, temperature, total, kept)
         ctx.mark_non_differentiable(entropy, total)
         return logp, entropy, total
 
     @staticmethod
     def backward(ctx: Any, *returned: Tensor) -> tuple[Tensor | None, ...]:
-        hidden, weight, ids, temperature, total = ctx.saved_tensors
-        wide = weight.float()
-        for_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
-        for_weight = torch.zeros_like(wide) if needs_weight(ctx, 1) else None
-        for part in _slices(len(ids), len(wide)):
-            value = hidden[part].float()
-            change = _change(wide, 0, value, ids[part], temperature[part], total[part], returned[0][part])
-            if for_hidden is not None:
-                for_hidden[part] = (change @ wide).to(hidden.dtype)
-            if for_weight is not None:
-                for_weight.addmm_(change.t(), value)
-        return for_hidden, for_weight, None, None
+        hidden, weight, ids, temperature, total, kept = ctx.saved_tensors
+        states = hidden.float()
+        for_hidden = torch.zeros_like(states) if ctx.needs_input_grad[0] else None
+        for_weight = torch.zeros_like(weight, dtype=torch.float32) if needs_weight(ctx, 1) else None
+        for tile in _tiles(weight):
+            wide = weight[tile].float()
+            for part in _slices(len(ids), len(wide)):
+                logits = _logits(states[part], wide, temperature[part]) if kept is None else kept[part, tile].clone()
+                change = _at_logits(logits, tile.start, ids[part], temperature[part], total[part], returned[0][part])
+                if for_hidden is not None:
+                    for_hidden[part].addmm_(change, wide)
+                if for_weight is not None:
+                    for_weight[tile].addmm_(change.t(), states[part])
+        return None if for_hidden is None else for_hidden.to(hidden.dtype), for_weight, None, None
+
+
+def _logits(hidden: Tensor, wide: Tensor, temperature: Tensor) -> Tensor:
+    return nn.functional.linear(hidden, wide).div_(temperature[:, None])
 
 
 def _change(
     wide: Tensor, first: int, hidden: Tensor, ids: Tensor, temperature: Tensor, total: Tensor, back: Tensor
 ) -> Tensor:
-    """Return `back` [n] times the gradient of the log-probs at the logits from `first` on, made by `wide` [v, d]."""
-    logits = nn.functional.linear(hidden, wide).div_(temperature[:, None])
+    """Return `_at_logits` for the logits that the rows `wide` [v, d] of the weight make."""
+    return _at_logits(_logits(hidden, wide, temperature), first, ids, temperature, total, back)
+
+
+def _at_logits(logits: Tensor, first: int, ids: Tensor, temperature: Tensor, total: Tensor, back: Tensor) -> Tensor:
+    """Overwrite the logits [n, v] of the ids from `first` on with `back` [n] times the log-probs' gradient there."""
+    width = logits.shape[1]
     change = logits.sub_(total[:, None]).exp_().neg_()
     place = ids - first
-    is_here = (place >= 0) & (place < len(wide))
-    change.scatter_add_(1, place.clamp(0, len(wide) - 1)[:, None], is_here[:, None].to(change.dtype))
+    is_here = (place >= 0) & (place < width)
+    change.scatter_add_(1, place.clamp(0, width - 1)[:, None], is_here[:, None].to(change.dtype))
     return change.mul_((back / temperature)[:, None])
+
+
+def _tiles(matrix: Tensor) -> list[slice]:
+    height = max(1, (CPU_TILE if matrix.is_cpu else GPU_TILE) // matrix.shape[1])
+    return [slice(begin, begin + height) for begin in range(0, len(matrix), height)]
 
 
 def _slices(num_tokens: int, vocab_size: int) -> list[slice]:

@@ -26,23 +26,33 @@ from torch import Tensor
 from p2prl.errors import BadRecord
 from p2prl.models.load import ROUNDED, prepare
 from p2prl.models.lora_rule import lora_of
+from p2prl.models.packed_attention import may_pack
 from p2prl.models.state import Payload, write_payloads
 from p2prl.models.tensors import checked_tensors, exact_payload, map_state, payload_of
 from p2prl.planning.trainer import OPTIMISER_BYTES, may_share_prompts
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Version
-from p2prl.trainer.collate import distinct_prompts, distinct_rows, run_prompts
+from p2prl.runtime.accelerator import cpu_dtypes
+from p2prl.trainer.collate import Rows
 from p2prl.trainer.model.layers import Adapter, adapt, checkpoint_layers, load_adapters, read_adapters
 from p2prl.trainer.model.lm_head import Head
-from p2prl.trainer.model.shortcuts import load_for_training, shared_prompt_fault
+from p2prl.trainer.model.shortcuts import load_for_training, packing_fault, shared_prompt_fault
 from p2prl.trainer.optimiser import EPS, HalfStep, Moments, Optimiser, Rate
+from p2prl.trainer.packing import packed_states
 from p2prl.trainer.parallel.fsdp import Shards
 from p2prl.trainer.parallel.ranks import Ranks, SharedOptimiser, put
+from p2prl.trainer.shared_prompt import distinct_prompts, distinct_rows, run_prompts
 
 Gradient = list[Tensor]
 MIN_REMEMBERED_STEPS = 9
 BYTES = 10  # a parameter in full training on a GPU: 6 for weight and gradient, and some for activations
+
+
+def fastest_dtype(device: torch.device) -> str:
+    if device.type == "cuda":
+        return "bfloat16" if torch.cuda.is_bf16_supported(including_emulation=False) else "float32"
+    return "bfloat16" if "bfloat16" in cpu_dtypes() else "float32"
 
 
 class Policy:
@@ -88,12 +98,14 @@ class Policy:
         self.head = Head(module)
         self.shards = Shards(self.ranks)
         self.work_device = torch.device(device or next(module.parameters()).device)
+        self.compute = fastest_dtype(self.work_device) if learner.compute == "auto" else learner.compute
         trained = [value for each in self.adapters.values() for _, value in each.halves] or module.parameters()
-        # A step with score norms turns it off: each row must be one whole answer there.
-        self.shares_prompts = self._takes_positions and may_share_prompts(learner, sum(map(torch.numel, trained)))
-        if self.shares_prompts and (fault := shared_prompt_fault(module)):
-            self.shares_prompts = False
-            self.notes.append(f"prompts are run once for each completion, since sharing them fails the probe: {fault}")
+        self.packs_sequences = may_pack(module) and self._passes_probe("sequence packing", packing_fault)
+        may_cache = self._takes_positions and may_share_prompts(learner, sum(map(torch.numel, trained)))
+        # By packing, or else by a cache. A step with score norms turns it off: each row must be one whole sequence there.
+        self.shares_prompts = self.packs_sequences or (
+            may_cache and self._passes_probe("sharing of prompts", shared_prompt_fault)
+        )
         if self.ranks.count > 1 and not packs:
             self.shards.divide(module, self.work_device, torch.device(home))
         # The roundings of the masters, under their names in the version's file; backward passes leave gradients there.
@@ -109,6 +121,11 @@ class Policy:
             self.merge_adapters()
         self._next: tuple[Gradient, Rate] | None = None  # a step that waits for the end of `all_or_nothing`
         self._waits = False
+
+    def _passes_probe(self, shortcut: str, probe: Callable[[torch.nn.Module], str]) -> bool:
+        if fault := probe(self.module):
+            self.notes.append(f"{shortcut} is switched off, since it fails the probe: {fault}")
+        return not fault
 
     @classmethod
     def load(
@@ -276,28 +293,37 @@ class Policy:
             if ranks.count > 1:  # the other processes wait for our part of each value, whatever becomes of the file
                 deque(waiting, maxlen=0)
 
-    def answer_states(self, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
-        """Return what `head` makes log-probs of for the tokens at (rows[n], positions[n]) of ids [B, T].
+    def micro_batches(self, rows: Rows, budget: int) -> list[Tensor]:
+        """Split the live rows so that `completion_states` runs at most `budget` tokens at a time."""
+        if self.shares_prompts and self.packs_sequences:
+            return rows.packed_micro_batches(budget)
+        return rows.micro_batches(budget, self.shares_prompts)
 
-        Rows are padded on the right, where causal attention never looks, so no attention mask is needed. Equal rows are
-        run once, and so is the part of the prompt that rows share, where that pays.
-        """
-        ids, rows = distinct_rows(ids, rows) if self.shares_prompts else (ids, rows)
+    def completion_states(self, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
+        """Return what `head` makes log-probs of for the tokens at (rows[n], positions[n]) of ids [B, T]."""
+        autocast = torch.autocast(ids.device.type, torch.bfloat16) if self.compute == "bfloat16" else None
+        with self.head.cut(), autocast or contextlib.nullcontext():
+            if self.shares_prompts and self.packs_sequences:
+                return packed_states(self.module, ids, rows, positions)
+            return self._padded_states(ids, rows, positions)
+
+    def _padded_states(self, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
+        """Rows are padded on the right, where causal attention never looks, so no attention mask is needed."""
+        if self.shares_prompts:
+            ids, rows = distinct_rows(ids, rows)
         first = int(positions.min())
         last = int(positions.max())
-        low = self._learner.compute == "bfloat16"
-        with self.head.cut(), torch.autocast(ids.device.type, torch.bfloat16) if low else contextlib.nullcontext():
-            if not self._takes_positions:
-                return self.module(input_ids=ids[:, :last], use_cache=False).logits[rows, positions - 1]
-            shared = distinct_prompts(ids[:, :last], first - 1) if self.shares_prompts else None
-            cache = None
-            zero = 0
-            begin = first - 1 if shared else 0
-            if self.shares_prompts and any(self.ranks.tell(bool(shared))):  # all processes run equally many passes
-                cache, zero = run_prompts(self.module, *(shared or (ids[:1, :1], rows[:1] * 0)))
-            past = {"past_key_values": cache, "use_cache": True} if shared else {"use_cache": False}
-            wanted = torch.arange(first - 1, last, device=ids.device) - begin
-            states = self.module(input_ids=ids[:, begin:last], logits_to_keep=wanted, **past).logits
+        if not self._takes_positions:
+            return self.module(input_ids=ids[:, :last], use_cache=False).logits[rows, positions - 1]
+        shared = distinct_prompts(ids[:, :last], first - 1) if self.shares_prompts else None
+        cache = None
+        zero = 0
+        begin = first - 1 if shared else 0
+        if self.shares_prompts and any(self.ranks.tell(bool(shared))):  # all processes run equally many passes
+            cache, zero = run_prompts(self.module, *(shared or (ids[:1, :1], rows[:1] * 0)))
+        past = {"past_key_values": cache, "use_cache": True} if shared else {"use_cache": False}
+        wanted = torch.arange(first - 1, last, device=ids.device) - begin
+        states = self.module(input_ids=ids[:, begin:last], logits_to_keep=wanted, **past).logits
         return (states + zero if self.ranks.count > 1 else states)[rows, positions - first]
 
     def zero_gradient(self) -> None:

@@ -5,6 +5,7 @@ passes over a few tokens when the trainer starts.
 """
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,9 @@ from p2prl.models.architecture import text_layers
 from p2prl.models.load import load_module, prepare
 from p2prl.models.reference import Reference, completion_logprobs
 from p2prl.runtime.accelerator import is_out_of_memory
-from p2prl.trainer.collate import run_prompts
 from p2prl.trainer.model.layers import activations_only, load_narrow
+from p2prl.trainer.packing import packed_states
+from p2prl.trainer.shared_prompt import run_prompts
 
 TOLERANCE = 2e-3  # in float32: of a log-prob, and of a gradient relative to its norm
 _PROMPT = (3, 7, 4, 6, 5)
@@ -50,15 +52,30 @@ def load_for_training(source: str, cache: Path) -> tuple[nn.Module, list[str]]:
     return module, [f"the weights are held in float32, which takes more memory, since bf16 fails the probe: {fault}"]
 
 
+def packing_fault(module: nn.Module) -> str:
+    """Return why the model can't run on a prefix tree, or "" if log-probs and gradients stay the same."""
+    return _fault(partial(_compare_with_whole_rows, _packed_logits), module)
+
+
 def shared_prompt_fault(module: nn.Module) -> str:
     """Return why a prompt can't be run once for all its completions, or "" if log-probs and gradients stay the same.
 
     Recurrent layers, for one, update their cache in place, which breaks the backward pass through the prompt.
     """
-    return _fault(_compare_shared_prompt, module)
+    return _fault(partial(_compare_with_whole_rows, _logits_after_cached_prompt), module)
 
 
-def _compare_shared_prompt(module: Any) -> str:
+def _packed_logits(module: nn.Module, ids: Tensor, split: int) -> Tensor:
+    is_completion = torch.arange(ids.shape[1], device=ids.device).expand_as(ids) > split
+    return packed_states(module, ids, *is_completion.nonzero(as_tuple=True)).unflatten(0, (len(ids), -1))
+
+
+def _logits_after_cached_prompt(module: nn.Module, ids: Tensor, split: int) -> Tensor:
+    cache, _ = run_prompts(module, ids[:1, :split], ids.new_zeros(len(ids)))
+    return module(input_ids=ids[:, split:-1], past_key_values=cache, use_cache=True).logits
+
+
+def _compare_with_whole_rows(shortcut: Callable[[nn.Module, Tensor, int], Tensor], module: Any) -> str:
     embeddings = module.get_input_embeddings()
     device = embeddings.weight.device
     ids = torch.tensor([(*_PROMPT, *each) for each in _COMPLETIONS], device=device)
@@ -77,8 +94,7 @@ def _compare_shared_prompt(module: Any) -> str:
 
     with embeddings.register_forward_hook(shifted), torch.enable_grad():
         plain_logp, plain_gradient = measure(module(input_ids=ids[:, :-1], use_cache=False).logits[:, split:])
-        cache, _ = run_prompts(module, ids[:1, :split], ids.new_zeros(len(ids)))
-        logp, gradient = measure(module(input_ids=ids[:, split:-1], past_key_values=cache, use_cache=True).logits)
+        logp, gradient = measure(shortcut(module, ids, split))
     if not (gap := float((logp - plain_logp).abs().max())) <= TOLERANCE:
         return f"log-probs differ by {gap:.2g}"
     if not (gradient - plain_gradient).norm() <= TOLERANCE * max(1.0, float(plain_gradient.norm())):

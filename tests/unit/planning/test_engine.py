@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 from p2prl.engines import BUILT_IN, GIB, find
 from p2prl.errors import ConfigError
 from p2prl.planning.engine import Machine, Model, Plan, Wish, after_kill, decide
+from p2prl.runtime import accelerator
 
 SHARED = 49_152 * 576
 SMOLLM = Model(134_515_008, 30, 3, 64, 8192, True, SHARED)
@@ -145,3 +146,15 @@ def test_int8_is_the_last_resort_and_other_precisions_only_what_a_recipe_takes()
     with pytest.raises(ConfigError, match="vllm can't generate in int8"):
         decide(Wish(engine="vllm", dtype="int8"), GPU, SMOLLM)
     assert decide(Wish(dtype="nf4", precisions=("nf4",)), GPU, SMOLLM).dtype == "nf4"
+
+
+@pytest.mark.parametrize("engine", ["auto", "vllm"])
+@pytest.mark.parametrize(("flags", "dtype"), [("avx2 avx512f", "float32"), ("avx2 avx512_bf16", "bfloat16")])
+def test_a_cpu_generates_in_bfloat16_only_where_it_has_it(tmp_path, monkeypatch, engine, flags, dtype):
+    (tmp_path / "proc").mkdir()
+    (tmp_path / "proc/cpuinfo").write_text(f"flags\t\t: fpu {flags}\n")
+    monkeypatch.setattr(accelerator, "ROOT", tmp_path)
+    machine = msgspec.structs.replace(LAPTOP, cpu_dtypes=accelerator.cpu_dtypes())
+    assert decide(Wish(engine=engine), machine, SMOLLM).dtype == dtype
+    assert decide(Wish(engine=engine, precisions=("float32",)), machine, SMOLLM).dtype == "float32"
+    assert decide(Wish(), machine, BUILTIN).dtype == "float32"

@@ -70,7 +70,10 @@ def test_the_engines_plan_agrees_with_bytes_that_are_counted(tmp_path: Path, dty
     with LiveBytes() as live:
         engine = make_engine(setup, plan)
         engine.load(files.weights, Version(0, 0, files.hash))
-        weights_bytes = live.peak = live.now
-        engine.generate([range(row, row + 36) for row in range(6)], 4, Sampling(1.0, 1.0, 0, 4), 1)
+        weights_bytes = live.now
+        held = []  # between tokens: activations belong to the plan's overhead
+        engine.generate(
+            [range(row, row + 36) for row in range(6)], 4, Sampling(1.0, 1.0, 0, 4), 1, lambda _: held.append(live.now)
+        )
     assert plan.weights_bytes == pytest.approx(weights_bytes, rel=0.1)
-    assert plan.cache_bytes == pytest.approx(live.peak - weights_bytes, rel=0.1)
+    assert plan.cache_bytes == pytest.approx(max(held) - weights_bytes, rel=0.1)

@@ -7,7 +7,7 @@ from p2prl.models.char_tokenizer import CharTokenizer
 from p2prl.models.lora import find_targets
 from p2prl.models.lora_rule import Lora
 from p2prl.records import Completion, Sampling
-from p2prl.rollout.transformers_engine import filtered_logprobs
+from p2prl.rollout.decoding.sampling import filtered_logprobs
 
 TOKENIZER = CharTokenizer()
 EVEN = [TOKENIZER.encode_prompt(text) for text in ("12+34=", "99+99=", "70+01=")]

@@ -15,8 +15,9 @@ from p2prl.models.inverse_draw import interval, uniform
 from p2prl.models.load import load_module
 from p2prl.models.tensors import load_into, write_state, write_tensors
 from p2prl.records import Sampling
+from p2prl.rollout.decoding.sampling import filtered_logprobs
 from p2prl.rollout.module_weights import ModuleWeights
-from p2prl.rollout.transformers_engine import TransformersEngine, filtered_logprobs
+from p2prl.rollout.transformers_engine import Shortcuts, TransformersEngine
 from tests import factories
 from tests.unit.rollout.answers import EVEN, FREE, LORA, TOKENIZER, adapters, plain_logprobs
 
@@ -59,8 +60,10 @@ PROMPTS = [list(range(5, 5 + length)) for length in (3, 9, 4)]
 
 @pytest.mark.parametrize("prompts", [PROMPTS, PROMPTS[:1]], ids=["padded", "even"])
 @pytest.mark.parametrize("fill", [1, 8192], ids=["in pieces", "at once"])
-def test_each_token_is_drawn_from_the_version_it_is_stamped_with(tmp_path: Path, prompts, fill: int) -> None:
+@pytest.mark.parametrize("slots", [True, False])
+def test_each_token_is_drawn_from_the_version_it_is_stamped_with(tmp_path: Path, prompts, fill: int, slots) -> None:
     changes = Changes(tmp_path, {3: 1, 9: 2, 14: 0, 15: 1})
+    changes.engine._shortcuts = Shortcuts(slots=slots)
     changes.engine._fill_positions = fill
     sampling = Sampling(0.8, 0.95, 200, 20)
     completions, versions = changes.engine.generate(prompts, 5, sampling, 1, changes)
@@ -127,15 +130,15 @@ def test_no_change_is_taken_in_beyond_what_a_group_can_name(tmp_path: Path) -> N
 
 def test_where_memory_runs_out_smaller_batches_follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = Changes(tmp_path, {}).engine
-    run, sizes = engine._draw, []
+    new_decoder, sizes = engine._new_decoder, []
 
-    def starved(prompts, *args):
-        sizes.append(len(prompts))
-        if len(prompts) > 1:
+    def starved(num_slots, max_length):
+        sizes.append(num_slots)
+        if num_slots > 2:
             raise RuntimeError("DefaultCPUAllocator: can't allocate memory: you tried to allocate 9 bytes")
-        return run(prompts, *args)
+        return new_decoder(num_slots, max_length)
 
-    monkeypatch.setattr(engine, "_draw", starved)
+    monkeypatch.setattr(engine, "_new_decoder", starved)
     before = engine.batch_tokens
     completions, _ = engine.generate(PROMPTS, 2, FREE, 1)
     for prompt, group in zip(PROMPTS, completions, strict=True):
@@ -144,10 +147,9 @@ def test_where_memory_runs_out_smaller_batches_follow(tmp_path: Path, monkeypatc
             expected = plain_logprobs(engine._module, prompt, answer, FREE)
             np.testing.assert_allclose(np.frombuffer(answer.logprobs, "<f4"), expected, atol=1e-4, rtol=0)
     assert engine.batch_tokens < before
-    assert sizes[0] == 3 and sizes[-3:] == [1, 1, 1]
-    monkeypatch.setattr(engine, "_draw", lambda *args: run([[99999]], *args[1:]))
-    with pytest.raises(EngineError, match="1 x 2 answers failed"):
-        engine.generate(PROMPTS[:1], 2, FREE, 1)
+    assert (sizes[0], sizes[-1]) == (6, 2)
+    with pytest.raises(EngineError, match="1 x 2 completions failed"):
+        engine.generate([[99999]], 2, FREE, 1)
 
 
 def test_dictated_answers_follow_from_their_numbers_alone_over_changes_of_weights(tmp_path: Path) -> None:

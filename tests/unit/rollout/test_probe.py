@@ -40,11 +40,18 @@ def probed(tmp_path, one_thread):
     return probe
 
 
+def use_its_own_attention(module):
+    unpacked = lambda _, args, named: (args, named | {"packed_attention": None})  # noqa: E731
+    module.register_forward_pre_hook(unpacked, with_kwargs=True)
+
+
 def ignore_the_mask(module):
+    use_its_own_attention(module)
     module.register_forward_pre_hook(lambda _, args, named: (args, named | {"attention_mask": None}), with_kwargs=True)
 
 
 def forget_the_cache(module):
+    use_its_own_attention(module)
     fresh = lambda _, args, named: (args, named | {"past_key_values": DynamicCache()})  # noqa: E731
     module.register_forward_pre_hook(fresh, with_kwargs=True)
 
@@ -56,7 +63,12 @@ def garble_a_layer(module):
 
 
 @pytest.mark.parametrize(
-    ("spoil", "shortcut"), [(ignore_the_mask, "padding is"), (forget_the_cache, "the key-value cache")]
+    ("spoil", "shortcut"),
+    [
+        (use_its_own_attention, "continuous batching"),
+        (ignore_the_mask, "padding is"),
+        (forget_the_cache, "the key-value cache"),
+    ],
 )
 def test_a_shortcut_that_a_model_gets_wrong_is_switched_off(probed, spoil, shortcut):
     found = probed(spoil)

@@ -12,8 +12,9 @@ from p2prl.models.load import load_module, prepare
 from p2prl.models.tensors import write_state, write_tensors
 from p2prl.planning.hardware import describe
 from p2prl.records import Sampling
+from p2prl.rollout.decoding.sampling import filtered_logprobs
 from p2prl.rollout.module_weights import ModuleWeights
-from p2prl.rollout.transformers_engine import TransformersEngine, filtered_logprobs
+from p2prl.rollout.transformers_engine import TransformersEngine
 from tests import factories
 from tests.live_bytes import LiveBytes
 from tests.unit.rollout.answers import EVEN, FREE, LORA, TOKENIZER, adapters, plain_logprobs
@@ -103,7 +104,7 @@ def test_a_seed_gives_one_result(engine) -> None:
 def test_answers_that_begin_alike_are_run_once(engine, module) -> None:
     runs: list[int] = []
     hook = module.register_forward_pre_hook(
-        lambda _, args, kwargs: runs.append(len(kwargs["input_ids"])), with_kwargs=True
+        lambda _, args, kwargs: runs.append(len(kwargs["logits_to_keep"])), with_kwargs=True
     )
     alike = engine.generate(EVEN, 8, Sampling(1.0, 1.0, 1, 8), seed=1).completions
     assert max(runs) == len(EVEN) and all(answer == group[0] for group in alike for answer in group)

@@ -23,7 +23,7 @@ def test_each_row_has_the_token_of_its_answers_next_number_and_its_logprob() -> 
         LogitsProcessor,
     )
 
-    from p2prl.rollout.transformers_engine import filtered_logprobs
+    from p2prl.rollout.decoding.sampling import filtered_logprobs
     from p2prl.rollout.vllm.sampling import Draws, Order
 
     draws = Draws(None, None)

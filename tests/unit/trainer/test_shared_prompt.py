@@ -1,11 +1,17 @@
 import pytest
 import torch
 
-from p2prl.trainer import collate
+from p2prl.trainer import shared_prompt
 from p2prl.trainer.collate import micro_batches
 from p2prl.trainer.model.policy import Policy
 
 VOCABULARY = 16  # the built-in policy's alphabet is larger
+
+
+@pytest.fixture
+def policy(policy):
+    policy.packs_sequences = False
+    return policy
 
 
 @pytest.fixture
@@ -30,7 +36,7 @@ def answers():
 def _loss_and_gradient(policy: Policy, answers) -> tuple[torch.Tensor, torch.Tensor]:
     ids, rows, positions = answers
     policy.zero_gradient()
-    logits = policy.answer_states(ids, rows, positions) @ policy.head.layer.weight.float().t()
+    logits = policy.completion_states(ids, rows, positions) @ policy.head.layer.weight.float().t()
     logp = torch.log_softmax(logits, -1).gather(1, ids[rows, positions, None])
     (logp * torch.linspace(-1, 1, len(logp))[:, None]).sum().backward()
     return logits.detach(), torch.cat([value.flatten() for value in policy.take_gradient()])
@@ -60,10 +66,10 @@ def test_a_prompt_is_run_once(policy, answers) -> None:
 
 
 def test_short_or_different_prompts_are_not_shared() -> None:
-    assert collate.distinct_prompts(torch.ones(8, 20, dtype=torch.long), 5) is None
+    assert shared_prompt.distinct_prompts(torch.ones(8, 20, dtype=torch.long), 5) is None
     different = torch.arange(8 * 40).reshape(8, 40)
-    assert collate.distinct_prompts(different, 30) is None
-    distinct, number = collate.distinct_prompts(torch.ones(8, 40, dtype=torch.long), 30) or pytest.fail("shared")
+    assert shared_prompt.distinct_prompts(different, 30) is None
+    distinct, number = shared_prompt.distinct_prompts(torch.ones(8, 40, dtype=torch.long), 30) or pytest.fail("shared")
     assert (len(distinct), number.tolist()) == (1, [0] * 8)
 
 
@@ -74,16 +80,16 @@ def test_equal_answers_are_run_once(policy, answers) -> None:
         lambda _, args, kwargs: seen.append(len(kwargs["input_ids"])), with_kwargs=True
     )
     twice = torch.cat([ids, ids]), torch.cat([row, row + len(ids)]), torch.cat([position, position])
-    states = policy.answer_states(*twice)
+    states = policy.completion_states(*twice)
     assert max(seen) == len(ids)
     torch.testing.assert_close(states[: len(row)], states[len(row) :], rtol=0, atol=0)
-    torch.testing.assert_close(states[: len(row)], policy.answer_states(*answers))
+    torch.testing.assert_close(states[: len(row)], policy.completion_states(*answers))
 
 
 def test_small_passes_keep_the_answers_to_a_long_prompt_together() -> None:
     """Sorted by length, each of these passes would have four rows with four prompts."""
     group, length = [row // 8 for row in range(64)], [70 + row % 8 for row in range(64)]
     by_length = micro_batches(length, 310)
-    passes = collate.cheaper_passes(by_length, 310, group, [50] * 64, length)
+    passes = shared_prompt.cheaper_passes(by_length, 310, group, [50] * 64, length)
     assert [sorted(rows) for rows in passes] == [list(range(first, first + 8)) for first in range(0, 64, 8)]
-    assert collate.cheaper_passes(by_length, 310, group, [17] * 64, length) == by_length
+    assert shared_prompt.cheaper_passes(by_length, 310, group, [17] * 64, length) == by_length

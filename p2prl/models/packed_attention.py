@@ -1,0 +1,112 @@
+"""Run a transformers model on packed tokens: one row without padding, with attention computed by the caller.
+
+Apart from attention, a transformer treats each token alone. So the trainer can pack a micro-batch into a prefix tree, and the
+engine can keep its own KV cache, both on the model's unchanged code. transformers' attention interface is the seam. A model
+that mixes tokens in any other way fails the probes, and runs on padded batches.
+"""
+
+import inspect
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+from torch.nn.functional import scaled_dot_product_attention
+
+from p2prl.models.attention import fuses_grouped_queries
+
+SLIDING = "sliding_attention"
+LAYER_TYPES = {"full_attention", SLIDING}
+
+
+class AttentionLayer(NamedTuple):
+    index: int
+    scale: float | None
+    window: int | None  # a token sees so many positions, its own included
+
+
+class PackedAttention(Protocol):
+    def __call__(self, layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        """Return the attention's output. All four tensors are [tokens, heads, head_dim]."""
+        ...
+
+
+def may_pack(module: Any) -> bool:
+    """Whether the model's config allows packing. A short probe can't see chunks or sparse attention over long texts."""
+    config = module.config.get_text_config()
+    return (
+        config._attn_implementation == "sdpa"
+        and module._supports_attention_backend
+        and not module._is_stateful
+        and set(getattr(config, "layer_types", None) or ()) <= LAYER_TYPES
+        and not getattr(config, "attention_chunk_size", None)
+        and {"position_ids", "logits_to_keep"} <= inspect.signature(module.forward).parameters.keys()
+    )
+
+
+def packed_logits(module: Any, ids: Tensor, positions: Tensor, wanted: Tensor, attention: PackedAttention) -> Tensor:
+    """Return the model's output [W, V] at the places `wanted` [W] of the tokens `ids` [N]."""
+    _install()
+    output = module(
+        input_ids=ids[None],
+        position_ids=positions[None],
+        attention_mask=torch.ones(1, 1, 1, 1, dtype=torch.bool, device=ids.device),  # given a 4D mask, it builds none
+        use_cache=False,
+        logits_to_keep=wanted,
+        packed_attention=attention,
+    )
+    return output.logits[0]
+
+
+def attend(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor, bias: Tensor | None) -> Tensor:
+    """Attention within one sequence of [tokens, heads, head_dim], with an additive mask [Q, K]; None is causal."""
+    query, key, value = (each.transpose(0, 1)[None] for each in (query, key, value))
+    num_repeats = query.shape[1] // key.shape[1]
+    if num_repeats > 1 and not fuses_grouped_queries(key, is_masked=bias is not None):
+        key = key.repeat_interleave(num_repeats, 1)
+        value = value.repeat_interleave(num_repeats, 1)
+    is_grouped = query.shape[1] != key.shape[1]
+    output = scaled_dot_product_attention(
+        query, key, value, attn_mask=bias, is_causal=bias is None, scale=layer.scale, enable_gqa=is_grouped
+    )
+    return output[0].transpose(0, 1)
+
+
+def visible(query_positions: Tensor, key_positions: Tensor, window: int | None) -> Tensor:
+    """Return which keys each query may see by position alone: bool [Q, K]."""
+    is_past = key_positions <= query_positions[:, None]
+    return is_past & (key_positions > query_positions[:, None] - window) if window else is_past
+
+
+def as_bias(mask: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return an additive mask. All layers can share it, whereas torch converts and saves a boolean one in each."""
+    return torch.zeros(mask.shape, dtype=dtype, device=mask.device).masked_fill_(~mask, float("-inf"))
+
+
+def common_prefix_length(first: Sequence[int], second: Sequence[int]) -> int:
+    differences = (place for place, (one, other) in enumerate(zip(first, second, strict=False)) if one != other)
+    return next(differences, min(len(first), len(second)))
+
+
+def _describe(layer: Any, arguments: dict[str, Any]) -> AttentionLayer:
+    types = getattr(layer.config, "layer_types", None)
+    slides = not types or types[layer.layer_idx] == SLIDING
+    configured = getattr(layer.config, "sliding_window", None) if slides else None
+    return AttentionLayer(layer.layer_idx, arguments.get("scaling"), arguments.get("sliding_window", configured))
+
+
+@cache
+def _install() -> None:
+    """Wrap transformers' SDPA attention. Calls that bring no `packed_attention` pass through unchanged."""
+    from transformers import AttentionInterface
+    from transformers.integrations.sdpa_attention import sdpa_attention_forward
+
+    def forward(layer: Any, query: Tensor, key: Tensor, value: Tensor, *more: Any, **named: Any) -> tuple[Tensor, None]:
+        packed: PackedAttention | None = named.get("packed_attention")
+        if packed is None:
+            return sdpa_attention_forward(layer, query, key, value, *more, **named)
+        by_token = (each.squeeze(0).transpose(0, 1).to(value.dtype) for each in (query, key, value))
+        return packed(_describe(layer, named), *by_token).contiguous()[None], None
+
+    AttentionInterface.register("sdpa", forward)

@@ -1,0 +1,66 @@
+"""The completions that are being generated, and the cache slot of each. Those with the same text so far share a slot."""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from p2prl.rollout.decoding.decoder import Decoder, Heartbeat
+from p2prl.rollout.engine import Stamps
+
+
+@dataclass
+class Row:
+    """One completion. `index` counts through a request: prompt 0 completion 0, prompt 0 completion 1, ..."""
+
+    index: int
+    prompt: Sequence[int]
+    stamps: Stamps
+    tokens: list[int] = field(default_factory=list)
+    logprobs: list[float] = field(default_factory=list)
+    has_stopped: bool = False
+    slot: int = 0
+
+
+class RunningBatch:
+    def __init__(self, new_decoder: Callable[[], Decoder], heartbeat: Heartbeat) -> None:
+        self.rows: list[Row] = []
+        self._new_decoder = new_decoder
+        self._heartbeat = heartbeat
+        self._decoder: Decoder | None = None
+
+    def drop_cache(self) -> None:
+        """Free the KV cache. The next `advance` rebuilds it with the weights that are loaded then."""
+        self._decoder = None
+
+    def advance(self, joining: Sequence[Row]) -> Tensor:
+        """Feed each row its newest token, take in the `joining` rows, and return the next logits [slots, V]."""
+        if self._decoder is None or not self.rows:
+            self._decoder = self._new_decoder()
+            self.rows += joining
+            return self._prefill(self._decoder, self.rows, first_slot=0)
+        branches = assign_slots((row.slot, row.tokens[-1]) for row in self.rows)
+        slots = {branch: slot for slot, branch in enumerate(branches)}
+        for row in self.rows:
+            row.slot = slots[row.slot, row.tokens[-1]]
+        logits = self._decoder.step([parent for parent, _ in branches], [token for _, token in branches])
+        if not joining:
+            return logits
+        self.rows += joining
+        return torch.cat([logits, self._prefill(self._decoder, joining, first_slot=len(branches))])
+
+    def _prefill(self, decoder: Decoder, rows: Sequence[Row], first_slot: int) -> Tensor:
+        texts = [(*row.prompt, *row.tokens) for row in rows]
+        slots = {text: slot for slot, text in enumerate(sorted(set(texts)), first_slot)}  # neighbours share prefixes
+        for row, text in zip(rows, texts, strict=True):
+            row.slot = slots[text]
+        return decoder.prefill(list(slots), self._heartbeat)
+
+
+def assign_slots(branches: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Order the distinct (parent slot, token) pairs so that as many as possible stay in their parent's slot."""
+    distinct = list(dict.fromkeys(branches))
+    staying = {branch[0]: branch for branch in distinct if branch[0] < len(distinct)}
+    moving = (branch for branch in distinct if staying.get(branch[0]) != branch)
+    return [staying.get(slot) or next(moving) for slot in range(len(distinct))]

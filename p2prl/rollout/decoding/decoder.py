@@ -1,0 +1,26 @@
+"""What the running batch needs of a model: next-token logits for a changing set of sequences."""
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+Heartbeat = Callable[[], None]  # called between the forward passes of a long prefill
+
+
+class Decoder(Protocol):
+    """Keeps the KV cache of sequences in slots 0, 1, ..., under one version of the weights."""
+
+    def prefill(self, texts: Sequence[Sequence[int]], heartbeat: Heartbeat) -> Tensor:
+        """Put each text in the next free slot, and return the logits [len(texts), V] that follow them."""
+        ...
+
+    def step(self, parents: Sequence[int], tokens: Sequence[int]) -> Tensor:
+        """Make slot `s` the sequence of slot `parents[s]` plus `tokens[s]`, free the others, and return logits [S, V]."""
+        ...
+
+
+def to_device(values: Sequence[int] | Sequence[Sequence[int]], device: torch.device) -> Tensor:
+    """Return integers as a tensor, without waiting for the work that a CUDA device has queued."""
+    return torch.tensor(values, dtype=torch.long).to(device, non_blocking=device.type == "cuda")

@@ -1,0 +1,40 @@
+"""From logits to sampled tokens and their log-probs."""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from p2prl.models import inverse_draw
+from p2prl.records import Sampling
+from p2prl.rollout.decoding.decoder import to_device
+
+CPU_LOGITS = 2**17  # at a time, so that the passes over them stay in the CPU's cache
+
+
+def sample(logits: Tensor, slots: Sequence[int], uniform: Tensor, sampling: Sampling) -> list[tuple[int, float]]:
+    """Return a token and its log-prob from `logits[slot]` for each of `slots`, by the random numbers `uniform`.
+
+    This is the only place where decoding waits for the device.
+    """
+    size = max(1, CPU_LOGITS // logits.shape[1]) if logits.is_cpu else len(slots)
+    results = []
+    for chosen, numbers in zip(to_device(slots, logits.device).split(size), uniform.split(size), strict=True):
+        logprobs = filtered_logprobs(logits.index_select(0, chosen), sampling)
+        tokens = inverse_draw.draw(logprobs, numbers)
+        results.append(torch.cat([tokens.float(), logprobs.gather(1, tokens)], 1))  # exact for ids below 2**24
+    return [(int(token), logprob) for token, logprob in torch.cat(results).tolist()]
+
+
+def filtered_logprobs(logits: Tensor, sampling: Sampling) -> Tensor:
+    """Return float32 log-probs [R, V] after temperature, top-k and top-p; -inf for what the filters exclude."""
+    logprobs = torch.log_softmax(logits.float() / sampling.temperature, -1)
+    if 0 < sampling.top_k < logprobs.shape[-1]:
+        floor = logprobs.topk(sampling.top_k, -1).values[:, -1:]
+        logprobs = torch.log_softmax(logprobs.masked_fill(logprobs < floor, float("-inf")), -1)
+    if sampling.top_p < 1.0:
+        ordered, order = logprobs.sort(-1, descending=True)
+        before = ordered.exp().cumsum(-1) - ordered.exp()  # the most likely token has 0 before it: always kept
+        excluded = torch.zeros_like(before, dtype=torch.bool).scatter(1, order, before >= sampling.top_p)
+        logprobs = torch.log_softmax(logprobs.masked_fill(excluded, float("-inf")), -1)
+    return logprobs

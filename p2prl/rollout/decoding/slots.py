@@ -1,0 +1,165 @@
+"""Decoding over a preallocated KV cache, in which sequences of any length come and go.
+
+Each sequence has a slot and starts at its column 0. A step writes one column of each slot and reads the rest in place. Keys
+and values are copied only when a sequence forks, or moves into a slot that became free.
+"""
+
+from collections.abc import Iterator, Sequence
+from functools import cache, partial
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn.functional import scaled_dot_product_attention
+
+from p2prl.models.packed_attention import AttentionLayer, as_bias, attend, common_prefix_length, packed_logits, visible
+from p2prl.rollout.decoding.decoder import Heartbeat, to_device
+
+CLEARED_COLUMNS = 32  # at a time; a CPU commits memory only when it is written
+MAX_SPAN = 1024  # tokens, which bounds the size of a span's mask
+
+
+class Span(NamedTuple):
+    """Tokens to prefill from column `start`. With `copies_prefix`, the columns before are those of the slot before."""
+
+    slot: int
+    start: int
+    tokens: Sequence[int]
+    copies_prefix: bool
+
+    @property
+    def end(self) -> int:
+        return self.start + len(self.tokens)
+
+
+class SlotDecoder:
+    """A `Decoder` that takes new sequences at any time."""
+
+    def __init__(
+        self, module: Any, device: torch.device, *, num_slots: int, max_length: int, prefill_tokens: int
+    ) -> None:
+        self._module = module
+        self._device = device
+        self._num_slots = num_slots
+        self._max_length = max_length
+        self._prefill_tokens = prefill_tokens
+        self._lengths: list[int] = []  # of the slots in use
+        self._layers: dict[int, list[Tensor]] = {}  # keys and values [slots, heads, max_length, head_dim]
+        self._num_cleared = 0
+
+    def prefill(self, texts: Sequence[Sequence[int]], heartbeat: Heartbeat) -> Tensor:
+        first_slot = len(self._lengths)
+        self._lengths += map(len, texts)
+        self._clear_columns()
+        logits = []
+        for spans in _prefill_passes(texts, first_slot, self._prefill_tokens):
+            if logits:
+                heartbeat()
+            ids = [token for span in spans for token in span.tokens]
+            positions = [position for span in spans for position in range(span.start, span.end)]
+            ends = accumulate(len(span.tokens) for span in spans)
+            wanted = [end - 1 for span, end in zip(spans, ends, strict=True) if span.end == self._lengths[span.slot]]
+            inputs = (to_device(each, self._device) for each in (ids, positions, wanted))
+            logits.append(packed_logits(self._module, *inputs, attention=partial(self._attend_spans, spans)))
+        return torch.cat(logits)
+
+    def step(self, parents: Sequence[int], tokens: Sequence[int]) -> Tensor:
+        self._copy_slots(parents)
+        columns = to_device([self._lengths[parent] for parent in parents], self._device)
+        self._lengths = [self._lengths[parent] + 1 for parent in parents]
+        self._clear_columns()
+        slots = torch.arange(len(parents), device=self._device)
+        shortest = min(self._lengths)
+        longest = max(self._lengths)
+
+        @cache
+        def bias(start: int, window: int | None, dtype: torch.dtype) -> Tensor:
+            mask = visible(columns, torch.arange(start, longest, device=self._device), window)
+            return as_bias(mask, dtype)[:, None, None]
+
+        def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+            keys, values = self._layers[layer.index]
+            keys[slots, :, columns] = key
+            values[slots, :, columns] = value
+            start = max(0, shortest - layer.window) if layer.window else 0
+            # The query heads of one key head stand in for a sequence of queries, so that the cache is read once.
+            output = scaled_dot_product_attention(
+                query.unflatten(1, (key.shape[1], -1)),
+                keys[: len(parents), :, start:longest],
+                values[: len(parents), :, start:longest],
+                attn_mask=bias(start, layer.window, query.dtype) if shortest < longest else None,
+                scale=layer.scale,
+            )
+            return output.flatten(1, 2)
+
+        return packed_logits(self._module, to_device(tokens, self._device), columns, slots, attention)
+
+    def _attend_spans(
+        self, spans: Sequence[Span], layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor
+    ) -> Tensor:
+        if layer.index not in self._layers:
+            self._layers[layer.index] = [self._allocate(key), self._allocate(value)]
+        keys, values = (each.transpose(1, 2) for each in self._layers[layer.index])
+        sizes = [len(span.tokens) for span in spans]
+
+        @cache
+        def bias(start: int, end: int) -> Tensor:
+            columns = torch.arange(end, device=self._device)
+            return as_bias(visible(columns[start:], columns, layer.window), query.dtype)
+
+        outputs = []
+        for span, queries, *new in zip(spans, query.split(sizes), key.split(sizes), value.split(sizes), strict=True):
+            for stored, added in zip((keys, values), new, strict=True):
+                if span.copies_prefix:
+                    stored[span.slot, : span.start] = stored[span.slot - 1, : span.start]
+                stored[span.slot, span.start : span.end] = added
+            seen = (span.slot, slice(span.end))
+            outputs.append(attend(layer, queries, keys[seen], values[seen], bias(span.start, span.end)))
+        return torch.cat(outputs)
+
+    def _allocate(self, like: Tensor) -> Tensor:
+        _, num_heads, head_dim = like.shape
+        stored = like.new_empty(self._num_slots, num_heads, self._max_length, head_dim)
+        stored[:, :, : self._num_cleared] = 0
+        return stored
+
+    def _tensors(self) -> Iterator[Tensor]:
+        return (stored for layer in self._layers.values() for stored in layer)
+
+    def _clear_columns(self) -> None:
+        """Zero the columns that attention is about to read: a mask does not hide a NaN in uninitialised memory."""
+        if (needed := max(self._lengths)) > self._num_cleared:
+            for stored in self._tensors():
+                stored[:, :, self._num_cleared : needed + CLEARED_COLUMNS] = 0
+            self._num_cleared = needed + CLEARED_COLUMNS
+
+    def _copy_slots(self, parents: Sequence[int]) -> None:
+        moves = [(slot, parent) for slot, parent in enumerate(parents) if slot != parent]
+        if moves:
+            targets, sources = to_device(moves, self._device).unbind(1)
+            length = max(self._lengths[parent] for _, parent in moves)
+            for stored in self._tensors():
+                used = stored[:, :, :length]
+                used[targets] = used.index_select(0, sources)
+
+
+def _prefill_passes(texts: Sequence[Sequence[int]], first_slot: int, budget: int) -> Iterator[list[Span]]:
+    """Split texts into forward passes of at most `budget` tokens, without what each shares with the text before it."""
+    spans: list[Span] = []
+    room = budget
+    previous: Sequence[int] = ()
+    for slot, text in enumerate(texts, first_slot):
+        num_shared = common_prefix_length(previous, text[:-1])  # the last token must run, for its logits
+        start = num_shared
+        while start < len(text):
+            if not room:
+                yield spans
+                spans = []
+                room = budget
+            tokens = text[start : start + min(room, MAX_SPAN)]
+            spans.append(Span(slot, start, tokens, copies_prefix=num_shared > 0 and start == num_shared))
+            start += len(tokens)
+            room -= len(tokens)
+        previous = text
+    yield spans

@@ -1,0 +1,116 @@
+"""Pack a micro-batch into a prefix tree, so that the model runs each distinct token once and no padding.
+
+Under causal attention a token's state depends only on the tokens before it. Sequences can therefore share a system prompt, a
+group's prompt and the equal beginnings of completions, and their gradients add up in the shared tokens. Sorted sequences give
+the tree in depth-first order: each adds the tokens in which it differs from the one before.
+
+    sequences   a b c d     packed      a b c d e f g
+                a b c e     positions   0 1 2 3 3 1 2
+                a f g
+"""
+
+from collections.abc import Iterator, Sequence
+from itertools import chain
+
+import torch
+from torch import Tensor, nn
+
+from p2prl.models.packed_attention import AttentionLayer, as_bias, attend, common_prefix_length, packed_logits, visible
+
+BLOCK_TOKENS = 128  # short branches share one masked attention call up to this size; its cost is quadratic
+
+
+def packed_micro_batches(sequences: Sequence[list[int]], budget: int) -> list[list[int]]:
+    """Split sequences, by index, into trees of at most `budget` tokens. A longer sequence is alone in its tree."""
+    batches: list[list[int]] = []
+    size = 0
+    for index, num_shared in _depth_first(sequences):
+        size += len(sequences[index]) - num_shared
+        if not batches or size > budget:
+            batches.append([])
+            size = len(sequences[index])
+        batches[-1].append(index)
+    return batches
+
+
+def packed_states(module: nn.Module, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
+    """Return the model's outputs that predict the tokens at (rows[n], positions[n]) of the padded `ids` [B, T]."""
+    targets = list(zip(rows.tolist(), positions.tolist(), strict=True))
+    lengths = [0] * len(ids)
+    for row, position in targets:
+        lengths[row] = max(lengths[row], position)
+    tree = PrefixTree([row[:length] for row, length in zip(ids.tolist(), lengths, strict=True)], ids.device)
+    wanted = torch.tensor([tree.paths[row][position - 1] for row, position in targets], device=ids.device)
+    return packed_logits(module, tree.ids, tree.positions, wanted, tree.attend)
+
+
+def _depth_first(sequences: Sequence[list[int]]) -> Iterator[tuple[int, int]]:
+    """Yield the index of each sequence in sorted order, with the number of tokens that it shares with the one before."""
+    previous: list[int] = []
+    for index in sorted(range(len(sequences)), key=sequences.__getitem__):
+        yield index, common_prefix_length(previous, sequences[index])
+        previous = sequences[index]
+
+
+class PrefixTree:
+    """The distinct tokens of some sequences. `paths[s][p]` is the node at position `p` of sequence `s`.
+
+    Attention runs in blocks of consecutive nodes. A block's keys are its own nodes and the ancestors of its first one.
+    """
+
+    def __init__(self, sequences: Sequence[list[int]], device: torch.device) -> None:
+        self.paths: list[list[int]] = [[] for _ in sequences]
+        self._num_queries: list[int] = []  # of each block
+        ids: list[int] = []
+        positions: list[int] = []
+        keys: list[list[int]] = []
+        subtree_ends: dict[int, int] = {}  # the first node that is no descendant
+        path: list[int] = []
+        for index, num_shared in _depth_first(sequences):
+            sequence = sequences[index]
+            branch = range(len(ids), len(ids) + len(sequence) - num_shared)
+            subtree_ends.update(dict.fromkeys(path[num_shared:], len(ids)))
+            path = self.paths[index] = [*path[:num_shared], *branch]
+            if not branch:
+                continue
+            if not keys or self._num_queries[-1] + len(branch) > BLOCK_TOKENS:
+                keys.append(path[:num_shared])
+                self._num_queries.append(0)
+            keys[-1] += branch
+            self._num_queries[-1] += len(branch)
+            ids += sequence[num_shared:]
+            positions += range(num_shared, len(sequence))
+        self.ids = torch.tensor(ids, device=device)
+        self.positions = torch.tensor(positions, device=device)
+        self._ends = torch.tensor([subtree_ends.get(node, len(ids)) for node in range(len(ids))], device=device)
+        self._keys = torch.tensor(list(chain(*keys)), device=device)
+        self._num_keys = [len(block) for block in keys]
+        self._biases: dict[int | None, list[Tensor | None]] = {}  # by window
+
+    def attend(self, layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        if layer.window not in self._biases:
+            self._biases[layer.window] = list(self._block_biases(layer.window, query.dtype))
+        blocks = zip(
+            query.split(self._num_queries),
+            key.index_select(0, self._keys).split(self._num_keys),
+            value.index_select(0, self._keys).split(self._num_keys),
+            self._biases[layer.window],
+            strict=True,
+        )
+        outputs = []
+        for queries, keys, values, bias in blocks:
+            num_unused = len(keys) - len(queries) if bias is None else 0  # the causal kernel wants a query for each key
+            padded = nn.functional.pad(queries, (0, 0, 0, 0, num_unused, 0)) if num_unused else queries
+            outputs.append(attend(layer, padded, keys, values, bias)[num_unused:])
+        return torch.cat(outputs) if len(outputs) > 1 else outputs[0]
+
+    def _block_biases(self, window: int | None, dtype: torch.dtype) -> Iterator[Tensor | None]:
+        """Yield each block's mask. One long branch needs none, which keeps its memory linear in its length."""
+        for keys, num_queries in zip(self._keys.split(self._num_keys), self._num_queries, strict=True):
+            is_long_branch = num_queries > max(BLOCK_TOKENS, len(keys) // 2)
+            if is_long_branch and (not window or len(keys) <= window):
+                yield None
+                continue
+            queries = keys[-num_queries:]
+            is_ancestor = (keys <= queries[:, None]) & (queries[:, None] < self._ends[keys])
+            yield as_bias(is_ancestor & visible(self.positions[queries], self.positions[keys], window), dtype)

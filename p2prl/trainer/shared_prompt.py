@@ -1,0 +1,66 @@
+"""Run a prompt once for all of its completions through the model's own cache, for models that `packing` can't serve.
+
+Values and gradients are those of one plain pass over whole rows, up to rounding: a prompt's cache does not depend on what
+follows, and the gradients of all its completions add up in it.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+_MIN_COLUMNS = 16
+_MIN_SAVING = 0.25  # of all tokens; below it the second pass costs more than it saves
+_KEYS_AND_VALUES = 0.1  # of a token's memory in a pass: each answer has a copy of its prompt's
+
+
+def cheaper_passes(
+    given: list[list[int]], budget: int, group: Sequence[int], prompt: Sequence[int], length: Sequence[int]
+) -> list[list[int]]:
+    """Return passes that keep the rows of a group together, unless the `given` ones have fewer tokens."""
+
+    def tokens(rows: list[int]) -> float:
+        shared = min(prompt[row] for row in rows) - 1
+        whole = len(rows) * max(length[row] for row in rows)
+        saved = (len(rows) - len({group[row] for row in rows})) * shared
+        pays = shared >= _MIN_COLUMNS and saved >= _MIN_SAVING * whole
+        return whole - pays * (1 - _KEYS_AND_VALUES) * saved
+
+    if len(given) < 2 or max(prompt) <= _MIN_COLUMNS:
+        return given
+    passes: list[list[int]] = []
+    for row in sorted(range(len(group)), key=lambda row: (prompt[row], group[row], -length[row])):
+        if not passes or tokens([*passes[-1], row]) > budget:
+            passes.append([])
+        passes[-1].append(row)
+    return min(given, passes, key=lambda each: sum(map(tokens, each)))
+
+
+def distinct_rows(ids: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the distinct rows of ids [B, T], and for each of `rows` its number among them."""
+    distinct, number = torch.unique(ids, dim=0, return_inverse=True)
+    return distinct, number[rows]
+
+
+def distinct_prompts(ids: Tensor, num_columns: int) -> tuple[Tensor, Tensor] | None:
+    """Return the distinct prompts [U, num_columns] and each row's number among them; None where sharing doesn't pay."""
+    if num_columns < _MIN_COLUMNS:
+        return None
+    distinct, number = torch.unique(ids[:, :num_columns], dim=0, return_inverse=True)
+    saved = (len(ids) - len(distinct)) * num_columns
+    return (distinct, number) if saved >= _MIN_SAVING * ids.numel() else None
+
+
+def run_prompts(module: torch.nn.Module, distinct: Tensor, number: Tensor) -> tuple[Any, Tensor]:
+    """Return a cache with the keys and values of each row's prompt, and a 0 that depends on the pass's result.
+
+    With the 0 in a loss, the backward pass enters each layer by its output, which is where FSDP gathers its weights.
+    """
+    from transformers import DynamicCache  # only a learner process has transformers
+
+    model: Any = module
+    cache: Any = DynamicCache(config=model.config)
+    result = model(input_ids=distinct, past_key_values=cache, use_cache=True, logits_to_keep=number[:1] * 0).logits
+    cache.reorder_cache(number)
+    return cache, result[:0].sum()
