@@ -16,6 +16,8 @@ def test_each_listed_benchmark_is_there() -> None:
         "learners",
         "long-answers",
         "node",
+        "off-policy",
+        "version",
         "real-model",
         "replay",
         "rollout",

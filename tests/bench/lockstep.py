@@ -1,0 +1,140 @@
+"""A node's engine, environment and trainer processes, driven one after the other without a swarm.
+
+Nothing depends on timing here, so a seed gives one run, and each stage's CPU time can be told apart.
+"""
+
+import contextlib
+import itertools
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+import psutil
+
+from p2prl.config import NodeConfig, RolloutSection
+from p2prl.environments.client import EnvironmentClient
+from p2prl.node.base_model import prepare_base
+from p2prl.node.local_rollouts import LocalRollouts
+from p2prl.records import Version
+from p2prl.rollout.engine_client import child_environ, engine_child
+from p2prl.rollout.sampler import Origin, Sampler, make_group, next_batch
+from p2prl.runtime.children import Child, open_log
+from p2prl.runtime.identity import Identity
+from p2prl.step_records import DeltaBase, StepInput
+from p2prl.trainer import protocol
+
+TIMEOUT_S = 3600.0
+
+
+def cpu_seconds():
+    """Return the CPU time of this process and all its descendants, ended ones included."""
+    total = 0.0
+    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            total += sum(process.cpu_times()[:4])
+    return total
+
+
+class Lockstep:
+    """An async context manager. Each process has one thread. `cpu_s` adds up CPU seconds by stage."""
+
+    def __init__(self, recipe, home, say, engine="auto"):
+        home.create()
+        self.recipe = recipe
+        self.cpu_s = Counter()
+        self._home = home
+        self._stack = contextlib.AsyncExitStack()
+        self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(dir=home.scratch)))
+        log = self._stack.enter_context(open_log(home))
+        config = NodeConfig.model_validate({"rollout": RolloutSection(engine=engine), "limits": {"threads": 1}})
+        self.environment = EnvironmentClient(recipe, home, log, config.reward)
+        self._engine = engine_child(1, log)
+        self.rollouts = LocalRollouts(recipe, home, config, self._engine, self.environment, say)
+        self._sampler = Sampler(self.rollouts.engine, self.environment, recipe)
+        environ = child_environ(1) | protocol.ENVIRON
+        self._trainer = Child("p2prl.trainer.process", (), protocol.Reply, environ=environ, stderr=log)
+        self._group_ids = itertools.count()
+
+    async def __aenter__(self):
+        self._stack.push_async_callback(self.rollouts.stop)
+        self._stack.push_async_callback(self._trainer.stop)
+        await self.rollouts.start()
+        base = await prepare_base(self.recipe, self._home)
+        self.base = self.head = DeltaBase(Version(0, 0, bytes.fromhex(base.hash)), str(base.weights))
+        return self
+
+    async def __aexit__(self, *error):
+        await self._stack.aclose()
+
+    async def start_trainer(self, recipe):
+        """Begin at version 0 with a recipe that may have another objective or learning rate."""
+        await self._trainer.stop()
+        folders = (str(self._folder / name) for name in ("states", "blobs", "checkpoints"))
+        setup = protocol.Setup(recipe.model_dump_json(by_alias=True), str(self._home.models), *folders, threads=1)
+        await self._trainer.start(setup, timeout_s=TIMEOUT_S)
+        if self.head != self.base:
+            self.head = self.base
+            await self.load()
+
+    async def generate(self, counters, seed=0):
+        """Return a scored group for each counter. Prompts and random numbers follow from counter and seed alone."""
+        ready = self.environment.ready
+        origin = Origin(
+            maker=Identity.from_seed(seed.to_bytes(32)).peer_id,
+            environment=self.recipe.environment.name,
+            environment_version="unchecked",
+            tokenizer_hash=bytes(32),
+            sampling=self.recipe.sampling.record(),
+            engine=self.rollouts.engine.ready.name,
+        )
+
+        def choose(_version, counters):
+            return next_batch(origin.maker, self.base.version, counters, ready.num_prompts, bytes(32))
+
+        groups = []
+        with self._stage("generate and score"):
+            async for batch in self._sampler.draw(counters, choose, self.recipe.sampling.group_size, seed):
+                for made, scores in (await self._sampler.scored(batch)).groups:
+                    groups.append(
+                        make_group(origin, made.draw, made.prompt, made.completions, made.versions, scores, 0)
+                    )
+        return groups
+
+    async def train(self, groups, publishes=True):
+        """Make the next version, with its delta if it `publishes`, and return the step's metrics."""
+        parent = self.head
+        step = StepInput(
+            groups=tuple(groups),
+            group_ids=tuple(next(self._group_ids).to_bytes(32) for _ in groups),
+            ages=tuple(tuple(parent.version.step - each.step for each in group.versions) for group in groups),
+            parent=parent.version,
+            term=1,
+            rho_on=1.0,  # a node measures this in its first few steps only; it is 1 in float32
+            bases=(parent,) if publishes else (),
+        )
+        with self._stage("train and publish"):
+            report = (
+                await self._trainer.request(lambda number: protocol.Train(number, step), timeout_s=TIMEOUT_S)
+            ).report
+        self.head = DeltaBase(report.version, report.path)
+        if parent.path not in (self.base.path, report.path):
+            Path(parent.path).unlink()
+        return report.metrics
+
+    async def load(self):
+        with self._stage("load"):
+            await self.rollouts.engine.load(Path(self.head.path), self.head.version)
+
+    def peak_bytes(self):
+        """Return the largest resident memory that the engine's and the trainer's process have had."""
+        peaks = {}
+        for name, child in (("engine", self._engine), ("trainer", self._trainer)):
+            lines = Path(f"/proc/{child.pid}/status").read_text().splitlines()
+            peaks[name] = next(1024 * int(line.split()[1]) for line in lines if line.startswith("VmHWM"))
+        return peaks
+
+    @contextlib.contextmanager
+    def _stage(self, name):
+        before = cpu_seconds()
+        yield
+        self.cpu_s[name] += cpu_seconds() - before
