@@ -25,6 +25,7 @@ from p2prl.versions.chain import routes
 from p2prl.versions.store import Versions
 
 MAKERS_AT_ONCE = 256
+MAX_ABSENT = 256  # new keys that keep their turn without a waiting group
 RHO_ON_GROUPS = 64  # groups of version 0 to measure a fresh batch's effective sample size with
 
 
@@ -167,8 +168,11 @@ class NextBatch:
         head_step = self._versions.head.step
         self._first_seen = {row.id: self._first_seen.get(row.id, head_step) for row in waiting.rows}
         queue = self._queue | dict.fromkeys(row.maker for row in waiting.rows if row.maker in waiting.new)
-        self._queue = dict.fromkeys(maker for maker in queue if maker in waiting.new)
-        order = list(self._queue)
+        # A key whose group grew too old keeps its turn: otherwise the most distant ones would come last every time.
+        for maker in [maker for maker in queue if maker not in waiting.new][:-MAX_ABSENT]:
+            del queue[maker]
+        self._queue = queue
+        order = [maker for maker in queue if maker in waiting.new]
         if (step := self._versions.head.step) % 2:  # a queue may be longer than a newcomer's group lives
             order.sort(key=lambda maker: codec.content_hash(self._secret + f"{step} {maker}".encode()))
         places = {maker: place for place, maker in enumerate(order)}

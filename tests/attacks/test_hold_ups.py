@@ -14,7 +14,7 @@ import pytest
 from blake3 import blake3
 
 from p2prl.core.supervisor import end_tasks
-from p2prl.errors import BadRecord, OverQuota, PeerError
+from p2prl.errors import BadRecord, OverQuota, PeerError, Stale
 from p2prl.learner.audits import DelegatedAudits
 from p2prl.network.limits import LOOP_BURST_S, LOOP_SHARE
 from p2prl.node import peer_files
@@ -135,7 +135,7 @@ def test_48_no_false_version_hides_among_many_true_old_ones(
         monkeypatch.setattr(newcomer.context.transport, "stream", manifests)
         newcomer.context.rosters.may_learn = lambda peer: peer == learner.context.me
         newcomer.context.rosters.goes_on_from = lambda manifest_id: manifest_id == codec.sealed_id(true[11] or b"")
-        with pytest.raises(BadRecord, match="not older" if steps else "0 of 1 learners"):
+        with pytest.raises(BadRecord if steps else Stale, match="not older" if steps else "0 of 1 learners"):
             await newcomer.follower.manifests.fetch(learner.versions.head_id, (learner.context.me,))
         assert codec.sealed_id(false) not in newcomer.versions.tree
         place.close()

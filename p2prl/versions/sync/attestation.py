@@ -17,7 +17,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from p2prl.core.context import NodeContext
-from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
+from p2prl.errors import BadRecord, PeerError, Stale, StoreError, Unreachable
 from p2prl.records import Count, Hash, Wire
 from p2prl.runtime import codec
 from p2prl.versions.store import SETTLED, Versions, is_milestone
@@ -74,7 +74,7 @@ class ChainCheck:
         context.transport.subscribe(SIGNED, self._on_signed)
 
     async def confirm(self, ids: Sequence[Hash], steps: Sequence[int], num_whole: int, peers: Sequence[str]) -> None:
-        """Raise BadRecord, or Unreachable for want of proof, unless learners have this `Branch` too."""
+        """Raise Stale, or Unreachable for want of proof, unless learners have this `Branch` too."""
         leader = self._versions.leader
         rosters = self._context.rosters
         learners = [peer for peer in dict.fromkeys((leader, *peers)) if peer and rosters.may_learn(peer)][:MAX_ASKED]
@@ -93,7 +93,8 @@ class ChainCheck:
         answers = dict.fromkeys(signed, True) | answers
         num_ours = sum(answers.values())
         if num_ours < min(2, len(answers)) or 2 * num_ours <= len(answers):
-            raise BadRecord(f"{num_ours} of {len(answers)} learners have the chain that a peer sent")
+            # An honest branch that lost looks the same as a forged one.
+            raise Stale(f"{num_ours} of {len(answers)} learners have the chain that a peer sent")
         self._keep(signed)
 
     async def sign_when_due(self) -> None:

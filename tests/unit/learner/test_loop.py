@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError
@@ -73,6 +74,18 @@ async def test_waits_go_on_when_the_wall_clock_is_set_back(open_node_parts: Make
     other = next_batch_of(parts)
     (fresh,) = other.candidates(await other.waiting())
     assert fresh.admitted_at == 130.0  # made "in the future": it waits since we saw it
+
+
+async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(parts: Parts) -> None:
+    made(parts, 0, parts.versions.base)
+    chooses = next_batch_of(parts)
+    waiting = await chooses.waiting()
+
+    def turns(*workers: str) -> list[int]:
+        rows = [replace(waiting.rows[0], maker=worker) for worker in workers]
+        return [entry.queued for entry in chooses.candidates(waiting._replace(rows=rows, new=frozenset(workers)))]
+
+    assert (turns("distant"), turns(), turns("near", "distant")) == ([0], [], [1, 0])
 
 
 def test_fresh_samples_are_the_fresh_groups_that_the_step_does_not_take(parts: Parts) -> None:

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2prl.groups.audits import MAX_AUDITED_VERSIONS
+from p2prl.node.control import Control
 from p2prl.recipe.presets import MAX_AGE
 from tests.sim import scripted_engine, scripted_ports
 from tests.sim.memory_transport import Conditions, Link
@@ -170,6 +171,9 @@ def test_a_worker_in_quarantine_is_told_so_even_after_a_restart() -> None:
         await swarm.kill(1)
         swarm.start(1)
         assert await swarm.until(lambda: codes(swarm, 1) == ["quarantined"], 60)
+        life = swarm.lives[1]
+        report = await Control(life.parts, life.loops.supervisor, print).doctor()
+        assert any(check.name == "quarantined" and check.level == "warn" and check.fix for check in report.checks)
 
     play(TWO, program)
 
