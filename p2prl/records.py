@@ -1,4 +1,4 @@
-"""The records that travel between rooms, processes and peers. No torch, no I/O.
+"""The records that travel between modules, processes and peers. No torch, no I/O.
 
 Wire records are frozen and encoded as arrays: a field is known by its position, so new fields are added at the end, with
 a default, and none is renamed or moved. The limits here are the widest that any recipe may use.
@@ -79,10 +79,11 @@ class Manifest(Wire, frozen=True):
     """Describes a published version. Made and sealed by the leader, read by every node.
 
     Each of `contents` gives the version. The first one starts from `parent`, or is an anchor where a delta would not be
-    smaller. `num_groups` counts along the chain. `group_rewards[i]` is the mean reward of `group_ids[i]`, and `makers[i]` the
-    tag of its maker (`credit.tag_of`). The first manifest of a term carries its `votes` (sealed `Vote`s). The base model has
-    no manifest: the `parent_id` of step 1 is 32 zero bytes. Without `parts`, `learner` computed the gradient alone. `rho_on`:
-    the effective sample size that the answers would have if fresh; `fresh_ess`: what is known of it, by engines' precision.
+    smaller. `num_groups` counts along the chain. `group_rewards[i]` is the mean reward of `group_ids[i]`, and `makers[i]`
+    the tag of its worker (`credit.tag_of`). The first manifest of a term carries its `votes` (sealed `Vote`s). The base
+    model has no manifest: the `parent_id` of step 1 is 32 zero bytes. Without `parts`, `learner` computed the gradient
+    alone. `rho_on`: the effective sample size that the completions would have if fresh; `fresh_ess`: what is known of it, by
+    engines' precision.
 
     Where screening gave a group its place, `group_rewards[i]` is that of the group which it displaced. So their mean stays an
     unbiased estimate of the policy's reward.
@@ -111,7 +112,7 @@ class Manifest(Wire, frozen=True):
 
 
 class Sampling(Wire, frozen=True):
-    """How answers are drawn. top_p 1.0 and top_k 0 switch these filters off; `stop`: see `models.stop_strings`."""
+    """How completions are sampled. top_p 1.0 and top_k 0 switch these filters off; `stop`: see `models.stop_strings`."""
 
     temperature: float
     top_p: float
@@ -121,7 +122,7 @@ class Sampling(Wire, frozen=True):
 
 
 class Segment(Wire, frozen=True):
-    """A run of tokens drawn under one version. `version` is an index into the group's `versions`.
+    """A run of tokens sampled under one version. `version` is an index into the group's `versions`.
 
     `drawn`: false for what the environment says between two turns. The model sees these tokens, but is not trained on them;
     their log-probs are 0.0.
@@ -133,7 +134,7 @@ class Segment(Wire, frozen=True):
 
 
 class Completion(Wire, frozen=True):
-    """One answer to a prompt, as an engine drew it.
+    """One completion to a prompt, as an engine sampled it.
 
     `logprobs`: little-endian float32, of the distribution sampled from (after temperature). `finish_reason`: "length", or
     "stop" when the last token is an end token or completes a stop string.
@@ -162,10 +163,10 @@ class Trajectory(Wire, frozen=True):
 
 
 class Group(Wire, frozen=True):
-    """One node's answers to one prompt, sealed by their maker. Learners train on groups.
+    """One node's completions for one prompt, sealed by their worker. Learners train on groups.
 
-    All answers start under `versions[0]` with the same sampling parameters. `counter` rises by 1 with each group of the
-    maker, and the lottery gives the prompt index for (maker, versions[0], counter). The id is `codec.Sealed.id`.
+    All completions start under `versions[0]` with the same sampling parameters. `counter` rises by 1 with each group of the
+    worker, and the lottery gives the prompt index for (worker, versions[0], counter). The id is `codec.Sealed.id`.
     """
 
     maker: PeerId
@@ -179,7 +180,7 @@ class Group(Wire, frozen=True):
     trajectories: Annotated[tuple[Trajectory, ...], Meta(min_length=1, max_length=256)]
     sampling: Sampling
     engine: Name
-    made_at: float  # unix seconds, the maker's clock
+    made_at: float  # unix seconds, the worker's clock
 
     @property
     def teaches(self) -> bool:
@@ -212,7 +213,7 @@ class GroupHeader(Wire, frozen=True):
 
 
 class Announcement(Wire, frozen=True):
-    """Announces one maker's new groups to the leader and the standby. They pull those that don't come along."""
+    """Announces one worker's new groups to the leader and the standby. They pull those that don't come along."""
 
     maker: PeerId
     headers: Annotated[tuple[GroupHeader, ...], Meta(min_length=1, max_length=8)]
@@ -223,7 +224,7 @@ class Lease(Wire, frozen=True):
 
     `sequence` rises with every lease. `manifest_id` is 32 zero bytes while the head is the base model. `standby` keeps a
     warm learner, to lead next. With `resigns`, the leader can't go on: the standby may ask for votes at once. `allowance` is
-    how many thousandths of a group one maker may have in flight, and `new_allowance` the same for a new key; 0: no limit.
+    how many thousandths of a group one worker may have in flight, and `new_allowance` the same for a new key; 0: no limit.
     `num_nodes` is the size of the swarm as the leader counts it; 0: unknown.
     """
 
@@ -306,7 +307,7 @@ class VoteReply(Wire, frozen=True):
 
 
 class Verdict(Wire, frozen=True):
-    """Tells a group's maker what admission decided. Sent in batches."""
+    """Tells a group's worker what admission decided. Sent in batches."""
 
     group_id: Hash
     admitted: bool

@@ -1,10 +1,9 @@
-"""Turns on a GPU that a node's engine and learner share.
+"""A lock on the GPU that a node's engine and trainer share.
 
-In: the wishes of the rollout loop and the learner's loop. Out: the GPU, for one of them at a time.
+The engine has the GPU as a rule, and leaves it for each optimiser step. Its completions in progress wait, and go on
+afterwards.
 
-The engine has the GPU as a rule, and leaves it for each optimiser step. Its answers in work wait, and go on afterwards.
-
-Invariant: the learner gets the GPU only when the engine's memory there is free, also after a failure of the engine.
+The learner gets the GPU only when the engine's memory there is free, also after a failure of the engine.
 """
 
 import asyncio

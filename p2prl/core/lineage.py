@@ -3,7 +3,7 @@
 A recipe never changes, since its hash names the swarm. To change a run, its founder signs a successor: another recipe, whose
 section [parent] names the swarm before it and the version that it starts from.
 
-Invariants: in a lineage with a founder, only that key's successors count. A successor has the model, the trained parameters
+In a lineage with a founder, only that key's successors count. A successor has the model, the trained parameters
 and the founder of its parent. The recipe that a home runs is named by one file, which is replaced atomically: after a crash
 the node is in the old swarm or in the new one.
 """

@@ -1,9 +1,6 @@
 """Hold back a node that rests by its user's limits, is stopping or has a full disk.
 
-In: the user's limits, facts about the machine, a request to stop, the free disk space. Out: the reason why the node does no
-new work, for its loops and for people.
-
-Invariants: this object alone changes the limits, and saves them before they count. A change has an effect at once.
+This object alone changes the limits, and saves them before they count. A change has an effect at once.
 """
 
 import asyncio

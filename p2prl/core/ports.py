@@ -1,7 +1,4 @@
-"""Interfaces between the loops and the processes that they use: real child processes, or scripts in a simulation.
-
-In: requests of the loops. Out: replies, or `ChildDied`.
-"""
+"""Interfaces between the loops and the processes that they use: real child processes, or scripts in a simulation."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

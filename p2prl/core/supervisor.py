@@ -1,6 +1,6 @@
 """Keeps each loop alive on its own, measures the event loop's lag, ends everything in order.
 
-In: named loops. Out: restarts with back-off, their last error for the status. One of two places that catch everything.
+A loop that fails starts again with back-off, and the status shows its last error. One of two places that catch everything.
 """
 
 import asyncio

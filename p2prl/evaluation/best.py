@@ -1,9 +1,9 @@
-"""Keep the version with the highest reward on held-out tasks, however old it gets.
+"""Keep the version with the highest reward on held-out prompts, however old it gets.
 
-In: versions that are due for evaluation, the medians of their scores. Out: a hard link to the best one's weights, with the
-reward in its name, and one to the newest of them while its scores come in.
+It is a hard link to the weights, with the reward in its name. Another link keeps the newest candidate while its scores come
+in.
 
-Invariant: the links are in the folder of states, where no other file has such a name, so that nothing else deletes them.
+The links are in the folder of states, where no other file has such a name, so that nothing else deletes them.
 """
 
 import math

@@ -1,9 +1,6 @@
 """Learners check each other's versions: one that publishes bad weights, or lies about them, is stopped by two others.
 
-In: the scores that this node measured, opinions of other learners by gossip. Out: a notice for each node's owner; learners
-that are stopped, and the version to go on from.
-
-Invariants: only learners of the newest roster have an opinion, and none on themselves. A single one is only a warning.
+Only learners of the newest roster have an opinion, and none on themselves. A single one is only a warning.
 A learner that is sure stays so, and all learners repeat it, until the founder names a version to go on from. So all nodes
 come to one result, whatever they heard first, whenever they joined, and also after a restart.
 """

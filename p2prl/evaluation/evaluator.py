@@ -1,10 +1,7 @@
-"""Says which nodes try a version on held-out tasks, and brings their scores to the leader.
+"""Says which nodes evaluate a version on held-out prompts, and brings their scores to the leader.
 
-In: versions that are due, the directory of peers. Out: those that this node must try; scores in `Versions.evaluations`, and
-in `Versions.scores` where this node has a second opinion.
-
-Invariants: each version that is due is tried by the leader, if it has an engine, and by `eval.nodes` others, which its hash
-chooses. In a swarm with a founder, learners try versions for themselves too: see `evaluation/cross_check.py`. A node tries
+Each version that is due is evaluated by the leader, if it has an engine, and by `eval.nodes` others, which its hash chooses.
+In a swarm with a founder, learners evaluate versions for themselves too: see `evaluation/cross_check.py`. A node evaluates
 only versions whose weights it has. Strangers with few good groups have no say.
 """
 
@@ -35,7 +32,7 @@ METHOD = "score"
 
 
 class ScoreReport(Wire, frozen=True):
-    """Mean rewards of held-out tasks under a version: the recipe's own, then each of its sets that could be tried.
+    """Mean rewards of held-out prompts under a version: the recipe's own, then each of its sets that could be evaluated.
 
     `sets` has a place for each set. Releases before 0.2 don't know it, and drop reports without the reward of a set.
     """
@@ -47,7 +44,7 @@ class ScoreReport(Wire, frozen=True):
 
 
 class Trial(NamedTuple):
-    """`is_opinion`: only for this node's own judgement of the learner. `averaged`: versions whose mean is tried, too."""
+    """`is_opinion`: only for this node's own judgement of the learner. `averaged`: versions whose mean is evaluated, too."""
 
     head: Head
     is_opinion: bool
@@ -68,7 +65,7 @@ class Evaluator:
         context.transport.serve(METHOD, self._on_score)
 
     def due(self) -> Trial | None:
-        """Return the version that this node must try now; it is due no more."""
+        """Return the version that this node must evaluate now; it is due no more."""
         scores = self._store.scores
         leadership = self._leadership
         judges = self._has_opinion and (leadership.stands_by() or scores.is_doubted)

@@ -1,10 +1,7 @@
-"""The scores of versions on held-out tasks, measured by several nodes.
+"""The scores of versions on held-out prompts, measured by several nodes.
 
-In: scores of this node and of peers; what other learners' manifests say. Out: the newest version's `Evaluation`, as the
-metrics that each manifest carries.
-
-Invariants: a node has one score for a version. The median counts, so that one false score among three changes little. A set
-that no node could try has no score. Numbers of other learners may be anything, and are dropped unless they are finite.
+A node has one score for a version. The median counts, so that one false score among three changes little. A set
+that no node could evaluate has no score. Numbers of other learners may be anything, and are dropped unless they are finite.
 """
 
 import math
@@ -19,7 +16,7 @@ MAX_NODES = 16  # whose scores are kept
 
 
 class Score(msgspec.Struct, frozen=True):
-    """Mean reward of a node's answers to the recipe's own tasks, and to each of its sets; None: it could not be tried."""
+    """A node's mean reward on the recipe's own task, and on each of its sets; None: it could not be evaluated."""
 
     reward: float
     error: float = 0.0  # standard error of `reward`
@@ -109,12 +106,12 @@ class Evaluations:
 
 
 def _rewards(name: str, score: Score) -> dict[str, float]:
-    """Return the metric `name` for the recipe's own tasks, and those for its sets that were tried."""
+    """Return the metric `name` for the recipe's own tasks, and those for its sets that were evaluated."""
     sets = {f"{name}_{number}": reward for number, reward in enumerate(score.sets, 1) if reward is not None}
     return {name: score.reward} | sets
 
 
 def scores_by_step(manifests: Iterable[Manifest]) -> dict[int, float]:
-    """Return the reward on held-out tasks of each version of which the manifests tell it."""
+    """Return the reward on held-out prompts of each version of which the manifests tell it."""
     told = ((each.metrics.get("eval_step", math.nan), each.metrics.get("eval_reward", math.nan)) for each in manifests)
     return {int(step): reward for step, reward in told if math.isfinite(step) and math.isfinite(reward)}

@@ -1,13 +1,10 @@
-"""Scores of versions on held-out prompts: the learner's own, and a second opinion on them.
-
-In: what this node measures, and what the learner publishes. Out: the version to score next, the newest one on which both
-agree, those since then that are doubtful.
+"""Scores of versions on held-out prompts: the learner's own, and a cross-check of them.
 
 A version is doubtful if a learner says that it measured something else than this node, or if it scores less than half of what
 the best one did here, on the held-out prompts or on training prompts that only this node knows.
-Both draw their own answers to the same prompts, so small differences are chance.
+Both sample their own completions for the same prompts, so small differences are chance.
 
-Invariants: what other nodes tell a learner never makes its versions doubtful. To blame for a false score is who published it,
+What other nodes tell a learner never makes its versions doubtful. To blame for a false score is who published it,
 not who made the version. The last version of a learner is due too, so that nobody leaves bad weights to the next one unseen.
 """
 

@@ -1,9 +1,8 @@
-"""Rules that a group must pass before it is trained on. Each refusal has a code, and a sentence for the group's maker.
+"""Rules that a group must pass before it is trained on. Each refusal has a code, and a sentence for the group's worker.
 
-In: a decoded group with its id and signer, the recipe's rules, this node's knowledge. Out: a reason code ("" for none)
-before rewards are recomputed, then a `Verdict`.
+`examine` comes before the rewards are recomputed, and `conclude` after that.
 
-Invariants: nothing here raises, whatever a peer sent. The verdict on a group does not depend on the order in which groups
+Nothing here raises, whatever a peer sent. The verdict on a group does not depend on the order in which groups
 come, except for `duplicate` and `counter_reused`. A group that passes has finite log-probs, tokens inside the vocabulary
 and segments that cover its tokens, so the learner need not check again.
 """
@@ -26,8 +25,8 @@ MAX_LOGPROB = 1e-4  # rounding may lift the log-prob of a certain token a little
 SURE_BYTES = bytes([*range(0x38), *range(0x80, 0xFF)])  # highest bytes of float32s that are finite and below that
 REWARD_TOLERANCE = 1e-6
 MAX_VERDICT_MESSAGE = 256
-PROMPT_BYTES = 512 * 2**10  # for a group without its answers: a prompt of 100,000 tokens
-ANSWER_BYTES = 4096  # for an answer without its tokens
+PROMPT_BYTES = 512 * 2**10  # for a group without its completions: a prompt of 100,000 tokens
+ANSWER_BYTES = 4096  # for a completion without its tokens
 TOKEN_BYTES = 13  # an id, a log-prob, its part of the segments
 
 REASONS: dict[str, str] = {
@@ -85,9 +84,9 @@ class Knowledge(msgspec.Struct, frozen=True):
     """Functions that look up this node's knowledge.
 
     `age_of(version)`: age in optimiser steps, None for an unknown version. `seen(id)`: whether the group is here already.
-    `group_at(maker, counter)`: id of the maker's group with that counter. `lottery(maker, version, counter)`: index of the
-    prompt that the maker had to answer. `group_size(version, index)`: the number of answers that this prompt must have, None
-    without the version's difficulty table; left out where all groups have one size.
+    `group_at(worker, counter)`: id of the worker's group with that counter. `lottery(worker, version, counter)`: index of
+    the prompt that the worker had to complete. `group_size(version, index)`: the number of completions that this prompt must
+    have, None without the version's difficulty table; left out where all groups have one size.
     """
 
     age_of: Callable[[Version], int | None]
@@ -197,7 +196,7 @@ def _wrong_age(group: Group, rules: AdmissionRules, known: Knowledge) -> str:
     ages = [age for version in group.versions if (age := known.age_of(version)) is not None]
     if len(ages) < len(group.versions):
         return "unknown_version"
-    # A step leaves out tokens with too old a stamp, and each first version gives another prompt and other dice.
+    # A step leaves out tokens with too old a stamp, and each first version gives another prompt and other random numbers.
     goes_back = any(version.step < group.versions[0].step for version in group.versions)
     hides_tokens = rules.is_dictated and (goes_back or max(ages) > rules.max_age)
     return "too_old" if hides_tokens or min(ages) > rules.max_age else ""
@@ -241,7 +240,7 @@ def _wrong_segments(completion: Completion, runs: tuple[int, ...]) -> str:
 
 
 def _wrong_turns(completion: Completion, runs: tuple[int, ...], rules: AdmissionRules) -> str:
-    """Check that the environment's tokens lie between drawn ones, and name the version of the tokens before them."""
+    """Check that the environment's tokens lie between sampled ones, and name the version of the tokens before them."""
     if not runs[0] or len(runs) % 2 == 0 or len(runs) // 2 >= rules.turns.max_turns:
         return "bad_turns"
     if len(runs) == 1:

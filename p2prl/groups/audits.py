@@ -63,7 +63,7 @@ class Audits:
     def _is_suspect(self, worker: str) -> bool:
         return self.is_doubted(worker) or self._workers.level(worker) > SUSPICION
 
-    def may_lend(self, worker: str, group_id: Hash) -> bool:
+    def may_delegate(self, worker: str, group_id: Hash) -> bool:
         """Whether a group is one of the first of a worker that nothing speaks against, and no learner has scored it."""
         is_scored = any(group_id in table for table in (self._passed, self._disputed, self._vouched))
         return self._is_watched(worker) and not self._is_suspect(worker) and not is_scored
@@ -74,7 +74,7 @@ class Audits:
             return
         if not bet <= 0:
             _put(self._disputed, group_id, None)
-        elif self.may_lend(worker, group_id):
+        elif self.may_delegate(worker, group_id):
             self._workers.is_implausible(worker, [max(bet, -LOG_LIMIT)])
             _put(self._counts, worker, self._counts.get(worker, 0) + 1)
             _put(self._vouched, group_id, (auditor, worker))

@@ -1,11 +1,9 @@
-"""How hard prompts are, and so how often and in how large groups they are drawn. Pure.
-
-In: the table in a version's manifest; the groups of a step. Out: lottery tickets, group sizes, the next version's table.
+"""How hard prompts are, and so how often and in how large groups they are sampled. Pure.
 
 A table has a byte for each member of a mix, or for each prompt of a finite set; beyond MAX_DIFFICULTY_BYTES prompts share
 bytes. 0 means not seen yet, and 1 to 255 a running mean of the reward, from none to solved.
 
-Invariants: a group follows the table of its first version, so every peer with that manifest can check it. Any bytes are a
+A group follows the table of its first version, so every peer with that manifest can check it. Any bytes are a
 valid table, and whatever a leader writes, no prompt has less than an eighth of the tickets of another.
 """
 
@@ -48,7 +46,7 @@ class Difficulty:
         return sampling.max_group_size if self.table and self.tickets(index) == HARD else sampling.group_size
 
     def chance(self, index: int) -> float:
-        """Return a prompt's chance to be drawn, over its chance in an even lottery."""
+        """Return a prompt's chance to be sampled, over its chance in an even lottery."""
         return self.tickets(index) / self._mean_tickets if self.table else 1.0
 
     def after(self, groups: Collection[Group]) -> bytes:

@@ -1,9 +1,7 @@
-"""Keeps what evaluated versions answered to the first held-out prompts, so that people can read two side by side.
+"""Keeps the completions of evaluated versions for the first held-out prompts, so that people can read two side by side.
 
-In: the groups of an evaluation. Out: their texts, in a file for each version.
-
-Invariants: at most MAX_VERSIONS files, spread over the whole run; the first and the newest stay. Texts are kept, not signed
-groups: a peer could send those to a learner, which would blame their maker for prompts outside the lottery.
+At most MAX_VERSIONS files, spread over the whole run; the first and the newest stay. Texts are kept, not signed
+groups: a peer could send those to a learner, which would blame their worker for prompts outside the lottery.
 """
 
 import asyncio
@@ -26,12 +24,12 @@ from p2prl.runtime import codec
 MAX_VERSIONS = 64
 MAX_PROMPTS = 8
 MAX_ANSWERS = 16
-MAX_CHARACTERS = 4000  # of a prompt, or of all turns of an answer
+MAX_CHARACTERS = 4000  # of a prompt, or of all turns of a completion
 MAX_BYTES = MAX_ITEM_BYTES
 
 
 class Evaluated(Wire, frozen=True):
-    """One node's answers under one version. `at` is unix seconds."""
+    """One node's completions under one version. `at` is unix seconds."""
 
     version: Version
     maker: PeerId
@@ -69,7 +67,7 @@ def write_evaluated(folder: Path, evaluated: Evaluated) -> None:
 
 
 def read_evaluated(folder: Path, step: int) -> Evaluated | None:
-    """Return the answers of the version nearest to `step`."""
+    """Return the completions of the version nearest to `step`."""
     for near in sorted(_steps(folder), key=lambda each: abs(each - step)):
         try:
             return codec.decode((folder / str(near)).read_bytes(), Evaluated, limit=MAX_BYTES)

@@ -1,8 +1,6 @@
-"""Choose the prompt that a peer answers next, and the random number of each token, so that all can check and none can choose.
+"""Choose a worker's next prompt, and the random number of each token, so that all can check and none can choose.
 
-In: the maker's peer id, the version its answers start under, its counter. Out: a prompt index; `Numbers`.
-
-Held-out indices (`HELD_OUT_FROM` and up) are never drawn: they are for evaluation alone.
+Held-out indices (`HELD_OUT_FROM` and up) are never sampled: they are for evaluation alone.
 """
 
 import struct
@@ -22,14 +20,14 @@ _NUMBERS = struct.Struct("<QQQ")
 
 
 def prompt_index(
-    maker: str, version: Version, counter: int, num_prompts: int | None = None,
+    worker: str, version: Version, counter: int, num_prompts: int | None = None,
     tickets: Callable[[int], int] = lambda index: MAX_TICKETS,
 ) -> int:  # fmt: skip
     """Return the index of the prompt, below `num_prompts` (None: any training index).
 
-    Its chance is in proportion to its `tickets`, from 1 to MAX_TICKETS: indices are drawn until one wins.
+    Its chance is in proportion to its `tickets`, from 1 to MAX_TICKETS: indices are sampled until one wins.
     """
-    digest = _digest(_RULE, maker, version, counter)
+    digest = _digest(_RULE, worker, version, counter)
     while True:
         index = int.from_bytes(digest[:16], "little") % min(num_prompts or HELD_OUT_FROM, HELD_OUT_FROM)
         if digest[16] % MAX_TICKETS < tickets(index):
@@ -38,9 +36,9 @@ def prompt_index(
 
 
 class Numbers(msgspec.Struct, frozen=True):
-    """The random numbers of an answer, one for each token that the policy draws, over all turns.
+    """The random numbers of a completion, one for each token that the policy samples, over all turns.
 
-    `key` names the group; the answers to its prompt are numbered from 0. `first`: tokens drawn in earlier turns.
+    `key` names the group; the completions for its prompt are numbered from 0. `first`: tokens sampled in earlier turns.
     """
 
     key: bytes
@@ -54,15 +52,15 @@ class Numbers(msgspec.Struct, frozen=True):
 
 
 def numbers_of(swarm: bytes, group: Group, answer: int) -> Numbers:
-    """Return the numbers that an answer of this group had to be drawn with."""
+    """Return the numbers that a completion of this group had to be sampled with."""
     return Numbers(draw_key(swarm, group.maker, group.versions[0], group.counter), answer)
 
 
-def draw_key(swarm: bytes, maker: str, version: Version, counter: int) -> bytes:
+def draw_key(swarm: bytes, worker: str, version: Version, counter: int) -> bytes:
     """Return the key of a group's `Numbers`."""
-    return _digest(_DRAWS + swarm, maker, version, counter)
+    return _digest(_DRAWS + swarm, worker, version, counter)
 
 
-def _digest(rule: bytes, maker: str, version: Version, counter: int) -> bytes:
+def _digest(rule: bytes, worker: str, version: Version, counter: int) -> bytes:
     numbers = _NUMBERS.pack(version.term, version.step, counter)
-    return blake3(rule + numbers + version.hash + maker.encode()).digest()
+    return blake3(rule + numbers + version.hash + worker.encode()).digest()

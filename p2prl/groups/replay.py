@@ -1,15 +1,12 @@
 """Choose the admitted groups that the next step trains on.
 
-In: the admitted groups that no step has used, their ages, the time. Out: the ids of a batch (or none yet), and the groups
-that are too old.
-
-Invariants: when there are more groups than needed, a group's chance does not depend on its age, so neither on the length of
-its answers nor on the speed of its maker. Each group has one place in a random order, which it keeps: with a new draw each
-step, groups that arrive young would have more draws than others. Only groups that have waited for OVERDUE versions
-go before that order. A batch has at most `groups_per_step` groups, each once; at
-most half of them come from one peer when three or more peers have groups; none is older than `max_age`. The order of the
-entries does not matter. At most a quarter comes from new peers, however many these are, unless no other peer has had groups
-for `longest_wait_s`: keys cost nothing. New peers take turns in that quarter, so a flood of groups keeps no newcomer out.
+When there are more groups than needed, a group's chance does not depend on its age, so neither on the length of its
+completions nor on the speed of its worker. Each group has one place in a random order, which it keeps: with a new draw each
+step, groups that arrive young would have more draws than others. Only groups that have waited for OVERDUE versions go before
+that order. A batch has at most `groups_per_step` groups, each once; at most half of them come from one peer when three or
+more peers have groups; none is older than `max_age`. The order of the entries does not matter. At most a quarter comes from
+new peers, however many these are, unless no other peer has had groups for `longest_wait_s`: keys cost nothing. New peers
+take turns in that quarter, so a flood of groups keeps no newcomer out.
 
 With `max_beside`, groups without a gradient come on top of these, as many as the order has beside them. So a step still sees
 how many of all groups are solved.
@@ -26,9 +23,9 @@ from p2prl.network.limits import NEW_PARTS
 from p2prl.recipe import Recipe
 from p2prl.records import Group
 
-CAPPED_FROM_MAKERS = 3
+CAPPED_FROM_WORKERS = 3
 OVERDUE = 4  # versions of waiting, after which a group goes first: it holds a place of its worker's in-flight quota
-NEW = ""  # stands for all new makers together
+NEW = ""  # stands for all new workers together
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -38,9 +35,9 @@ class Entry(msgspec.Struct, frozen=True):
     maker: str
     age: int | None
     admitted_at: float
-    teaches: bool = True  # its answers have different rewards
-    is_new: bool = False  # few groups of its maker were checked so far
-    queued: int = 0  # place of a new maker in the queue of them all
+    teaches: bool = True  # its completions have different rewards
+    is_new: bool = False  # few groups of its worker were checked so far
+    queued: int = 0  # place of a new worker in the queue of them all
     num_waited: int = 0  # versions since this leader first saw it
     reward_variance: float = 0.0  # for screening; the draw does not look at it
 
@@ -79,7 +76,7 @@ def num_places(teaches: Sequence[bool], recipe: Recipe) -> int:
 
 
 def num_usable(entries: Iterable[Entry], rules: ReplayRules) -> tuple[int, int]:
-    """Return how many groups of proven makers could take a place of a step, and how many of new ones."""
+    """Return how many groups of proven workers could take a place of a step, and how many of new ones."""
     young = (entry for entry in entries if entry.age is not None and entry.age <= rules.max_age)
     found = Counter(entry.is_new for entry in young if entry.teaches or not rules.max_beside)
     return found[False], found[True]
@@ -91,7 +88,7 @@ def choose(
     """Choose a full batch at once, or a smaller one after `longest_wait_s`.
 
     The wait begins when the oldest usable group was admitted, or at `since` (the end of the last step) if that is later.
-    `secret` makes the random order: a maker that knew it could make groups that always come first.
+    `secret` makes the random order: a worker that knew it could make groups that always come first.
     """
     unique = {entry.id: entry for entry in entries}.values()
     dropped = tuple(sorted(entry.id for entry in unique if entry.age is None or entry.age > rules.max_age))
@@ -132,19 +129,19 @@ def with_newcomer(choice: Choice, entries: Sequence[Entry], rules: ReplayRules) 
 
 
 def _new_first(ordered: list[Entry]) -> list[Entry]:
-    """Return the groups of new makers, one of each in turn, and then all others."""
+    """Return the groups of new workers, one of each in turn, and then all others."""
     rounds = defaultdict[str, Iterator[int]](itertools.count)
     new = sorted((each for each in ordered if each.is_new), key=lambda each: (next(rounds[each.maker]), each.queued))
     return [*new, *(each for each in ordered if not each.is_new)]
 
 
 def _fair(ordered: list[Entry], limit: int) -> list[Entry]:
-    """Return the first `limit` groups, at most half from one maker when there are three makers or more.
+    """Return the first `limit` groups, at most half from one worker when there are three workers or more.
 
-    All new makers count as one, which has at most a quarter beside others.
+    All new workers count as one, which has at most a quarter beside others.
     """
     sources = {entry.source for entry in ordered}
-    half = 2 if len(sources) >= CAPPED_FROM_MAKERS else 1
+    half = 2 if len(sources) >= CAPPED_FROM_WORKERS else 1
     parts = dict.fromkeys(sources, half) | ({NEW: NEW_PARTS} if NEW in sources and len(sources) > 1 else {})
     caps = {source: limit // part or (source != NEW) for source, part in parts.items()}
     taken: Counter[str] = Counter()
@@ -162,7 +159,7 @@ def _fair(ordered: list[Entry], limit: int) -> list[Entry]:
 
 
 def _surplus(taken: Counter[str], parts: dict[str, int]) -> str | None:
-    """Return a source that has more than one part in `parts[source]` of all that is taken. One group of a maker may stay."""
+    """Return a source that has more than one part in `parts[source]` of all that is taken. One group of a worker may stay."""
     total = sum(taken.values())
     over = (source for source, num in taken.items() if num > (source != NEW) and num * parts[source] > total)
     return next(over, None)

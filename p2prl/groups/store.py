@@ -64,7 +64,7 @@ class Groups:
         self._logged_bytes = 0
         self.period: int | None = None  # of the prompts, once the environment has started
         # Whether we share the in-flight quota of new workers, until the leader's verdicts say it.
-        self.is_new_maker = bool(context.rosters.founder) and not context.can_learn
+        self.is_new_worker = bool(context.rosters.founder) and not context.can_learn
         self.ready = asyncio.Event()  # set when there is more to train on
         self.arrived_unscored = asyncio.Event()
         self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us

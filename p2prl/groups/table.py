@@ -1,14 +1,12 @@
 """Rollout groups on disk: their bodies, their state, the counters of our own groups.
 
-In: sealed groups, changes of state. Out: rows without bodies, bodies by id.
-
-Invariants: a counter is never used twice, even after a crash. The id of a trained group is remembered, also when its body
+A counter is never used twice, even after a crash. The id of a trained group is remembered, also when its body
 was pruned or never came. Our own groups that wait for the learner are never pruned. Recipes of one home share the file, and
 each sees only its own groups. Rows of groups that no step has used are also kept in memory, since the loops ask for them many
 times a second. Not thread-safe, but for `prune`.
 
-For people to read, the bodies of a sample of trained groups stay: SAMPLE groups of each version that drew them, the same on
-every node that has them all, as long as there is room.
+For people to read, the bodies of a sample of trained groups stay: SAMPLE groups of each version that sampled them, the same
+on every node that has them all, as long as there is room.
 """
 
 from collections.abc import Collection, Iterable
@@ -63,7 +61,7 @@ class StoredGroup(msgspec.Struct, frozen=True):
     made_at: float
     content_bytes: int
     updated_at: float  # when the group was saved, judged, dropped or trained on
-    teaches: bool  # its answers have different rewards
+    teaches: bool  # its completions have different rewards
     has_rewards: bool = False  # from the leader, in a swarm with reward code
     reward_variance: float = 0.0
 
@@ -167,11 +165,11 @@ class GroupTable:
             found += [name for (name,) in rows] or [group_id]
         return found
 
-    def at_counter(self, maker: str, counter: int) -> bytes | None:
-        """Return the id of the maker's group with this counter. Refused groups don't count."""
+    def at_counter(self, worker: str, counter: int) -> bytes | None:
+        """Return the id of the worker's group with this counter. Refused groups don't count."""
         kept = "maker = ? AND counter = ? AND state != 'refused' AND swarm = ?"
         sql = f"SELECT id FROM groups WHERE {kept} ORDER BY rowid LIMIT 1"
-        rows = self._db.run(sql, (maker, counter, self._swarm))
+        rows = self._db.run(sql, (worker, counter, self._swarm))
         return rows[0][0] if rows else None
 
     def get(self, group_id: bytes) -> StoredGroup | None:
@@ -195,9 +193,9 @@ class GroupTable:
         """Return all groups that a step may use, ours too, the longest waiting first."""
         return list(self._unused.values())
 
-    def sample(self, order: str, step: int | None, maker: str, limit: int) -> list[StoredGroup]:
+    def sample(self, order: str, step: int | None, worker: str, limit: int) -> list[StoredGroup]:
         """Return trained groups in one of ORDERS; of the version at `step` and of `maker`, where these are given."""
-        wanted = {"step = ?": step, "maker = ?": maker or None}
+        wanted = {"step = ?": step, "maker = ?": worker or None}
         given = {clause: value for clause, value in wanted.items() if value is not None}
         clauses = " AND ".join(["trained = 1", *given])
         ordered = self._db.run(f"SELECT rowid FROM groups WHERE {clauses} ORDER BY {ORDERS[order]}", [*given.values()])
@@ -213,7 +211,7 @@ class GroupTable:
         return [
             StoredGroup(
                 group_id,
-                maker,
+                worker,
                 counter,
                 Version(term, step, hash),
                 bool(own),
@@ -222,7 +220,7 @@ class GroupTable:
                 has_rewards=bool(scored),
                 reward_variance=variance,
             )
-            for group_id, maker, counter, term, step, hash, own, *rest, teaches, scored, variance in rows
+            for group_id, worker, counter, term, step, hash, own, *rest, teaches, scored, variance in rows
         ]
 
     def prune(self, max_bytes: int, older_than: float, num_young: int = 0) -> int:

@@ -1,9 +1,7 @@
-"""Sends makers the verdicts on their groups, and receives the leader's verdicts on ours.
+"""Sends workers the verdicts on their groups, and receives the leader's verdicts on ours.
 
-In: verdicts of our own admission, batches of verdicts from the leader. Out: reputations, figures, calls to makers.
-
-Invariants: only the leader sends verdicts, and only its verdicts count; each maker gets one call at a time, and a slow
-maker delays no other. A refusal is sent at once. Makers with only admitted groups take turns, as each call costs the leader
+Only the leader sends verdicts, and only its verdicts count; each worker gets one call at a time, and a slow
+worker delays no other. A refusal is sent at once. Workers with only admitted groups take turns, as each call costs the leader
 more than the verdicts in it.
 """
 
@@ -27,12 +25,12 @@ from p2prl.runtime import codec
 WARN_EVERY = 50  # groups that could not be audited
 BATCH = 160  # verdicts in one call: they fit, however long their reasons are
 CALLS_PER_S = 8.0
-BURST_S = 2.0  # to makers with only admitted groups
-MAX_WAITING = 16_384  # makers; further ones are called at once
+BURST_S = 2.0  # to workers with only admitted groups
+MAX_WAITING = 16_384  # workers; further ones are called at once
 
 
 class VerdictBatch(Wire, frozen=True):
-    """`is_new`: too few groups of the maker were good so far for the allowance of proven makers."""
+    """`is_new`: too few groups of the worker were good so far for the quota of proven workers."""
 
     verdicts: tuple[Verdict, ...]
     is_new: bool = False
@@ -48,7 +46,7 @@ class Verdicts:
         self.audits = Audits(context.identity.sign(b"p2prl audits 1\0" + context.swarm))
         self._counters = CounterCheck()
         self._waiting: dict[str, list[Verdict]] = {}  # the longest waiting first
-        self._urgent: dict[str, None] = {}  # makers that don't wait for their turn
+        self._urgent: dict[str, None] = {}  # workers that don't wait for their turn
         self._turns = Bucket(CALLS_PER_S, BURST_S)
         self._calls: dict[str, asyncio.Task] = {}
         context.transport.serve("verdicts", self._on_verdicts)
@@ -56,46 +54,46 @@ class Verdicts:
     async def stop(self) -> None:
         await end_tasks([*self._calls.values()])
 
-    def is_new(self, maker: str) -> bool:
-        """Whether the maker shares a corner with all new keys: it is one, failed an audit, or chooses its prompts."""
-        is_odd = self.audits.is_doubted(maker) or self._counters.are_chosen(maker)
-        return self._peers.is_new(maker) or (self._peers.is_stranger(maker) and is_odd)
+    def is_new(self, worker: str) -> bool:
+        """Whether the worker shares the quarter of all new keys: it is one, failed an audit, or chooses its prompts."""
+        is_odd = self.audits.is_doubted(worker) or self._counters.are_chosen(worker)
+        return self._peers.is_new(worker) or (self._peers.is_stranger(worker) and is_odd)
 
-    def took(self, maker: str, counter: int, step: int) -> None:
+    def took(self, worker: str, counter: int, step: int) -> None:
         """Note the counter and the first version of a group that keeps to the rules."""
-        self._counters.add(maker, counter, step)
+        self._counters.add(worker, counter, step)
 
-    def judged(self, maker: str, verdict: Verdict) -> None:
-        """Count the verdict for the maker's reputation, and send it to the maker if we lead."""
-        self._peers.judged(maker, verdict)
-        if self._leadership.leads and maker != self._context.me:
-            batch = self._waiting.setdefault(maker, [])
+    def judged(self, worker: str, verdict: Verdict) -> None:
+        """Count the verdict for the worker's reputation, and send it to the worker if we lead."""
+        self._peers.judged(worker, verdict)
+        if self._leadership.leads and worker != self._context.me:
+            batch = self._waiting.setdefault(worker, [])
             if len(batch) < BATCH:
                 batch.append(verdict)
             if not verdict.admitted or len(batch) >= BATCH // 2 or len(self._waiting) > MAX_WAITING:
-                self._urgent[maker] = None
+                self._urgent[worker] = None
 
-    def refuse(self, maker: str, group_id: Hash, reason: str, detail: str = "") -> None:
+    def refuse(self, worker: str, group_id: Hash, reason: str, detail: str = "") -> None:
         """Refuse a group that was admitted before."""
         verdict = refusal(group_id, reason, detail)
         self._groups.refuse(group_id, reason)
-        self.judged(maker, verdict)
+        self.judged(worker, verdict)
 
-    def check_logprobs(self, maker: str, group_id: Hash, log_ratios: Sequence[float]) -> None:
-        """Quarantine a maker whose answers contradict the log-probs that it reports, and refuse its pending groups."""
-        if not self.logprobs.is_implausible(maker, log_ratios):
+    def check_logprobs(self, worker: str, group_id: Hash, log_ratios: Sequence[float]) -> None:
+        """Quarantine a worker whose completions contradict the log-probs that it reports, and refuse its pending groups."""
+        if not self.logprobs.is_implausible(worker, log_ratios):
             return
-        if maker == self._context.me:
+        if worker == self._context.me:
             fix = "restart the node; if it happens again, start it with --engine transformers"
             self._context.log.error("this node's engine reports wrong log-probs, which spoils the training", fix=fix)
             return
-        self.judged(maker, refusal(group_id, "unlikely_draws"))
-        self._refuse_all(maker, "unlikely_draws")
+        self.judged(worker, refusal(group_id, "unlikely_draws"))
+        self._refuse_all(worker, "unlikely_draws")
 
     def to_audit(
         self, batch: Mapping[Hash, Group], parent: Hash, is_here: Callable[[Version], bool]
     ) -> dict[Hash, Group]:
-        """Return the groups of a batch whose draws must be checked before a step from `parent` trains on it."""
+        """Return the groups of a batch that must be audited before a step from `parent` trains on it."""
         if not self._context.recipe.sampling.is_dictated:
             return {}
         return {
@@ -105,53 +103,53 @@ class Verdicts:
             and self.audits.is_due(group.maker, group_id, parent, all(map(is_here, group.versions)))
         }
 
-    def audited(self, maker: str, group_id: Hash, evidence: Sequence[float], is_exact: bool) -> None:
-        """Take the evidence against each answer of a group. `is_exact`: it was found under the group's own versions."""
-        reason = self.audits.audited(maker, group_id, evidence, is_exact)
+    def audited(self, worker: str, group_id: Hash, evidence: Sequence[float], is_exact: bool) -> None:
+        """Take the evidence against each completion of a group. `is_exact`: it was found under the group's own versions."""
+        reason = self.audits.audited(worker, group_id, evidence, is_exact)
         if reason:
-            self.refuse(maker, group_id, reason)
+            self.refuse(worker, group_id, reason)
         if reason == "undrawn_maker":
-            self._refuse_all(maker, reason)
+            self._refuse_all(worker, reason)
         if reason == "weights_gone" and self._groups.counts.refused_here[reason] % WARN_EVERY == 0:
             fix = "if this goes on, raise storage.cache: audits need room for three states and the deltas of max_age versions"
             self._context.log.warning("groups are dropped: the weights that drew them are not here", fix=fix)
 
-    def _refuse_all(self, maker: str, reason: str) -> None:
-        """Refuse the maker's pending groups."""
+    def _refuse_all(self, worker: str, reason: str) -> None:
+        """Refuse the worker's pending groups."""
         for row in (*self._groups.to_train(), *self._groups.to_score()):
-            if row.maker == maker:
-                self.refuse(maker, row.id, reason)
+            if row.maker == worker:
+                self.refuse(worker, row.id, reason)
         self._peers.save_reputations()
 
     def send(self) -> None:
-        """Start a call to each maker whose verdicts are due, and that has no call under way."""
-        for maker in [maker for maker in self._urgent if maker not in self._calls]:
-            self._call(maker)
-        while maker := next((maker for maker in self._waiting if maker not in self._calls), ""):
+        """Start a call to each worker whose verdicts are due, and that has no call under way."""
+        for worker in [worker for worker in self._urgent if worker not in self._calls]:
+            self._call(worker)
+        while worker := next((worker for worker in self._waiting if worker not in self._calls), ""):
             if self._turns.take(1, now := self._context.now()):
                 self._turns.take(-1, now)
                 return
-            self._call(maker)
+            self._call(worker)
 
-    def _call(self, maker: str) -> None:
-        self._urgent.pop(maker, None)
-        call = self._send(maker, tuple(self._waiting.pop(maker)))
-        self._calls[maker] = task = asyncio.create_task(call, name=f"verdicts to {maker}")
-        task.add_done_callback(lambda _: self._calls.pop(maker, None))
+    def _call(self, worker: str) -> None:
+        self._urgent.pop(worker, None)
+        call = self._send(worker, tuple(self._waiting.pop(worker)))
+        self._calls[worker] = task = asyncio.create_task(call, name=f"verdicts to {worker}")
+        task.add_done_callback(lambda _: self._calls.pop(worker, None))
 
-    async def _send(self, maker: str, verdicts: tuple[Verdict, ...]) -> None:
+    async def _send(self, worker: str, verdicts: tuple[Verdict, ...]) -> None:
         try:
             await self._context.transport.call(
-                maker, "verdicts", codec.encode(VerdictBatch(verdicts, self.is_new(maker)))
+                worker, "verdicts", codec.encode(VerdictBatch(verdicts, self.is_new(worker)))
             )
         except PeerError as error:
-            self._context.log.blame(error, maker)
+            self._context.log.blame(error, worker)
 
     async def _on_verdicts(self, peer: str, body: bytes) -> bytes:
         batch = codec.decode(body, VerdictBatch)
         if peer != self._leadership.leader:
             return b""  # from a former leader, or from a peer that never led
-        self._groups.is_new_maker = batch.is_new
+        self._groups.is_new_worker = batch.is_new
         for verdict in batch.verdicts:
             if verdict.admitted:
                 self._groups.leader_admitted(1)

@@ -1,8 +1,8 @@
 """Elect the leader: one lease a term, won by a majority of a small electorate and renewed by gossip.
 
-In: `ElectionState`, an event, monotonic seconds. Out: the next state, and actions for `ledger.py` to carry out in order.
-Records arrive verified: their signatures are good, the signer is the leader, candidate or voter that the record names, and
-the recipe lets it learn.
+`decide` is pure: it takes a state, an event and monotonic seconds, and returns the next state and the actions that `state.py`
+carries out in order. Records arrive verified: their signatures are good, the signer is the leader, candidate or voter that
+the record names, and the recipe lets it learn.
 
 Invariants:
 
@@ -14,7 +14,7 @@ Invariants:
 * On a busy machine everything is late. A node that saw renewals come late, or ran late itself, waits longer before it holds
   the leader for dead, up to `suspect_at_most_s`.
 * Two leaders at once need a partition of the network, in which even a lone survivor may lead. The order of chains
-  (`version_tree.order_key`) makes that harmless. When the leaders hear each other, the one with the higher (term, blake3 of
+  (`tree.order_key`) makes that harmless. When the leaders hear each other, the one with the higher (term, blake3 of
   peer id) stays, unless the head is the other one's. A leader that hears no other peer goes on: it may be alone.
 """
 

@@ -1,8 +1,6 @@
-"""Make the founder's next roster, and write rosters as text.
+"""Make the founder's next roster, and write rosters as text. Pure.
 
-In: the roster before, changes to it, unix seconds. Out: a Roster, not sealed yet. Pure.
-
-Invariant: a learner whose time is over stays in the roster, so that its versions go on to count, until the founder goes
+A learner whose time is over stays in the roster, so that its versions go on to count, until the founder goes
 back to an earlier version.
 """
 

@@ -1,13 +1,10 @@
-"""Keep makers from drawing groups in vain: each may have so many in flight as the learner can use, by its leader's lease.
+"""The in-flight quota (`allowance` on the wire): each worker generates only as many groups as the learner can use.
 
-In: the groups that a learner finds when it is free for a step; a maker's groups in flight. Out: the allowance for the next
-lease; the number of groups that a maker may have in flight now.
+A group is in flight from the start of its sampling until it is trained on or given up. A leader can't count the workers of a
+large swarm, and needn't: where groups are to spare it lowers the quota of all, and where some are missing it raises it.
 
-A group is in flight from the start of its drawing until it is trained on or given up. A leader can't count the makers of a
-large swarm, and needn't: where groups are to spare it lowers the allowance of all, and where some are missing it raises it.
-
-Invariants: proven makers have one allowance and new ones another, so what new keys draw costs the others nothing. An
-allowance never falls to 0: a swarm in which nobody draws begins again.
+Proven workers have one quota and new ones another, so what new keys generate costs the others nothing. A
+quota never falls to 0: a swarm in which nobody generates begins again.
 """
 
 import math
@@ -24,25 +21,25 @@ from p2prl.records import Lease, Manifest
 
 THOUSANDTHS = 1000  # in a lease
 METRICS = "allowance", "new_allowance"  # in a manifest
-IN_FLIGHT = 3  # steps' worth of groups at first: in the step, ready for the next one, being drawn
+IN_FLIGHT = 3  # steps' worth of groups at first: in the step, ready for the next one, being sampled
 SPARE = 1 / 30  # of a step for each version of max_age: of the groups that are passed over, few then grow too old
 TREND = 0.5
 YOUNG = 1.5  # where groups have two thirds of max_age when they are trained on, more of them would only grow too old
 MAX_CHANGE = 0.5
-MAX_AHEAD = 1.75  # times the allowance under which the groups of a step were drawn
+MAX_AHEAD = 1.75  # times the quota under which the groups of a step were sampled
 GROWTH = 4
 FIRST_S = 10.0  # a group is taken to be in flight for so long before the first one was
 
 
-class Allowance(NamedTuple):
-    """Groups that one maker may have in flight: a proven one, and one whose key is new."""
+class Quota(NamedTuple):
+    """Groups that one worker may have in flight: a proven one, and one whose key is new."""
 
     proven: float
     new: float
 
     @classmethod
     def of(cls, lease: Lease) -> Self:
-        """Read a lease. One without allowances, as leaders of older releases send, sets no limit."""
+        """Read a lease. One without quotas, as leaders of older releases send, sets no limit."""
         return cls(*(each / THOUSANDTHS or math.inf for each in (lease.allowance, lease.new_allowance)))
 
     @classmethod
@@ -65,8 +62,8 @@ class Found(msgspec.Struct, frozen=True):
     """The supply of groups that a learner found when it was free for a step.
 
     `spare` is the number of groups beyond the `wanted` ones of a step, below 0 where some were missing, and `before` that
-    number at the last step. `age` is the mean number of versions between the drawing of a group and its training. `waited` is
-    the time that the learner waited for groups, in steps. `expired` groups grew too old since the last step.
+    number at the last step. `age` is the mean number of versions between the sampling of a group and its training. `waited`
+    is the time that the learner waited for groups, in steps. `expired` groups grew too old since the last step.
     """
 
     spare: float
@@ -78,23 +75,23 @@ class Found(msgspec.Struct, frozen=True):
     challengers: float = 0.0  # groups that screening wants beside a step's; `spare` is beyond these too
 
 
-def first(learner: LearnerSection, num_makers: int) -> Allowance:
-    """Return the allowance of a swarm that has not trained yet."""
-    each = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_makers)
-    return Allowance(each * (learner.screening if num_makers > 1 else 1), each / NEW_PARTS)
+def first(learner: LearnerSection, num_workers: int) -> Quota:
+    """Return the quota of a swarm that has not trained yet."""
+    each = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_workers)
+    return Quota(each * (learner.screening if num_workers > 1 else 1), each / NEW_PARTS)
 
 
-def with_floor(allowance: Allowance, learner: LearnerSection, num_makers: int) -> Allowance:
-    """Leave each maker its share of one step: makers that ignore their allowance must not talk that of all others down."""
-    share = min(learner.max_in_flight, learner.groups_per_step / num_makers)
-    return Allowance(max(allowance.proven, share), max(allowance.new, share / NEW_PARTS))
+def with_floor(allowance: Quota, learner: LearnerSection, num_workers: int) -> Quota:
+    """Leave each worker its share of one step: workers that ignore their quota must not talk that of all others down."""
+    share = min(learner.max_in_flight, learner.groups_per_step / num_workers)
+    return Quota(max(allowance.proven, share), max(allowance.new, share / NEW_PARTS))
 
 
 def after_step(each: float, found: Found, max_age: int) -> float:
-    """Return what one maker may have in flight from now on.
+    """Return what one worker may have in flight from now on.
 
     A change has its effect after about `age` versions. So it is made in parts, and it is smaller while the groups to spare
-    are getting fewer already. That never raises the allowance: where groups come in bursts, they get fewer at most steps. A
+    are getting fewer already. That never raises the quota: where groups come in bursts, they get fewer at most steps. A
     learner that waits as long as it steps needs twice as many groups.
     """
     delay = 1 + found.age
@@ -115,31 +112,31 @@ class Demand:
 
     def __init__(self, learner: LearnerSection) -> None:
         self._learner = learner
-        self._found: Allowance | None = None  # groups to spare when the learner was free, of proven and of new makers
-        self._before = Allowance(0.0, 0.0)
+        self._found: Quota | None = None  # groups to spare when the learner was free, of proven and of new workers
+        self._before = Quota(0.0, 0.0)
         self._expired = set[bytes]()
         self._challengers = 0.0
         self._waits_since: float | None = None
-        self._told = deque[Allowance](maxlen=1 + learner.max_age)  # under the last versions, the newest first
+        self._told = deque[Quota](maxlen=1 + learner.max_age)  # under the last versions, the newest first
 
     def free(self, num_proven: int, num_new: int) -> None:
         """Take the numbers of groups that a step may use. Only the first call after a step counts, before any waiting."""
         if self._found is None:
             wanted = self._learner.groups_per_step
-            self._found = Allowance(num_proven - wanted, num_new - wanted / NEW_PARTS)
+            self._found = Quota(num_proven - wanted, num_new - wanted / NEW_PARTS)
 
     def can_screen(self, num_challengers: float) -> None:
         """Take the number of groups that screening could use beside those of the step."""
         self._challengers = num_challengers
 
     def expired(self, group_ids: Iterable[bytes]) -> None:
-        """Count groups of proven makers that grew too old while they waited."""
+        """Count groups of proven workers that grew too old while they waited."""
         self._expired.update(group_ids)
 
-    def after_wait(self, before: Allowance, wait_s: float, now: float) -> Allowance | None:
-        """Return GROWTH times the allowance when no group has come for as long as the learner waits for a full step.
+    def after_wait(self, before: Quota, wait_s: float, now: float) -> Quota | None:
+        """Return GROWTH times the quota when no group has come for as long as the learner waits for a full step.
 
-        The first allowance follows from the number of members, which false keys can make as large as they like. `wait_s` is
+        The first quota follows from the number of members, which false keys can make as large as they like. `wait_s` is
         how long the learner would wait now.
         """
         if wait_s < self._learner.longest_wait_s:
@@ -150,10 +147,10 @@ class Demand:
             return None
         self._waits_since = now
         proven, new = (GROWTH * max(each, 1 / THOUSANDTHS) for each in before)
-        return Allowance(min(proven, self._learner.max_quota), min(new, self._learner.max_in_flight))
+        return Quota(min(proven, self._learner.max_quota), min(new, self._learner.max_in_flight))
 
-    def after_step(self, before: Allowance, ages: Iterable[int], waited: float) -> Allowance:
-        """Return the allowance after a step on groups of these ages, for which the learner waited so many steps' time."""
+    def after_step(self, before: Quota, ages: Iterable[int], waited: float) -> Quota:
+        """Return the quota after a step on groups of these ages, for which the learner waited so many steps' time."""
         self._waits_since = None
         found = self._found or self._before
         last = self._before
@@ -174,32 +171,32 @@ class Demand:
         self._expired = set()
         proven = after_step(before.proven, supply, learner.max_age)
         new = after_step(before.new, Found(found.new, last.new, wanted / NEW_PARTS, age, waited), learner.max_age)
-        # Groups are missing because of the allowance under which they were drawn: a rise since then is still on its way.
+        # Groups are missing because of the quota under which they were sampled: a rise since then is still on its way.
         self._told.appendleft(before)
         then = self._told[min(round(age), len(self._told) - 1)]
         least = 1 / THOUSANDTHS
         proven = min(proven, max(before.proven, MAX_AHEAD * then.proven))
         proven = max(least, min(proven, learner.max_quota))
-        return Allowance(proven, max(least, min(new, proven, learner.max_in_flight)))
+        return Quota(proven, max(least, min(new, proven, learner.max_in_flight)))
 
 
 class Places:
-    """Turns an allowance into whole groups. With 2.4 a maker has 2 in flight all the time, and a third 40 % of the time.
+    """Turns a quota into whole groups. With 2.4 a worker has 2 in flight all the time, and a third 40 % of the time.
 
-    `chance` (0 to 1) differs between makers, so that they don't all begin at once.
+    `chance` (0 to 1) differs between workers, so that they don't all begin at once.
     """
 
     def __init__(self, chance: float) -> None:
         self._chance = chance
         self._asked_at = 0.0
-        self._is_used = False  # whether the last place is, which the maker has at times only
+        self._is_used = False  # whether the last place is, which the worker has at times only
         self._owed_s: float | None = None  # time of its use that is to be made up for by rest
 
     def now(self, allowed: float, num_in_flight: int, now: float) -> int:
         """Return how many groups may be in flight now. The caller then begins as many as are missing."""
         whole = int(allowed)
         part = allowed % 1
-        if self._owed_s is None:  # as if the maker had always been here
+        if self._owed_s is None:  # as if the worker had always been here
             self._owed_s = FIRST_S * max(0.0, self._chance - part)
             self._asked_at = now
         passed_s = now - self._asked_at

@@ -1,8 +1,6 @@
 """Rank candidates and choose the electorate of a term, with the same result on all nodes that know the same peers.
 
-In: directory records by peer, live members, the swarm id, the size of versions. Out: candidates by rank; a term's voters.
-
-Invariant: the result depends only on hashes and announced capacities, not on the node or the order of its records.
+The result depends only on hashes and announced capacities, not on the node or the order of its records.
 """
 
 from collections.abc import Iterable, Mapping

@@ -16,7 +16,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
 from p2prl.leadership import election
 from p2prl.leadership import election as ballot
-from p2prl.leadership.quota import Allowance, first, with_floor
+from p2prl.leadership.quota import Quota, first, with_floor
 from p2prl.leadership.rank import rank
 from p2prl.network.transport import TopicHandler
 from p2prl.peers.store import Peers
@@ -175,12 +175,12 @@ class Leadership:
         self.votes: tuple[bytes, ...] = ()  # for the term that we lead or led last
         self.members: tuple[bytes, ...] = ()  # tags of the committee: of the newest lease, or for our own
         self._can_start = False  # whether our learner can start
-        self._allowance: Allowance | None = None  # of the newest lease that we followed, or for our own
+        self._quota: Quota | None = None  # of the newest lease that we followed, or for our own
         self.lag_s = 0.0  # delay of our event loop; set by the supervisor
         context.transport.serve("vote", self.on_vote_request)
         self._topics = LeaseTopics(context, self.on_lease)
 
-    # -- answers for others -----------------------------------------------------------------------------------------
+    # -- queries of others- -----------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
@@ -238,14 +238,14 @@ class Leadership:
         """Be a candidate for the lead, or not: a leader must be able to start its learner."""
         self._can_start = can_start
 
-    def allowance(self) -> Allowance:
+    def allowance(self) -> Quota:
         """Return how many groups each worker may have in flight: as the leader says, or until it does by our own estimate."""
-        newer = None if self.leads else Allowance.since(self._lease, self._versions.manifest(self._versions.head_id))
-        return newer or self._allowance or first(self._context.recipe.learner, self._peers.num_members())
+        newer = None if self.leads else Quota.since(self._lease, self._versions.manifest(self._versions.head_id))
+        return newer or self._quota or first(self._context.recipe.learner, self._peers.num_members())
 
-    def allow(self, allowance: Allowance) -> None:
+    def allow(self, allowance: Quota) -> None:
         """Set what our next leases say."""
-        self._allowance = with_floor(allowance, self._context.recipe.learner, self._peers.num_members())
+        self._quota = with_floor(allowance, self._context.recipe.learner, self._peers.num_members())
 
     def is_far_ahead(self) -> bool:
         """Whether the leader would refuse groups of this node's head as too old."""
@@ -434,7 +434,7 @@ class Leadership:
             if age_s <= OLD_LEASE_S:
                 self._fresh_at = self._context.now()
             self.members = lease.members
-            self._allowance = Allowance.of(lease)
+            self._quota = Quota.of(lease)
             self._peers.num_told = lease.num_nodes
         self._versions.heard_of(lease.manifest_id, lease.leader)
 

@@ -1,8 +1,8 @@
 """The groups of each optimiser step of this node, in an archive for research.
 
-In: steps that became versions. Out: one file a step, which `p2prl data export` and `bin/bench replay` read.
+`p2prl data export` and `bin/bench replay` read it. Each step has one file.
 
-Invariants: a file is written whole or not at all; when the archive is larger than its space, the oldest steps go; a file
+A file is written whole or not at all; when the archive is larger than its space, the oldest steps go; a file
 that can't be written or read stops nobody.
 """
 

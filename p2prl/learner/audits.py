@@ -1,9 +1,7 @@
-"""Lets idle learners audit waiting groups, so that the leader needn't before it trains on them.
+"""Let idle learners audit waiting groups, so that the leader need not before it trains on them.
 
-In: groups that the leader must audit in any case; calls of the standby and of members. Out: their findings, to `Audits`.
-
-Invariants: only the roster's learners audit, each at most one step's corner for each version. A finding counts only for a
-group that was lent to its sender. A finding blames no maker: the leader scores a doubtful group itself, and
+Only the roster's learners audit, each at most the new keys' share of a step for each version. A finding counts only for a
+group that was delegated to its sender. A finding blames no worker: the leader scores a doubtful group itself, and
 some of the others. The standby scores only groups that it admitted itself: with others, a leader could keep it from
 giving its opinion and from taking over.
 """
@@ -19,7 +17,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError, PeerError
 from p2prl.groups.audits import SUSPICION, log_bet
-from p2prl.groups.logprob_check import LOG_LIMIT, MAX_MAKERS, LogprobCheck, after
+from p2prl.groups.logprob_check import LOG_LIMIT, MAX_WORKERS, LogprobCheck, after
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.state import Leadership
@@ -56,8 +54,8 @@ class DelegatedAudits:
         self._verdicts = verdicts
         self._helper = helper
         self._turns = turns
-        self._lent: dict[str, dict[Hash, str]] = {}  # by auditor: groups with their makers
-        self._lent_at: dict[str, Hash] = {}  # heads
+        self._delegated: dict[str, dict[Hash, str]] = {}  # by auditor: groups with their workers
+        self._delegated_at: dict[str, Hash] = {}  # heads
         self._size = min(MAX_LOT, -(-context.recipe.learner.groups_per_step // NEW_PARTS))
         self._asked_at = b""  # a head
         self.in_step: Collection[Hash] = ()  # groups that this node trains on now
@@ -65,7 +63,7 @@ class DelegatedAudits:
         context.transport.serve(TELL, self._on_findings)
 
     async def help(self, score: Callable[[StepInput], Awaitable[object]]) -> None:
-        """Audit some groups for the leader, once for each head. The learner process must hold the head."""
+        """Audit some groups for the leader, once for each head. The trainer process must hold the head."""
         context = self._context
         versions = self._versions
         leader = self._leadership.leader
@@ -105,42 +103,42 @@ class DelegatedAudits:
         context = self._context
         audits = self._verdicts.audits
         context.rosters.check(peer, "asks for groups to audit")
-        is_due = self._lent_at.get(peer) != body == self._versions.head_id and peer not in audits.barred
+        is_due = self._delegated_at.get(peer) != body == self._versions.head_id and peer not in audits.barred
         if not (context.rosters.founder and self._leadership.leads and is_due):
             return codec.encode(Lot())
-        self._lent_at[peer] = body
-        taken = {*self.in_step, *(name for lent in self._lent.values() for name in lent)}
+        self._delegated_at[peer] = body
+        taken = {*self.in_step, *(name for lent in self._delegated.values() for name in lent)}
         rows = (row for row in self._groups.to_train()[-MAX_SEARCHED:] if row.maker not in (peer, context.me))
-        due = (row for row in rows if row.id not in taken and audits.may_lend(row.maker, row.id))
-        self._lent[peer] = {row.id: row.maker for row in islice(due, self._size)}
-        return codec.encode(Lot(0, tuple(self._lent[peer])))
+        due = (row for row in rows if row.id not in taken and audits.may_delegate(row.maker, row.id))
+        self._delegated[peer] = {row.id: row.maker for row in islice(due, self._size)}
+        return codec.encode(Lot(0, tuple(self._delegated[peer])))
 
     async def _on_findings(self, peer: str, body: bytes) -> bytes:
         self._context.rosters.check(peer, "audits groups")
-        lent = self._lent.pop(peer, {})
+        lent = self._delegated.pop(peer, {})
         for group_id, bet in codec.decode(body, Findings).bets:
-            if maker := lent.pop(group_id, ""):
-                self._verdicts.audits.told(peer, maker, group_id, bet)
+            if worker := lent.pop(group_id, ""):
+                self._verdicts.audits.told(peer, worker, group_id, bet)
         return b""
 
 
-# Decides which log ratios of a step count against a maker: only those that the leader has computed itself. No I/O.
+# Decides which log ratios of a step count against a worker: only those that the leader has computed itself. No I/O.
 #
-# What members tell goes through the makers' test too, but there it only raises a suspicion. Then the leader computes the part
-# with that group again, and those with the maker's next groups.
+# What members tell goes through that test too, but there it only raises a suspicion. Then the leader computes the part
+# with that group again, and those with the worker's next groups.
 #
-# Invariant: a member can't frame a maker, not even with true ratios. It can choose the group that raises the suspicion, and
+# Invariant: a member can't frame a worker, not even with true ratios. It can choose the group that raises the suspicion, and
 # high ratios of chosen groups would add up. So that group counts only if it is proof by itself, and the next ones all count.
 
 WATCHED = 32  # groups after a suspicion; more while the leader's own test has one
 
 
-class MakerSuspicion:
+class WorkerSuspicion:
     def __init__(self, me: str, verdicts: Verdicts) -> None:
         self._me = me
         self._verdicts = verdicts
         self._told = LogprobCheck()
-        self._watched: dict[str, int] = {}  # makers, with the groups that are left
+        self._watched: dict[str, int] = {}  # workers, with the groups that are left
         self._suspect: set[Hash] = set()  # groups of this round
         self._scored: dict[Hash, Sequence[float]] = {}
 
@@ -159,18 +157,18 @@ class MakerSuspicion:
         self._scored.update(zip(lot.group_ids, ratios, strict=True))
 
     def judge(self, step: StepInput, receipts: Sequence[PartReceipt], reported: Ratios) -> None:
-        """Test the makers of a step that was made. Without receipts, the leader computed all of it."""
+        """Test the workers of a step that was made. Without receipts, the leader computed all of it."""
         ours = [each.member == self._me for each in receipts for _ in range(each.num_groups)] or [True] * len(reported)
         suspects = []
         for group, group_id, told, is_ours in zip(step.groups, step.group_ids, reported, ours, strict=True):
-            maker = group.maker
+            worker = group.maker
             ratios = told if is_ours else self._scored.get(group_id, ())
-            if is_ours or maker in self._watched or after(-math.inf, ratios) > LOG_LIMIT:
-                self._verdicts.check_logprobs(maker, group_id, ratios)
-            if maker in self._watched:
-                self._watched[maker] -= 1
-                if self._watched[maker] <= 0 and self._verdicts.logprobs.level(maker) <= SUSPICION:
-                    del self._watched[maker]
+            if is_ours or worker in self._watched or after(-math.inf, ratios) > LOG_LIMIT:
+                self._verdicts.check_logprobs(worker, group_id, ratios)
+            if worker in self._watched:
+                self._watched[worker] -= 1
+                if self._watched[worker] <= 0 and self._verdicts.logprobs.level(worker) <= SUSPICION:
+                    del self._watched[worker]
             if group_id in self._suspect:
-                suspects.append(maker)
-        self._watched = dict([*(self._watched | dict.fromkeys(suspects, WATCHED)).items()][-MAX_MAKERS:])
+                suspects.append(worker)
+        self._watched = dict([*(self._watched | dict.fromkeys(suspects, WATCHED)).items()][-MAX_WORKERS:])

@@ -1,7 +1,4 @@
-"""Chooses the groups of the next step from those that wait, and tells the allowance how many are still free.
-
-In: `Groups.to_train`. Out: `replay.Choice`.
-"""
+"""Chooses the groups of the next step from those that wait, and tells the quota how many are still free."""
 
 import asyncio
 import itertools
@@ -24,7 +21,7 @@ from p2prl.step_records import DeltaBase
 from p2prl.versions.chain import routes
 from p2prl.versions.store import Versions
 
-MAKERS_AT_ONCE = 256
+WORKERS_AT_ONCE = 256
 MAX_ABSENT = 256  # new keys that keep their turn without a waiting group
 RHO_ON_GROUPS = 64  # groups of version 0 to measure a fresh batch's effective sample size with
 
@@ -34,7 +31,7 @@ class Waiting(NamedTuple):
 
     rows: list[StoredGroup]
     ages: dict[Hash, int | None]
-    new: frozenset[str]  # makers with few good groups so far
+    new: frozenset[str]  # workers with few good groups so far
     now: float
     unix: float
 
@@ -58,7 +55,7 @@ class NextBatch:
         self._entries: list[replay.Entry] = []  # of the last choice
         self._waiting_since: dict[Hash, float] = {}
         self._first_seen: dict[Hash, int] = {}  # the head's step
-        self._queue: dict[str, None] = {}  # new makers, by how long they have waited for a step
+        self._queue: dict[str, None] = {}  # new workers, by how long they have waited for a step
 
     async def choose(self) -> replay.Choice:
         """Choose the groups of the next step, in a thread: thousands may be waiting."""
@@ -151,10 +148,10 @@ class NextBatch:
             row.id: first[row.version] if first[row.version] in young else self._groups.staleness(row) for row in rows
         }
         rows = [row for row in rows if self.may_choose(row.id) or ages[row.id] not in young]
-        makers = list({row.maker for row in rows})
+        workers = list({row.maker for row in rows})
         new = set[str]()
-        for start in range(0, len(makers), MAKERS_AT_ONCE):
-            new.update(filter(self._verdicts.is_new, makers[start : start + MAKERS_AT_ONCE]))
+        for start in range(0, len(workers), WORKERS_AT_ONCE):
+            new.update(filter(self._verdicts.is_new, workers[start : start + WORKERS_AT_ONCE]))
             await asyncio.sleep(0)
         return Waiting(rows, ages, frozenset(new), self._context.now(), self._context.unix())
 
@@ -169,13 +166,13 @@ class NextBatch:
         self._first_seen = {row.id: self._first_seen.get(row.id, head_step) for row in waiting.rows}
         queue = self._queue | dict.fromkeys(row.maker for row in waiting.rows if row.maker in waiting.new)
         # A key whose group grew too old keeps its turn: otherwise the most distant ones would come last every time.
-        for maker in [maker for maker in queue if maker not in waiting.new][:-MAX_ABSENT]:
-            del queue[maker]
+        for worker in [worker for worker in queue if worker not in waiting.new][:-MAX_ABSENT]:
+            del queue[worker]
         self._queue = queue
-        order = [maker for maker in queue if maker in waiting.new]
+        order = [worker for worker in queue if worker in waiting.new]
         if (step := self._versions.head.step) % 2:  # a queue may be longer than a newcomer's group lives
-            order.sort(key=lambda maker: codec.content_hash(self._secret + f"{step} {maker}".encode()))
-        places = {maker: place for place, maker in enumerate(order)}
+            order.sort(key=lambda worker: codec.content_hash(self._secret + f"{step} {worker}".encode()))
+        places = {worker: place for place, worker in enumerate(order)}
         return [
             replay.Entry(
                 row.id,

@@ -1,8 +1,6 @@
 """Trains and publishes versions while this node leads; stands by, or computes gradients for the leader, while it does not.
 
-In: `Groups.to_train`. Out: new versions, leases that name them; a learner process that has loaded the head.
-
-Invariants: a group is in one manifest of a chain. A version's files are in place before its lease is gossiped. A step whose
+A group is in one manifest of a chain. A version's files are in place before its lease is gossiped. A step whose
 parent is no longer the head is discarded. A group that makes steps fail is found and refused.
 """
 
@@ -45,13 +43,14 @@ from p2prl.versions.chain.manifest import Trained
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 
-# Finds the group that makes steps fail, so that one message never stops a swarm.
-#
-# A batch that fails twice is halved until one group is left. That group is refused only after the next step without it has
-# worked. If that step fails too, the fault is this machine's, and no maker is blamed. Pure.
-
 
 class Suspects:
+    """Finds the group that makes steps fail, so that one message never stops a swarm. No I/O.
+
+    A batch that fails twice is halved until one group is left. That group is refused only after the next step without it has
+    worked. If that step fails too, the fault is this machine's, and no worker is blamed.
+    """
+
     def __init__(self) -> None:
         self._failed: frozenset[Hash] = frozenset()  # the batch that failed last
         self._under_test: tuple[Hash, ...] = ()
@@ -119,7 +118,7 @@ class LearnerLoop:
         self._helper = helper
         self._standby = standby
         self._turns = turns
-        self._holds: bytes | None = None  # the manifest whose weights the learner process has
+        self._holds: bytes | None = None  # the manifest whose weights the trainer process has
         self._was_killed = False  # by the system
         self._suspects = Suspects()
         self._engines = EngineCheck()
@@ -163,7 +162,7 @@ class LearnerLoop:
                 await asyncio.sleep(POLL_S)
 
     async def _be_warm(self) -> None:
-        """Start the learner process if none is running, and make it load the head's weights."""
+        """Start the trainer process if none is running, and make it load the head's weights."""
         context = self._context
         versions = self._versions
         if not self._learner.alive:

@@ -1,11 +1,9 @@
 """Gives the standby the leader's optimiser: it copies a checkpoint once, then repeats every step.
 
-A single learner thins nothing, so there are no parts to repeat its steps with. Its standby copies again and again,
+A single learner has no partial gradients to repeat its steps with. Its standby copies again and again,
 and its learner takes the newest when it has to make a step.
 
-In: manifests with parts; the leader's checkpoint. Out: the steps for the learner to repeat.
-
-Invariants: only the standby gets a checkpoint, and only over a line that carries it in COPY_S. Without one its optimiser
+Only the standby gets a checkpoint, and only over a line that carries it in COPY_S. Without one its optimiser
 approaches the leader's with each step. Parts come from the members that computed them, which spares the leader's uplink.
 """
 

@@ -1,7 +1,5 @@
 """Check multiaddrs. The only importer of `multiaddr`; elsewhere an address is a `str`.
 
-In: addresses from config, invites and peers. Out: the canonical text, its peer, its TCP endpoint, or ConfigError.
-
 An address names a host (ip4, ip6 or dns), a TCP port and an Ed25519 peer id; a relayed one goes on with p2p-circuit
 and the peer behind the relay.
 """

@@ -1,8 +1,6 @@
 """Count the faults of peers by kind and by peer, and limit how often they are logged.
 
-In: a fault with the peer that caused it ("" when unknown), monotonic seconds. Out: counts; whether to log this fault.
-
-Invariants: tables are bounded (the peer whose last fault is oldest makes room); counts by kind never fall.
+Tables are bounded (the peer whose last fault is oldest makes room); counts by kind never fall.
 """
 
 from collections import Counter, OrderedDict

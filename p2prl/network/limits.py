@@ -1,8 +1,6 @@
 """Limits on peers' requests and on our traffic, and counts of the bytes sent and received.
 
-In: a peer, or the key that several peers share; amounts; monotonic seconds. Out: seconds to wait, or OverQuota.
-
-Invariants: in any t seconds a bucket allows at most its burst plus rate * t. A refused request costs nothing, so a peer that
+In any t seconds a bucket allows at most its burst plus rate * t. A refused request costs nothing, so a peer that
 slows down is served again. Every table is bounded. Only `Slots` and `LoopTime` wait by themselves.
 """
 

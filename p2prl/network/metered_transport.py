@@ -1,9 +1,8 @@
 """A transport that limits the requests of peers, keeps our traffic under its caps, and counts bytes.
 
-In: another transport; caps for upload and download; `limit_key`, since peers with the same key share one set of limits.
-Out: the same Protocol; bytes by peer and by topic or method; a call of `on_fault` for every fault in a request or message.
+Peers with the same `limit_key` share one set of limits. `on_fault` hears of every fault in a request or message.
 
-Invariants: a peer that asks too often is delayed, then refused, without delaying other peers. Both caps hold within 5 % over
+A peer that asks too often is delayed, then refused, without delaying other peers. Both caps hold within 5 % over
 any 5 s and may change at any time. Under a cap, peers that download from us at the same time get equal shares, however many
 streams each has; without one, TCP shares the bandwidth between connections, and each peer has one. Gossip and small calls
 never wait for a cap: streams slow down for them. All new keys together have a quarter of the requests that run at once, of

@@ -1,7 +1,5 @@
 """The bytes of calls and streams, and how handlers answer them. No I/O.
 
-In: methods, bodies, handlers, errors. Out: bytes, and back.
-
 A request is the method's length (1 byte), the method and the body. A reply is a status byte, then the body or an error:
 its code, a zero byte, its message. Sizes are checked before anything is built or decoded.
 """

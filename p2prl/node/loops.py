@@ -1,8 +1,6 @@
 """All loops of one node: created with the parts that they use, started and stopped.
 
-In: `Parts`, `Ports`. Out: running loops under one supervisor.
-
-Invariant: no process and no socket is created here, so that a simulation runs the same loops over its own ports.
+No process and no socket is created here, so that a simulation runs the same loops over its own ports.
 """
 
 import asyncio
@@ -21,7 +19,7 @@ from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.samples import Answers
 from p2prl.groups.scoring import ScoringLoop
 from p2prl.groups.verdicts import Verdicts
-from p2prl.learner.audits import MakerSuspicion
+from p2prl.learner.audits import WorkerSuspicion
 from p2prl.learner.committee.leader import Committee
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.loop import LearnerLoop
@@ -148,7 +146,7 @@ class Loops:
     def _start_learner(self, exchange: GroupExchange) -> None:
         context, peers, versions, leadership, groups = self._unpacked()
         helper = CommitteeMember(context, leadership, groups, exchange, self._turns)
-        committee = Committee(context, peers, versions, leadership, helper, MakerSuspicion(context.me, self.verdicts))
+        committee = Committee(context, peers, versions, leadership, helper, WorkerSuspicion(context.me, self.verdicts))
         standby = Standby(context, versions, leadership, groups, helper)
         owners = (versions, self.follower.weights, leadership, groups, self.verdicts)
         process = self._ports.learner

@@ -1,8 +1,6 @@
 """Passes cards of public swarms from peer to peer and by the DHT, so that a node knows other swarms than its own.
 
-In: the cards of peers. Out: cards in the home, where `p2prl swarms` reads them.
-
-Invariant: whatever peers send, the home keeps at most `cards.MAX_CARDS` of their cards, and no node calls a private address
+Whatever peers send, the home keeps at most `cards.MAX_CARDS` of their cards, and no node calls a private address
 for them. The user's own cards lie elsewhere and are not passed on.
 """
 

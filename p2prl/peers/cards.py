@@ -1,8 +1,6 @@
 """Cards of public swarms: made by founders, read from texts and peers, kept in the home.
 
-In: sealed cards, texts that hold them, unix seconds. Out: `Listed` cards that hold what they must.
-
-Invariants: a card has at most 2 KiB, no control characters, and the signature of the key that it is listed under. Whether
+A card has at most 2 KiB, no control characters, and the signature of the key that it is listed under. Whether
 that key founded the swarm only the swarm's recipe can say: see `swarm_news`.
 """
 

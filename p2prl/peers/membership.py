@@ -1,9 +1,6 @@
 """The table of known peers: which are alive, their directory records, their addresses.
 
-In: messages heard from peers, verified directory records, round-trip times, paths; monotonic seconds. Out: the live set for
-elections, the records of known peers, addresses worth saving.
-
-Invariants: only `heard` makes a peer alive, not a directory record, which may outlive its peer. A peer that gossips but
+Only `heard` makes a peer alive, not a directory record, which may outlive its peer. A peer that gossips but
 answers no call is not live, since elections would wait for its vote; nor is a peer whose release can't talk to this one.
 Peers that vote together call each other all the time, all others now and then: a call costs 600 bytes.
 The table is bounded, and new keys have a quarter of it, with a few places for each network. A record with an older sequence,

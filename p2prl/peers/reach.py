@@ -1,8 +1,6 @@
 """Finds out whether others can reach a port of this machine: a peer outside tries it.
 
-In: the number of a port, from a connected peer. Out: whether a connection to it works.
-
-Invariant: a peer can make this node call no other address than the one that the peer itself called from.
+A peer can make this node call no other address than the one that the peer itself called from.
 """
 
 import asyncio

@@ -1,8 +1,6 @@
 """Serves this swarm's recipe to peers that know its hash, and fetches it for those that have only an invite.
 
-In: an invite, our identity. Out: the recipe's text, whose swarm id is the invite's.
-
-Invariants: a recipe is used only when its hash is the invite's swarm id. After 60 s without an answer the command ends with
+A recipe is used only when its hash is the invite's swarm id. After 60 s without an answer the command ends with
 exit code 75; the user is told after the first failure.
 """
 

@@ -1,8 +1,6 @@
 """Publishes this node's directory record, and gets the records of others.
 
-In: new peers, the directory. Out: `Peers.record`; an end of the node whose identity runs elsewhere too.
-
-Invariants: a peer is asked for its record by a call, when it is new and when its pings name a newer one; a learner that
+A peer is asked for its record by a call, when it is new and when its pings name a newer one; a learner that
 begins or ends to rest says so by gossip. The directory is read to find some peers to begin with, and rarely later. It lists
 the peers that vote and MAX_LISTED others, so its cost does not grow with the swarm. A record that claims our own identity
 counts only if its address answers with it.

@@ -1,8 +1,6 @@
 """Reputations of peers: the expected share of good groups, from a beta distribution over the verdicts on their groups.
 
-In: verdicts with their time (unix seconds). Out: a score in (0, 1) for each peer; peers in quarantine; counts for the page.
-
-Invariants: a verdict counts against a peer only for faults that honest nodes don't cause (a late group is none). Old
+A verdict counts against a peer only for faults that honest nodes don't cause (a late group is none). Old
 verdicts fade, so that a repaired node leaves quarantine by itself. The table is bounded; the peer with the least evidence
 makes room.
 """

@@ -1,8 +1,8 @@
 """Compare this node's clock with the swarm's, and decide whether the node must stop.
 
-In: clock offsets by peer (ours minus theirs in seconds, each measured in a call of our own). Out: a `Skew`.
+Offsets are our clock minus a peer's, in seconds, each measured in a call of our own.
 
-Invariants: the median decides, so a dishonest minority has no effect. A node stops only when at least three peers agree.
+The median decides, so a dishonest minority has no effect. A node stops only when at least three peers agree.
 """
 
 import math

@@ -1,8 +1,6 @@
 """The other nodes of the swarm: which are alive, their directory records, their reputations.
 
-In: messages heard from peers, directory records, verdicts on groups. Out: the live set, records, reputations.
-
-Invariant: this object alone knows the state of peers, in memory and in the tables `addresses`, `standings` and `marks`.
+This object alone knows the state of peers, in memory and in the tables `addresses`, `standings` and `marks`.
 """
 
 from collections.abc import Sequence, Set
@@ -195,20 +193,20 @@ class Peers:
         context = self._context
         return bool(context.rosters.founder) and peer != context.me and not context.rosters.may_learn(peer)
 
-    def trained(self, makers: Sequence[bytes], anew: bool = False) -> None:
+    def trained(self, workers: Sequence[bytes], anew: bool = False) -> None:
         """Count the groups of new versions, by `Manifest.makers`. Raises StoreError.
 
-        `anew`: forget all counts first, as versions were taken back, whose learner may have named any makers.
+        `anew`: forget all counts first, as versions were taken back, whose learner may have named any workers.
         """
         if anew:
             self._trained = TrainedKeys(NEW_GROUPS)
-        if self._context.rosters.founder and (self._trained.add(makers) or anew):
+        if self._context.rosters.founder and (self._trained.add(workers) or anew):
             self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (self._mark, self._trained.to_bytes()))
 
     def is_new(self, peer: str) -> bool:
         """Whether this is a stranger with few good groups so far, or in quarantine.
 
-        Where draws are dictated, admission earns nothing: it takes typed answers too, which only an audit finds.
+        With verifiable sampling, admission earns nothing: it takes typed completions too, which only an audit finds.
         """
         if not self.is_stranger(peer):
             return False

@@ -147,17 +147,17 @@ class Recipe(Section):
 
     @property
     def most_drawn(self) -> int:
-        """The most tokens that the policy draws for one answer."""
+        """The most tokens that the policy samples for one completion."""
         return self.environment.max_turns * self.sampling.max_new_tokens
 
     @property
     def longest_answer(self) -> int:
-        """The most tokens of one answer, with those that the environment says."""
+        """The most tokens of one completion, with those that the environment says."""
         return self.most_drawn + (self.environment.max_given_tokens if self.environment.max_turns > 1 else 0)
 
     @property
     def step_tokens(self) -> int:
-        """The most tokens of answers that a version learns from."""
+        """The most tokens of completions that a version learns from."""
         return self.learner.groups_per_step * self.sampling.group_size * self.longest_answer
 
     @property

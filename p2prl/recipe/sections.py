@@ -1,7 +1,5 @@
 """The sections of a recipe and their keys. The text below a key is its documentation.
 
-In: values from TOML. Out: checked sections, which `recipe.Recipe` holds.
-
 A new key needs a default that changes nothing, since recipes of schema 5 leave out keys at their default.
 """
 
@@ -16,7 +14,7 @@ from p2prl.runtime.toml_model import Section
 
 MIXTURE = "mixture"
 MAX_FILLED = 8  # times as many groups as `groups_per_step`
-CONSOLATION = 0.25  # the most that tasks are taken to pay for a wrong answer
+CONSOLATION = 0.25  # the most that tasks are taken to pay for a wrong completion
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 ALL_LINEAR = "all-linear"  # as in peft
 MAX_GENERATIONS = 1000
@@ -82,7 +80,7 @@ class EnvironmentSection(Section):
     params: Params = {}
     """The environment's own parameters."""
     mix: Annotated[tuple[MixMember, ...], Field(max_length=64)] = ()
-    """Several environments, drawn by weight, instead of one."""
+    """Several environments, sampled by weight, instead of one."""
     system: str = ""
     """The system prompt. It replaces one that the data has; empty: the data's, else the chat template's own."""
     examples: Annotated[tuple[Example, ...], Field(max_length=32)] = ()
@@ -90,9 +88,9 @@ class EnvironmentSection(Section):
     same_python: Annotated[str, Field(pattern=r"^(3\.[0-9]{1,2})?$")] = ""
     """The Python that every node must run, like 3.11: for environments whose prompts depend on it."""
     max_turns: Annotated[int, Field(ge=1, le=64)] = 1
-    """The most turns of an answer, for environments that answer back. Each has up to `sampling.max_new_tokens`."""
+    """The most turns of a completion, for environments that reply. Each has up to `sampling.max_new_tokens`."""
     max_given_tokens: Annotated[int, Field(ge=1, le=65536)] = 1024
-    """The most tokens that the environment may say between the turns of one answer, all together."""
+    """The most tokens that the environment may say between the turns of one completion, all together."""
 
     @model_validator(mode="after")
     def _one_or_a_mix(self) -> "EnvironmentSection":
@@ -143,30 +141,30 @@ class RewardSection(Section):
 
 class SamplingSection(Section):
     group_size: Annotated[int, Field(ge=2, le=256)] = 8
-    """How many answers are drawn for each prompt."""
+    """How many completions are sampled for each prompt."""
     max_new_tokens: Annotated[int, Field(ge=1, le=65536)] = 32
-    """The most tokens of an answer."""
+    """The most tokens of a completion."""
     temperature: Annotated[float, Field(gt=0, le=10)] = 1.0
     top_p: Annotated[float, Field(ge=1, le=1)] = 1.0
-    """Only 1.0 (off): the learner doesn't apply this filter, so that filtered answers would be off-policy."""
+    """Only 1.0 (off): the learner doesn't apply this filter, so that filtered completions would be off-policy."""
     top_k: Annotated[int, Field(ge=0, le=0)] = 0
     """Only 0 (off), for the same reason."""
     stop: Annotated[tuple[Annotated[str, Field(min_length=1, max_length=64)], ...], Field(max_length=8)] = ()
-    """An answer ends with the token that completes one of these texts. Rewards see its text up to there."""
+    """A completion ends with the token that completes one of these texts. Rewards see its text up to there."""
     precisions: Annotated[tuple[Literal["float32", "bfloat16", "int8", "nf4"], ...], Field(min_length=1)] = (
         "float32",
         "bfloat16",
         "int8",
     )
-    """The precisions in which answers may be drawn. nf4 has 4 bits: most of its answers teach a small model nothing."""
+    """The precisions that workers may sample in. nf4 has 4 bits: most of its completions teach a small model nothing."""
     draws: Literal["free", "dictated"] = "free"
-    """dictated: the random number of each token follows from the swarm, its maker and the group, so that learners find out
-    who types, copies or picks answers instead of drawing them."""
+    """dictated: the random number of each token follows from the swarm, its worker and the group, so that learners find out
+    who types, copies or picks completions instead of sampling them."""
     by_difficulty: bool = False
-    """Draw solved prompts a quarter as often as others, and hard ones twice as often; in a mix, solved and hard members.
+    """Sample solved prompts a quarter as often as others, and hard ones twice as often; in a mix, solved and hard members.
     This has no effect on a single environment that generates its prompts."""
     hard_group_size: Annotated[int, Field(ge=0, le=256)] = 0
-    """How many answers are drawn for a hard prompt, with `by_difficulty`; 0: as many as for others."""
+    """How many completions are sampled for a hard prompt, with `by_difficulty`; 0: as many as for others."""
 
     @property
     def max_group_size(self) -> int:
@@ -201,15 +199,15 @@ class ObjectiveSection(Section):
     """Write "none" for no clip. Objectives without this option ignore it, and `baseline` too."""
     baseline: Literal["mean", "min_variance"] = "mean"
     step_size: Literal["sequence", "segments", "weights", "none"] = "sequence"
-    """The factor of the learning rate: the effective sample size of whole answers' ratios, of the ratios of segments of
-    16 tokens, of the final weights, or nothing. With long answers take segments, which mean the same at every length."""
+    """The factor of the learning rate: the effective sample size of whole completions' ratios, of the ratios of segments of
+    16 tokens, of the final weights, or nothing. With long completions take segments, which mean the same at every length."""
     step_power: Annotated[float, Field(gt=0, le=4)] = 1.0
     """The learning rate is scaled by (effective sample size / that of fresh data) to this power. VCPO: 0.5."""
     step_unsolved: bool = True
     """Scale the learning rate by the share of groups not yet solved, too."""
     solved: Literal["one", "best"] = "one"
-    """A group is solved when all its answers have reward 1, or the best reward of their step: for tasks that never give 1.
-    A best reward of .25 or less counts as a consolation for wrong answers, which solves nothing."""
+    """A group is solved when all its completions have reward 1, or the best reward of their step: for tasks that never give
+    1. A best reward of .25 or less counts as a consolation for wrong completions, which solves nothing."""
     reward_noise: Annotated[float, Field(ge=0, le=0.5)] = 0.0
     """A reward that is lower by up to this much counts as solved, too."""
     kl_base: Annotated[float, Field(ge=0, le=100)] = 0.0
@@ -243,7 +241,7 @@ class LoraSection(Section):
 class LearnerSection(Section):
     groups_per_step: Annotated[int, Field(ge=1, le=1024)] = 32
     fill_step: bool = False
-    """Groups whose answers all have the same reward have no gradient. With true they don't count in `groups_per_step`,
+    """Groups whose completions all have the same reward have no gradient. With true they don't count in `groups_per_step`,
     so that a step waits for others, and only their forward pass is computed."""
     screening: Annotated[int, Field(ge=1, le=16)] = 1
     """Where workers have time to spare, they generate up to this many times the groups of a step, and the learner trains on
@@ -251,7 +249,7 @@ class LearnerSection(Section):
     longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
     """After this time a step is made with fewer groups, at least one."""
     max_age: Annotated[int, Field(ge=1, le=100000)] = 64
-    """Tokens older than this many versions are masked. A group with older tokens only is refused; with dictated draws, a
+    """Tokens older than this many versions are masked. A group with older tokens only is refused; with verifiable sampling, a
     group with any. `p2prl recipe new` writes 256, which admits a worker that is 30 minutes behind at 10 s a version."""
     max_in_flight: Annotated[int, Field(ge=1, le=100000)] = 64
     """A node pauses when this many of its groups wait for the learner, times `screening` where its groups are screened.
@@ -316,11 +314,11 @@ class EvalSection(Section):
     every: Annotated[int, Field(ge=1)] = 20
     """Versions between evaluations."""
     nodes: Annotated[int, Field(ge=0, le=15)] = 2
-    """How many nodes try such a version beside the leader."""
+    """How many nodes evaluate such a version beside the leader."""
     average: Annotated[int, Field(ge=1, le=16)] = 1
     """Above 1, the leader also evaluates the mean weights of the last so many versions, which it keeps on disk until then."""
     sets: Annotated[tuple[MixMember, ...], Field(max_length=4)] = ()
-    """More tasks to try it on, such as { name = "reasoning_gym:chain_sum", version = "..." }; the weight is not used."""
+    """More tasks to evaluate it on, such as { name = "reasoning_gym:chain_sum", version = "..." }; the weight is not used."""
 
 
 class WeightsSection(Section):

@@ -1,6 +1,4 @@
-"""Check the values of a recipe, and encode them in a canonical form.
-
-In: a recipe, or values from TOML or JSON. Out: checked parameters; the bytes whose hash is the swarm id. Pure.
+"""Check the values of a recipe, and encode them in a canonical form. Pure.
 
 Canonical form: sorted msgpack of every key but the name. Equal values of one type give the same bytes, however they were
 written; true is not a number.

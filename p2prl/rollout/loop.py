@@ -1,10 +1,9 @@
-"""The rollout loop: draws groups for the swarm, loads new heads, evaluates versions when it is its turn.
+"""The rollout loop: samples groups for the swarm, loads new heads, evaluates versions when it is its turn.
 
-In: the head's weights, the environment, the engine. Out: groups in `Groups`, announcements.
-
-Invariants: a counter is used once, even after kill -9. A new head is loaded at once, even within an answer, except during an
-evaluation. Of our groups, at most `max_in_flight` and no more than the leader's lease allows are being drawn or wait for the
-learner, so that none is drawn in vain. Where the learner has its turn on the GPU, answers in work wait and none is lost.
+A counter is used once, even after kill -9. A new head is loaded at once, even within a completion, except during an
+evaluation. Of our groups, at most `max_in_flight` and no more than the leader's lease allows are being sampled or wait for
+the learner, so that none is sampled in vain. Where the learner has its turn on the GPU, completions in progress wait and
+none is lost.
 """
 
 import asyncio
@@ -36,8 +35,8 @@ from p2prl.rollout.sampler import Batch, Draw, Sampler
 from p2prl.runtime.text import quote
 from p2prl.versions.store import Versions
 
-EVAL_ANSWERS = 4  # to each held-out prompt: their mean has half the sampling noise of one answer
-OPINION_ANSWERS = 1  # of a learner that does not lead: enough to see a lie
+EVAL_COMPLETIONS = 4  # to each held-out prompt: their mean has half the sampling noise of one completion
+CROSS_CHECK_COMPLETIONS = 1  # of a learner that does not lead: enough to see a lie
 IDLE_S = 0.2
 MAX_FREE_VERSIONS = 32  # in one batch where sampling is not verifiable; a group can name 64
 MAX_NAMED = 100  # skipped prompts
@@ -68,21 +67,21 @@ class RolloutLoop:
         self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
         self._turns = turns
         self._engine.sleeps = turns.shared
-        self._drawer = Sampler(self._engine, environment, context.recipe, self._on_skip)
+        self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip)
         self._skipped = set[int]()  # prompts that were named in the log
         self._num_skipped = 0  # since the last batch
         self._loading = asyncio.Lock()  # held while the engine's version changes, or must not
         self._helpers: list[asyncio.Task[None]] = []  # that change the engine's version
-        self._drawing: dict[asyncio.Task[None], int] = {}  # batches in work, with their number of groups
+        self._generating: dict[asyncio.Task[None], int] = {}  # batches in progress, with their number of groups
         self._num_loads = 0
-        self._loads_before: dict[asyncio.Task[None], int] = {}  # by batch in work: `_num_loads` when it began
+        self._loads_before: dict[asyncio.Task[None], int] = {}  # by batch in progress: `_num_loads` when it began
         self._loaded_at = -math.inf
         self._max_versions = MAX_AUDITED_VERSIONS if context.recipe.sampling.is_dictated else MAX_FREE_VERSIONS
         self._batch_s = math.inf  # that the last batch took the engine
         self._places = Places(blake3(context.me.encode()).digest()[0] / 256)
         self._heard_by = context.now() + 1.5 * REPEAT_S  # a leader, if there is one
-        self.waiting = ""  # why nothing is drawn, for the status
-        self.num_tokens = 0  # drawn since the start
+        self.waiting = ""  # why nothing is sampled, for the status
+        self.num_tokens = 0  # sampled since the start
 
     @property
     def version(self) -> Version | None:
@@ -90,7 +89,7 @@ class RolloutLoop:
         return self._engine.version
 
     async def run(self) -> None:
-        """Draw until the node rests by its user's limits."""
+        """Sample until the node rests by its user's limits."""
         ready = self._environment.ready or await self._environment.start()
         async with self._turns.generate():
             try:
@@ -98,15 +97,15 @@ class RolloutLoop:
                 if self._turns.shared and not self._engine.on_gpu:
                     self._turns.leave()
                 self._helpers = [asyncio.create_task(each()) for each in (self._follow_head, self._give_way)]
-                while self._context.pause.rest is None or self._drawing:
+                while self._context.pause.rest is None or self._generating:
                     await self._step()
             except P2prlError as error:
                 self._engine.failed(error)
                 raise
             finally:
-                await end_tasks([*self._helpers, *self._drawing])
+                await end_tasks([*self._helpers, *self._generating])
                 self._helpers = []
-                self._drawing = {}
+                self._generating = {}
                 if self._turns.shared:  # its memory must be free before the learner comes
                     await self._engine.stop(END_S if self._context.pause.rest else None)
 
@@ -123,19 +122,19 @@ class RolloutLoop:
             await asyncio.sleep(IDLE_S)
             return
         if not await self._load_head() and self._has_most_versions():
-            await self._fewer_than(len(self._drawing))  # a new batch would begin under ever older weights
+            await self._fewer_than(len(self._generating))  # a new batch would begin under ever older weights
             return
         waiting = [row.teaches for row in self._groups.waiting()]
-        num_waiting = num_places(waiting, recipe) + sum(self._drawing.values())
+        num_waiting = num_places(waiting, recipe) + sum(self._generating.values())
         num_groups = min(size, self._num_allowed(num_waiting) - num_waiting)
         if num_groups > 0:
             self.waiting = ""
-            task = asyncio.create_task(self._draw(num_groups), name="draw")
-            self._loads_before = {each: self._loads_before[each] for each in self._drawing} | {task: self._num_loads}
-            self._drawing[task] = num_groups
-        elif self._drawing:
+            task = asyncio.create_task(self._generate(num_groups), name="draw")
+            self._loads_before = {each: self._loads_before[each] for each in self._generating} | {task: self._num_loads}
+            self._generating[task] = num_groups
+        elif self._generating:
             self.waiting = ""
-            await self._fewer_than(len(self._drawing))
+            await self._fewer_than(len(self._generating))
         else:
             is_full = num_waiting >= recipe.learner.max_in_flight
             self.waiting = "waiting_for_learner" if is_full else "resting_until_more_groups_are_needed"
@@ -143,37 +142,37 @@ class RolloutLoop:
                 self.waiting = "catching_up"
             await asyncio.sleep(IDLE_S)
         if (
-            self.num_tokens or not self._drawing
+            self.num_tokens or not self._generating
         ):  # the learner waits for the first groups, and nobody for the first score
             await self._evaluate_when_due()
 
     def _num_allowed(self, num_in_flight: int) -> int:
         """Return how many of our groups may be in flight now, for the learner to use them all."""
-        is_joining = self._groups.is_new_maker and not self._leadership.leader and self._context.now() < self._heard_by
+        is_joining = self._groups.is_new_worker and not self._leadership.leader and self._context.now() < self._heard_by
         if is_joining or self._leadership.is_far_ahead():
             return 0
         allowance = self._leadership.allowance()
-        allowed = allowance.new if self._groups.is_new_maker else allowance.proven
+        allowed = allowance.new if self._groups.is_new_worker else allowance.proven
         learner = self._context.recipe.learner
-        is_screened = not (self._groups.is_new_maker or self._leadership.leads) and bool(self._leadership.leader)
+        is_screened = not (self._groups.is_new_worker or self._leadership.leads) and bool(self._leadership.leader)
         allowed = min(allowed, learner.max_quota if is_screened else learner.max_in_flight)
-        if not self._groups.is_new_maker:  # new keys wait in a queue of their own, which is no delay of the network
+        if not self._groups.is_new_worker:  # new keys wait in a queue of their own, which is no delay of the network
             allowed *= self._groups.outcomes.stretch(self._batch_s if math.isfinite(self._batch_s) else 0.0)
         return self._places.now(allowed, num_in_flight, self._context.now())
 
     async def _fewer_than(self, number: int) -> None:
         """Wait until fewer than `number` batches are in work; raises what a batch or a helper raised."""
         while True:
-            ended = [task for task in (*self._helpers, *self._drawing) if task.done()]
+            ended = [task for task in (*self._helpers, *self._generating) if task.done()]
             for task in ended:
-                self._drawing.pop(task, None)
+                self._generating.pop(task, None)
             failures = [failure for task in ended if (failure := task.exception())]  # all are read, one is raised
             if failures:
                 raise failures[0]
-            if len(self._drawing) < number:
+            if len(self._generating) < number:
                 return
             # A helper without a GPU ends at once: waiting for it too would keep the event loop busy.
-            running = [task for task in (*self._helpers, *self._drawing) if not task.done()]
+            running = [task for task in (*self._helpers, *self._generating) if not task.done()]
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
 
     async def _give_way(self) -> None:
@@ -190,11 +189,11 @@ class RolloutLoop:
         while True:
             await self._versions.wait_for_head()
             while self._engine.version is not None and not await self._load_head():
-                if running := [task for task in self._drawing if not task.done()]:
+                if running := [task for task in self._generating if not task.done()]:
                     await asyncio.wait(running, timeout=IDLE_S, return_when=asyncio.FIRST_COMPLETED)
 
     async def _load_head(self) -> bool:
-        """Return False where the head has to wait for the batches in work."""
+        """Return False where the head has to wait for the batches in progress."""
         async with self._loading:
             head = self._versions.head
             if self._engine.alive and self._engine.version is not None:
@@ -206,14 +205,14 @@ class RolloutLoop:
             return True
 
     def _has_most_versions(self) -> bool:
-        """Whether a batch in work may take no further version: each costs an audit a forward pass, and a state on disk."""
-        began = min((self._loads_before[task] for task in self._drawing if not task.done()), default=self._num_loads)
+        """Whether a running batch may take no further version: each costs an audit a forward pass, and a state on disk."""
+        began = min((self._loads_before[task] for task in self._generating if not task.done()), default=self._num_loads)
         return self._num_loads - began + 1 >= self._max_versions
 
     def _has_just_loaded(self) -> bool:
         """Whether to wait with the next version, so that those of a slow batch are spread over all of it."""
         pause_s = self._batch_s / (self._max_versions - 2) if math.isfinite(self._batch_s) else 0.0
-        return any(not task.done() for task in self._drawing) and self._context.now() - self._loaded_at < pause_s
+        return any(not task.done() for task in self._generating) and self._context.now() - self._loaded_at < pause_s
 
     async def _load(self, head: Version) -> None:
         self._num_loads += 1
@@ -221,8 +220,8 @@ class RolloutLoop:
         with self._versions.reading(head):
             await self._engine.load(self._versions.state_path(head), head)
 
-    async def _draw(self, num_groups: int) -> None:
-        """Draw, judge and announce one batch."""
+    async def _generate(self, num_groups: int) -> None:
+        """Generate, score and announce one batch."""
         context = self._context
         ready = self._environment.ready
         assert ready is not None
@@ -235,7 +234,7 @@ class RolloutLoop:
             difficulty = self._groups.difficulty(version)
             return sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, difficulty)
 
-        async for batch in self._drawer.draw(counters, choose, group_size, seed):
+        async for batch in self._sampler.draw(counters, choose, group_size, seed):
             self._num_skipped = 0
             context.log.clear("prompts_too_long")
             self._batch_s = batch.wall_s
@@ -286,31 +285,31 @@ class RolloutLoop:
             is_scored = not self._context.recipe.has_reward_code
             reward = sum(header.reward_mean for header in headers) / len(headers) if is_scored else None
             self._context.log.events.publish("rollout", {"groups": len(headers), "reward": reward})
-            if self._leadership.leads:  # no other peer judges them
+            if self._leadership.leads:  # no other peer validates them
                 self._groups.leader_admitted(len(headers))
             self._exchange.announce(headers)
 
     async def _evaluate_when_due(self) -> None:
-        """Answer the held-out prompts under a version, when it is this node's turn."""
+        """Complete the held-out prompts under a version, when it is this node's turn."""
         if (trial := self._evaluator.due()) is None:
             return
         self.waiting = self.waiting and "evaluating"
         with self._versions.reading(trial.head.version, *trial.averaged):
-            await self._try(trial)
+            await self._evaluate(trial)
 
-    async def _try(self, trial: Trial) -> None:
+    async def _evaluate(self, trial: Trial) -> None:
         log = self._context.log
         (head, is_opinion, averaged) = trial
-        num_answers, num_sets = (
-            (OPINION_ANSWERS, 0) if is_opinion else (EVAL_ANSWERS, len(self._context.recipe.eval.sets))
+        num_completions, num_sets = (
+            (CROSS_CHECK_COMPLETIONS, 0) if is_opinion else (EVAL_COMPLETIONS, len(self._context.recipe.eval.sets))
         )
         if head.version != self._engine.version:
-            await self._fewer_than(1)  # no answer goes on with older weights
+            await self._fewer_than(1)  # no completion goes on with older weights
         try:
             async with self._loading:  # all of it under one version
                 if head.version != self._engine.version:
                     await self._load(head.version)
-                batches = await self._answer(HELD_OUT_FROM, num_answers)
+                batches = await self._complete_from(HELD_OUT_FROM, num_completions)
                 reward, error = _score(batches)
                 sets = [await self._score_set(place) for place in range(num_sets)]
                 private = await self._score_private()
@@ -324,16 +323,16 @@ class RolloutLoop:
             groups = [group for batch in batches for group in self._make_groups(batch)]
             await keep_evaluated(self._context, self._environment, head.version, groups)
             if averaged:
-                await self._try_average(trial)
+                await self._evaluate_average(trial)
         except (P2prlError, OSError) as error:
             log.warning("evaluation is incomplete", why=str(error)[:200])
 
-    async def _try_average(self, trial: Trial) -> None:
-        """Score the mean weights of the last versions. The next `_step` loads the head again before it draws."""
-        await self._fewer_than(1)  # no answer goes on with weights that are no version
+    async def _evaluate_average(self, trial: Trial) -> None:
+        """Score the mean weights of the last versions. The next `_step` loads the head again before it samples."""
+        await self._fewer_than(1)  # no completion goes on with weights that are no version
         async with self._evaluator.average(trial) as (path, name), self._loading:
             await self._engine.load(path, name)
-            reward, _ = _score(await self._answer(HELD_OUT_FROM, EVAL_ANSWERS))
+            reward, _ = _score(await self._complete_from(HELD_OUT_FROM, EVAL_COMPLETIONS))
         self._evaluator.averaged(name.step, reward)
 
     async def _score_private(self) -> Score | None:
@@ -341,14 +340,14 @@ class RolloutLoop:
         assert self._environment.ready is not None
         if not (indices := self._evaluator.private_prompts(self._environment.ready.num_prompts)):
             return None
-        return Score(*_score(await self._complete(indices, OPINION_ANSWERS)))
+        return Score(*_score(await self._complete(indices, CROSS_CHECK_COMPLETIONS)))
 
     async def _score_set(self, place: int) -> float | None:
-        """Return the mean reward on one of the recipe's sets; None, and a notice, if it can't be tried."""
+        """Return the mean reward on one of the recipe's sets; None, and a notice, if it can't be evaluated."""
         log = self._context.log
         code = f"eval_set_{place + 1}"
         try:
-            reward, _ = _score(await self._answer(SETS_FROM + place * SET_SIZE, EVAL_ANSWERS))
+            reward, _ = _score(await self._complete_from(SETS_FROM + place * SET_SIZE, EVAL_COMPLETIONS))
         except P2prlError as error:
             title = self._context.recipe.eval.sets[place].title
             text = f"this node can't try versions on the evaluation set {quote(title)}: {str(error)[:200]}"
@@ -357,17 +356,17 @@ class RolloutLoop:
         log.clear(code)
         return reward
 
-    async def _answer(self, first: int, num_answers: int) -> list[Batch]:
-        """Return judged answers to the prompts from index `first` on."""
-        return await self._complete(range(first, first + self._context.recipe.eval.prompts), num_answers)
+    async def _complete_from(self, first: int, num_completions: int) -> list[Batch]:
+        """Return scored completions of the prompts from index `first` on."""
+        return await self._complete(range(first, first + self._context.recipe.eval.prompts), num_completions)
 
-    async def _complete(self, indices: Sequence[int], num_answers: int) -> list[Batch]:
+    async def _complete(self, indices: Sequence[int], num_completions: int) -> list[Batch]:
         def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
             return [Draw(counter, indices[counter]) for counter in counters]
 
         seed = sampler.call_seed(self._context.me, 0)  # the same for each version, another on each node
-        drawn = self._drawer.draw(range(len(indices)), choose, num_answers, seed)
-        return [await self._drawer.scored(batch) async for batch in drawn]
+        drawn = self._sampler.draw(range(len(indices)), choose, num_completions, seed)
+        return [await self._sampler.scored(batch) async for batch in drawn]
 
 
 def _score(batches: Sequence[Batch]) -> tuple[float, float]:

@@ -1,8 +1,4 @@
-"""Report the versions on this node's disk, the reasons for keeping them, and the progress towards a better one.
-
-In: the head's chain, the manifests beside it, the files on the disk, the rules of `chain.to_collect`. Out: a `Holding` for
-each version. Pure.
-"""
+"""Report the versions on this node's disk, the reasons for keeping them, and the progress towards a better one. Pure."""
 
 from collections.abc import Iterable, Sequence
 

@@ -1,9 +1,6 @@
 """Restores the versions that earlier runs left in the home.
 
-In: the manifest table, weights on disk. Out: chain and head in `Versions`; notices of corrupt files, and of versions that
-this release can't read.
-
-Invariants: manifests and weights are used only when their hashes match. Weights that another release trained are kept.
+Manifests and weights are used only when their hashes match. Weights that another release trained are kept.
 """
 
 import os

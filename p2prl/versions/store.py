@@ -1,9 +1,6 @@
 """All versions that this node knows: their manifests, the head, the weights on disk.
 
-In: manifests (our own, and those that `manifest_exchange` fetched), the head that `follow` adopts. Out: answers about
-versions for all other parts.
-
-Invariants: this object alone knows the state of versions, in memory and on disk. A manifest is kept only when it is signed
+This object alone knows the state of versions, in memory and on disk. A manifest is kept only when it is signed
 by a peer that may learn, has the votes for a new term, and has plausible sizes. A head is adopted only when its weights are
 here and verified. The part of the chain that plans and the page need is in memory; older manifests are on disk.
 """

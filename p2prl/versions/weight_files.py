@@ -1,8 +1,6 @@
 """The weights on this node's disk: state files by state hash, contents (deltas, unfinished anchors) by content hash.
 
-In: two folders of the cache, newly written files. Out: whole files under their names; a list of them.
-
-Invariants: a file gets its name only after it was synced to the disk, so a named file is whole, even after a crash.
+A file gets its name only after it was synced to the disk, so a named file is whole, even after a crash.
 Half-written files are deleted at the start. Later damage is found when a file is used. Methods may block: call them in a
 thread. The list may be read from any thread.
 """

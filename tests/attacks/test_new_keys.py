@@ -11,7 +11,7 @@ import pytest
 
 from p2prl.core.supervisor import end_tasks
 from p2prl.groups.admission import refusal
-from p2prl.leadership.quota import Allowance
+from p2prl.leadership.quota import Quota
 from p2prl.peers import record_exchange, store
 from p2prl.peers.reputation import MAX_KEYS, TrainedKeys, tag_of
 from p2prl.records import Announcement, GroupHeader, Verdict, Version
@@ -183,7 +183,7 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_floo
         async with Siege(memory_path, num_nodes=3, is_dictated=True, learning=learning) as siege:
             siege.places += [Place(siege.world, number) for number in range(3, 64)]
             for number in range(3, 63):
-                siege.start(number).parts.leadership.allowance = lambda: Allowance(math.inf, math.inf)
+                siege.start(number).parts.leadership.allowance = lambda: Quota(math.inf, math.inf)
             await asyncio.sleep(20)
             assert len(siege.life(0).parts.groups.to_train()) > 300
             siege.start(63)

@@ -1,8 +1,6 @@
 """Keeps the parts of the last steps on disk, serves them, and downloads those of other learners.
 
-In: hashes of parts. Out: files that are named by their hash, in a folder for each parent version.
-
-Invariant: no file is read or written on the event loop. Of a download only the size and the hash are checked here.
+No file is read or written on the event loop. Of a download only the size and the hash are checked here.
 """
 
 import asyncio

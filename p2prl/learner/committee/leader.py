@@ -19,7 +19,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, LearnerError, PeerError
 from p2prl.leadership.rank import rank
 from p2prl.leadership.state import Leadership
-from p2prl.learner.audits import MakerSuspicion
+from p2prl.learner.audits import WorkerSuspicion
 from p2prl.learner.committee.exchange import download, told_ratios
 from p2prl.learner.committee.member import CommitteeMember, Compute
 from p2prl.learner.committee.scheduler import Lots
@@ -155,7 +155,7 @@ class Committee:
         versions: Versions,
         leadership: Leadership,
         helper: CommitteeMember,
-        suspicion: MakerSuspicion,
+        suspicion: WorkerSuspicion,
     ) -> None:
         self.suspicion = suspicion
         self._context = context

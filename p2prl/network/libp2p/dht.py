@@ -1,7 +1,7 @@
 """The directory: small signed records in the DHT, one for each peer and key, that expire soon.
 
-In: keys and values. Out: the live records of a key by peer. Reads ask the network, since a cached copy may be old, and have
-a timeout. An expired record is never returned, whatever its holder's clock says.
+Reads ask the network, since a cached copy may be old, and have a timeout. An expired record is never returned, whatever its
+holder's clock says.
 """
 
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false

@@ -1,7 +1,5 @@
 """Import hivemind without torch: the daemon takes 70 MB instead of 320 MB, and starts in half the time.
 
-In: the installed hivemind. Out: `hivemind.dht`, `hivemind.p2p` and `hivemind.utils`, importable as always.
-
 hivemind's own `__init__` imports its trainers, and with them torch and scipy. Of its network half only two names touch
 torch, and p2prl uses neither: placeholders that raise when they are called take their place. A process that has imported
 hivemind already keeps what it has.

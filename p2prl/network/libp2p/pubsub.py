@@ -1,7 +1,7 @@
 """Topics over p2pd's gossipsub, for which hivemind has no Python API.
 
-In: our messages, handlers. Out: each message of other peers once, with its publisher: p2pd signs every message and checks
-every signature. No message and no exception of a handler ends a subscription.
+A handler gets each message of other peers once, with its publisher: p2pd signs every message and checks every signature. No
+message and no exception of a handler ends a subscription.
 """
 
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false

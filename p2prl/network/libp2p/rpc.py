@@ -1,7 +1,5 @@
 """Streams of items with an explicit end mark, since p2pd does not tell a broken stream from a complete one.
 
-In: methods, handlers, bodies. Out: items until the end mark, or PeerErrors.
-
 A frame is 4 bytes of length and an item. Two lengths are marks: END is followed by the number of items and their total
 length, ERROR by a length and an error. Items are not hashed, as the connection is authenticated. Lengths are checked before
 data is read, each item has a timeout on both sides, and both ends always close the stream.

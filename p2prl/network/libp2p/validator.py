@@ -1,7 +1,5 @@
 """Validate directory records: they must be signed by their publisher, small and short-lived.
 
-In: a record's key, subkey, value and expiration. Out: a verdict; our own values signed.
-
 A record's subkey is its publisher's peer id (as bytes). Its value is an Ed25519 signature over key, subkey, payload and
 expiration, then the payload: msgpack of bytes. So no peer can write in another's name, replace a dictionary by a plain
 value, move a record to another key or prolong it. `validate` never raises, as hivemind would blame the forwarding peer.

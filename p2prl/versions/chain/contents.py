@@ -1,8 +1,6 @@
 """Describe the file of a content: its size, the hashes of its pieces, and a name that is the hash of both.
 
-In: files, contents that peers announce. Out: `Content`s, names; contents that contradict themselves are refused.
-
-Invariants: a name stands for one size and one list of pieces. So a piece from any peer is right when it matches the list,
+A name stands for one size and one list of pieces. So a piece from any peer is right when it matches the list,
 and a file can be checked by its name alone. Functions that read files block: call them in a thread.
 """
 

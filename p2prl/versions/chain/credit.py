@@ -1,8 +1,6 @@
-"""Count whose groups of answers the model learned from, and sign a receipt for one's own.
+"""Count whose rollout groups the model learned from, and sign a receipt for one's own.
 
-In: manifests of the head's chain. Out: `Credit` by day; a receipt, which any member of the swarm can check.
-
-Learners name the makers of the groups in each manifest that they sign. So nobody has to believe the receipt's owner: a
+Learners name the workers of the groups in each manifest that they sign. So nobody has to believe the receipt's owner: a
 receipt holds when the chain up to its version gives the same numbers.
 """
 
@@ -50,10 +48,10 @@ class Receipt(Wire, frozen=True):
 
 
 def credit_in(manifest: Manifest, peer: str) -> Credit:
-    """Count the groups of one version. Learners of older releases name no makers: their versions count for nobody."""
-    makers = manifest.makers if len(manifest.makers) == len(manifest.group_ids) else ()
-    groups = makers.count(tag_of(peer))
-    return Credit(groups, len(makers), int(groups > 0))
+    """Count the groups of one version. Learners of older releases name no workers: their versions count for nobody."""
+    workers = manifest.makers if len(manifest.makers) == len(manifest.group_ids) else ()
+    groups = workers.count(tag_of(peer))
+    return Credit(groups, len(workers), int(groups > 0))
 
 
 def names(manifest: Manifest, peer: str) -> bool:

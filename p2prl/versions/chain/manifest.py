@@ -1,7 +1,4 @@
-"""Make the manifest of a new version.
-
-In: the learner's StepReport, the parent version, the groups trained on. Out: a Manifest, not sealed yet.
-"""
+"""Make the manifest of a new version."""
 
 import math
 import zlib
@@ -20,7 +17,7 @@ from p2prl.step_records import REWARD_HIGH, StepReport
 # Ids are most of a manifest's bytes. Where versions follow each other quickly, manifests list short ids: the first
 # PREFIX_BYTES, and zeros for the rest, which compression takes out.
 #
-# Invariant: of groups with one short id a node admits only the first, so a maker that finds two gains nothing.
+# Invariant: of groups with one short id a node admits only the first, so a worker that finds two gains nothing.
 
 PREFIX_BYTES = 8  # two of a million ids collide with a chance of 3e-8
 QUICK_S = 3.0  # between two versions
@@ -47,7 +44,7 @@ def is_quick(manifest: Manifest | None) -> bool:
 
 
 def packed(sealed: bytes, before: bytes) -> bytes:
-    """Return a manifest without what the one `before` it has said already: keys, the names of metrics, most makers."""
+    """Return a manifest without what the one `before` it has said already: keys, the names of metrics, most workers."""
     writer = zlib.compressobj(zdict=before)
     return writer.compress(sealed) + writer.flush()
 

@@ -1,11 +1,9 @@
-"""Choose the cheapest way to get a version, the contents to publish with the next one, and the files to delete.
-
-In: manifests, files on the disk, files in use. Out: a `Path`, `NextContents`, `Garbage`. Pure: no file, no clock.
+"""Choose the cheapest way to get a version, the contents to publish with the next one, and the files to delete. Pure.
 
 A version has one source or more: an anchor (its whole state file), or a delta from another version. A state is named by
 its hash, so two versions with the same weights share it.
 
-Invariants: a path begins at a state on the disk or at an anchor, and each source begins where the one before ended. The
+A path begins at a state on the disk or at an anchor, and each source begins where the one before ended. The
 head's state and files in use are never garbage; everything else that is kept fits the budget. A manifest is checked before
 its contents are downloaded.
 """

@@ -1,8 +1,6 @@
 """Manifests and the head on disk: a table in the node's database, and a journal that survives the loss of the database.
 
-In: sealed manifests. Out: the same by id.
-
-Invariants: a manifest is in the journal before it is in the table, so a node alone keeps its chain if its database is
+A manifest is in the journal before it is in the table, so a node alone keeps its chain if its database is
 corrupt. A manifest that a full disk refused is written before any later one and before the head: the chain has no holes.
 """
 

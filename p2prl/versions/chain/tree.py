@@ -1,8 +1,6 @@
 """The tree of versions: the order of heads, the ages of versions, the groups that each branch was trained on.
 
-In: verified manifests with their ids, parents before children. Out: the best head, ages, trained groups, rewards.
-
-Invariants: a version's step is its parent's plus one, its term is not lower, and its cumulative number of groups is its
+A version's step is its parent's plus one, its term is not lower, and its cumulative number of groups is its
 parent's plus its own. No group is trained on twice on one chain. Where old versions are missing, a link has the next older
 one that is known as its parent.
 

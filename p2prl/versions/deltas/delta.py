@@ -1,11 +1,9 @@
 """Encode what a training step changed in a state as a small, bit-exact delta, and apply deltas. Blocking; no torch.
 
-In: state files of a parent and a child; or a parent's, and deltas from any peer. Out: a delta; or the child's state file.
-
     encode:  both states, chunk by chunk -> difference -> frames -> file
     apply:   parent, chunk by chunk -> patch by one delta after the other -> file -> its state hash
 
-Invariants: applying a delta gives the encoded state byte for byte, or BadRecord and no file. A delta is verified as a
+Applying a delta gives the encoded state byte for byte, or BadRecord and no file. A delta is verified as a
 whole before it is decoded. One chunk a thread and one frame a delta are in memory. Files are not synced to the disk.
 
 Why this coding (SmolLM2-135M, steps 20 to 30, learning rates 1e-6 and 1e-5): .32 and 1.3 % of the weights change. Which

@@ -1,7 +1,5 @@
 """Find the changes between two states in a chunk (a run of 16-bit words), and apply them.
 
-In: words of both states; or the parent's words and `Changes`. Out: `Changes`; or the child's words.
-
 A change is a gap to the last change of the same class (`delta_positions`), and a difference between two words in the
 order of the numbers they stand for: nearly always one step up or down, but bit-exact whatever it is. Its sign is relative
 to the weight's own, since weights that began at zero keep moving away from it.

@@ -1,13 +1,11 @@
 """Entropy coding (rANS) of bytes whose distribution depends on a context.
 
-In: symbols (bytes) with a context each; to decode, bytes from any peer and the contexts. Out: bytes; symbols.
-
 Asymmetric numeral systems, range variant (Duda, arXiv 1311.2540), with static tables: a state x in [2**16, 2**32) becomes
 x // f * 2**12 + x % f + c for a symbol of frequency f whose first of 2**12 slots is c; 16-bit words leave the state before
 it overflows. The symbols are dealt out to many lanes (states), so that one numpy operation codes a symbol of each lane.
 Zstd would spend a whole bit on a symbol of .15 bits.
 
-Invariants: decoding gives exactly one symbol a context from exactly the given bytes, or BadRecord.
+Decoding gives exactly one symbol a context from exactly the given bytes, or BadRecord.
 """
 
 import struct

@@ -1,11 +1,9 @@
 """Read and write the file of a delta: a header, frames of changes, a hash.
 
-In: `Changes` chunk by chunk; to read, a file from any peer. Out: a file; `Header`, `Changes`, or BadRecord.
-
     magic | parent's state hash | child's | parameters | changes | frame ... | blake3 of everything before
     frame:  chunks, bytes | changes of each class and chunk | gaps and sizes as symbols | their plain bits
 
-Invariants: the size of a frame, packed and unpacked, is checked before memory is allocated for it; a file with a changed,
+The size of a frame, packed and unpacked, is checked before memory is allocated for it; a file with a changed,
 missing or additional byte is refused.
 """
 

@@ -1,6 +1,6 @@
 """Code integers of any size as a symbol and a few plain bits.
 
-In: numbers from 0 to 2**31 - 1 with a flag each, such as a sign. Out: symbols and bits; and back.
+Each number is from 0 to 2**31 - 1, and has a flag, such as a sign.
 
 A number below 8 is its own symbol. The symbol of a larger one holds its length and the two bits below the first, like a
 floating-point number; the other bits are as good as random and are packed as they are, the lowest bits of all numbers

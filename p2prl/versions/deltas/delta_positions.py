@@ -1,7 +1,5 @@
 """Renumber the places of a chunk so that words with the same exponent (a class) lie together.
 
-In: a chunk of the parent state as 16-bit words. Out: places in the chunk to ranks and back.
-
 A word's exponent decides how likely a step changes it: updates are about as large as the learning rate for all weights,
 and one shows when it is a good part of the weight's last bit. So changes are spread evenly within a class, and the gaps
 between them are cheap to code. Both sides know the classes from the parent.

@@ -1,11 +1,9 @@
 """Checks that a chain that came without most of its old versions is the learners', and signs and passes on such proof.
 
-In: ids of the newest manifests and of milestones; checkpoints by gossip. Out: nothing, or BadRecord.
-
 Leader and standby each sign a checkpoint of their chain now and then. All nodes keep the newest ones, so that a newcomer can
 join while no learner answers. A learner that answers is believed before its checkpoint.
 
-Invariants: two learners must confirm the chain, and more must confirm than deny it; one is enough only where it answers and
+Two learners must confirm the chain, and more must confirm than deny it; one is enough only where it answers and
 no other does, or where the roster has no other. A learner confirms what it has on its own head's chain: one of the newest
 manifests, and all older ones: no signer is checked before the version that the roster goes on from.
 """

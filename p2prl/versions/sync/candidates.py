@@ -1,8 +1,6 @@
 """Choose the next head to follow among those that peers named.
 
-In: (holder, manifest id) as peers name them, failures, monotonic seconds. Out: the next head to try, the time until then.
-
-Invariants: the table is bounded and has the newest head of each holder. The leader's head comes first, then the one that has
+The table is bounded and has the newest head of each holder. The leader's head comes first, then the one that has
 waited longest. After each failure a holder is left alone for longer (the leader for a second), so that a peer that names
 heads without serving them does not block the heads of others.
 """

@@ -1,9 +1,6 @@
 """The files of the base model, which peers pass on as they do versions: its weights, config and tokenizer.
 
-In: the folder of a prepared model; the hash that the recipe names. Out: a list of the files, a server for it, and the same
-files at a newcomer.
-
-Invariants: a list is used only when its hash is the recipe's. So no name or size that a peer made up reaches the disk, and
+A list is used only when its hash is the recipe's. So no name or size that a peer made up reaches the disk, and
 every piece is checked when it comes. A peer that sends anything else is blamed, and the next one is asked.
 """
 

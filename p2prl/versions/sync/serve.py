@@ -1,9 +1,6 @@
 """Finds the files that peers may download from us, and detects damaged ones.
 
-In: requests for contents, the manifests that name them. Out: paths, lists of pieces; in `lost` the contents whose files were
-damaged on our disk.
-
-Invariants: a state file is served as an anchor only when it has the same bytes. A damaged file is no longer served, and is
+A state file is served as an anchor only when it has the same bytes. A damaged file is no longer served, and is
 fetched again. Whole files are read one at a time, whatever peers ask for.
 """
 

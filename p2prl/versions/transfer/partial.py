@@ -1,8 +1,6 @@
 """A content that is being downloaded: a sparse file into which only verified pieces are written.
 
-In: pieces in any order. Out: the whole file under its name; after a crash, the pieces that were written before it.
-
-Invariants: a piece is written only when its blake3 hash is the listed one; opening a file hashes again what is in it, so a
+A piece is written only when its blake3 hash is the listed one; opening a file hashes again what is in it, so a
 piece that a crash left half-written is downloaded again. No file stays open, and all methods block: call them in threads.
 """
 

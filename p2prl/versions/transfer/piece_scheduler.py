@@ -1,9 +1,6 @@
-"""Decide which pieces of a content to request from which peer: the rarest first, and late ones from a second peer.
+"""Decide which pieces of a content to request from which peer: the rarest first, and late ones from a second peer. Pure.
 
-In: which peer has which pieces, what arrives, what is verified, monotonic seconds. Out: actions: ask a peer what it has,
-open a stream of pieces, close one. Pure; holds no clock.
-
-Invariants: a verified piece is never requested again; a piece is requested from a second (or third) peer only when the
+A verified piece is never requested again; a piece is requested from a second (or third) peer only when the
 earlier ones would take much longer. A peer that fails or refuses is left alone for a while, longer each time; a slow one
 serves only what no other has; one that served a wrong piece is never asked again.
 

@@ -1,9 +1,7 @@
-"""Contents that peers are downloading from us. They are kept on the disk, so that slow peers can finish them.
+"""Contents that peers are downloading from us. They are kept on the disk, so that slow peers can finish them. Pure.
 
-In: uploads of contents, monotonic seconds. Out: the contents to keep. Pure; holds no clock.
-
-Invariants: after its last byte was sent, a content is kept for as long again as the upload took, within bounds, so that a
-slow peer may pause. No content is kept for longer than a day in a row. The table is bounded. The budget of `chain.py` bounds
+After its last byte was sent, a content is kept for as long again as the upload took, within bounds, so that a
+slow peer may pause. No content is kept for longer than a day in a row. The table is bounded. The budget of `routes.py` bounds
 the bytes.
 """
 

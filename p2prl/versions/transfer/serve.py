@@ -1,8 +1,6 @@
 """Serve the pieces of contents that we have, whole or partly.
 
-In: requests of peers. Out: bitmaps of pieces, streams of pieces, or referrals to other peers.
-
-Invariants: a piece is hashed again before it is sent, so damaged files are not spread. No file is read on the event loop.
+A piece is hashed again before it is sent, so damaged files are not spread. No file is read on the event loop.
 Each stream has at most one piece in memory.
 """
 

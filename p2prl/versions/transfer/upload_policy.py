@@ -1,9 +1,6 @@
 """Decide which peers to upload a piece to: a few at a time, which pass it on. A learner uploads few copies of each piece.
 
-In: requests for pieces, the peers that they name as useless, uploads, monotonic seconds. Out: serve the piece, or refer the
-peer to others. Pure; holds no clock.
-
-Invariants: an upload counts as a copy while it makes progress, and afterwards until another peer names its receiver as
+An upload counts as a copy while it makes progress, and afterwards until another peer names its receiver as
 useless. No peer is referred to an upload that stalls, takes long or is repeated. A peer that reports to get no pieces at all
 is served after `patience_s`. Uploads to new keys, which may pass nothing on, never keep another peer waiting. The tables
 are bounded.

@@ -76,7 +76,7 @@ def test_honest_answers_buy_no_credit_for_false_ones() -> None:
 
 
 def test_makers_are_judged_alone_and_those_nearest_the_limit_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logprob_check, "MAX_MAKERS", 3)
+    monkeypatch.setattr(logprob_check, "MAX_WORKERS", 3)
     known = LogprobCheck()
     for number in range(10):
         assert not known.is_implausible(f"maker {number}", [20.0 if number == 4 else 1.0])

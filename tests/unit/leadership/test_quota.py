@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.leadership.quota import Allowance, Demand, Found, Places, after_step, first
+from p2prl.leadership.quota import Demand, Found, Places, Quota, after_step, first
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Lease, Version
 from tests import factories
@@ -26,14 +26,14 @@ def lease(*allowed: int) -> Lease:
     return Lease(1, "12D3KooWa", 0, Version(0, 0, bytes(32)), bytes(32), 0, 0, "", False, *allowed)
 
 
-@given(st.builds(Allowance, st.floats(1e-3, 1e5), st.floats(1e-3, 1e5)))
-def test_a_lease_carries_it(allowance: Allowance) -> None:
-    assert Allowance.of(lease(*allowance.in_lease())) == pytest.approx(allowance, abs=5e-4)
+@given(st.builds(Quota, st.floats(1e-3, 1e5), st.floats(1e-3, 1e5)))
+def test_a_lease_carries_it(allowance: Quota) -> None:
+    assert Quota.of(lease(*allowance.in_lease())) == pytest.approx(allowance, abs=5e-4)
 
 
 def test_a_lease_of_the_last_release_sets_no_limit() -> None:
-    assert Allowance.of(lease()) == (math.inf, math.inf)
-    assert Allowance(math.inf, math.inf).in_lease() == (0, 0)
+    assert Quota.of(lease()) == (math.inf, math.inf)
+    assert Quota(math.inf, math.inf).in_lease() == (0, 0)
 
 
 def test_a_small_swarm_has_what_the_recipe_allows() -> None:
@@ -49,7 +49,7 @@ def test_it_falls_only_where_groups_are_to_spare(spare: float, before: float, ag
 
 
 def test_it_falls_where_groups_come_in_bursts_and_never_run_out() -> None:
-    demand, allowance = Demand(LEARNER), Allowance(12.0, 1.0)
+    demand, allowance = Demand(LEARNER), Quota(12.0, 1.0)
     for num_usable in [190, 158, 126, 94, 62] * 10:
         demand.free(num_usable, 0)
         allowance = demand.after_step(allowance, [6] * 32, 0.0)
@@ -70,7 +70,7 @@ def test_it_rises_fast_while_the_learner_waits_unless_groups_grow_too_old() -> N
 
 
 def test_it_does_not_rise_again_for_groups_that_were_drawn_before_its_last_rise() -> None:
-    demand, allowed = Demand(LEARNER), [Allowance(1.0, 1.0)]
+    demand, allowed = Demand(LEARNER), [Quota(1.0, 1.0)]
     for _ in range(4):
         demand.free(0, 0)
         allowed.append(demand.after_step(allowed[-1], [2] * 32, 5.0))
@@ -84,12 +84,12 @@ def test_it_does_not_rise_again_for_groups_that_were_drawn_before_its_last_rise(
 )  # fmt: skip
 def test_a_manifest_of_the_leader_carries_it_until_the_next_lease(changes: dict, is_read: bool) -> None:
     told = msgspec.structs.replace(lease(), leader=factories.identity(0).peer_id)
-    head = factories.manifest(**{"learner": 0, "metrics": Allowance(2.5, 0.125).in_metrics()} | changes)
-    assert Allowance.since(told, head) == ((2.5, 0.125) if is_read else None)
+    head = factories.manifest(**{"learner": 0, "metrics": Quota(2.5, 0.125).in_metrics()} | changes)
+    assert Quota.since(told, head) == ((2.5, 0.125) if is_read else None)
 
 
 def test_it_rises_while_no_group_comes_at_all() -> None:
-    demand, allowance, wait_s = Demand(LEARNER), Allowance(1e-9, 1e-9), LEARNER.longest_wait_s
+    demand, allowance, wait_s = Demand(LEARNER), Quota(1e-9, 1e-9), LEARNER.longest_wait_s
     for number in range(20):
         allowance = demand.after_wait(allowance, wait_s, number * (wait_s + 1)) or allowance
     assert allowance == (LEARNER.max_in_flight,) * 2
@@ -97,8 +97,8 @@ def test_it_rises_while_no_group_comes_at_all() -> None:
 
 
 def test_new_keys_change_only_their_own_allowance() -> None:
-    def allowed(num_new: int) -> Allowance:
-        demand, allowance = Demand(LEARNER), Allowance(2.0, 1.0)
+    def allowed(num_new: int) -> Quota:
+        demand, allowance = Demand(LEARNER), Quota(2.0, 1.0)
         for _ in range(50):
             demand.free(40, num_new)
             allowance = demand.after_step(allowance, [2] * 32, 0.0)

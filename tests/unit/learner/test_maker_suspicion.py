@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2prl.groups.logprob_check import LogprobCheck
-from p2prl.learner.audits import WATCHED, MakerSuspicion
+from p2prl.learner.audits import WATCHED, WorkerSuspicion
 from p2prl.records import PartReceipt
 
 Ratios = Sequence[float]
@@ -23,7 +23,7 @@ def play(num_steps: int, true: Callable[[int], Ratios], tell: Callable[[Ratios],
             blamed.append(number)
 
     verdicts: Any = SimpleNamespace(logprobs=test, check_logprobs=check_logprobs)
-    suspicion = MakerSuspicion("leader", verdicts)
+    suspicion = WorkerSuspicion("leader", verdicts)
     for number in range(num_steps):
         step: Any = SimpleNamespace(groups=(SimpleNamespace(maker="maker"),), group_ids=(number.to_bytes(32),))
         told = tell(ratios := true(number))

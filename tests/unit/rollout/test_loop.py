@@ -15,13 +15,13 @@ from p2prl.evaluation.evaluator import Evaluator
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.lottery import numbers_of, prompt_index
 from p2prl.leadership import election
-from p2prl.leadership.quota import Allowance
+from p2prl.leadership.quota import Quota
 from p2prl.node.parts import Parts
 from p2prl.recipe import find
 from p2prl.recipe.sections import MixMember
 from p2prl.records import Group, GroupHeader, Version
 from p2prl.rollout import messages
-from p2prl.rollout.loop import EVAL_ANSWERS, RolloutLoop
+from p2prl.rollout.loop import EVAL_COMPLETIONS, RolloutLoop
 from p2prl.rollout.sampler import GROUPS_PER_BATCH
 from p2prl.runtime import codec
 from p2prl.runtime.children import ChildDied
@@ -169,12 +169,12 @@ async def test_a_node_rests_while_the_learner_has_enough(tmp_path: Path) -> None
     loop, parts = await make_loop(
         tmp_path, engine, max_in_flight=64, groups_per_step=1
     )  # a step's share is always allowed
-    parts.leadership.allow(Allowance(proven=1.0, new=0.01))
+    parts.leadership.allow(Quota(proven=1.0, new=0.01))
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await _until(lambda: loop.waiting == "resting_until_more_groups_are_needed")
     assert len(parts.groups.waiting()) == 1 and engine.queue == []
-    parts.leadership.allow(Allowance(proven=2.0, new=0.01))
+    parts.leadership.allow(Quota(proven=2.0, new=0.01))
     await engine.until(lambda: len(engine.queue) == 1)
     await _end(running, parts)
 
@@ -264,7 +264,7 @@ async def test_a_leader_evaluates_on_held_out_prompts_after_its_first_groups(tmp
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 1)
     request = engine.requests[-1]
-    assert (len(request.prompts), request.num_answers) == (parts.context.recipe.eval.prompts, EVAL_ANSWERS)
+    assert (len(request.prompts), request.num_answers) == (parts.context.recipe.eval.prompts, EVAL_COMPLETIONS)
     await engine.answer()
     await engine.until(lambda: len(engine.queue) == 1)
     await engine.answer()  # to the second set
