@@ -1,6 +1,6 @@
 """Average the weights of several versions. No torch, so that the daemon can do it in a thread.
 
-In: state files of one model. Out: a state file with the mean of each weight, summed in float64 and rounded to bf16.
+Sums are in float64, and the mean is rounded to bf16.
 
 Steps at a constant learning rate end in a cloud round a good point. The mean of the last versions is nearer to that point.
 """

@@ -23,7 +23,7 @@ WEIGHTS = Path(__file__).parent / "builtin_weights" / "addition.safetensors"
 
 
 def make_builtin() -> "LlamaForCausalLM":
-    """Return the architecture with float32 weights drawn from torch's global generator."""
+    """Return the architecture with float32 weights sampled from torch's global generator."""
     from transformers import LlamaConfig, LlamaForCausalLM
 
     config = LlamaConfig(

@@ -1,8 +1,5 @@
 """The model card of an exported version: what it is, how it was trained, how to use it. No torch, no files.
 
-In: the manifests of the version's chain, the recipe as text, facts about the export. Out: a `Training` record; a README
-in Markdown.
-
 Invariants: data from peers (numbers of manifests, the text of a recipe) can't break out of its place in the page:
 numbers that are not finite are left out, the recipe's fence is longer than any in it, control characters are escaped.
 """
@@ -28,7 +25,7 @@ BAR = 20  # characters, for a reward of 1
 
 
 class Span(msgspec.Struct, frozen=True):
-    """Consecutive versions. `reward`: mean over their answers; `eval_reward`: of the last one that was tried."""
+    """Consecutive versions. `reward`: mean over their completions; `eval_reward`: of the last one that was tried."""
 
     first: int
     last: int

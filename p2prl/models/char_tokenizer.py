@@ -1,8 +1,6 @@
 """The built-in policy's tokenizer: one token per character, no torch.
 
-In: text over a small alphabet. Out: token ids, and text back; the same tokenizer as files that transformers reads.
-
-Ids 0 and 1 are padding and the end of an answer; the rest are `ALPHABET` in order. Changing any of it changes
+Ids 0 and 1 are padding and the end of a completion; the rest are `ALPHABET` in order. Changing any of it changes
 `CharTokenizer.hash`, and so the swarm's id.
 """
 

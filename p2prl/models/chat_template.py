@@ -65,7 +65,7 @@ class ChatTemplate:
 
     @property
     def thinks(self) -> bool:
-        """Whether the model reasons before it answers, with these options, as far as its template shows."""
+        """Whether the model reasons before it replies, with these options, as far as its template shows."""
         if self.thinking_switch:
             return self._ask({}) != self._ask({self.thinking_switch: False})
         return "reasoning_effort" in self.variables or _OPEN_THOUGHT.search(self._ask({})) is not None

@@ -1,7 +1,6 @@
 """Exports a version as a Hugging Face folder, or its adapters as a PEFT folder; in a child, since it needs torch.
 
-In: a `Request` as JSON on stdin; the version's state file, the base model. Out: the folder, and one JSON line: `Written`
-or {"error", "exit_code"}; progress on stderr.
+It reads a `Request` as JSON from stdin and prints one JSON line, `Written` or {"error", "exit_code"}. Progress is on stderr.
 
     python -m p2prl.models.export < REQUEST
 
@@ -219,7 +218,7 @@ def _write_config(files: ModelFiles, staged: Path, skeleton: Any, origin: Mappin
 
 
 def _write_tokenizer(request: Request, files: ModelFiles, staged: Path, config: Any) -> None:
-    """Write the tokenizer, and the end tokens of p2prl so that `generate` stops where the swarm's answers did."""
+    """Write the tokenizer, and the end tokens of p2prl so that `generate` stops where the swarm's completions did."""
     from transformers import GenerationConfig
 
     tokenizer = load_tokenizer(request.source, Path(request.models_cache))

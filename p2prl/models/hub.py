@@ -1,6 +1,6 @@
 """Fetches the files of a model from the Hugging Face Hub, or from the mirror that HF_ENDPOINT names.
 
-In: `OWNER/NAME@COMMIT`. Out: links to the files in the cache of huggingface_hub, whose tokens and settings count here too.
+They are linked from the cache of huggingface_hub, whose tokens and settings apply here too.
 
 Invariants: only small files with known names and the safetensors files that the checkpoint's index names are fetched, so
 neither code nor pickles; the config is checked before the weights are fetched. A download that ended early continues
@@ -175,7 +175,7 @@ def _fetch_file(repository: Repository, name: str) -> Path:
 
 
 def _fetch_blob(repository: Repository, name: str) -> None:
-    """Download a large file to its place in the cache. huggingface_hub itself starts anew after an interruption."""
+    """Download a large file to its place in the cache. huggingface_hub itself starts again after an interruption."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_download, hf_hub_url
     from huggingface_hub.constants import MAX_HTTP_DOWNLOAD_SIZE
     from huggingface_hub.file_download import http_get

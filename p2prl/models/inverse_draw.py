@@ -1,8 +1,6 @@
-"""Draw tokens by given random numbers: the inverse of the cumulative distribution, in the order of token ids.
+"""Sample tokens by given random numbers: the inverse of the cumulative distribution, in the order of token ids.
 
-In: log-probs, numbers in [0, 1). Out: token ids, or the numbers that give one.
-
-Nearly the same log-probs nearly always give the same token, so others can check a draw. On a CPU, this takes a third of the
+Nearly the same log-probs nearly always give the same token, so others can check a sample. On a CPU, this takes a third of the
 time of `torch.multinomial`.
 """
 

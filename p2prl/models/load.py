@@ -195,7 +195,7 @@ def load_tokenizer(source: str, cache: Path, template_options: TemplateOptions |
 
 
 def _stay_offline() -> None:
-    """Keep transformers from asking a hub and from drawing progress bars. Call it before importing transformers."""
+    """Keep transformers from asking a hub and from sampling progress bars. Call it before importing transformers."""
     from huggingface_hub import constants
 
     setattr(constants, "HF_HUB_OFFLINE", True)  # noqa: B010  # the variable would reach child processes, which may download
@@ -313,7 +313,7 @@ def _convert_folder(origin: Path, staged: Path, progress: Callable[[str], None])
 
 
 def _read_folder(folder: Path, name: str) -> "torch.nn.Module":
-    """Load an original checkpoint. Refuses one that lacks parameters, for which transformers would draw random ones."""
+    """Load an original checkpoint. Refuses one that lacks parameters, for which transformers would initialise random ones."""
     import torch
 
     _stay_offline()

@@ -1,7 +1,6 @@
 """LoRA as a version's content: low-rank updates in a state file, and their sum with the base model's matrices.
 
-In: a module with the recipe's rank, alpha and targets; a state file of tensors `<weight>.lora_a`, `<weight>.lora_b`.
-Out: the layers to adapt, the file's pairs, a merged weight.
+The file has the tensors `<weight>.lora_a` and `<weight>.lora_b`.
 
 Invariants: a file is accepted only with both halves of each adapted weight and nothing else, in bf16, finite, of the
 recipe's rank. A merged weight is the bf16 rounding of W + s B A, made from bf16 W, B and A in float64, where such sums

@@ -1,10 +1,8 @@
-"""Linear layers whose matrices lie in int8 or in 4 bits, and are widened to bf16 for one product at a time.
-
-In: a module in bf16; new weights in bf16. Out: the same module, whose matrices take half of the memory or less.
+"""Linear layers whose matrices lie in int8 or in 4 bits, and are upcast to bf16 for one product at a time.
 
 int8: 32 neighbours share a scale. nf4: 64 do, by bitsandbytes. What is packed a second time stays the same.
 
-Invariants: embeddings and the output layer stay as they are; whatever reads a layer's `weight` gets the widened matrix.
+Invariants: embeddings and the output layer stay as they are; whatever reads a layer's `weight` gets the upcast matrix.
 """
 
 from typing import Any
@@ -72,7 +70,7 @@ def _pack(weight: Tensor, precision: str) -> tuple[Tensor, Tensor]:
 
 
 class _Packed:
-    """Mixed into a layer's class: `weight` is widened at each use."""
+    """Mixed into a layer's class: `weight` is upcast at each use."""
 
     packed: PackedWeight
 

@@ -1,7 +1,4 @@
-"""Adapters as the peft library reads them.
-
-In: a version's pairs of A and B, the layers they belong to. Out: adapter_config.json, adapter_model.safetensors.
-"""
+"""Adapters as the peft library reads them."""
 
 import json
 from collections.abc import Mapping

@@ -1,7 +1,7 @@
 """The model as plain transformers runs it, to check engines and the trainer against.
 
 The reference makes one float32 pass over one unpadded row, without a cache. Its weights stay in the mapped state file and
-are widened one tensor at a time, so a probe of a large model needs little memory beside the engine's.
+are upcast one tensor at a time, so a probe of a large model needs little memory beside the engine's.
 """
 
 from collections.abc import Callable, Iterator, Sequence

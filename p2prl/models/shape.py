@@ -51,7 +51,7 @@ class Linear(NamedTuple):
 class Shape(msgspec.Struct, frozen=True, kw_only=True):
     """A decoder with grouped attention heads and a gated layer of `intermediate` units, or the nearest such one.
 
-    The key-value cache of a hybrid model is planned as if all its layers had attention.
+    The KV cache of a hybrid model is planned as if all its layers had attention.
     """
 
     num_layers: int

@@ -1,13 +1,10 @@
-"""Ends answers at the recipe's stop strings: the same rule for samplers, judges and admission.
+"""Ends completions at the recipe's stop strings: the same rule for samplers, judges and admission.
 
-In: stop strings, a tokenizer, an answer's token ids. Out: whether the last token completes a stop string; whether the
-answer ends as its finish reason says; its text.
-
-The token that completes a stop string is the answer's last: it was drawn, so it is trained on. The text that rewards see
-ends with that stop string, since a grader may look for it (`</answer>`); the rest of the token's text is cut off.
+The token that completes a stop string is the completion's last: it was sampled, so it is trained on. The text that rewards
+see ends with that stop string, since a grader may look for it (`</answer>`); the rest of the token's text is cut off.
 
 A character may be spread over tokens (byte-level vocabularies) and a token's text may depend on its neighbours, so all
-tokens are decoded together. While an answer grows only its end is decoded, and only after a token that can complete a
+tokens are decoded together. While a completion grows only its end is decoded, and only after a token that can complete a
 stop string at all.
 """
 
@@ -33,14 +30,14 @@ class StopStrings:
         self._text_lengths: dict[int, int] = {}  # by token; 0: it can't complete a stop string
 
     def text(self, token_ids: Sequence[int]) -> str:
-        """Return the answer's text up to the end of its first stop string; all of it without one."""
+        """Return the completion's text up to the end of its first stop string; all of it without one."""
         return self.cut(self._decode(token_ids))
 
     def cut(self, text: str) -> str:
         return text[: self._end(text)]
 
     def complete(self, token_ids: Sequence[int]) -> bool:
-        """Tell whether the last token completes a stop string, in an answer that had none before it."""
+        """Tell whether the last token completes a stop string, in a completion that had none before it."""
         if not self.strings or not (length := self._text_length(token_ids[-1])):
             return False
         wanted = self._longest + length + _MARGIN
@@ -53,7 +50,7 @@ class StopStrings:
         return self._end(window) is not None and self._end(self._decode(token_ids)) is not None
 
     def ends_as_said(self, token_ids: Sequence[int], finish_reason: str) -> bool:
-        """Check that only the last token ends the answer, and that its finish reason is "stop" exactly if it does."""
+        """Check that only the last token ends the completion, and that its finish reason is "stop" exactly if it does."""
         if not self.strings:
             return True
         if not token_ids or self._end(self._decode(token_ids[:-1])) is not None:

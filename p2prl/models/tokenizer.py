@@ -16,7 +16,7 @@ from p2prl.models.chat_template import ChatTemplate, Prompt, TemplateOptions, Te
 
 _RULE = "p2prl chat prompt 1: one user message, then the generation prompt"
 _TURN_RULE = "p2prl chat turn 1: the answer as it was drawn, its end, one user message, the generation prompt"
-_ANSWER = "p2prl-answer"  # placeholder for an answer in the chat template
+_ANSWER = "p2prl-answer"  # placeholder for a completion in the chat template
 _SAID = "p2prl-said"  # placeholder for the user's next message
 _ROLES = ("user", "assistant", "user")
 _PROBE = "State 12 + 7 = ?\n\tna\u00efve \u4f60\u597d  x"
@@ -37,7 +37,7 @@ class Tokenizer(Protocol):
         ...
 
     def encode_turn(self, text: str, last: int) -> list[int]:
-        """Encode everything between an answer, whose last token is `last`, and the next one: the end of the answer if
+        """Encode everything between a completion, whose last token is `last`, and the next one: the end of the completion if
         `last` is not it, the user's `text`, the generation prompt. Raises ConfigError as `encode_prompt` does."""
         ...
 
@@ -46,7 +46,7 @@ class Tokenizer(Protocol):
         ...
 
     def decode_with_tags(self, ids: Sequence[int]) -> str:
-        """Do the same, but keep all other special tokens, such as <answer> and </think>."""
+        """Do the same, but keep all other special tokens, such as <completion> and </think>."""
         ...
 
     def decode_verbatim(self, ids: Sequence[int]) -> str:
@@ -79,7 +79,7 @@ class FolderTokenizer:
         if self.template is None:
             return self._plain(f"\n{text}\n")
         after = _after_answer(self.template, text)
-        if last in self.stop_ids:  # the answer has its end token already
+        if last in self.stop_ids:  # the completion has its end token already
             head = _after_answer(self.template, _SAID).partition(_SAID)[0]  # `text` may look like an end token
             first = min((end for end in self._ends if end in head), key=head.find, default="")
             if first == self._ends[self.stop_ids.index(last)]:  # after another end token the template's own follows

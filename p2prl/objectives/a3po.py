@@ -1,7 +1,5 @@
 """Decoupled PPO: a proximal policy between sampler and learner, approximated (a3po) or recomputed (decoupled_ppo).
 
-In: a prepared batch, log-probs [B, T] under the policy, ages in versions. Out: loss, metrics.
-
 Notation, a token: d = max(age, 1); log prox = sg(q / d + (1 - 1/d) p); r = exp(p - log prox);
 w = sg(exp(log prox - q)); w r = exp(p - q) always; A = R - mean of the prompt group, the same on every
 token; N tokens before any is dropped.

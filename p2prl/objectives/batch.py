@@ -1,8 +1,6 @@
-"""The answers that an objective sees, as padded tensors.
+"""The completions that an objective sees, as padded tensors.
 
-In: answers of prompt groups. Out: a `Batch` whose group statistics are known, whole or in parts.
-
-Invariants: an answer without a usable token (none drawn, a log-prob or reward that is not finite) is dropped before
+Invariants: a completion without a usable token (none sampled, a log-prob or reward that is not finite) is dropped before
 anything is counted; padding has no influence; losses and gradients of the parts that `split` returns sum to those of
 the whole batch.
 """
@@ -19,7 +17,7 @@ from p2prl.objectives.groups import all_equal, group_index, group_logsumexp, gro
 
 # Bounds a log-ratio before its exponential: e^60 and sums of it are finite in float32. A token past that has no gradient.
 RATIO_LIMIT = 60.0
-# Bounds an answer's summed log-prob: times weights and advantages it must stay finite in float32.
+# Bounds a completion's summed log-prob: times weights and advantages it must stay finite in float32.
 MAX_LOGPROB_SUM = 1e30
 LARGEST_SUM = MAX_LOGPROB_SUM  # its name in 0.1.0
 SEGMENT_TOKENS = 16
@@ -28,20 +26,20 @@ _PREPARED: Any = None  # until `prepare` computes it
 
 @dataclass(frozen=True)
 class Batch:
-    """B answers of at most T tokens. `prepare` computes the fields from `log_expectation` on, unless they are given."""
+    """B completions of at most T tokens. `prepare` computes the fields from `log_expectation` on, unless they are given."""
 
     group: Tensor  # long [B], any numbers; equal ones belong to one prompt
-    mask: Tensor  # bool [B, T], the tokens that the policy itself drew
-    behavior_logp: Tensor  # float [B, T], as recorded when they were drawn
+    mask: Tensor  # bool [B, T], the tokens that the policy itself sampled
+    behavior_logp: Tensor  # float [B, T], as recorded when they were sampled
     reward: Tensor  # float [B]
     age: Tensor  # long [B, T], versions
-    score_norm: Tensor | None = None  # float [B], norm of the gradient of the answer's summed log-prob
+    score_norm: Tensor | None = None  # float [B], norm of the gradient of the completion's summed log-prob
     prox_logp: Tensor | None = None  # float [B, T], under the proximal policy
-    log_expectation: Tensor = _PREPARED  # float [B], GEPO's log E of the answer's group
+    log_expectation: Tensor = _PREPARED  # float [B], GEPO's log E of the completion's group
     advantage: Tensor = _PREPARED  # float [B], reward minus the group's mean
-    num_answers: float = _PREPARED  # live answers of the whole batch: what a mean divides by
+    num_answers: float = _PREPARED  # live completions of the whole batch: what a mean divides by
     num_tokens: float = _PREPARED
-    group_size: Tensor = _PREPARED  # long [B], live answers in the answer's group
+    group_size: Tensor = _PREPARED  # long [B], live completions in the completion's group
     group_spread: Tensor = _PREPARED  # float [B], standard deviation (n - 1) of the group's rewards
     tail_moment: Tensor | None = None  # float [B, T], `tail_moments` of prox_logp; None without it
     base_logp: Tensor | None = None  # float [B, T], under version 0
@@ -50,16 +48,16 @@ class Batch:
 
     @property
     def live(self) -> Tensor:
-        """bool [B]: the answers that count."""
+        """bool [B]: the completions that count."""
         return self.mask.any(1)
 
     @property
     def length(self) -> Tensor:
-        """[B], tokens of each answer, at least 1 so that it can divide."""
+        """[B], tokens of each completion, at least 1 so that it can divide."""
         return self.mask.sum(1).clamp(min=1).to(self.behavior_logp.dtype)
 
     def prepare(self) -> "Batch":
-        """Drop unusable answers and compute the statistics. Doing it twice changes nothing."""
+        """Drop unusable completions and compute the statistics. Doing it twice changes nothing."""
         self._check()
         mask = self.mask.bool()
         usable = _usable(mask, self.behavior_logp) & self.reward.isfinite()
@@ -130,7 +128,7 @@ class Batch:
 
 
 def require_whole_groups(batch: Batch) -> None:
-    """Raise BatchError when a prepared part lacks live answers of one of its groups."""
+    """Raise BatchError when a prepared part lacks live completions of one of its groups."""
     live = batch.live
     number, index = group_index(batch.group)
     here = group_sum(live.long(), index, number)[index]
@@ -148,29 +146,29 @@ def checked_logp(batch: Batch, logp: Tensor) -> Tensor:
 
 
 def token_log_ratio(batch: Batch, logp: Tensor) -> Tensor:
-    """p - q on drawn tokens, 0 elsewhere: [B, T]."""
+    """p - q on sampled tokens, 0 elsewhere: [B, T]."""
     return torch.where(batch.mask, logp - torch.where(batch.mask, batch.behavior_logp, 0.0), 0.0)
 
 
 def token_ratio(batch: Batch, logp: Tensor) -> Tensor:
-    """exp(p - q) on drawn tokens, 1 elsewhere: [B, T], within e^+-60."""
+    """exp(p - q) on sampled tokens, 1 elsewhere: [B, T], within e^+-60."""
     return torch.exp(token_log_ratio(batch, logp).clamp(-RATIO_LIMIT, RATIO_LIMIT))
 
 
 def sequence_log_ratio(batch: Batch, logp: Tensor) -> Tensor:
-    """l_i = sum over drawn tokens of (p - q): [B], 0 for a dropped answer, no gradient."""
+    """l_i = sum over sampled tokens of (p - q): [B], 0 for a dropped completion, no gradient."""
     return token_log_ratio(batch, logp.detach()).sum(1)
 
 
 def log_ratio(batch: Batch, logp: Tensor) -> Tensor:
-    """l_i of the live answers alone, in float64."""
+    """l_i of the live completions alone, in float64."""
     return token_log_ratio(batch, logp.detach()).double().sum(1)[batch.live]
 
 
 def segment_log_ratio(batch: Batch, logp: Tensor) -> Tensor:
-    """Sums of p - q over each SEGMENT_TOKENS drawn tokens of the live answers, and over their last ones, in float64.
+    """Sums of p - q over each SEGMENT_TOKENS sampled tokens of the live completions, and over their last ones, in float64.
 
-    The variance of l_i grows with an answer's length; that of a segment does not. A short answer is one segment.
+    The variance of l_i grows with a completion's length; that of a segment does not. A short completion is one segment.
     """
     segment = (batch.mask.cumsum(1) - 1).clamp(min=0) // SEGMENT_TOKENS
     ratios = token_log_ratio(batch, logp.detach()).double()
@@ -179,7 +177,7 @@ def segment_log_ratio(batch: Batch, logp: Tensor) -> Tensor:
 
 
 def num_segments(batch: Batch) -> Tensor:
-    """long [B]: the number of segments of each answer."""
+    """long [B]: the number of segments of each completion."""
     return -(-batch.mask.sum(1) // SEGMENT_TOKENS)
 
 
@@ -205,5 +203,5 @@ def tail_moments(batch: Batch, logp: Tensor) -> Tensor:
 
 
 def _usable(mask: Tensor, logp: Tensor) -> Tensor:
-    """bool [B]: the answer's summed log-prob is finite and not too large to compute with."""
+    """bool [B]: the completion's summed log-prob is finite and not too large to compute with."""
     return torch.where(mask, logp, 0.0).sum(1).abs() < MAX_LOGPROB_SUM

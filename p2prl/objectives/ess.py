@@ -1,6 +1,4 @@
-"""Effective sample size: how much information a batch of stale answers still holds, and what step size it allows.
-
-In: log weights of answers. Out: rho in (0, 1], the multiplier of one step's learning rate.
+"""Effective sample size: how much information a batch of stale completions still holds, and what step size it allows.
 
 Invariants: in log space and float64, no epsilon; states merge associatively, so that learners and micro-batches give
 one rho (rho itself is never averaged). Source: VCPO, arXiv 2602.17616.
@@ -14,7 +12,7 @@ from torch import Tensor
 
 
 class EssState(msgspec.Struct, frozen=True):
-    """Sums over n answers relative to the largest log weight: sum e^(l - max) and sum e^(2 (l - max))."""
+    """Sums over n completions relative to the largest log weight: sum e^(l - max) and sum e^(2 (l - max))."""
 
     max: float = -math.inf
     sum: float = 0.0
@@ -47,20 +45,20 @@ class EssState(msgspec.Struct, frozen=True):
         )
 
     def scaled(self, num: int) -> "EssState":
-        """Return the state of `num` answers like these."""
+        """Return the state of `num` completions like these."""
         share = num / self.n if self.n else 0.0
         return EssState(self.max, self.sum * share, self.sum2 * share, num if self.n else 0)
 
     @property
     def rho(self) -> float:
-        """(sum w)^2 / (B sum w^2); nan when it is undefined (no answers, no weight, a weight that is not finite)."""
+        """(sum w)^2 / (B sum w^2); nan when it is undefined (no completions, no weight, a weight that is not finite)."""
         if self.n == 0 or not self.sum2 > 0 or not math.isfinite(self.max):
             return math.nan
         return self.sum * self.sum / self.sum2 / self.n
 
     @property
     def top_share(self) -> float:
-        """max w / sum w, the share of the heaviest answer; nan when undefined."""
+        """max w / sum w, the share of the heaviest completion; nan when undefined."""
         return 1 / self.sum if self.n and self.sum > 0 and math.isfinite(self.max) else math.nan
 
 
@@ -72,7 +70,7 @@ def ess_ratio(log_ratio: Tensor) -> float:
 def lr_multiplier(rho: float, rho_on: float = 1.0, power: float = 0.5) -> float:
     """min(1, rho / rho_on) ** power; 0.0 (skip the step) when rho is not finite; an impossible rho_on counts as 1.
 
-    `rho_on` is the rho of fresh answers. `power` 0.5 is VCPO's square root; with 1.0 the step shrinks as fast as rho.
+    `rho_on` is the rho of fresh completions. `power` 0.5 is VCPO's square root; with 1.0 the step shrinks as fast as rho.
     """
     if not math.isfinite(rho) or rho < 0:
         return 0.0

@@ -1,8 +1,6 @@
 """GEPO's group expectation weights (arXiv 2508.17850), alone and with VCPO's baseline: gepo, gepo_vcpo.
 
-In: a prepared batch, log-probs [B, T] under the policy, per-answer score norms where known. Out: loss, metrics.
-
-Invariants: one expectation a prompt group, over all its answers, computed before any shuffle or split; always in log
+Invariants: one expectation a prompt group, over all its completions, computed before any shuffle or split; always in log
 space; adding a constant to every token's q and p of a group changes nothing; with the mean baseline gepo_vcpo has the
 gradient of gepo; equal rewards and groups of one give no gradient, apart from that of a KL penalty.
 """
@@ -28,9 +26,9 @@ LOG_WEIGHT_LIMIT = 20.0
 
 
 def log_weight(batch: Batch, logp: Tensor, is_near: Tensor | None = None) -> Tensor:
-    """log w_i = clamp(lp_i - logE_g, +-20), [B], of a prepared batch; lp is the mean of the answer's log-probs.
+    """log w_i = clamp(lp_i - logE_g, +-20), [B], of a prepared batch; lp is the mean of the completion's log-probs.
 
-    An answer that `is_near` has lq_i in place of logE_g: the ratio to its own sampler.
+    A completion that `is_near` has lq_i in place of logE_g: the ratio to its own sampler.
     """
     scale = batch.log_expectation
     if is_near is not None:
@@ -39,9 +37,9 @@ def log_weight(batch: Batch, logp: Tensor, is_near: Tensor | None = None) -> Ten
 
 
 def near_answers(batch: Batch, logp: Tensor, near: float, near_age: int | None, near_from: int) -> Tensor:
-    """bool [B]: the answer's `drift` is below `near`, and none of its tokens is older than `near_age` versions.
+    """bool [B]: the completion's `drift` is below `near`, and none of its tokens is older than `near_age` versions.
 
-    No answer is near before version `near_from`.
+    No completion is near before version `near_from`.
     """
     if not near or batch.step < near_from:
         return torch.zeros_like(batch.live)
@@ -50,7 +48,7 @@ def near_answers(batch: Batch, logp: Tensor, near: float, near_age: int | None, 
 
 
 def drift(batch: Batch, logp: Tensor) -> Tensor:
-    """k_i = (1/T_i) sum_t (e^(q - p) - (q - p) - 1), [B]: how far the policy is from the answer's sampler; never below 0.
+    """k_i = (1/T_i) sum_t (e^(q - p) - (q - p) - 1), [B]: how far the policy is from the completion's sampler; never below 0.
 
     Log-ratios within +-20. Source: the KL penalty of the code of HeteroRL's authors.
     """
@@ -61,7 +59,7 @@ def drift(batch: Batch, logp: Tensor) -> Tensor:
 def band(batch: Batch, clip: float | None, age_band: bool) -> tuple[Tensor, Tensor]:
     """Lowest and highest weight [B] that keeps its gradient: 1 -+ clip, or with `age_band` A-3PO's (1 -+ clip)^d.
 
-    d is the mean age of the answer's tokens, at least 1 version: what a policy may drift in d steps of 1 -+ clip each.
+    d is the mean age of the completion's tokens, at least 1 version: what a policy may drift in d steps of 1 -+ clip each.
     """
     like = batch.length
     if clip is None:
@@ -93,7 +91,7 @@ def weigh(
     batch: Batch, logp: Tensor, clip: float | None, clip_high: float | None, age_band: bool, near: float,
     near_age: int | None, near_from: int, **_: object,
 ) -> tuple[Tensor, Tensor, Tensor]:  # fmt: skip
-    """Return each answer's log weight, and the lowest and highest weight that keep its gradient; all [B]."""
+    """Return each completion's log weight, and the lowest and highest weight that keep its gradient; all [B]."""
     require_positive(
         clip=clip, clip_high=clip_high, near=near or None, near_age=near_age or None, near_from=near_from or None
     )
@@ -110,7 +108,7 @@ def used_log_weights(batch: Batch, logp: Tensor, options: Options) -> Tensor:
 
 
 def weight_metrics(batch: Batch, weight: Tensor, clipped: Tensor) -> Metrics:
-    """Mean weight and shares of clipped answers. Fresh answers are counted apart, since GEPO clips some of them too."""
+    """Mean weight and shares of clipped completions. Fresh ones are counted apart, since GEPO clips some of them too."""
     fresh = (torch.where(batch.mask, batch.age, 0) == 0).all(1)
     return {
         "gepo_weight_mean": float(torch.where(batch.live, weight, 0.0).sum()) / max(batch.num_answers, 1.0),
@@ -140,13 +138,14 @@ def gepo(
     d w_i / d p_it = w_i / T_i. logp [B, T]; A, w [B]. `clip=None`: unclipped; `age_band`: see `band`. Source:
     HeteroRL, arXiv 2508.17850, with one expectation a prompt group (its code mixes prompts of a shuffled micro-batch).
 
-    `near` is the authors' gepo+: w_i = exp(lp_i - lq_i) where k_i < near, so that a fresh answer weighs 1 and is never
-    clipped. They use 0.002; 0.02 leaves room for an engine in bf16. `near_age` and `near_from` are ours: answers that are
+    `near` is the authors' gepo+: w_i = exp(lp_i - lq_i) where k_i < near, so that a fresh completion weighs 1 and is never
+    clipped. They use 0.002; 0.02 leaves room for an engine in bf16. `near_age` and `near_from` are ours: completions that are
     older than so many versions keep GEPO's weight, as do all in so many first steps, where none can be old yet.
     `kl`: their penalty, 0.005; k_i: see `drift`.
 
-    `clip_high` is ours too: with a clip, answers that are not near have the upper bound 1 + clip_high. In a group that
-    was mostly wrong, E_g is low, and 1 + clip would end the right answer's gradient long before that answer is likely.
+    `clip_high` is ours too: with a clip, completions that are not near have the upper bound 1 + clip_high. In a group that
+    was mostly wrong, E_g is low, and 1 + clip would end the right completion's gradient long before that completion is
+    likely.
     """
     require_positive(kl=kl or None)
     log_weights, low, high = weigh(batch, logp, clip, clip_high, age_band, near, near_age, near_from)
@@ -184,13 +183,13 @@ def gepo_vcpo(
 
     live_i: not clipped on the side of R_i - mean_g R; b_g by `baseline`: the plain `mean`, or `min_variance` with
     omega_i = live_i w_i (see `vcpo`), which is the plain mean where score norms are not known. logp [B, T]; the
-    rest [B]. `age_band`: A-3PO's band of the answer's age instead of 1 -+ clip. `clip_high`, `near` and `kl`: see `gepo`.
+    rest [B]. `age_band`: A-3PO's band of the completion's age instead of 1 -+ clip. `clip_high`, `near` and `kl`: see `gepo`.
 
-    Of stale data the clip takes mostly the wrong answers; what lives in the group then has one reward, b_g equals it, and
+    Of stale data the clip takes mostly the wrong completions; what lives in the group then has one reward, b_g equals it, and
     the gradient is 0. `baseline_over="all"` sets omega_i = w_i: the baseline of the whole group, which keeps it.
 
     With `min_spread`, R_i - b_g is divided by the standard deviation of the group's rewards, as in GRPO, but by no less than
-    `min_spread`. At 0.35, the spread of one wrong answer in 8, small differences are not blown up to a whole advantage.
+    `min_spread`. At 0.35, the spread of one wrong completion in 8, small differences are not blown up to a whole advantage.
     """
     require_positive(kl=kl or None, min_spread=min_spread)
     require_one_of(("mean", "min_variance"), baseline=baseline)

@@ -1,8 +1,6 @@
 """Statistics of prompt groups over flat tensors.
 
-In: values [B], the group index of each answer. Out: one value for each group.
-
-Invariants: every answer belongs to exactly one group; nothing depends on the order of answers; log space where
+Invariants: every completion belongs to exactly one group; nothing depends on the order of completions; log space where
 probabilities are added.
 """
 
@@ -11,7 +9,7 @@ from torch import Tensor
 
 
 def group_index(group: Tensor) -> tuple[int, Tensor]:
-    """Return the number of groups, and for each answer [B] its group's index below that."""
+    """Return the number of groups, and for each completion [B] its group's index below that."""
     values, index = torch.unique(group, return_inverse=True)
     return len(values), index
 

@@ -10,7 +10,7 @@ from p2prl.objectives.batch import Batch, token_log_ratio
 def sampler_kl(batch: Batch, logp: Tensor) -> Tensor:
     """float64 [B, T]: how far the policy has moved from the sampler, in nats a token.
 
-    k3 = exp(p - q) - (p - q) - 1 has mean KL(q || p) over tokens drawn from q, is never negative and varies little. The
+    k3 = exp(p - q) - (p - q) - 1 has mean KL(q || p) over tokens sampled from q, is never negative and varies little. The
     other direction, exp(q - p) on the same tokens, has mean chi^2 - KL and explodes.
     """
     # A single token that moved further than e^20 would dominate the mean.

@@ -1,9 +1,9 @@
 """Objectives: pure loss functions with named options, which declare what they need from the learner.
 
-In: a function `(batch, logp, *, option=...)`. Out: an `Objective`, which prepares the batch and checks the options.
+An `Objective` wraps a function `(batch, logp, *, option=...)`: it prepares the batch and checks the options.
 
 Invariants: an unknown option is refused with the nearest name; the function never sees padding or a log-prob that is
-not finite; its metrics are floats that add up over the parts of a batch: shares of its answers, or of its tokens where
+not finite; its metrics are floats that add up over the parts of a batch: shares of its completions, or of its tokens where
 the name begins with `token_`.
 """
 
@@ -75,7 +75,7 @@ class Objective:
         return self._score_norms(self.options) if callable(self._score_norms) else self._score_norms
 
     def log_weights(self, batch: Batch, logp: Tensor) -> Tensor:
-        """Log weights [num live answers] as the loss uses them; -inf for an answer that it drops."""
+        """Log weights [num live completions] as the loss uses them; -inf for a completion that it drops."""
         return self._log_weights(batch, logp, self.options)
 
     def _complete(self, options: Options) -> Options:
@@ -133,22 +133,22 @@ def one_of(name: str, value: str, choices: tuple[str, ...]) -> None:
 
 
 def answer_mean(batch: Batch, terms: Tensor) -> Tensor:
-    """(1/B) sum over live answers of terms [B]; 0 with gradient 0 where there are none."""
+    """(1/B) sum over live completions of terms [B]; 0 with gradient 0 where there are none."""
     return torch.where(batch.live, terms, 0.0 * terms).sum() / max(batch.num_answers, 1.0)
 
 
 def token_mean(batch: Batch, terms: Tensor) -> Tensor:
-    """(1/N) sum over drawn tokens of terms [B, T]; 0 with gradient 0 where there are none."""
+    """(1/N) sum over sampled tokens of terms [B, T]; 0 with gradient 0 where there are none."""
     return torch.where(batch.mask, terms, 0.0 * terms).sum() / max(batch.num_tokens, 1.0)
 
 
 def within_answer(batch: Batch, terms: Tensor) -> Tensor:
-    """[B], (1/T_i) sum over the answer's drawn tokens of terms [B, T]."""
+    """[B], (1/T_i) sum over the completion's sampled tokens of terms [B, T]."""
     return torch.where(batch.mask, terms, 0.0 * terms).sum(1) / batch.length
 
 
 def answer_share(batch: Batch, chosen: Tensor) -> float:
-    """Share of the whole batch's answers that are chosen (bool [B]) and in this part."""
+    """Share of the whole batch's completions that are chosen (bool [B]) and in this part."""
     return float((chosen & batch.live).sum()) / max(batch.num_answers, 1.0)
 
 

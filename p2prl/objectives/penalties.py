@@ -1,8 +1,6 @@
 """Penalties that a recipe can add to any objective: the distance from the base model, and entropy below a floor.
 
-In: a prepared batch, log-probs [B, T]. Out: a term for each token [B, T], which the caller averages as its objective does.
-
-Invariants: a term depends on its own token alone, so that parts of a batch add up. On fresh answers its expected gradient
+Invariants: a term depends on its own token alone, so that parts of a batch add up. On fresh completions its expected gradient
 is that of the exact penalty over the whole vocabulary. Stale tokens weigh their importance ratio, at most MAX_RATIO.
 """
 

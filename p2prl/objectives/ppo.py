@@ -1,9 +1,7 @@
 """Token-level ratios with PPO's clip: grpo, dr_grpo, dapo.
 
-In: a prepared batch, log-probs [B, T] under the policy. Out: loss, metrics.
-
 Notation: r = exp(p - q) a token [B, T]; S = min(r A, clip(r, 1 - eps, 1 + eps) A); A' = (R - mean) / (sd + 1e-4) and
-A = R - mean of the prompt group [B], the same on every token of an answer; B answers, T_i tokens of answer i.
+A = R - mean of the prompt group [B], the same on every token of a completion; B completions, T_i tokens of completion i.
 
 Invariants: the gradient flows through r alone; a clipped token has none.
 """

@@ -1,7 +1,5 @@
 """Objectives by name: every one in a file of this folder, and those of installed packages.
 
-In: a name. Out: an `Objective`, `(batch, logp, **options) -> (loss, metrics)`.
-
 A package adds one with an entry point of the group `p2prl.objectives`; it is loaded only when a name is not built in.
 
 Invariant: a name means one objective; a package that takes a name twice is an error, not a choice.

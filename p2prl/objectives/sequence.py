@@ -1,8 +1,6 @@
-"""One ratio an answer: reinforce (none at all), gspo, tis, mis, vespo.
+"""One ratio a completion: reinforce (none at all), gspo, tis, mis, vespo.
 
-In: a prepared batch, log-probs [B, T] under the policy. Out: loss, metrics.
-
-Notation: l = sum of (p - q) over an answer's tokens, lp and lq means over them [B]; A' and A as in `ppo`; T_i tokens.
+Notation: l = sum of (p - q) over a completion's tokens, lp and lq means over them [B]; A' and A as in `ppo`; T_i tokens.
 
 Invariants: weights of `tis`, `mis` and `vespo` are detached, the gradient flows through p alone; no weight is ever
 exponentiated before it is bounded.
@@ -33,7 +31,7 @@ from p2prl.objectives.objective import (
 )
 from p2prl.objectives.ppo import clipped, surrogate
 
-# Bounds an answer's log-weight in `vespo`, as in its authors' code.
+# Bounds a completion's log-weight in `vespo`, as in its authors' code.
 _VESPO_LIMIT = 20.0
 
 
@@ -81,7 +79,7 @@ def tis(batch: Batch, logp: Tensor, *, cap: float = 2.0) -> Loss:
 
 @objective(per="answer", log_weights=_masked_log_weights)
 def mis(batch: Batch, logp: Tensor, *, cap: float = 2.0) -> Loss:
-    """`tis` with weight 0 above the cap: such an answer drops out. Sequence level too."""
+    """`tis` with weight 0 above the cap: such a completion drops out. Sequence level too."""
     require_positive(cap=cap)
     log_weight = sequence_log_ratio(batch, logp)
     over = log_weight > math.log(cap)
@@ -102,7 +100,7 @@ def vespo(
 ) -> Loss:
     """-(1/N) sum_i sg(phi(e^l)) A' sum_t p, phi(w) = w^power e^(decay (1 - w)), by the sign of A'; phi(1) = 1.
 
-    The kernel falls off on both sides: an answer far more or far less likely than when it was drawn hardly counts.
+    The kernel falls off on both sides: a completion far more or far less likely than when it was sampled hardly counts.
     Source: VESPO, arXiv 2602.10693, and the constants of its authors' code.
     """
     require_positive(power_positive=power_positive, decay_positive=decay_positive)

@@ -1,7 +1,5 @@
 """Other trust regions for a token's ratio: cispo, m2po, dppo, minpro, r2vpo.
 
-In: a prepared batch, log-probs [B, T] under the policy. Out: loss, metrics.
-
 Notation: r = exp(p - q) a token [B, T]; A' = (R - mean) / (sd + 1e-4) of the prompt group [B]; N tokens of the batch.
 
 Invariant: every loss is a sum over tokens divided by N; a token that a mask drops still counts in N.
@@ -88,7 +86,7 @@ def _binary_kl(q: Tensor, p: Tensor) -> Tensor:
 
 @objective(per="token")
 def minpro(batch: Batch, logp: Tensor, *, clip: float = 0.2, clip_high: float = 0.28) -> Loss:
-    """-(1/N) sum_i sum_t S with the ratio m r: m_t = sg(min of r over the answer's tokens before t), 1 for the first.
+    """-(1/N) sum_i sum_t S with the ratio m r: m_t = sg(min of r over the completion's tokens before t), 1 for the first.
 
     S = min(m r A', clip(m r, 1 - clip, 1 + clip_high) A'). The exact weight of a token is the product of the ratios up to
     it, which explodes with length; m stands for the part before it. Source: MinPRO, arXiv 2601.22718 (its abstract, and
@@ -103,7 +101,7 @@ def minpro(batch: Batch, logp: Tensor, *, clip: float = 0.2, clip_high: float = 
 
 
 def _min_before(batch: Batch, log_ratio: Tensor) -> Tensor:
-    """[B, T]: the smallest log ratio of an answer's drawn tokens before this one; 0 where there are none."""
+    """[B, T]: the smallest log ratio of a completion's sampled tokens before this one; 0 where there are none."""
     drawn = torch.where(batch.mask, log_ratio, torch.inf)
     before = torch.cat([torch.full_like(drawn[:, :1], torch.inf), drawn[:, :-1]], 1)
     smallest = torch.cummin(before, 1).values

@@ -1,10 +1,8 @@
 """VCPO: truncated sequence weights with the baseline that makes a group's gradient least variable (arXiv 2602.17616).
 
-In: a prepared batch, log-probs [B, T] under the policy, per-answer score norms. Out: loss, metrics.
-
 b_g = sum(W R) / sum(W) over the group's live members, W_i = (omega_i ||score_i||)^2, where omega_i multiplies the score
 in the loss: the constant that minimises the second moment of the group's gradient. Leave-one-out takes the sums without
-answer i, so that b_i does not depend on it.
+completion i, so that b_i does not depend on it.
 
 Invariants: weights are detached, the gradient flows through p alone; equal rewards and groups of one give exactly 0; a
 group whose W sum to 0 or are not finite gets the plain mean; W is divided by the group's largest before squaring, so that
@@ -74,7 +72,7 @@ def min_variance_advantage(
 
 
 def _weighted_mean(size: Tensor, value: Tensor, index: Tensor, number: int) -> Tensor:
-    """[B], sum(size^2 value) / sum(size^2) over the answer's group; 0 where that is undefined."""
+    """[B], sum(size^2 value) / sum(size^2) over the completion's group; 0 where that is undefined."""
     square = _squares(size, index, number)
     total = group_sum(square, index, number)
     shift = group_sum(square * value, index, number) / torch.where(total > 0, total, 1.0)
@@ -82,12 +80,12 @@ def _weighted_mean(size: Tensor, value: Tensor, index: Tensor, number: int) -> T
 
 
 def _mean_of_others(size: Tensor, value: Tensor, index: Tensor, number: int) -> Tensor:
-    """[B], the weighted mean over the group without the answer itself; 0 where that is undefined."""
+    """[B], the weighted mean over the group without the completion itself; 0 where that is undefined."""
     square = _squares(size, index, number)
     rest = group_sum(square, index, number)[index] - square
     shift = (group_sum(square * value, index, number)[index] - square * value) / torch.where(rest > 0, rest, 1.0)
     shift = torch.where((rest > 0) & shift.isfinite(), shift, 0.0)
-    # Subtracting the largest share may leave nothing of the others, so that answer gets sums of its own.
+    # Subtracting the largest share may leave nothing of the others, so that completion gets sums of its own.
     largest = _first_largest(size, index, number)
     return torch.where(largest, _weighted_mean(torch.where(largest, 0.0, size), value, index, number), shift)
 
@@ -98,7 +96,7 @@ def _squares(size: Tensor, index: Tensor, number: int) -> Tensor:
 
 
 def _first_largest(size: Tensor, index: Tensor, number: int) -> Tensor:
-    """bool [B]: the first answer of each group with the largest size."""
+    """bool [B]: the first completion of each group with the largest size."""
     rows = torch.arange(len(size), device=size.device)
     candidates = torch.where(size == group_max(size, index, number)[index], rows, len(size))
     first = torch.full((number,), len(size), dtype=rows.dtype, device=size.device)

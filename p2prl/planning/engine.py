@@ -1,8 +1,4 @@
-"""Choose the engine, its device and precision, and the memory for its cache.
-
-In: settings of config and recipe, the machine's memory, the model's size. Out: a `Plan`, or a ConfigError that says what to
-do. Pure: `machine.py` measures.
-"""
+"""Choose the engine, its device and precision, and the memory for its cache."""
 
 from typing import Literal
 
@@ -22,10 +18,14 @@ from p2prl.engines import (
 )
 from p2prl.errors import ConfigError
 
-MAX_BATCH_TOKENS = {"cpu": 2**16, "cuda": 2**20, "mps": 2**18}  # with more in work, answers only wait for each other
+MAX_BATCH_TOKENS = {
+    "cpu": 2**16,
+    "cuda": 2**20,
+    "mps": 2**18,
+}  # with more in flight, completions only wait for each other
 SHARE = {"cpu": 0.5, "cuda": 0.85, "mps": 0.5}  # of the free memory; the learner and other programs need some too
 KILL_SHARE = 0.2  # of the free memory: the system does not kill an engine for using less
-MIN_PROMPT = 32  # tokens that must fit before an answer of full length
+MIN_PROMPT = 32  # tokens that must fit before a completion of full length
 LARGE_FROM = 20_000_000  # parameters; a smaller model gains nothing from bfloat16
 FALLBACK = "int8"  # where the usual precision is too large
 
@@ -91,7 +91,7 @@ class Model(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """`batch_tokens`: cache positions in work at once; `context`: the longest prompt and answer together.
+    """`batch_tokens`: cache positions in flight at once; `context`: the longest prompt and completion together.
 
     `device_share`: what the engine needs in all, of the device's whole memory; 0.0 where that is not known. With several
     `num_gpus` all bytes are of each.

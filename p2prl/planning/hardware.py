@@ -1,7 +1,4 @@
-"""Measure this machine and read a model's shape, in the engine process, to plan its memory.
-
-In: a model's files. Out: `plan.Machine`, `plan.Model`.
-"""
+"""Measure this machine and read a model's shape, in the engine process, to plan its memory."""
 
 from pathlib import Path
 
@@ -20,7 +17,7 @@ CGROUP = Path("/sys/fs/cgroup")
 
 
 def measure(device: str = "auto", splits: bool = False) -> Machine:
-    """Raise ConfigError when `device` is "cuda" and no GPU answers. `splits`: measure all GPUs, not only the first."""
+    """Raise ConfigError when `device` is "cuda" and no GPU responds. `splits`: measure all GPUs, not only the first."""
     import torch
 
     cards = () if device == "cpu" else look(None if splits else 1).cards

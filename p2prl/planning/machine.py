@@ -1,9 +1,7 @@
 """Plan what a machine can do for a recipe: its roles, the memory of engine and learner, times, disk and traffic.
 
-In: a recipe, its model's shape, the machine's memory. Out: a `MachinePlan`, and the role that a node takes by it.
-
 On a GPU engine and learner take turns, so each may fill it; what the learner keeps between its turns waits in RAM. On a CPU
-both are in memory at once. Times are reckoned from a card's published figures: trust their order of magnitude.
+both are in memory at once. Times are estimated from a card's published figures: trust their order of magnitude.
 """
 
 from importlib.util import find_spec
@@ -99,7 +97,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     pass_tokens: int
     pass_limit: int  # the same where memory is what bounds it; else 0
     resting: Parts  # of the learner, in RAM while the engine has the GPU
-    draw_s: float  # for all answers of a version, drawn here alone and of full length
+    draw_s: float  # for all completions of a version, sampled here alone and of full length
     learn_s: float
     turn_s: float  # of learn_s, to move engine and learner out of the GPU and back
     version_bytes: int
@@ -292,7 +290,7 @@ def _best_pass(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
 
 
 def _least_pass(recipe: Recipe, shape: Shape) -> int:
-    """Return the tokens of a pass with one answer."""
+    """Return the tokens of a pass with one completion."""
     return max(MIN_PASS, min(shape.max_positions, recipe.longest_answer + MIN_PROMPT))
 
 

@@ -1,6 +1,4 @@
-"""Reckon a learner's memory from a model's shape and the recipe. Pure, without torch.
-
-In: a `Shape`, the recipe's [learner], the tokens of one pass. Out: bytes by part, at the moment when most are held.
+"""Estimate a learner's memory from a model's shape and the recipe. Pure, without torch.
 
 A parameter in training costs 2 bytes for its bf16 value, 10 for the rest of its master and Adam's moments, 4 for its
 gradient. With LoRA that counts for the adapters alone, and the model costs 2 bytes a parameter, or .56 in 4 bits. Several
@@ -58,7 +56,7 @@ def num_trained(shape: Shape, learner: LearnerSection) -> int:
 
 
 def may_share_prompts(learner: LearnerSection, trained: int) -> bool:
-    """Return whether a prompt may be run once for all its answers. The number of GPUs has no say: it changes no result.
+    """Return whether a prompt may be run once for all its completions. The number of GPUs has no say: it changes no result.
 
     A second gradient then waits for the prompt's backward pass, whole on each GPU. Checkpointed layers keep no cache.
     """
@@ -83,7 +81,8 @@ def learner_parts(
 ) -> Parts:
     """Return each GPU's memory in a step whose passes have `num_tokens` tokens, when it needs most: in its second pass.
 
-    `num_drawn` of them are of answers; 0: nearly all. Only a learner that `leads` has the optimiser. `norms`: score norms.
+    `num_drawn` of them are of completions; 0: nearly all. Only a learner that `leads` has the optimiser. `norms`: score
+    norms.
     """
     trained = num_trained(shape, learner)
     lasting, passing = _activation_bytes(shape, learner, norms)

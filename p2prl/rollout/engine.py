@@ -1,6 +1,6 @@
 """The interface of an engine: token ids in, completions with log-probs and version stamps out.
 
-In: prompts, weights. Out: `Drawn`. An engine lives in the engine process and may block; it sees no text, peers or rewards.
+An engine lives in the engine process and may block. It sees no text, peers or rewards.
 
 Invariants: the version in use changes only through `load`; a completion's segments cover its tokens exactly, and two
 neighbours are of different versions.
@@ -19,7 +19,7 @@ from p2prl.groups.lottery import Numbers
 from p2prl.records import Completion, Sampling, Segment, Version
 
 ANY_LENGTH = 2**31
-MAX_VERSIONS = 64  # that a `records.Group` can name: an answer with so many takes no further change of weights
+MAX_VERSIONS = 64  # that a `records.Group` can name: a completion with so many takes no further change of weights
 
 # An engine calls this now and then while it generates, with whether `load` may be called within.
 Between = Callable[[bool], None]
@@ -30,9 +30,9 @@ def nothing_between(may_load: bool) -> None:
 
 
 class Drawn(NamedTuple):
-    """`completions[p][a]` is answer `a` to prompt `p`; none where another version was loaded before `p` was begun.
+    """`completions[p][a]` is completion `a` to prompt `p`; none where another version was loaded before `p` was begun.
 
-    Segments index `versions`; all answers were begun under the first.
+    Segments index `versions`; all completions were begun under the first.
     """
 
     completions: list[list[Completion]]
@@ -40,12 +40,12 @@ class Drawn(NamedTuple):
 
 
 class Engine(Protocol):
-    """Generates from one policy. `batch_tokens`: cache positions in work at once; lowered where memory ran out."""
+    """Generates from one policy. `batch_tokens`: cache positions in flight at once; lowered where memory ran out."""
 
     name: str  # for a group's `engine` field, as "transformers 5.19.0 float32"
     version: Version | None = None
     vocab_size: int | None = None
-    context: int = ANY_LENGTH  # the longest prompt and answer together
+    context: int = ANY_LENGTH  # the longest prompt and completion together
     batch_tokens: int = ANY_LENGTH
 
     def load(self, weights: Path, version: Version) -> None:
@@ -72,14 +72,14 @@ class Engine(Protocol):
         between: Between = nothing_between,
         numbers: Sequence[Numbers] = (),
     ) -> Drawn:
-        """Draw `num_answers` completions for each prompt, begun under the loaded version. Raises EngineError.
+        """Sample `num_answers` completions for each prompt, begun under the loaded version. Raises EngineError.
 
         With `numbers`, `seed` has no effect: each token is the one that `models.inverse_draw` gives for its number.
-        `numbers[p]` is of the first answer to prompt `p`; those of the next ones follow from it, see `numbers_of_row`.
+        `numbers[p]` is of the first completion to prompt `p`; those of the next ones follow from it, see `numbers_of_row`.
 
-        After a `load` within `between`, or a `sleep` with one, further tokens are drawn from the new weights alone, over
+        After a `load` within `between`, or a `sleep` with one, further tokens are sampled from the new weights alone, over
         new keys and values.
-        `token_ids` includes the stop token where one was drawn; `logprobs` are of the distribution sampled from.
+        `token_ids` includes the stop token where one was sampled; `logprobs` are of the distribution sampled from.
         """
         ...
 
@@ -87,7 +87,7 @@ class Engine(Protocol):
 def check_request(
     prompts: Sequence[Sequence[int]], num_answers: int, sampling: Sampling, stop: tuple[str, ...]
 ) -> None:
-    """Raise EngineError for a request that no engine can answer; `stop`: the stop strings it was set up for."""
+    """Raise EngineError for a request that no engine can serve; `stop`: the stop strings it was set up for."""
     if not all(prompts) or num_answers < 1:
         raise EngineError("a prompt without tokens, or no answers, were asked for; the environment must give a text")
     if sampling.stop != stop:
@@ -95,21 +95,21 @@ def check_request(
 
 
 def numbers_of_row(numbers: Sequence[Numbers], row: int, num_answers: int) -> Numbers:
-    """Return the numbers of a row, in the order prompt 0 answer 0, prompt 0 answer 1, ..."""
+    """Return the numbers of a row, in the order prompt 0 completion 0, prompt 0 completion 1, ..."""
     first = numbers[row // num_answers]
     return msgspec.structs.replace(first, answer=first.answer + row % num_answers)
 
 
 class Stamps:
-    """Records, by run length, the version of each token of an answer, or of answers that grow together."""
+    """Records, by run length, the version of each token of a completion, or of completions that grow together."""
 
     def __init__(self, versions: list[Version]) -> None:
-        """`versions` is shared by all answers of a request, and grows here."""
+        """`versions` is shared by all completions of a request, and grows here."""
         self._versions = versions
         self._runs: list[tuple[int, int]] = []  # (place in versions, tokens)
 
     def add(self, version: Version, num_tokens: int = 1) -> None:
-        """Record `num_tokens` more tokens, drawn under `version`."""
+        """Record `num_tokens` more tokens, sampled under `version`."""
         if num_tokens == 0:
             return
         if version not in self._versions:

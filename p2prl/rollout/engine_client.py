@@ -1,7 +1,5 @@
 """The daemon's side of the engine process: starts it by config and recipe, and sends it requests.
 
-In: config, recipe, prompts. Out: completions; the plan in the log; `engine.json` in the home.
-
 Where "auto" chose vLLM and it does not start, transformers takes its place until the node restarts. An engine is probed
 against plain transformers when it has loaded its first version, and again after its first weight update. One that fails is
 replaced by the other built-in engine, whoever chose it.
@@ -37,7 +35,7 @@ START_TIMEOUT_S = 600.0  # a large model from a slow disk, GPU kernels that are 
 LOAD_TIMEOUT_S = 120.0
 PROBE_TIMEOUT_S = 600.0  # a large model's reference runs on the CPU
 NUM_PROBES = 2  # versions after each start
-SILENCE_TIMEOUT_S = 45.0  # an engine at work gives a sign of life every few seconds
+SILENCE_TIMEOUT_S = 45.0  # an engine at work gives a heartbeat every few seconds
 
 
 class Log(Protocol):
@@ -146,7 +144,7 @@ class EngineClient:
         await self._child.stop(patience_s)
 
     async def load(self, weights: Path, version: Version) -> None:
-        """Switch to other weights; rollouts in work go on under them. Raises ConfigError if no engine passes the probe."""
+        """Switch to other weights; rollouts in flight go on under them. Raises ConfigError if no engine passes the probe."""
         fault = await self._load(weights, version)
         if not fault:
             return
@@ -191,7 +189,7 @@ class EngineClient:
         return ""
 
     async def sleep(self) -> None:
-        """Leave the GPU until the next `load`; answers in work go on then."""
+        """Leave the GPU until the next `load`; completions in flight go on then."""
         await self._child.request(messages.Sleep, timeout_s=LOAD_TIMEOUT_S)
         self.is_asleep = True
 
@@ -253,7 +251,7 @@ class EngineClient:
 
 # The engines of several GPUs, which the rollout loop uses as one.
 #
-# Invariant: where one engine ends, the next start begins all of them anew.
+# Invariant: where one engine ends, the next start begins all of them again.
 
 
 class GpuEngines:

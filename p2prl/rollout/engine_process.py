@@ -1,12 +1,10 @@
 """The engine process: generation, away from the daemon's loop and memory.
 
-In: an inherited socket; `Setup`, then requests. Out: `Ready`, then a reply to each request. Started as
-
     python -m p2prl.rollout.engine_process FD
 
 Requests are served in order, but a `Load` or `Sleep` is done at once: before the `Generate`s that still wait, and between
-two tokens of the one in work, so that tokens are drawn under the newest version. After a `Sleep` nothing is done until a
-`Load`. The process ends when the daemon closes the pipe, also in the middle of an answer.
+two tokens of the one in flight, so that tokens are sampled under the newest version. After a `Sleep` nothing is done until a
+`Load`. The process ends when the daemon closes the pipe, also in the middle of a completion.
 """
 
 import pkgutil
@@ -97,7 +95,7 @@ class Server:
         self.probe: Callable[[Probe], messages.Probed] | None = None
 
     def serve(self) -> None:
-        """Answer requests until PipeClosed."""
+        """Serve requests until PipeClosed."""
         while True:
             self._receive(wait=not self._queue)
             if not self._change():
@@ -147,7 +145,7 @@ class Server:
         return messages.generated(request.id, drawn, wall_s)
 
     def _between(self, may_load: bool) -> None:
-        """Within a generation: give a sign of life, and load or sleep as asked meanwhile."""
+        """Within a generation: give a heartbeat, and load or sleep as asked meanwhile."""
         now = self._clock()
         if now - self._beaten_at >= BEAT_S:
             self._beaten_at = now
@@ -163,7 +161,7 @@ class Server:
             wait = False
 
     def _change(self) -> bool:
-        """Answer the first `Load` or `Sleep` in the queue, and after a `Sleep` all up to the next `Load`."""
+        """Serve the first `Load` or `Sleep` in the queue, and after a `Sleep` all up to the next `Load`."""
         request = next((each for each in self._queue if isinstance(each, Load | Sleep)), None)
         if request is None:
             return False

@@ -1,7 +1,7 @@
 """Messages between the daemon and its engine process.
 
-In: `Setup`, then requests. Out: `Ready`, then one reply to each request, told apart by id, and `Beat`s while the engine
-works. A `Load` or a `Sleep` overtakes `Generate`s that still wait, and is done between two tokens of those in work.
+`Setup` comes first and gets `Ready`. Each further request gets one reply with its id, and `Beat`s show that the engine works.
+A `Load` or a `Sleep` overtakes waiting `Generate`s, and takes effect between two tokens of running ones.
 """
 
 import msgspec
@@ -42,13 +42,13 @@ class Load(msgspec.Struct, frozen=True, tag=True):
 
 
 class Sleep(msgspec.Struct, frozen=True, tag=True):
-    """Leave the GPU's memory until the next `Load`. Answers in work wait and go on then; so do later requests."""
+    """Leave the GPU's memory until the next `Load`. Completions in flight wait and go on then; so do later requests."""
 
     id: int
 
 
 class Generate(msgspec.Struct, frozen=True, tag=True):
-    """Draw `num_answers` to each prompt. Nothing is begun unless `version` is loaded: the prompts were chosen for it.
+    """Sample `num_answers` to each prompt. Nothing is begun unless `version` is loaded: the prompts were chosen for it.
 
     `numbers`: see `engine.Engine.generate`.
     """
@@ -81,7 +81,7 @@ class Probed(msgspec.Struct, frozen=True, tag=True):
 class Planned(msgspec.Struct, frozen=True, tag=True):
     """Announces what the engine is about to load; sent again with a lower `batch_tokens` when memory ran out.
 
-    Answers no request.
+    It is no reply to a request.
     """
 
     plan: Plan
@@ -91,8 +91,8 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
     """The engine is up, without a version. `vocab_size`: token ids are below it.
 
     `num_answers`: the engine works on so many at once, of any number of requests; 0: on one request after the other.
-    `context`: the longest prompt and answer together. `num_engines`: so many like this one work side by side.
-    `can_probe`: it answers a `Probe`.
+    `context`: the longest prompt and completion together. `num_engines`: so many like this one work side by side.
+    `can_probe`: it serves a `Probe`.
     """
 
     name: str
@@ -130,7 +130,7 @@ class Outdated(msgspec.Struct, frozen=True, tag=True):
 
 
 class Beat(msgspec.Struct, frozen=True, tag=True):
-    """A sign of life from an engine at work. Not a reply."""
+    """A heartbeat from an engine at work. Not a reply."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag=True):

@@ -1,7 +1,5 @@
 """The weights of an engine's module: whole versions, or adapters on the base model's; wide, or packed.
 
-In: a module, files of versions. Out: the same module with a version's weights.
-
 Invariants: a file is checked before the first tensor is copied. Adapters are merged with the base model's file, which is
 mapped and not held, so any version can follow any other.
 """

@@ -1,9 +1,7 @@
-"""Draw answers to prompts and judge them, for groups, evaluations and `p2prl generate`.
-
-In: the prompt of each counter, an engine, an environment. Out: batches of judged groups.
+"""Sample completions of prompts and score them, for groups, evaluations and `p2prl generate`.
 
 Invariants: a group's first turns begin under the version for which its prompt was chosen, later turns under the version that
-is loaded then. Drawn tokens are never encoded again. The environment's tokens have log-prob 0 and the version of the token
+is loaded then. Sampled tokens are never encoded again. The environment's tokens have log-prob 0 and the version of the token
 before them. A group with more versions than a record can name is left out.
 """
 
@@ -33,16 +31,18 @@ from p2prl.rollout.messages import Outdated, Ready
 
 # Choose the size, prompts and seeds of batches, and make the records of groups.
 #
-# Invariants: a prompt's index follows from maker, version and counter. A group names exactly the versions that drew its
-# answers; all answers began under the first one.
+# Invariants: a prompt's index follows from worker, version and counter. A group names exactly the versions that sampled its
+# completions; all completions began under the first one.
 
 SHORT_BATCH_S = 0.5
 GROUPS_PER_BATCH = 8
-BATCHES = 8  # for an engine that works on many requests at once: small ones, so that none waits for the longest answer
+BATCHES = (
+    8  # for an engine that works on many requests at once: small ones, so that none waits for the longest completion
+)
 
 
 class Draw(msgspec.Struct, frozen=True):
-    """A group to make: our counter and the prompt that the lottery gives for it. `key`: of `Numbers`; empty: free draws."""
+    """A group to make: our counter and its prompt by the lottery. `key`: of `Numbers`; empty: free sampling."""
 
     counter: int
     prompt_index: int
@@ -62,16 +62,16 @@ class Origin(msgspec.Struct, frozen=True):
 
 
 def draws_at_once(batch_s: float) -> int:
-    """Return how many batches to have in work when one takes the engine `batch_s`.
+    """Return how many batches to have in flight when one takes the engine `batch_s`.
 
-    With two, the engine never waits for judging, signing and the pipe between batches. Beside a slow batch that wait is
+    With two, the engine never waits for scoring, signing and the pipe between batches. Beside a slow batch that wait is
     nothing, and a second one in the queue would only grow old.
     """
     return 2 if batch_s < SHORT_BATCH_S else 1
 
 
 def in_work(ready: Ready, group_size: int, batch_s: float) -> tuple[int, int]:
-    """Return (groups of a batch, batches in work) for such engines."""
+    """Return (groups of a batch, batches in flight) for such engines."""
     if ready.num_answers == 0:
         return GROUPS_PER_BATCH, ready.num_engines * draws_at_once(batch_s)
     num_groups = max(1, ready.num_answers // group_size)
@@ -83,7 +83,7 @@ def next_batch(
     maker: str, version: Version, counters: Sequence[int], num_prompts: int | None, swarm: bytes = b"",
     difficulty: Difficulty | None = None,
 ) -> tuple[Draw, ...]:  # fmt: skip
-    """Return the draws of these counters; `swarm`: its id, where draws are dictated."""
+    """Return the groups to make for these counters; `swarm`: its id, where sampling is verifiable."""
 
     def draw(counter: int) -> Draw:
         key = draw_key(swarm, maker, version, counter) if swarm else b""
@@ -96,7 +96,7 @@ def next_batch(
 
 
 def call_seed(maker: str, counter: int) -> int:
-    """Return the seed for the batch that begins with `counter`. A maker uses no counter twice, so no seed comes twice."""
+    """Return the seed for the batch that begins with `counter`. A worker uses no counter twice, so no seed comes twice."""
     return int.from_bytes(blake3(f"p2prl seed {maker} {counter}".encode()).digest(length=8), "little") >> 1
 
 
@@ -109,7 +109,7 @@ def make_group(
     judgement: Judgement,
     made_at: float,
 ) -> Group:
-    """Return the record of a prompt's answers, whose segments index `versions`. Raises EngineError when parts don't fit."""
+    """Return the record of a prompt's completions, whose segments index `versions`. Raises EngineError."""
     if not judgement.prompt_ok or prompt.index != draw.prompt_index:
         raise EngineError(f"prompt {draw.prompt_index} is not what the environment makes of it; restart the node")
     if not len(completions) == len(judgement.rewards) == len(judgement.details):
@@ -134,7 +134,7 @@ def _renumbered(completion: Completion, used: Sequence[int]) -> Completion:
 
 
 def mean_and_error(rewards: Sequence[Sequence[float]]) -> tuple[float, float]:
-    """Return the mean reward over prompts and its standard error, from `rewards[p][a]` of answer `a` to prompt `p`."""
+    """Return the mean reward over prompts and its standard error, from `rewards[p][a]` of completion `a` to prompt `p`."""
     means = [fmean(of_prompt) for of_prompt in rewards]
     return fmean(means), stdev(means) / math.sqrt(len(means)) if len(means) > 1 else 0.0
 
@@ -144,9 +144,9 @@ Choose = Callable[[Version, Sequence[int]], Sequence[Draw]]  # prompts for these
 
 
 class Answer:
-    """One answer, turn by turn. Its segments index `versions`, which all answers to the prompt share.
+    """One completion, turn by turn. Its segments index `versions`, which all completions of the prompt share.
 
-    `numbers` are those of its first token; None: draws are free.
+    `numbers` are those of its first token; None: sampling is free.
     """
 
     def __init__(
@@ -163,7 +163,7 @@ class Answer:
 
     @property
     def next_numbers(self) -> tuple[Numbers, ...]:
-        """The numbers of the next turn, if draws are dictated."""
+        """The numbers of the next turn, if sampling is verifiable."""
         if self._numbers is None:
             return ()
         num_drawn = sum(part.num_tokens for part in self.completion.segments if part.drawn)
@@ -189,7 +189,7 @@ class Answer:
 
 
 class Answered(NamedTuple):
-    """A prompt with its answers."""
+    """A prompt with its completions."""
 
     draw: Draw
     prompt: Prompt
@@ -206,14 +206,14 @@ class Answered(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """Judged groups that were drawn together; the engine worked on them for `wall_s`."""
+    """Scored groups that were sampled together; the engine worked on them for `wall_s`."""
 
     groups: list[tuple[Answered, Judgement]]
     wall_s: float
 
     @property
     def num_tokens(self) -> int:
-        """Number of tokens that the policy drew."""
+        """Number of tokens that the policy sampled."""
         return sum(part.num_tokens for group, _ in self.groups for part in group.segments if part.drawn)
 
 
@@ -232,7 +232,7 @@ class Sampler:
         self._recipe = recipe
 
     async def draw(self, counters: Sequence[int], choose: Choose, num_answers: int, seed: int) -> AsyncIterator[Batch]:
-        """Answer the prompt of each counter, as `choose` names it for the loaded version.
+        """Complete the prompt of each counter, as `choose` names it for the loaded version.
 
         Prompts that were not begun before another version was loaded are chosen again and come in a further batch, as do
         groups of another size. Raises P2prlError when the engine or the environment fails.
@@ -300,7 +300,7 @@ class Sampler:
         return batch._replace(groups=groups)
 
     async def _converse(self, going: Sequence[Answer], version: Version, seeds: Iterator[int]) -> float:
-        """Draw further turns as long as the environment replies; return the engine's seconds."""
+        """Sample further turns as long as the environment replies; return the engine's seconds."""
         wall_s = 0.0
         for _ in range(1, self._recipe.environment.max_turns):
             ended = [answer for answer in going if answer.completion.finish_reason == "stop"]

@@ -1,15 +1,15 @@
-"""Score answers again, to see whether they were drawn by the random numbers that the recipe dictates.
+"""Score completions again, to see whether they were sampled by the random numbers that the recipe dictates.
 
-In: the policy, groups, the weights of their versions. Out: for each answer, the log of how much likelier its tokens are if
-all or some have nothing to do with their numbers, as where they were typed, copied, or picked from several draws. Answers
-with false log-probs count against their maker too: raised ones would hide an answer from the learner.
+For each completion it returns a log-likelihood ratio: how much likelier its tokens are if all or some have nothing to do with
+their numbers, as where they were typed, copied, or picked from several samples. False log-probs count against the worker
+too: raised ones would hide a completion from the learner.
 
 A number that chance alone gives lies beside its token's interval as often as the interval leaves room. An honest token's
 number does so where other arithmetic moved the interval: seldom, and hardly ever by far. Misses are measured in logits,
-since rounding moves a bound near 0 or 1 least: that shows typed answers of which the policy is nearly sure.
+since rounding moves a bound near 0 or 1 least: that shows typed completions of which the policy is nearly sure.
 
-Invariants: each token is scored under the version that drew it, so age changes no limit. The limits are those of the lowest
-precision that the recipe takes, whatever a group says of its own: a false stamp gains nothing.
+Invariants: each token is scored under the version that sampled it, so staleness changes no limit. The limits are those of
+the lowest precision that the recipe takes, whatever a group says of its own: a false stamp gains nothing.
 """
 
 import math
@@ -29,16 +29,16 @@ from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.step_records import StepInput
 from p2prl.trainer.collate import Rows, collate
-from p2prl.trainer.logprobs import OldWeights
 from p2prl.trainer.model.lm_head import Tokens
 from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.old_weights import OldWeights
 
 
 class Limits(NamedTuple):
     """How far rounding moves honest tokens; `tests.bench.draw_limits` measures it."""
 
     misses: tuple[float, float, float]  # of a number from its token's interval, exceeded by the shares RARE of tokens
-    usual: float  # of a log-prob from the learner's, which most tokens of an answer keep
+    usual: float  # of a log-prob from the learner's, which most tokens of a completion keep
     gross: float  # the same, exceeded by the share RARE[-1]
 
 
@@ -50,9 +50,10 @@ LIMITS = {
     "int8": Limits((0.12, 0.5, 1.0), 0.15, 2.0),
     "nf4": Limits((1.8, 3.5, 5.0), 1.5, 10.0),
 }
-SHARES = (0.02, 0.2, 0.98)  # of an answer's tokens that are not drawn: the drawn ones must not hide a typed phrase
+# Shares of a completion's tokens that are not sampled: the sampled ones must not hide a typed phrase.
+SHARES = (0.02, 0.2, 0.98)
 LOG_ODDS_FALSE = math.log(100)
-LOG_ODDS_ABSURD = 100.0  # of an answer with log-probs so low that a step leaves it out
+LOG_ODDS_ABSURD = 100.0  # of a completion with log-probs so low that a step leaves it out
 LOG_PROVEN = math.log(1e12)  # of the bet against a group, from which its other versions are not worth a pass each
 EPS = 1e-4  # sums of probabilities are no more exact
 ANY_AGE = 2**62
@@ -62,7 +63,7 @@ ANY_AGE = 2**62
 def check_draws(
     policy: Policy, step: StepInput, recipe: Recipe, swarm: bytes, old: OldWeights | None = None
 ) -> tuple[tuple[float, ...], ...]:
-    """Return the evidence against each answer, by group. `recipe` may have smaller passes than that of `swarm`, an id."""
+    """Return the evidence against each completion, by group. `recipe` may have smaller passes than that of `swarm`, an id."""
     rows = collate(step, ANY_AGE, policy.vocab_size)
     old = old or OldWeights(policy)
     assert not rows.num_dropped, "admission refuses answers whose parts contradict each other"
@@ -92,7 +93,7 @@ def check_draws(
 
 
 def _draws(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) -> tuple[Tensor, dict[Version, Tensor]]:
-    """Return the random number of each drawn token [B, A], and the tokens [B, A] to score under each version."""
+    """Return the random number of each sampled token [B, A], and the tokens [B, A] to score under each version."""
     under = numpy.full(rows.batch.mask.shape, -1)
     data = list[bytes]()
     places = dict[Version, int]()
@@ -136,7 +137,7 @@ def _odds(low: Tensor, high: Tensor, numbers: Tensor, limits: Limits) -> Tensor:
 
 
 def _evidence(odds: Tensor, errors: Tensor, lengths: Tensor, limits: Limits) -> Tensor:
-    """Return the evidence against each answer [B], from its tokens' odds and the errors of their log-probs [B, A]."""
+    """Return the evidence against each completion [B], from its tokens' odds and the errors of their log-probs [B, A]."""
     odds = (odds + (errors > limits.gross) / RARE[1]).double()
     bets = torch.stack([(share * (odds - 1)).log1p().sum(1) for share in SHARES])
     undrawn = bets.logsumexp(0) - math.log(len(SHARES))

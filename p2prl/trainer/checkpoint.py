@@ -1,6 +1,6 @@
-"""Masters and optimiser state on disk, so that a restarted learner continues where it was.
+"""Master weights and optimiser state on disk, so that a restarted learner continues where it was.
 
-In: a policy, a folder. Out: files `STEP-HASH.safetensors` with their manifest `STEP-HASH.json`; the policy restored.
+A checkpoint is a file `STEP-HASH.safetensors` with its manifest `STEP-HASH.json`.
 
 Invariants: the manifest is written last, so a checkpoint that has one is whole, whenever the process was killed; the data
 is checked against the manifest's blake3 before it is used; a corrupt checkpoint is renamed, never deleted, and the next

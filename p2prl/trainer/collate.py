@@ -1,10 +1,8 @@
 """Convert groups to padded tensors, and split these into micro-batches.
 
-In: a `StepInput`. Out: `Rows` (prompts with answers, and the objective's batch) and lists of row numbers.
-
-Invariants: a group with a token id outside the vocabulary is named before anything is computed; a token's age is that of
-the version that drew it; tokens over the recipe's age are masked, and so are those that the environment gave between
-turns; an answer whose parts contradict each other is left out, never its group; every row is in one micro-batch.
+Invariants: a group with a token id outside the vocabulary is named before anything is computed; a token's staleness is that
+of the version that sampled it; tokens over the recipe's staleness are masked, and so are those that the environment gave
+between turns; a completion whose parts contradict each other is left out, never its group; every row is in one micro-batch.
 """
 
 from collections.abc import Sequence
@@ -37,18 +35,20 @@ class BadGroups(LearnerError):
 
 @dataclass(frozen=True)
 class Rows:
-    """B answers: `ids` [B, T] prompt and answer padded on the right; the batch's tensors [B, A] start at the answer."""
+    """B completions: `ids` [B, T] prompt and completion padded on the right; the batch's tensors [B, A] start at the
+    completion.
+    """
 
     ids: Tensor
     prompt_length: Tensor  # long [B]
-    length: Tensor  # long [B], prompt and answer
+    length: Tensor  # long [B], prompt and completion
     temperature: Tensor  # float [B]
     batch: Batch
-    num_dropped: int  # answers that contradict themselves
+    num_dropped: int  # completions that contradict themselves
     chances: dict[int, float] = field(default_factory=dict)  # `StepInput.chances`, by the group's number
 
     def only(self, chosen: Tensor) -> "Rows":
-        """Return the rows without the answers that are not `chosen` (bool [B]); statistics are still those of all."""
+        """Return the rows without the completions that are not `chosen` (bool [B]); statistics are still those of all."""
         return replace(self, batch=replace(self.batch, mask=self.batch.mask & chosen[:, None]))
 
     def micro_batches(self, budget: int, shares_prompts: bool = False) -> list[Tensor]:
@@ -167,7 +167,7 @@ def micro_batches(length: Sequence[int], budget: int, size: Sequence[int] = ()) 
 
 
 def _token_ages(completion: Completion, versions: Sequence[int]) -> list[int] | None:
-    """Return the age of each token; None for segments that don't fit the tokens."""
+    """Return the staleness of each token; None for segments that don't fit the tokens."""
     segments = completion.segments
     if sum(part.num_tokens for part in segments) != len(completion.token_ids):
         return None

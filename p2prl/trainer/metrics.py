@@ -1,9 +1,7 @@
 """A step's metrics: sums while micro-batches run, means once all parts are merged.
 
-In: rows, log-probs, an objective's loss and metrics. Out: a `Part` whose sums grow; the metrics of the status page.
-
-Invariants: a mean is over all answers or tokens of the step, whichever learner computed them; `clip_fraction_fresh` is a
-share of the fresh answers (or tokens) alone: GEPO's weights clip some even when nothing is stale.
+Invariants: a mean is over all completions or tokens of the step, whichever learner computed them; `clip_fraction_fresh` is a
+share of the fresh completions (or tokens) alone: GEPO's weights clip some even when nothing is stale.
 """
 
 import math
@@ -33,7 +31,7 @@ NO_ANSWERS = EssState()
 
 @dataclass(frozen=True)
 class Part:
-    """`gradient` is the sum over the part's answers (or tokens), not yet divided by their number; [] without answers."""
+    """`gradient` is the sum over the part's completions (or tokens), not yet divided by their number; may be []."""
 
     gradient: list[Tensor] = field(default_factory=list)
     ess: EssState = NO_ANSWERS  # of the importance ratios
@@ -81,7 +79,7 @@ def with_log_ratios(part: Part, log_ratios: Sequence[Sequence[float]]) -> Part:
 
 
 def by_group(part: Part, num_groups: int) -> tuple[tuple[float, ...], ...]:
-    """Return the part's log ratios for each group; () for a group without a usable answer."""
+    """Return the part's log ratios for each group; () for a group without a usable completion."""
     found: list[list[float]] = [[] for _ in range(num_groups)]
     for group, value in part.log_ratios:
         found[group].append(value)
@@ -90,7 +88,7 @@ def by_group(part: Part, num_groups: int) -> tuple[tuple[float, ...], ...]:
 
 _COUNTS = ("equal_reward_groups", "dropped_answers")
 _PER_TOKEN = ("kl", "entropy", "age_mean")
-# Shown under one name, whether the objective clips answers or tokens.
+# Shown under one name, whether the objective clips completions or tokens.
 _CLIPS = ("clip_fraction", "clip_fraction_positive", "clip_fraction_negative", "clip_fraction_fresh")
 
 
@@ -154,7 +152,7 @@ def driving_ess(part: Part, recipe: Recipe) -> EssState:
 
 
 def step_metrics(part: Part, per: Per) -> dict[str, float]:
-    """Divide the sums by the step's answers or tokens. `per`: what the loss is a mean over."""
+    """Divide the sums by the step's completions or tokens. `per`: what the loss is a mean over."""
     always = ("loss", "kl", "entropy", "log_ratio_mean", "fresh_fraction", "fresh_tokens")
     sums = dict.fromkeys(always, 0.0) | part.sums
     fresh = sums["fresh_fraction"], sums.pop("fresh_tokens")

@@ -1,7 +1,5 @@
 """Make an `Objective` from the recipe's [objective] section, and try it before any step.
 
-In: a recipe. Out: the objective with its options; ConfigError for a section with which no step could be made.
-
 Options of the section's table come before `clip` and `baseline`, which every objective that has them gets; "none" stands
 for None, which TOML can't express. An objective checks its values when it is called, so `check_objective` calls it on a
 small batch in two parts, as a step does.
@@ -51,7 +49,7 @@ def check_objective(recipe: Recipe) -> None:
 
 
 def _trial(objective: Objective, prox: str) -> list[torch.Tensor]:
-    """Return the losses of two groups of two answers of two tokens."""
+    """Return the losses of two groups of two completions of two tokens."""
     logp = torch.tensor([[-0.9, -1.2], [-1.1, -0.7], [-1.0, -1.4], [-0.8, -1.3]])
     batch = Batch(
         group=torch.tensor([0, 0, 1, 1]),

@@ -1,7 +1,8 @@
-"""AdamW, plain or schedule-free, on float32 masters, each kept as the model's bf16 weight and the rest of its rounding.
+"""AdamW, plain or schedule-free, on float32 master weights, each kept as the model's bf16 weight and the rest of its
+rounding.
 
-In: the trained parameters, gradients. Out: their next values: first a preview to publish, then the step itself.
-Its warm-up and the checks of a restored state are here, too.
+A step is computed twice, as a preview to publish and then in place. So a version that can't be stored changes nothing, and
+no second copy of the state is needed.
 
 A parameter costs 2 bytes here for the rest and 8 for Adam's moments. They lie on `device`, which may be the CPU while the
 model is on a GPU; then slices travel there and back in each step.
@@ -11,7 +12,7 @@ lies halfway between two bf16 numbers: there it may be off by one unit in the la
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
@@ -21,41 +22,7 @@ from torch.optim.adamw import adamw
 
 from p2prl.errors import LearnerError
 from p2prl.recipe.sections import LearnerSection
-
-# Factors on the length of an optimiser step. Pure functions.
-#
-# Adam divides by its memory of gradients, so steps stay as long as ever when gradients shrink near the goal, and a batch
-# with an unusually large gradient makes an unusually long step. `unsolved_share` ends the one, `gradient_factor` the other.
-# `objectives.ess.lr_multiplier` has the factor for stale answers.
-
-
-def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
-    """Return the share of prompts that are not solved, from each group's lowest reward and its prompt's chance.
-
-    A group weighs 1 / chance, so the share stays the same when solved prompts are drawn less.
-    """
-    total = sum(1 / chance for _, chance in lowest)
-    return 1.0 - sum(1 / chance for reward, chance in lowest if reward >= solved_from) / total if total else 1.0
-
-
-def remaining_share(step: int, versions: int) -> float:
-    """Return how much is left of a recipe's planned versions, never below 0; 1.0 without a plan."""
-    return max(0.0, 1.0 - step / versions) if versions else 1.0
-
-
-def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: float) -> float:
-    """Return the factor that clips a gradient to `max_norm`, and to `times` the usual norm where both are above 0."""
-    limit = min(max_norm, times * usual_norm or max_norm)
-    return min(1.0, limit / (norm + 1e-6))
-
-
-def thinned_factor(share: float) -> float:
-    """Return the factor on the rate of a step whose parts have this share of a gradient: 1 for all of it, 2 from 1 % down.
-
-    Adam moves only the values that got a gradient, so a thinned step is shorter. docs/several-learners.md has the runs.
-    """
-    return min(2.0, 1.0 - math.log10(share) / 2)
-
+from p2prl.trainer.step_size import sparsity_factor
 
 Moments = dict[int, dict[str, Any]]
 """Adam's state by parameter number: step, exp_avg, exp_avg_sq, as torch names them. Schedule-free, exp_avg is the lead."""
@@ -148,7 +115,7 @@ class Optimiser:
             return "its moments are impossible with clipped gradients"
         if self._is_schedule_free:  # the lead is less than the sum of all steps, each of which is bounded
             longest = 1 / math.sqrt(1 - second) + learner.weight_decay * master.abs().max().item()
-            longest *= learner.learning_rate * thinned_factor(EPS)
+            longest *= learner.learning_rate * sparsity_factor(EPS)
             if state["exp_avg"].abs().max() > SLACK * num_versions * longest:
                 return "its lead is impossible after so few versions"
         elif first**2 < second:  # then Cauchy-Schwarz bounds the length of a step

@@ -1,7 +1,7 @@
-"""The learner process: optimiser steps, outside the daemon's event loop and memory.
+"""The trainer process: optimiser steps, outside the daemon's event loop and memory.
 
-In: an inherited socket; `Setup`, then requests. Out: `Ready` or `Failed`, then a reply each. It ends when the daemon
-closes the pipe. On several GPUs it starts one more process for each, or works with those that torchrun started.
+It speaks `protocol` on an inherited socket, and ends when the daemon closes that. On several GPUs it starts one more process
+for each, or works with those that torchrun started.
 
     python -m p2prl.trainer.process FD
 """
@@ -94,7 +94,7 @@ def main(fd: int) -> int:
 
 
 def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: OtherRanks | None) -> int:
-    """Start, then answer until Stop; return 1 after a failed start."""
+    """Start, then serve until Stop; return 1 after a failed start."""
     try:
         learner, ready = start(setup)
         if others is not None:

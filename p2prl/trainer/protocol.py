@@ -1,6 +1,6 @@
-"""Messages between the daemon and its learner process.
+"""Messages between the daemon and its trainer process.
 
-In: `Setup` first, then requests with an id. Out: `Ready` first, then one reply for each request, with its id.
+`Setup` comes first and gets `Ready`. Each further request gets one reply with its id.
 """
 
 import math
@@ -59,7 +59,7 @@ class Train(msgspec.Struct, frozen=True, tag=True):
 
 
 class Compute(msgspec.Struct, frozen=True, tag=True):
-    """Write the part of a lot, some groups of a step on the loaded version, to `path`."""
+    """Write the part of a work unit, some groups of a step on the loaded version, to `path`."""
 
     id: int
     lot: StepInput
@@ -67,9 +67,9 @@ class Compute(msgspec.Struct, frozen=True, tag=True):
 
 
 class Check(msgspec.Struct, frozen=True, tag=True):
-    """Compute the part of a lot again. The reply is `Checked` if it is like the one at `path`, else `BadParts`.
+    """Compute the part of a work unit again. The reply is `Checked` if it is like the one at `path`, else `BadParts`.
 
-    `before`: the version before the lot's parent.
+    `before`: the version before the work unit's parent.
     """
 
     id: int
@@ -79,7 +79,7 @@ class Check(msgspec.Struct, frozen=True, tag=True):
 
 
 class Audit(msgspec.Struct, frozen=True, tag=True):
-    """Find out whether the answers of a step's groups were drawn as the recipe dictates. `states`: of older versions."""
+    """Check that a step's completions were sampled as the recipe dictates. `states`: of older versions."""
 
     id: int
     step: StepInput
@@ -87,7 +87,7 @@ class Audit(msgspec.Struct, frozen=True, tag=True):
 
 
 class Checkpoint(msgspec.Struct, frozen=True, tag=True):
-    """Write masters and optimiser to disk."""
+    """Write master weights and optimiser to disk."""
 
     id: int
 
@@ -119,7 +119,7 @@ class Trained(msgspec.Struct, frozen=True, tag=True):
 
 
 class Audited(msgspec.Struct, frozen=True, tag=True):
-    """The evidence against each answer, by group; see `draw_check`. Other weights stood in for the `missing` versions."""
+    """The evidence against each completion, by group; see `audits`. Other weights stood in for the `missing` versions."""
 
     id: int
     evidence: tuple[tuple[float, ...], ...]
@@ -189,7 +189,7 @@ def max_part_bytes(num_values: int, share: float, bits: int) -> int:
 
 
 def gradient_bytes(num_values: int, share: float, bits: int) -> int:
-    """Return the most bytes of a thinned gradient."""
+    """Return the most bytes of a sparsified gradient."""
     num = num_sent(num_values, share)
     density = min(1.0, num / max(1, num_values))
     of_places = -math.log2(density) + 1.5  # bits an entry; 1.44 for places at random

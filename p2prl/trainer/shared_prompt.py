@@ -12,7 +12,7 @@ from torch import Tensor
 
 _MIN_COLUMNS = 16
 _MIN_SAVING = 0.25  # of all tokens; below it the second pass costs more than it saves
-_KEYS_AND_VALUES = 0.1  # of a token's memory in a pass: each answer has a copy of its prompt's
+_KEYS_AND_VALUES = 0.1  # of a token's memory in a pass: each completion has a copy of its prompt's
 
 
 def cheaper_passes(
@@ -57,7 +57,7 @@ def run_prompts(module: torch.nn.Module, distinct: Tensor, number: Tensor) -> tu
 
     With the 0 in a loss, the backward pass enters each layer by its output, which is where FSDP gathers its weights.
     """
-    from transformers import DynamicCache  # only a learner process has transformers
+    from transformers import DynamicCache  # only a trainer process has transformers
 
     model: Any = module
     cache: Any = DynamicCache(config=model.config)

@@ -1,140 +1,36 @@
 """One optimiser step: groups to a gradient, a gradient to the next weights.
 
-In: a policy, collated rows, the recipe. Out: a `Part`, then a `Step` with the metrics of the status page.
-
 Invariants: the effective sample size and the share of unsolved groups scale the step's learning rate and nothing else;
 a gradient or a rho that is not finite skips the step, is reported, and leaves the weights as they were.
 """
 
 import math
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 
-import msgspec
 import torch
 from torch import Tensor
 
-from p2prl.engines import precision_of
 from p2prl.errors import BatchError
 from p2prl.objectives.batch import Batch
-from p2prl.objectives.ess import EssState, lr_multiplier, usable_rho_on
+from p2prl.objectives.ess import lr_multiplier, usable_rho_on
 from p2prl.objectives.objective import Loss, Objective, token_mean, within_answer
 from p2prl.objectives.penalties import base_kl, entropy_gap
 from p2prl.planning.trainer import long_enough_for
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ObjectiveSection
-from p2prl.records import FreshEss, Group
-from p2prl.step_records import StepInput
-from p2prl.trainer.collate import Rows, collate, is_in_vocabulary
+from p2prl.records import FreshEss
+from p2prl.trainer.collate import Rows
 from p2prl.trainer.logprobs import TokenLogprobs, interpolate_prox, recompute_prox, token_logprobs, with_base
-from p2prl.trainer.metrics import Part, driving_ess, merge, step_metrics, summary, with_ess, with_sums
+from p2prl.trainer.metrics import Part, driving_ess, merge, step_metrics, summary, with_sums
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import recipe_objective
-from p2prl.trainer.optimiser import gradient_factor, remaining_share, slices_of, thinned_factor, unsolved_share
-
-# The gradient of an objective that needs score norms before it can weigh its answers (VCPO's baseline).
-#
-# The loss is computed on log-probs cut from the model. Where its gradient there is one number for each answer, the weight
-# of the answer's score, `ScorePass.gradient` takes that. Otherwise an ordinary pass follows. A group too large for one
-# pass gets its norms piece by piece, and then an ordinary pass for each piece but the one that is still there. The caller
-# runs the ordinary passes after all batches, so that gradients are added in one order on any number of GPUs.
-#
-# Invariant: the gradient is that of the objective itself with the exact norms, whatever the pieces.
-
-Run = Callable[[Tensor], TokenLogprobs]  # of rows of the batch (long [N]), with a graph
-Pass = tuple[Tensor, Tensor]  # rows (long [N]), and the loss's gradient at their log-probs [N, A]
-
-
-def scored_step(
-    norms: ScoreNorms,
-    run: Run,
-    batch: Batch,
-    sizes: Sequence[int],
-    loss_of: Callable[[Batch, Tensor], Loss],
-    counts: bool = True,
-) -> tuple[TokenLogprobs, Loss, list[Pass]]:
-    """`sizes`: how many rows of the batch are run at a time; they add up to all. `counts`: else the gradient is 0."""
-    ranks = norms.shards.ranks
-    pieces = torch.arange(len(batch.reward)).split(list(sizes))
-    idle = [pieces[-1][:1]] * (max(ranks.tell(len(pieces))) - len(pieces))  # while other processes have more pieces
-    norm = torch.zeros(len(batch.reward), device=batch.reward.device)
-    logp = torch.zeros(batch.mask.shape, device=norm.device)
-    entropy = torch.zeros_like(logp)
-
-    def logprobs(rows: Tensor) -> Tensor:
-        tokens = run(rows)
-        entropy[rows] = tokens.entropy
-        return tokens.logp
-
-    done = None
-    for rows in (*idle, *reversed(pieces)):  # the first piece, with the longest rows, stays
-        done = None  # free one piece before the next is run
-        done = norms.run(lambda rows=rows: logprobs(rows))
-        norm[rows], logp[rows] = done.norms.to(norm.dtype), done.logp.to(logp.dtype)
-
-    leaf = logp.clone().requires_grad_()
-    with ranks.agreeing():
-        loss, metrics = loss_of(replace(batch, score_norm=norm, entropy=entropy), leaf)
-        (loss * counts).backward()
-    assert leaf.grad is not None and done is not None
-    weight = leaf.grad.sum(1) / batch.length
-    is_per_answer = torch.allclose(leaf.grad, weight[:, None] * batch.mask, rtol=1e-4, atol=0.0)
-    if any(ranks.tell(is_per_answer and counts)):
-        done.gradient(weight[pieces[0]] * is_per_answer)
-    left = [(rows, leaf.grad[rows].cpu()) for rows in pieces[is_per_answer:] if counts]
-    return TokenLogprobs(logp, entropy), (loss.detach(), metrics), left
-
-
-# The effective sample size that a batch would have if all of its answers were fresh.
-#
-# Engines round weights differently, so their fresh answers differ in this, too. What is measured of a precision is scaled to
-# its answers in the batch: otherwise a few int8 volunteers would make everybody's steps shorter.
-
-ENOUGH = 256  # answers or segments, after which a precision is not measured again
-Aged = tuple[Group, tuple[int, ...]]  # with the ages of its versions
-
-
-@torch.no_grad()
-def measure_rho_on(policy: Policy, step: StepInput, recipe: Recipe) -> tuple[float, dict[str, FreshEss]]:
-    """Return the batch's rho if it were fresh, 0.0 without a usable answer, and the states to remember."""
-    known = dict(step.fresh_ess)
-    expected = EssState()
-    waiting = _by_precision((group, (0,)) for group in step.fresh if is_in_vocabulary(group, policy.vocab_size))
-    for precision, drawn in _by_precision(zip(step.groups, step.ages, strict=True)).items():
-        state = EssState(*known[precision]) if precision in known else EssState()  # pyright: ignore[reportArgumentType]
-        fresh = [*((group, ages) for group, ages in drawn if not any(ages)), *waiting[precision]]
-        if state.n < ENOUGH and fresh:
-            state = state.merge(_measure(policy, fresh, step, recipe))
-            known[precision] = msgspec.structs.astuple(state)
-        if not state.n:  # none was ever fresh here: its staleness can't be told from its precision
-            state = _measure(policy, drawn, step, recipe)
-        expected = expected.merge(state.scaled(sum(len(group.trajectories) for group, _ in drawn)))
-    return usable_rho_on(expected.rho) if expected.n else 0.0, known
-
-
-def _by_precision(groups: Iterable[Aged]) -> dict[str, list[Aged]]:
-    found = defaultdict(list)
-    for each in groups:
-        found[precision_of(each[0].engine)].append(each)
-    return found
-
-
-def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Recipe) -> EssState:
-    part = Part()
-    objective = recipe_objective(recipe)
-    chosen = msgspec.structs.replace(
-        step, groups=tuple(group for group, _ in groups), group_ids=(), ages=tuple(ages for _, ages in groups)
-    )
-    rows = collate(chosen, recipe.learner.max_age)
-    for picked in policy.micro_batches(rows, recipe.learner.micro_batch_tokens):
-        batch = rows.batch.split(picked).to(policy.device)
-        part = with_ess(part, batch, token_logprobs(policy, rows, batch, picked).logp, objective)
-    return driving_ess(part, recipe)
-
+from p2prl.trainer.optimiser import slices_of
+from p2prl.trainer.score_step import Pass, scored_step
+from p2prl.trainer.step_size import gradient_factor, remaining_share, sparsity_factor, unsolved_share
 
 LossOf = Callable[[Batch, Tensor], Loss]
 
@@ -255,7 +151,7 @@ def _measure_equal(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_
 def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Step:
     """Make one optimiser step of the merged part, whose gradient is scaled in place.
 
-    `rho_on` is the rho of fresh answers; with 0.0 this batch is taken to be fresh, and its own rho becomes rho_on.
+    `rho_on` is the rho of fresh completions; with 0.0 this batch is taken to be fresh, and its own rho becomes rho_on.
     """
     section = recipe.objective
     learner = recipe.learner
@@ -273,8 +169,8 @@ def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Ste
     solved_from = section.solved_from(part.maxima.get("reward_max", 0.0))
     unsolved = unsolved_share(part.lowest, solved_from) if section.step_unsolved else 1.0
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
-    if learner.training == "full":  # thinned adapters learn at the same rate, and lose their reward at a higher one
-        rate *= thinned_factor(part.share)
+    if learner.training == "full":  # sparsified adapters learn at the same rate, and lose their reward at a higher one
+        rate *= sparsity_factor(part.share)
     rate *= policy.optimiser.warm_share
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)

@@ -1,6 +1,4 @@
-"""Answers the daemon's requests with a policy: computes gradients, makes versions, follows those of others.
-
-In: messages of the daemon. Out: a reply each; new versions as files.
+"""Serves the daemon's requests with a policy: computes gradients, makes versions, follows those of others.
 
 Invariant: a request that fails gets a reply with the reason, and the policy is what it was before, bit for bit.
 """
@@ -27,23 +25,24 @@ from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.audits import check_draws
 from p2prl.trainer.changes import ChangeFinder
 from p2prl.trainer.collate import BadGroups, Rows, collate
-from p2prl.trainer.logprobs import OldWeights
+from p2prl.trainer.fresh_ess import measure_rho_on
 from p2prl.trainer.metrics import Part, by_group, with_log_ratios
 from p2prl.trainer.model.policy import HalfStep, Policy
 from p2prl.trainer.objective_options import recipe_objective
+from p2prl.trainer.old_weights import OldWeights
 from p2prl.trainer.parallel import partials
 from p2prl.trainer.protocol import has_after
-from p2prl.trainer.step import Step, apply_part, compute_part, measure_rho_on
+from p2prl.trainer.step import Step, apply_part, compute_part
 from p2prl.trainer.version_files import Folders, StoredVersion, store_version
 
 T = TypeVar("T")
 NO_MEMORY = "the learner's memory ran out; free some, or run with --role rollout"
-MANY_CLIPPED = 0.5  # of the fresh answers
+MANY_CLIPPED = 0.5  # of the fresh completions
 CLIP_NOTE_STEPS = 100  # between two notes on it
 
 
 class Learner:
-    """A policy with its folders; answers one request at a time."""
+    """A policy with its folders; serves one request at a time."""
 
     def __init__(
         self,
@@ -151,7 +150,7 @@ class Learner:
         return collate(step, self._recipe.learner.max_age, self._policy.vocab_size)
 
     def _compute(self, lot: StepInput, path: Path) -> None:
-        """Write the part of a lot."""
+        """Write the part of a work unit."""
         rows = self._rows(lot)
         with self._policy.at_work():
             part = self._whole_gradient(rows)
@@ -160,7 +159,7 @@ class Learner:
                 partials.write(path, part, lot, self._recipe.learner, sample)
 
     def _check(self, number: int, lot: StepInput, path: Path, before: DeltaBase | None) -> protocol.Reply:
-        """Compare another learner's part of a lot with ours. Raises BadParts."""
+        """Compare another learner's part of a work unit with ours. Raises BadParts."""
         rows = self._rows(lot)
         size = len(lot.groups)
         with self._policy.at_work():
@@ -261,7 +260,7 @@ class Learner:
     def _in_memory(self, run: Callable[[Recipe], T]) -> T:
         """Run passes with a recipe whose `micro_batch_tokens` fit into memory.
 
-        Several processes can't go on after a pass failed on one: they begin anew, with the size that is remembered.
+        Several processes can't go on after a pass failed on one: they begin again, with the size that is remembered.
         """
         # Each process probed this by itself: they load one after the other, so they could not compare then.
         if len(set(self.ranks.tell((self._policy.shares_prompts, self._policy.packs_sequences)))) > 1:

@@ -1,8 +1,5 @@
 """Write the files of a new version: its state, and the deltas that lead to it.
 
-In: a function that writes the state, the versions to make deltas from. Out: files under their names, and the contents that a
-manifest lists. No torch.
-
 Invariants: the state has its name before any delta to it; a failure removes every new file, and a delta that is hardly
 smaller than the state is dropped; there is always at least one content, the parent's delta first, else the whole state.
 """

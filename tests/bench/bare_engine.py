@@ -22,7 +22,7 @@ from p2prl.records import Sampling, Tokens
 from p2prl.rollout import messages
 from p2prl.rollout.engine_process import NICENESS, Server, make_engine, prepare_plan
 from p2prl.rollout.vllm import process
-from p2prl.rollout.vllm.engine import answer_seed
+from p2prl.rollout.vllm.engine import completion_seed
 
 
 class Round(msgspec.Struct, frozen=True, tag=True):
@@ -69,7 +69,7 @@ class BareVllmServer(process.Server):
             count(
                 f"bare-{request.id}-{batch}-{row}-{answer}",
                 prompt,
-                answer_seed(seed + row * request.num_answers, answer),
+                completion_seed(seed + row * request.num_answers, answer),
             )
             for batch, (prompts, seed) in enumerate(zip(request.batches, request.seeds, strict=True))
             for row, prompt in enumerate(prompts)

@@ -27,8 +27,8 @@ from p2prl.recipe import Recipe, find
 from p2prl.records import Group, Version
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer.audits import check_draws
-from p2prl.trainer.logprobs import OldWeights
 from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.old_weights import OldWeights
 from tests.bench.sampler import Sampler
 from tests.bench.staleness_run import TERM, Learner
 

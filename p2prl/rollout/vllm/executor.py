@@ -1,7 +1,5 @@
 """Runs the model inside vLLM's scheduler process: one process instead of two, without shared memory between them.
 
-In: what vLLM gives its executors. Out: a process that ends with the engine process. Linux alone.
-
 vLLM makes this class by its path, in a process of its own that does not notice when the engine process is killed: it would
 stay for good, with some 2 GB.
 """

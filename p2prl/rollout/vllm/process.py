@@ -1,8 +1,6 @@
 """The engine process with vLLM, which works on any number of requests at once.
 
-In: the daemon's socket, `Setup`, the plan. Out: `Ready`, then replies as each comes, and `Beat`s while tokens are drawn.
-
-A `Load` is done at once, in mid-answer. The process ends when the daemon closes the pipe, and vLLM's processes with it.
+A `Load` is done at once, in mid-completion. The process ends when the daemon closes the pipe, and vLLM's processes with it.
 """
 
 import asyncio

@@ -1,7 +1,6 @@
-"""Draws vLLM's tokens by given random numbers, in vLLM's worker process.
+"""Samples vLLM's tokens by given random numbers, in vLLM's worker process.
 
-In: the logits of a step, as the model gives them; the numbers of each answer. Out: logits that leave vLLM one token to draw,
-whose logit is its log-prob. In the mode "processed_logits", vLLM returns that.
+The processor leaves vLLM one token to sample, whose logit is its log-prob. In the mode "processed_logits", vLLM returns that.
 
 vLLM has two model runners, with an interface each: the newer one on GPUs, the older one on CPUs and for some models. One
 applies the temperature before a logits processor, the other after it. So vLLM gets neither temperature nor filters, and both
@@ -26,12 +25,12 @@ from p2prl.models import inverse_draw
 from p2prl.records import Sampling
 from p2prl.rollout.decoding.sampling import filtered_logprobs
 
-MAX_ROWS = 64  # of logits in work at once, which bounds the memory
+MAX_ROWS = 64  # of logits in flight at once, which bounds the memory
 NAME = "p2prl"  # of our arguments to a request
 
 
 class Order(msgspec.Struct, frozen=True):
-    """Says how to draw an answer."""
+    """Says how to sample a completion."""
 
     numbers: Numbers
     sampling: Sampling
@@ -46,7 +45,7 @@ class Answer(NamedTuple):
     numbers: list[float]  # of all its tokens
     sampling: Sampling
     num_prompt: int
-    token_ids: list[int]  # drawn so far; the newer runner gives none
+    token_ids: list[int]  # sampled so far; the newer runner gives none
 
 
 class Draws(LogitsProcessor, NewLogitsProcessor):
@@ -54,7 +53,7 @@ class Draws(LogitsProcessor, NewLogitsProcessor):
         self._answers: dict[int, Answer] = {}  # by row, or by the newer runner's slot
 
     def is_argmax_invariant(self) -> bool:
-        return True  # called only where tokens are drawn at random
+        return True  # called only where tokens are sampled at random
 
     def update_state(self, batch_update: Any) -> None:
         """Follow the older runner's rows."""
@@ -69,7 +68,7 @@ class Draws(LogitsProcessor, NewLogitsProcessor):
         return answer is not None
 
     def apply(self, logits: Tensor, ctx: Any = None) -> Tensor:
-        """Draw the next token of each answer; `ctx`: the newer runner's batch."""
+        """Sample the next token of each completion; `ctx`: the newer runner's batch."""
         if ctx is None:
             rows = ((row, answer, len(answer.token_ids)) for row, answer in self._answers.items())
         else:
@@ -90,9 +89,9 @@ def _answer(params: Any, token_ids: list[int]) -> Answer | None:
 
 
 def draw_rows(logits: Tensor, rows: Iterable[tuple[int, Answer, int]]) -> None:
-    """Leave in each row one token, with its log-prob; given are the row, its answer, and how many tokens that has."""
+    """Leave in each row one token, with its log-prob; given are the row, its completion, and how many tokens that has."""
     by_sampling = defaultdict[Sampling, list[tuple[int, float]]](list)
-    for row, answer, num_drawn in rows:  # of a prompt cut in parts, vLLM draws a token after each, and drops it
+    for row, answer, num_drawn in rows:  # of a prompt cut in parts, vLLM samples a token after each, and drops it
         by_sampling[answer.sampling].append((row, answer.numbers[max(0, num_drawn)]))
     for sampling, every in by_sampling.items():
         for first in range(0, len(every), MAX_ROWS):

@@ -1,7 +1,4 @@
-"""Settings of vLLM: its environment, and the arguments of its engine and of requests.
-
-In: the plan of memory, the folder of the weights. Out: environment variables; `AsyncEngineArgs`; `SamplingParams`.
-"""
+"""Settings of vLLM: its environment, and the arguments of its engine and of requests."""
 
 import os
 import shutil
@@ -17,7 +14,7 @@ from p2prl.rollout.vllm.weights import OVERRIDES, Folders
 ONE_PROCESS = "p2prl.rollout.vllm.executor.OneProcess"
 DRAWS = "p2prl.rollout.vllm.sampling:Draws"
 KEPT_COMPILED = 6
-Chance = int | Numbers  # a seed for vLLM's own draws, or the numbers for `sampling`
+Chance = int | Numbers  # a seed for vLLM's own samples, or the numbers for `sampling`
 
 
 def set_environment(threads: int, cache: Path, device: str) -> None:
@@ -49,9 +46,9 @@ def prune_compiled(cache: Path) -> None:
 
 
 def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated: bool) -> Any:
-    """`most`: answers in work at once. `sleeps`: the engine will leave the GPU for the learner's steps.
+    """`most`: completions in flight at once. `sleeps`: the engine will leave the GPU for the learner's steps.
 
-    `dictated`: all tokens are drawn by `sampling`.
+    `dictated`: all tokens are sampled by `sampling`.
     """
     from vllm.engine.arg_utils import AsyncEngineArgs  # pyright: ignore[reportMissingImports]
 
@@ -61,7 +58,7 @@ def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated:
         dtype=plan.dtype,  # pyright: ignore[reportArgumentType]
         enforce_eager=plan.device == "cpu",
         distributed_executor_backend=ONE_PROCESS if plan.num_gpus == 1 else None,
-        # The first part of a prompt cut in two draws a token in vain. Rewinding its generator for that fails on a CPU
+        # The first part of a prompt cut in two samples a token in vain. Rewinding its generator for that fails on a CPU
         # ("CPU Generator does not use offset"), and vLLM ends.
         enable_chunked_prefill=False if plan.device == "cpu" else None,
         max_model_len=plan.context,
@@ -81,7 +78,7 @@ def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated:
 
 
 def sampling_params(sampling: Sampling, chance: Chance, num_prompt: int, stop_ids: Sequence[int]) -> Any:
-    """Return the arguments of one answer to a prompt of `num_prompt` tokens."""
+    """Return the arguments of one completion to a prompt of `num_prompt` tokens."""
     from vllm import SamplingParams  # pyright: ignore[reportMissingImports, reportAttributeAccessIssue]
     from vllm.sampling_params import RequestOutputKind  # pyright: ignore[reportMissingImports]
 
@@ -95,7 +92,7 @@ def sampling_params(sampling: Sampling, chance: Chance, num_prompt: int, stop_id
     return SamplingParams(
         max_tokens=sampling.max_new_tokens,
         stop_token_ids=list(stop_ids),
-        logprobs=0,  # of the drawn token alone
+        logprobs=0,  # of the sampled token alone
         detokenize=False,
         output_kind=RequestOutputKind.DELTA,
         **drawn,

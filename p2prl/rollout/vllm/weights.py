@@ -1,6 +1,6 @@
 """The folder that vLLM reads a version from: whole weights, or adapters by name.
 
-In: a version's file. Out: a folder of safetensors. A file that doesn't fit is refused before vLLM touches its weights.
+A file that does not fit is refused before vLLM touches its weights.
 
 `Folders` gives whole weights, by a link: a copy for each version would write terabytes a day. vLLM's worker merges adapters
 while it reads (`version_tensors`), as the learner merges them, so that both sides have the same bits. A
@@ -8,11 +8,11 @@ weight that a model uses twice (embeddings and output head) is given twice, as t
 only the first use of a shared one, and its CPU backend goes on with a packed copy of the old output head.
 
 `Adapters` gives the adapters alone, which each request names and each version replaces in place. Version 0 has adapters of
-zeros, so that answers begun under it go on under the next version's; its file must be the base model's. A new version then
-takes hundredths of a second, whatever the model's size. But vLLM computes W x + s B A x, and the learner runs on the bf16
-rounding of W + s B A. SmolLM2 in float32, rank 16 in all linear layers, an update of .1 % of each weight: the log-probs
-differ from the learner's by 4e-3 in the mean, by 6e-6 when merged (ESS ratio .9995 and 1.0000 over 16 tokens), and a CPU
-gives an eighth of the tokens a second.
+zeros, so that completions begun under it go on under the next version's; its file must be the base model's. A new version
+then takes hundredths of a second, whatever the model's size. But vLLM computes W x + s B A x, and the learner runs on the
+bf16 rounding of W + s B A. SmolLM2 in float32, rank 16 in all linear layers, an update of .1 % of each weight: the
+log-probs differ from the learner's by 4e-3 in the mean, by 6e-6 when merged (ESS ratio .9995 and 1.0000 over 16 tokens),
+and a CPU gives an eighth of the tokens a second.
 """
 
 import shutil
@@ -102,7 +102,7 @@ def version_tensors(
 class Folders:
     """Makes the folder of the newest version in `scratch`, and has vLLM read it."""
 
-    sleep_level = 2  # vLLM forgets its weights, which are read anew
+    sleep_level = 2  # vLLM forgets its weights, which are read again
 
     def __init__(self, files: ModelFiles, scratch: Path, lora: Lora | None) -> None:
         assert files.folder is not None
@@ -138,7 +138,7 @@ class Folders:
         }
 
     def request(self) -> Any:
-        """Return the adapters that each answer names, None for none."""
+        """Return the adapters that each completion names, None for none."""
         return None
 
     def __call__(self, weights: Path, version: Version) -> Path:
@@ -149,7 +149,7 @@ class Folders:
             raise EngineError(f"can't load {version}: {error}") from error
 
     async def put(self, llm: Any, folder: Path) -> None:
-        """Have vLLM read the folder in place, while it draws nothing."""
+        """Have vLLM read the folder in place, while it samples nothing."""
         await llm.collective_rpc("reload_weights", kwargs={"weights_path": str(folder)})
 
     def _folder_of(self, weights: Path, step: int) -> Path:
@@ -222,7 +222,7 @@ class Adapters(Folders):
         return {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
 
     def request(self) -> Any:
-        return self._request(load_inplace=False)  # or each answer would read them again
+        return self._request(load_inplace=False)  # or each completion would read them again
 
     async def put(self, llm: Any, folder: Path) -> None:
         await llm.add_lora(self._request(load_inplace=True))

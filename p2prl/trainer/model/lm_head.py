@@ -24,7 +24,7 @@ CPU_TILE = 2**19  # values that are worked on together, so that they stay in the
 
 @dataclass(frozen=True)
 class Tokens:
-    """N tokens whose log-probs are wanted, in the order of their answers. `row` is the answer among `num_rows`."""
+    """N tokens whose log-probs are wanted, in the order of their completions. `row` is the completion among `num_rows`."""
 
     ids: Tensor  # long [N]
     temperature: Tensor  # [N]
@@ -73,7 +73,7 @@ class Head:
 
     @torch.no_grad()
     def distributions(self, hidden: Tensor, tokens: Tokens) -> Iterator[tuple[slice, Tensor]]:
-        """Yield slices of the tokens, with the log-probs [n, V] that each was drawn by."""
+        """Yield slices of the tokens, with the log-probs [n, V] that each was sampled by."""
         wide = None if self.layer is None else self.layer.weight.float()
         for part in _slices(len(tokens.ids), len(wide) if wide is not None else hidden.shape[1]):
             states = hidden[part].float()
@@ -83,7 +83,7 @@ class Head:
 
 @dataclass(frozen=True)
 class HeadUse:
-    """A call of `Head.logprobs`, for the norms of each answer's gradient. `total` [N]: the log of the softmax's sum."""
+    """A call of `Head.logprobs`, for the norms of each completion's gradient. `total` [N]: the log of the softmax's sum."""
 
     weight: Tensor
     hidden: Tensor
@@ -91,9 +91,9 @@ class HeadUse:
     tokens: Tokens
 
     def blocks(self) -> Iterator[tuple[slice, Tensor, Tensor]]:
-        """Yield answers, their hidden states [B, T, d], and the gradients [B, T, v] of their log-probs at some logits.
+        """Yield completions, their hidden states [B, T, d], and the gradients [B, T, v] of their log-probs at some logits.
 
-        The blocks of some answers together are all logits, so squares of products add up over them.
+        The blocks of some completions together are all logits, so squares of products add up over them.
         """
         wide = self.weight.float()
         hidden, ids, temperature, total, scale = self._padded()
@@ -116,7 +116,7 @@ class HeadUse:
         return hidden, change * (scale / temperature)[..., None]
 
     def accumulate(self, weights: Tensor, gradient: Tensor) -> None:
-        """Add the sum of the answers' gradients, times weights [B]."""
+        """Add the sum of the completions' gradients, times weights [B]."""
         tokens = self.tokens
         wide = self.weight.float()
         back = weights.to(gradient.dtype)[tokens.row]

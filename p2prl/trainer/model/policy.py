@@ -1,12 +1,10 @@
-"""The policy in training: a module that runs on bf16 weights, and the optimiser with their float32 masters.
+"""The policy in training: a module that runs on bf16 weights, and the optimiser with their float32 master weights.
 
-In: the recipe, weights of a version, a gradient. Out: hidden states and log-probs, the next weights.
-
-With LoRA the masters are the A and B of each adapter, a version's file holds their roundings, and the module runs on the
-base model plus those (`adapters`).
+With LoRA the master weights are the A and B of each adapter, a version's file holds their roundings, and the module runs on
+the base model plus those (`adapters`).
 
 Invariants: the module always runs on exactly the weights of the version's file, so the policy that is trained is the one
-that was sampled from; gradients go straight through the rounding to the masters; the learning rate of one step never
+that was sampled from; gradients go straight through the rounding to the master weights; the learning rate of one step never
 outlives that step.
 """
 
@@ -35,7 +33,8 @@ from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Version
 from p2prl.runtime.accelerator import cpu_dtypes
 from p2prl.trainer.collate import Rows
-from p2prl.trainer.model.layers import Adapter, adapt, checkpoint_layers, load_adapters, read_adapters
+from p2prl.trainer.model.adapters import Adapter, adapt, load_adapters, read_adapters
+from p2prl.trainer.model.layers import checkpoint_layers
 from p2prl.trainer.model.lm_head import Head
 from p2prl.trainer.model.shortcuts import load_for_training, packing_fault, shared_prompt_fault
 from p2prl.trainer.optimiser import EPS, HalfStep, Moments, Optimiser, Rate
@@ -108,7 +107,7 @@ class Policy:
         )
         if self.ranks.count > 1 and not packs:
             self.shards.divide(module, self.work_device, torch.device(home))
-        # The roundings of the masters, under their names in the version's file; backward passes leave gradients there.
+        # The roundings of the master weights, under their names in the version's file; backward passes leave gradients there.
         halves = {name + half: value for name, each in self.adapters.items() for half, value in each.halves}
         self._trained: dict[str, torch.nn.Parameter] = halves or dict(module.named_parameters())
         self._halves = torch.nn.ParameterList(halves.values())  # no part of the module
@@ -178,13 +177,13 @@ class Policy:
 
     @property
     def masters(self) -> dict[str, Tensor]:
-        """Return copies of the float32 masters."""
+        """Return copies of the float32 master weights."""
         return {name: self.ranks.at_first(self.optimiser.master(name)) for name in self._trained}
 
     def follow(self, weights: Path, version: Version, *, keeps_optimiser: bool = False) -> None:
-        """Set the masters to a version's bf16 values and reset the optimiser. Changes nothing when it fails.
+        """Set the master weights to a version's bf16 values and reset the optimiser. Changes nothing when it fails.
 
-        `keeps_optimiser`: the masters already lie near these values, and keep what rounding left out.
+        `keeps_optimiser`: the master weights already lie near these values, and keep what rounding left out.
         With LoRA version 0 is the model itself, with new adapters.
         """
         if not self.adapters:
@@ -209,7 +208,7 @@ class Policy:
                 raise BadRecord(f"these weights change {name!r}, which training leaves alone")
 
     def restore(self, masters: Mapping[str, Tensor], moments: Moments, version: Version) -> None:
-        """Set the masters and the optimiser's moments, as a checkpoint has them."""
+        """Set the master weights and the optimiser's moments, as a checkpoint has them."""
         for name in self._trained:
             self.optimiser.set_master(name, masters[name])
         self.optimiser.set_moments(moments)
@@ -334,7 +333,7 @@ class Policy:
         return self.shards.take_gradient()
 
     def apply(self, gradient: Gradient, learning_rate: float) -> None:
-        """Make one optimiser step of the masters with this learning rate, and round them."""
+        """Make one optimiser step of the master weights with this learning rate, and round them."""
         rate = Rate(learning_rate, self.version.step)
         if self._waits:
             self._next = gradient, rate

@@ -1,15 +1,15 @@
-"""Exact norms of every answer's score, and any weighted sum of scores, from one forward and one backward pass.
+"""Exact norms of every completion's score, and any weighted sum of scores, from one forward and one backward pass.
 
-In: a module and its head, a function that runs them and returns log-probs [B, T]. Out: a `ScorePass`: norms [B] of s_i =
-the gradient of answer i's summed log-prob; then, once the weights of the answers are known, sum_i c_i s_i in `.grad`.
+The score s_i is the gradient of completion i's summed log-prob. A `ScorePass` first gives the norms [B], and then, once the
+weights c_i are known, sum_i c_i s_i in `.grad`.
 
-The backward pass stops at the activations. The inputs and output gradients of each layer give the norms
-(`score_layers`); the same pairs, weighted, give the gradient in one product a layer, as an ordinary backward pass would.
+The backward pass stops at the activations. The inputs and output gradients of each layer give the norms;
+the same pairs, weighted, give the gradient in one product a layer, as an ordinary backward pass would.
 So an objective that needs norms before it knows its weights (VCPO's baseline) pays for neither a second pass nor one for
-each answer.
+each completion.
 
 Invariants: layers are hooked only while the pass runs; an unknown layer, or an unknown use of a parameter, makes the
-whole pass fall back to one backward pass for each answer, with a warning, never to an approximation.
+whole pass fall back to one backward pass for each completion, with a warning, never to an approximation.
 """
 
 import warnings
@@ -26,18 +26,19 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.func import functional_call, vjp, vmap
 
 from p2prl.models.lora import is_conv1d
-from p2prl.trainer.model.layers import AdaptedLayer, activations_only
+from p2prl.trainer.model.adapters import AdaptedLayer
+from p2prl.trainer.model.layers import activations_only
 from p2prl.trainer.model.lm_head import Head, HeadUse
 from p2prl.trainer.parallel.fsdp import Shards
 
-# Per-answer gradient norms of one parameter, from the inputs and output gradients of the layers that use it.
+# Per-completion gradient norms of one parameter, from the inputs and output gradients of the layers that use it.
 #
-# For a matrix used as y = W a the answer's gradient is sum_t g_t a_t^T, whose squared norm is the sum over t, t' of
+# For a matrix used as y = W a the completion's gradient is sum_t g_t a_t^T, whose squared norm is the sum over t, t' of
 # <a_t, a_t'> <g_t, g_t'>: two Gram matrices, T^2 (d_in + d_out) operations, against T d_in d_out for the product itself;
 # each layer takes the cheaper. A parameter used several times (tied embeddings) needs the cross terms, which are exact
 # here too. Known from private training as ghost norms and book-keeping (arXiv 2110.05679, 2210.00038).
 #
-# Invariants: exact up to rounding; temporary memory is bounded by `_BUDGET` elements or one answer, whichever is more.
+# Invariants: exact up to rounding; temporary memory is bounded by `_BUDGET` elements or one completion, whichever is more.
 
 _BUDGET = 2**24  # elements of a temporary
 
@@ -59,7 +60,7 @@ class ParameterUse:
         self.vector = value if self.vector is None else self.vector + value
 
     def square(self, grams: "Grams") -> Tensor | float:
-        """[B], the squared norm of each answer's gradient."""
+        """[B], the squared norm of each completion's gradient."""
         if self.vector is not None:
             return _wide(self.vector).square().sum(1)
         total: Tensor | float = 0.0
@@ -77,7 +78,7 @@ class ParameterUse:
         return total if self.head is None else total + _head_square(self.head)
 
     def accumulate(self, weights: Tensor) -> None:
-        """Add the sum of the answers' gradients, times weights [B], to `.grad`."""
+        """Add the sum of the completions' gradients, times weights [B], to `.grad`."""
         before = total = self.parameter.grad
         if total is None or self.head is not None or self.ids:  # else many small additions, whose order matters
             total = torch.zeros_like(self.parameter, dtype=self.parameter.grad_dtype)
@@ -124,7 +125,7 @@ def _head_square(head: HeadUse) -> Tensor:
 
 
 def _weighted_product(value: Tensor, back: Tensor, weights: Tensor, transposed: bool) -> Tensor:
-    """Sum over answers of weights [B] times sum_t g_t a_t^T: one product, as in an ordinary backward pass."""
+    """Sum over completions of weights [B] times sum_t g_t a_t^T: one product, as in an ordinary backward pass."""
     weights = weights[:, None, None].to(back.dtype)
     value = value.to(back.dtype)
     if value.shape[2] > back.shape[2]:
@@ -137,7 +138,7 @@ def _weighted_product(value: Tensor, back: Tensor, weights: Tensor, transposed: 
 
 
 def _bounded(value: Tensor, back: Tensor, elements: int) -> list[tuple[Tensor, Tensor]]:
-    """Split the answers so that temporaries of `elements` for each stay within the budget."""
+    """Split the completions so that temporaries of `elements` for each stay within the budget."""
     rows = max(1, _BUDGET // elements)
     return list(zip(value.split(rows), back.split(rows), strict=True))
 
@@ -149,7 +150,7 @@ def _gram(value: Tensor) -> Tensor:
 
 
 def _rows_square(ids: Tensor, back: Tensor) -> Tensor:
-    """[B]: equal ids [B, T] of an answer add up their gradients [B, T, d] before they are squared."""
+    """[B]: equal ids [B, T] of a completion add up their gradients [B, T, d] before they are squared."""
     number = len(back)
     span = int(ids.max()) + 1 if ids.numel() else 1
     keys = (ids + torch.arange(number, device=ids.device)[:, None] * span).flatten()
@@ -248,7 +249,7 @@ def _embedding(scale: float, layer: nn.Module, uses: Uses, value: Tensor, back: 
 
 
 def _vectors(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
-    """Backpropagate through the layer once more, answer by answer: the gradients of vectors are small."""
+    """Backpropagate through the layer once more, completion by completion: the gradients of vectors are small."""
     own = {name: item for name, item in layer.named_parameters() if item.requires_grad}
     held = {name: item.detach() for name, item in own.items()}
     dtype = torch.promote_types(value.dtype, next(iter(held.values())).dtype)
@@ -286,12 +287,12 @@ def _use(uses: Uses, parameter: nn.Parameter) -> ParameterUse:
 
 
 class ScoreNormWarning(UserWarning):
-    """Norms take one backward pass for each answer: right, but slow."""
+    """Norms take one backward pass for each completion: right, but slow."""
 
 
 @dataclass
 class ScorePass:
-    """`norms` [B] and `logp` [B, T], detached. `fallback`: why a backward pass for each answer was needed, else empty.
+    """`norms` [B] and `logp` [B, T], detached. `fallback`: why a backward pass for each completion was needed, else empty.
 
     `gradient(weights)` adds sum_i weights_i s_i, weights [B], to the `.grad` of every trainable parameter.
     """
@@ -384,7 +385,7 @@ class ScoreNorms:
                 handle.remove()
 
     def _obstacle(self, logp: Tensor, calls: list[_Call], heads: list[HeadUse]) -> str:
-        """Return why the calls don't determine each answer's gradient, else an empty text."""
+        """Return why the calls don't determine each completion's gradient, else an empty text."""
         uses = Counter(id(head.weight) for head in heads)
         found, nodes = _graph_uses(logp)
         names = {id(self.shards.in_use(item)): name for name, item in self._module.named_parameters()}

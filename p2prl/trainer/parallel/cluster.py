@@ -1,11 +1,9 @@
-"""A learner on several machines of one owner, as torchrun starts it. No torch here.
-
-In: torchrun's environment variables. Out: sockets between the learner's first process and the others.
+"""A trainer on several machines of one owner, as torchrun starts it. No torch here.
 
 torchrun runs `p2prl run` on each machine, once for each GPU. The first one is the node. The others knock at its machine
 until its learner opens, compute with it until it ends, and knock again. At its end the node sends them home.
 
-Invariant: when a process ends, or its machine is gone, all end and begin anew. Nothing is encrypted or asks for a password,
+Invariant: when a process ends, or its machine is gone, all end and begin again. Nothing is encrypted or asks for a password,
 torch's own connections included: this is for a network that its owner trusts.
 """
 

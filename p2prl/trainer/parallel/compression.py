@@ -1,7 +1,5 @@
 """A gradient on its way to the leader: its largest entries, with a few bits each.
 
-In: the tensors of a gradient; to decode, bytes from any peer. Out: bytes; a gradient to which they were added.
-
 The tensors are one long row of values. Of these, `share` are sent: gaps between their places and their signs as in a
 version's delta, magnitudes as multiples of a step, which is common to BLOCK entries. Entries that round to 0 are left out.
 Nothing is held back for a later gradient: what is left out would be the gradient of an older policy, and that made

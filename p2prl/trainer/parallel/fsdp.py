@@ -1,7 +1,5 @@
 """A policy's weights and gradient, divided among the processes of a learner by torch's FSDP2.
 
-In: a module with narrow matrices, the processes. Out: the module with its share of each matrix; its share of the gradient.
-
 FSDP gathers a block's matrices for its turn in a pass and frees them after it. Embeddings and output layer stay whole until
 the passes end, since `head` uses them outside of the module. Vectors and adapters are small, and whole on each process.
 

@@ -1,8 +1,9 @@
 """The records that the leader and the other learners exchange about one step's gradient. No torch, no I/O.
 
-A lot is some whole groups of the step; a part is the gradient of a lot, with all that the leader needs besides. A learner
-calls `lot` for work, `busy` while it computes, and `part` when it is done; the leader pulls the part's file by the stream
-`gradient`. A new leader calls `held`. The standby calls `checkpoint`, and pulls its file by the stream `optimiser`.
+A work unit is some whole groups of the step; a part is the gradient of a work unit, with all that the leader needs besides.
+A learner calls `lot` for work, `busy` while it computes, and `part` when it is done; the leader pulls the part's file by
+the stream `gradient`. A new leader calls `held`. The standby calls `checkpoint`, and pulls its file by the stream
+`optimiser`.
 """
 
 import struct
@@ -35,11 +36,11 @@ class LotRequest(Wire, frozen=True):
     """Asks for work on the version whose manifest is `parent_id`, which the caller has loaded."""
 
     parent_id: Hash
-    stops_drawing: bool = False  # for a lot: the caller's engine and learner take turns on one GPU
+    stops_drawing: bool = False  # for a work unit: the caller's engine and learner take turns on one GPU
 
 
 class HeldLots(Wire, frozen=True):
-    """The lots on the requested version that a member has computed, or is computing."""
+    """The work units on the requested version that a member has computed, or is computing."""
 
     lots: Annotated[tuple[GroupIds, ...], Meta(max_length=MAX_LOTS)]
 
@@ -54,7 +55,7 @@ class Lot(Wire, frozen=True):
 
 
 class PartOffer(Wire, frozen=True):
-    """Says that the caller has computed a lot, and names the file. Without a file the lot failed."""
+    """Says that the caller has computed a work unit, and names the file. Without a file the work unit failed."""
 
     parent_id: Hash
     number: Count
@@ -69,9 +70,9 @@ class PartRequest(Wire, frozen=True):
 class PartHead(Wire, frozen=True):
     """Precedes the gradient in a part's file.
 
-    `log_ratios[g]` belongs to the lot's group `g`, as in a `StepReport`. `ess_weights` are the fields of the `EssState` of
-    the weights that the objective used. `sums` are metrics that only the forward pass gives. `weights_sample` shows
-    which weights the learner had: see `part_check.weights_sample`.
+    `log_ratios[g]` belongs to the work unit's group `g`, as in a `StepReport`. `ess_weights` are the fields of the
+    `EssState` of the weights that the objective used. `sums` are metrics that only the forward pass gives. `weights_sample`
+    shows which weights the learner had: see `part_check.weights_sample`.
     """
 
     parent: Version

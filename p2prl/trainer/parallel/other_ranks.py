@@ -1,8 +1,6 @@
-"""The other processes of a learner on several GPUs, as their first one sees them.
+"""The other processes of a trainer on several GPUs, as their first one sees them.
 
-In: the daemon's messages. Out: the same messages to each of them, whose answers must be of the same kind.
-
-Invariant: where one process ends unasked, all end, and the daemon starts them anew: no half of them goes on.
+Invariant: where one process ends unasked, all end, and the daemon starts them again: no half of them goes on.
 """
 
 import os

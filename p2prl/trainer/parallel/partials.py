@@ -1,11 +1,9 @@
-"""Parts as files: written by the learner that computed a lot, read by the leader's.
+"""Parts as files: written by the learner that computed a work unit, read by the leader's.
 
-In: a lot and its `Part`; files from any peer. Out: a file; the merged `Part` of a step.
-
-A part follows from the parent version, the lot's groups and the recipe alone, so any learner can compute it again.
+A part follows from the parent version, the work unit's groups and the recipe alone, so any learner can compute it again.
 
 Invariants: parts are merged in the order in which the step lists them. What follows from the groups (rewards, ages, numbers
-of answers) is counted here, never taken from a file; the effective sample size follows from the log ratios. A file that
+of completions) is counted here, never taken from a file; the effective sample size follows from the log ratios. A file that
 contradicts them is named, and then nothing is trained.
 """
 
@@ -39,13 +37,13 @@ from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_part
 
 MIN_COSINE = 0.9
 MAX_NORMS = 1.15  # times as long, or as short
-MAX_LOG_RATIO = 0.3  # mean difference of an answer's log ratio
-TOKEN_LOG_RATIO = 0.05  # the same for long answers, times the root of their tokens
+MAX_LOG_RATIO = 0.3  # mean difference of a completion's log ratio
+TOKEN_LOG_RATIO = 0.05  # the same for long completions, times the root of their tokens
 WIDE_LOG_RATIO = 0.002  # instead of both, in float32: one step moves the ratios more, so an old parent shows
-WORST = 6  # times the mean, for one answer: a single false ratio can bring down the effective sample size
+WORST = 6  # times the mean, for one completion: a single false ratio can bring down the effective sample size
 MAX_RHO = 0.1
-MAX_ROUNDING = 0.02  # of an answer's mean log-prob: so far a check follows the other learner across a clip
-PROBED = 2  # groups of a lot that are scored under the version before, too
+MAX_ROUNDING = 0.02  # of a completion's mean log-prob: so far a check follows the other learner across a clip
+PROBED = 2  # groups of a work unit that are scored under the version before, too
 NEARER = 2.0  # times
 SAMPLED = 2**20  # weights; a step changes thousands of them
 
@@ -56,11 +54,11 @@ def is_wide(learner: LearnerSection) -> bool:
 
 
 def weights_sample(policy: Policy, lot: StepInput) -> bytes:
-    """Return a hash over a lot and some of the trained weights. No manifest or other part gives it away.
+    """Return a hash over a work unit and some of the trained weights. No manifest or other part gives it away.
 
     Every process of a learner must call it.
     """
-    if policy.adapters and not lot.parent.step:  # no file has these adapters: each machine draws and rounds its own
+    if policy.adapters and not lot.parent.step:  # no file has these adapters: each machine samples and rounds its own
         return bytes(32)
     ranks = policy.ranks
     digest = blake3(b"p2prl weights sample 1\0" + b"".join(lot.group_ids))
@@ -75,7 +73,7 @@ def weights_sample(policy: Policy, lot: StepInput) -> bytes:
 
 
 def probe(policy: Policy, lot: StepInput, learner: LearnerSection) -> Ratios:
-    """Return the log ratios of a lot's first groups under the weights that the policy has now."""
+    """Return the log ratios of a work unit's first groups under the weights that the policy has now."""
     first = {name: getattr(lot, name)[:PROBED] for name in ("groups", "group_ids", "ages")}
     rows = collate(msgspec.structs.replace(lot, **first), learner.max_age)
     batch = rows.batch
@@ -86,8 +84,8 @@ def probe(policy: Policy, lot: StepInput, learner: LearnerSection) -> Ratios:
 def as_rounded(policy: Policy, rows: Rows, theirs: Ratios, learner: LearnerSection) -> tuple[Rows, Ratios]:
     """Return rows whose weights are rounded as another learner's were, and the true log ratios.
 
-    A clip is a jump: without this, an honest answer just across its edge would change the whole gradient of a small lot.
-    A part names no rows, so the answers of a group are matched by the order of their log ratios.
+    A clip is a jump: without this, an honest completion just across its edge would change the whole gradient of a small lot.
+    A part names no rows, so the completions of a group are matched by the order of their log ratios.
     """
     batch = rows.batch
     mine = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens))
@@ -152,7 +150,7 @@ class BadParts(LearnerError):
 
 
 def write(path: Path, part: Part, lot: StepInput, learner: LearnerSection, sample: bytes) -> None:
-    """Write the part of a lot, with its `weights_sample`. Raises LearnerError for one that would spoil a step."""
+    """Write the part of a work unit, with its `weights_sample`. Raises LearnerError for one that would spoil a step."""
     if part.faults:
         raise LearnerError(part.faults[0])
     head = PartHead(

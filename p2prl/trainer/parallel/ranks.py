@@ -1,9 +1,7 @@
-"""The processes of a learner on several GPUs: who runs which pass, and which part of a tensor each one keeps.
+"""The processes of a trainer on several GPUs: who runs which pass, and which part of a tensor each one keeps.
 
-In: a step's passes, tensors, failures. Out: each process's passes and parts; whole tensors; what all processes found.
-
-Every process runs whole answers, so score norms stay exact. Passes fetch their weights from all processes (`shards`), so all
-run equally many.
+Every process runs whole completions, so score norms stay exact. Passes fetch their weights from all processes (`shards`),
+so all run equally many.
 
 Invariants: processes call the same functions here in the same order. With one process nothing is sent, and everything is as
 without this file.
@@ -178,7 +176,7 @@ class _Own(Mapping[str, Tensor]):
 
 
 class SharedOptimiser(Optimiser):
-    """The optimiser of this process's parts. Gradients and previews are such parts; masters and moments are whole.
+    """The optimiser of this process's parts. Gradients and previews are such parts; master weights and moments are whole.
 
     All processes must ask for those two, and only the first one gets `moments`.
     """

@@ -16,7 +16,7 @@ from p2prl.recipe import find
 from p2prl.recipe.sections import EnvironmentSection, MixMember, SamplingSection
 from p2prl.records import MAX_DIFFICULTY_BYTES
 from p2prl.rollout.sampler import Draw, next_batch
-from p2prl.trainer.optimiser import unsolved_share
+from p2prl.trainer.step_size import unsolved_share
 from tests import factories
 from tests.sim.life import Life, Place
 from tests.sim.scenarios import Learning, Pace

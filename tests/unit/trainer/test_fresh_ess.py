@@ -6,7 +6,8 @@ import torch
 
 from p2prl.objectives.ess import EssState
 from p2prl.trainer.collate import collate
-from p2prl.trainer.step import ENOUGH, apply_part, compute_part, measure_rho_on
+from p2prl.trainer.fresh_ess import ENOUGH, measure_rho_on
+from p2prl.trainer.step import apply_part, compute_part
 
 
 def drawn_in(step, precision: str, *places: int):

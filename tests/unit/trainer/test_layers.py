@@ -21,7 +21,7 @@ from p2prl.step_records import DeltaBase
 from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import token_logprobs
-from p2prl.trainer.model.layers import adapt
+from p2prl.trainer.model.adapters import adapt
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.protocol import hash_of

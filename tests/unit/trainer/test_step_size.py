@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from p2prl.trainer.collate import collate
 from p2prl.trainer.metrics import merge, summary
-from p2prl.trainer.optimiser import gradient_factor, remaining_share, unsolved_share
+from p2prl.trainer.step_size import gradient_factor, remaining_share, unsolved_share
 
 norms = st.floats(1e-9, 1e9)
 

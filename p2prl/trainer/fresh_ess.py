@@ -1,0 +1,63 @@
+"""The effective sample size that a batch would have if all of its completions were fresh.
+
+Engines round weights differently, so their fresh completions differ in this, too. What is measured of a precision is scaled
+to its completions in the batch: otherwise a few int8 volunteers would make everybody's steps shorter.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+import msgspec
+import torch
+
+from p2prl.engines import precision_of
+from p2prl.objectives.ess import EssState, usable_rho_on
+from p2prl.recipe import Recipe
+from p2prl.records import FreshEss, Group
+from p2prl.step_records import StepInput
+from p2prl.trainer.collate import collate, is_in_vocabulary
+from p2prl.trainer.logprobs import token_logprobs
+from p2prl.trainer.metrics import Part, driving_ess, with_ess
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.objective_options import recipe_objective
+
+ENOUGH = 256  # completions or segments, after which a precision is not measured again
+Aged = tuple[Group, tuple[int, ...]]  # with the ages of its versions
+
+
+@torch.no_grad()
+def measure_rho_on(policy: Policy, step: StepInput, recipe: Recipe) -> tuple[float, dict[str, FreshEss]]:
+    """Return the batch's rho if it were fresh, 0.0 without a usable completion, and the states to remember."""
+    known = dict(step.fresh_ess)
+    expected = EssState()
+    waiting = _by_precision((group, (0,)) for group in step.fresh if is_in_vocabulary(group, policy.vocab_size))
+    for precision, drawn in _by_precision(zip(step.groups, step.ages, strict=True)).items():
+        state = EssState(*known[precision]) if precision in known else EssState()  # pyright: ignore[reportArgumentType]
+        fresh = [*((group, ages) for group, ages in drawn if not any(ages)), *waiting[precision]]
+        if state.n < ENOUGH and fresh:
+            state = state.merge(_measure(policy, fresh, step, recipe))
+            known[precision] = msgspec.structs.astuple(state)
+        if not state.n:  # none was ever fresh here: its staleness can't be told from its precision
+            state = _measure(policy, drawn, step, recipe)
+        expected = expected.merge(state.scaled(sum(len(group.trajectories) for group, _ in drawn)))
+    return usable_rho_on(expected.rho) if expected.n else 0.0, known
+
+
+def _by_precision(groups: Iterable[Aged]) -> dict[str, list[Aged]]:
+    found = defaultdict(list)
+    for each in groups:
+        found[precision_of(each[0].engine)].append(each)
+    return found
+
+
+def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Recipe) -> EssState:
+    part = Part()
+    objective = recipe_objective(recipe)
+    chosen = msgspec.structs.replace(
+        step, groups=tuple(group for group, _ in groups), group_ids=(), ages=tuple(ages for _, ages in groups)
+    )
+    rows = collate(chosen, recipe.learner.max_age)
+    for picked in policy.micro_batches(rows, recipe.learner.micro_batch_tokens):
+        batch = rows.batch.split(picked).to(policy.device)
+        part = with_ess(part, batch, token_logprobs(policy, rows, batch, picked).logp, objective)
+    return driving_ess(part, recipe)

@@ -1,0 +1,135 @@
+"""LoRA in training: layers that run on merged weights, and gradients for A and B.
+
+peft runs W x + s B A x; a node here runs the bf16 rounding of W + s B A (`models/lora.py`), made from the bf16 A and B
+that are published. So the forward pass runs on that rounding too, and the gradient goes straight through it to A and B,
+without the gradient of W ever being made: dB = s g (A a)^T, dA = s (B^T g) a^T, for input a and output gradient g.
+
+Invariants: the module's parameters keep their names, shapes and number; only the adapted weights change; with B = 0 an
+adapter changes nothing.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from p2prl.models.lora import HALVES, Pair, Target, find_targets, merge, read_pairs
+from p2prl.models.lora_rule import Lora
+from p2prl.models.packed import NF4, PackedWeight
+from p2prl.trainer.model.layers import needs_weight, widen
+from p2prl.trainer.parallel.ranks import put
+
+
+@dataclass
+class Adapter:
+    """The low-rank update of one matrix. a and b have bf16 values; the policy holds their float32 master weights."""
+
+    target: Target
+    a: nn.Parameter  # [rank, d_in]
+    b: nn.Parameter  # [d_out, rank]
+    scale: float
+    base: Tensor | PackedWeight  # bf16, of the weight's shape; never changes, and may lie on another device
+
+    @property
+    def halves(self) -> tuple[tuple[str, nn.Parameter], tuple[str, nn.Parameter]]:
+        return (HALVES[0], self.a), (HALVES[1], self.b)
+
+    def merged(self) -> Tensor:
+        base = self.base.wide() if isinstance(self.base, PackedWeight) else self.base.to(self.a.device)
+        return merge(base, (self.a, self.b), self.scale, self.target.transposed)
+
+    @torch.no_grad()
+    def update(self) -> None:
+        """Merge the layer's weight, unless each pass does so again from a packed base."""
+        if not isinstance(self.base, PackedWeight):
+            put(self.target.weight, self.merged())
+
+    @torch.no_grad()
+    def reset(self, source: torch.Generator) -> None:
+        """Set B to 0 and A as torch initialises a linear layer."""
+        drawn = torch.empty(self.a.shape)
+        nn.init.kaiming_uniform_(drawn, a=5**0.5, generator=source)
+        self.a.copy_(drawn)
+        self.b.zero_()
+
+
+class AdaptedLayer(nn.Module):
+    """A linear layer, or GPT-2's transposed one, whose `weight` is merged. `adapter` is not in the module's state."""
+
+    weight: nn.Parameter
+    bias: nn.Parameter | None
+    adapter: Adapter
+
+    def matrix(self) -> Tensor:
+        """Return the merged weight [d_out, d_in]."""
+        weight = self.adapter.merged() if isinstance(self.adapter.base, PackedWeight) else self.weight
+        return weight.t() if self.adapter.target.transposed else weight
+
+    def forward(self, input: Tensor) -> Tensor:
+        return _Merged.apply(input, self, self.bias, self.adapter.a, self.adapter.b, self.adapter.scale)
+
+
+class _Merged(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, value: Tensor, layer: AdaptedLayer, bias: Tensor | None, a: Tensor, b: Tensor, scale: float):
+        ctx.save_for_backward(value, a, b)  # a packed layer's matrix is made again: it would fill the memory
+        ctx.layer = layer
+        ctx.scale = scale
+        return nn.functional.linear(value, widen(layer.matrix(), value), bias)
+
+    @staticmethod
+    def backward(ctx: Any, *returned: Tensor) -> tuple[Tensor | None, ...]:
+        value, a, b = ctx.saved_tensors
+        back = returned[0]
+        grad_value = (back @ ctx.layer.matrix().to(back.dtype)).to(value.dtype) if ctx.needs_input_grad[0] else None
+        if not needs_weight(ctx, 3):
+            return grad_value, None, None, None, None, None
+        down = (back @ b.to(back.dtype)).flatten(0, -2) * ctx.scale  # s B^T g
+        up = (value.to(back.dtype) @ a.to(back.dtype).t()).flatten(0, -2) * ctx.scale  # s A a
+        grad_a = down.t() @ value.to(back.dtype).flatten(0, -2)
+        grad_b = back.flatten(0, -2).t() @ up
+        return grad_value, None, None, grad_a.to(a.dtype), grad_b.to(b.dtype), None
+
+
+def adapt(module: nn.Module, lora: Lora, bases: Mapping[str, Tensor], packs: bool = False) -> dict[str, Adapter]:
+    """Freeze the module but for new adapters, and return them by their weight's name. Raises ConfigError.
+
+    `bases` may have the module's weights in bf16; those that it lacks are copied, since the module's own will be merged ones.
+    `packs`: keep in 4 bits what was rounded so.
+    """
+    targets = find_targets(module, lora.targets)
+    for parameter in module.parameters():
+        parameter.requires_grad_(False)
+    adapters = {}
+    for name, target in targets.items():
+        weight = target.weight
+        a = nn.Parameter(torch.zeros(lora.rank, target.num_inputs, device=weight.device))
+        b = nn.Parameter(torch.zeros(target.num_outputs, lora.rank, device=weight.device))
+        packed = PackedWeight(weight.detach(), NF4) if packs else None
+        if packed is not None and torch.equal(packed.wide(), weight.detach().bfloat16()):
+            base = packed
+            del target.layer.weight
+            target.layer.packed = base  # moves with the module
+        else:
+            base = bases[name] if name in bases else weight.detach().bfloat16().clone()
+        adapters[name] = Adapter(target, a, b, lora.scale, base)
+        vars(target.layer).pop("forward", None)  # of `layers.narrow`
+        target.layer.__class__ = AdaptedLayer
+        vars(target.layer)["adapter"] = adapters[name]  # not a submodule, so not in the module's state
+    return adapters
+
+
+def read_adapters(adapters: Mapping[str, Adapter], weights: Path) -> dict[str, Pair]:
+    """Return A and B of each adapter from a version's file. Raises BadRecord."""
+    rank = len(next(iter(adapters.values())).a)
+    return read_pairs(weights, {name: adapter.target for name, adapter in adapters.items()}, rank)
+
+
+@torch.no_grad()
+def load_adapters(adapters: Mapping[str, Adapter], pairs: Mapping[str, Pair]) -> None:
+    for name, (a, b) in pairs.items():
+        adapters[name].a.copy_(a)
+        adapters[name].b.copy_(b)
