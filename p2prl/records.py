@@ -134,7 +134,7 @@ class Segment(Wire, frozen=True):
 
 
 class Completion(Wire, frozen=True):
-    """One completion to a prompt, as an engine sampled it.
+    """One completion of a prompt, as an engine sampled it.
 
     `logprobs`: little-endian float32, of the distribution sampled from (after temperature). `finish_reason`: "length", or
     "stop" when the last token is an end token or completes a stop string.

@@ -194,7 +194,7 @@ class GroupTable:
         return list(self._unused.values())
 
     def sample(self, order: str, step: int | None, worker: str, limit: int) -> list[StoredGroup]:
-        """Return trained groups in one of ORDERS; of the version at `step` and of `maker`, where these are given."""
+        """Return trained groups in one of ORDERS; of the version at `step` and of `worker`, where these are given."""
         wanted = {"step = ?": step, "maker = ?": worker or None}
         given = {clause: value for clause, value in wanted.items() if value is not None}
         clauses = " AND ".join(["trained = 1", *given])

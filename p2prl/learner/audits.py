@@ -124,7 +124,7 @@ class DelegatedAudits:
 
 # Decides which log ratios of a step count against a worker: only those that the leader has computed itself. No I/O.
 #
-# What members tell goes through that test too, but there it only raises a suspicion. Then the leader computes the part
+# What members tell goes through the log-prob test too, but only raises a suspicion. Then the leader computes the part
 # with that group again, and those with the worker's next groups.
 #
 # Invariant: a member can't frame a worker, not even with true ratios. It can choose the group that raises the suspicion, and

@@ -1,7 +1,7 @@
 """The rollout loop: samples groups for the swarm, loads new heads, evaluates versions when it is its turn.
 
 A counter is used once, even after kill -9. A new head is loaded at once, even within a completion, except during an
-evaluation. Of our groups, at most `max_in_flight` and no more than the leader's lease allows are being sampled or wait for
+evaluation. Of our groups, no more than the recipe and the leader's quota allow are being sampled or wait for
 the learner, so that none is sampled in vain. Where the learner has its turn on the GPU, completions in progress wait and
 none is lost.
 """
