@@ -150,7 +150,7 @@ def _logit_bytes(shape: Shape, learner: LearnerSection, num_drawn: int) -> int:
 
 NAME = "pass-size"
 MIN_TOKENS = 64
-FLOPS = {"cpu": 2**38, "cuda": 2**46}  # of a pass that is long enough: a longer one only needs more memory
+FLOPS = {"cpu": 380 * 10**9, "cuda": 2**46}  # of a pass that is long enough: a longer one only needs more memory
 
 
 def long_enough(device: str, num_parameters: int, needs_norms: bool = False) -> int:

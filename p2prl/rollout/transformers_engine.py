@@ -49,6 +49,7 @@ from p2prl.rollout.engine import (
 from p2prl.rollout.messages import Setup
 from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.runtime.accelerator import is_out_of_memory
+from p2prl.runtime.heap import trim_heap
 
 BATCH_TOKENS = 2**16  # positions of the KV cache: slots x (longest prompt + longest completion)
 FILL_FLOPS = {"cpu": 2**38, "cuda": 2**46}  # of one prefill pass: some seconds, then a heartbeat
@@ -158,6 +159,7 @@ class TransformersEngine(Engine):
             torch.cuda.empty_cache()
 
     def load(self, weights: Path, version: Version) -> None:
+        trim_heap()  # of earlier caches, before the file is mapped
         try:
             self._weights.load(weights, version.step)
         except (BadRecord, StoreError) as error:

@@ -23,8 +23,8 @@ from p2prl.models.attention import keep_attention_fused
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.recipe import Recipe
 from p2prl.runtime.accelerator import forbid_spilling
+from p2prl.runtime.heap import trim_heap
 from p2prl.trainer import protocol
-from p2prl.trainer.heap import trim_heap
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import check_objective, recipe_objective

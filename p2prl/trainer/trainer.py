@@ -20,6 +20,7 @@ from p2prl.planning.trainer import PassSize, long_enough_for
 from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.accelerator import is_out_of_memory
+from p2prl.runtime.heap import trim_heap
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.audits import check_draws
@@ -220,6 +221,7 @@ class Learner:
         known = (step.rho_on, step.fresh_ess) if step.rho_on else self._in_memory(measure)
         rho_on, fresh_ess = self.ranks.of_first(known)  # GPUs may round differently, and all must make the same step
         marks.append(time.perf_counter())
+        trim_heap()  # of activations, before the files of two versions are mapped
         with self._policy.all_or_nothing():
             done = apply_part(self._policy, part, self._recipe, rho_on)
             marks.append(time.perf_counter())

@@ -27,9 +27,12 @@ from tests.bench.report import Figure, benchmark
 
 CASES = {  # changes to smollm2-chain-sum
     "short": {},
-    "long": {"sampling": {"max_new_tokens": 256}, "learner": {"groups_per_step": 4}},
+    "long": {
+        "environment": {"name": "reasoning_gym:gsm_symbolic", "params": {"score": "last_integer"}},
+        "sampling": {"max_new_tokens": 256},
+        "learner": {"groups_per_step": 4},
+    },
 }
-LONG_TASK = "school-maths"
 TRL_CONFIGURATIONS = {
     "generate": {},
     "static-cache": {"cache_implementation": "static"},
@@ -92,8 +95,6 @@ def recipe_of(case):
     document["learner"]["compute"] = COMPUTE
     for section, values in CASES[case].items():
         document[section] |= values
-    if case == "long":
-        document["environment"] = tomlkit.parse(recipes.find(LONG_TASK)[1]).unwrap()["environment"]
     return recipes.parse(tomlkit.dumps(document), case)
 
 

@@ -4,9 +4,11 @@ A matrix is converted for one product at a time, and again in the backward pass.
 their names and shapes, and layers their types. A matrix that any other kind of layer uses is left in float32.
 """
 
+import threading
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from pathlib import Path
 from types import MethodType
 from typing import Any
@@ -18,6 +20,7 @@ from p2prl.errors import LearnerError
 from p2prl.models.load import load_module
 from p2prl.models.lora import is_conv1d
 
+MAX_SCRATCH = 2**21  # values; larger tensors don't come from the heap
 _skips_weights = False
 
 
@@ -79,8 +82,19 @@ def checkpoint_layers(module: nn.Module) -> None:
 
 
 def widen(weight: Tensor, value: Tensor) -> Tensor:
-    """Return the weight in the value's precision; autocast has its own."""
-    return weight if torch.is_autocast_enabled(value.device.type) else weight.to(value.dtype)
+    """Return the weight in the value's precision, valid until the next call; autocast has its own."""
+    if torch.is_autocast_enabled(value.device.type) or weight.dtype == value.dtype:
+        return weight
+    if not weight.is_cpu or weight.numel() > MAX_SCRATCH:
+        return weight.to(value.dtype)
+    return _scratch(weight.numel(), value.dtype, threading.get_ident()).view(weight.shape).copy_(weight)
+
+
+@lru_cache(maxsize=8)
+@torch.inference_mode(False)
+def _scratch(size: int, dtype: torch.dtype, thread: int) -> Tensor:
+    """A buffer for upcast weights. Short-lived copies would leave holes between the saved activations on the heap."""
+    return torch.empty(size, dtype=dtype)
 
 
 def _is_plain(layer: nn.Module) -> bool:
@@ -111,7 +125,7 @@ class _Product(torch.autograd.Function):
         back = returned[0]
         found = list[Tensor | None]([None] * 4)
         if ctx.needs_input_grad[0]:
-            wide = weight.to(back.dtype)
+            wide = widen(weight, back)
             found[0] = (back @ (wide.t() if ctx.transposed else wide)).to(value.dtype)
         back = back.flatten(0, -2)
         if needs_weight(ctx, 1):

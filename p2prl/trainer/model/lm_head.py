@@ -1,7 +1,7 @@
 """Log-probs from the hidden states before a model's output layer, without the logits of all tokens at once.
 
 Log-probs and entropies are float32 whatever the model computes in, as in the engines. The layer's weight is converted one
-tile at a time. A micro-batch with up to `MAX_LOGITS` keeps them for the backward pass; a larger one computes them again.
+tile at a time. A micro-batch whose logits fit keeps them for the backward pass; a larger one computes them again.
 
 Invariants: log-probs are of logits / temperature. A model that changes its output layer's result, as by a soft cap, is run
 to its end, and then all logits are there at once.
@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from p2prl.planning.trainer import GPU_TILE
 from p2prl.trainer.model.layers import needs_weight
 
-MAX_LOGITS = 2**24  # at once
+MAX_LOGITS = 2**24  # in each of two buffers
 CPU_TILE = 2**19  # values that are worked on together, so that they stay in the cache
 
 
@@ -143,7 +143,7 @@ class _Logprobs(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, hidden: Tensor, weight: Tensor, ids: Tensor, temperature: Tensor) -> tuple[Tensor, ...]:
         logp, entropy, total = (torch.empty(len(ids), device=hidden.device) for _ in range(3))
-        parts = _slices(len(ids), len(weight))
+        parts = _slices(len(ids), len(weight), num_buffers=1)
         kept = None
         for part in parts:
             states = hidden[part].float()
@@ -205,8 +205,8 @@ def _tiles(matrix: Tensor) -> list[slice]:
     return [slice(begin, begin + height) for begin in range(0, len(matrix), height)]
 
 
-def _slices(num_tokens: int, vocab_size: int) -> list[slice]:
-    size = max(1, MAX_LOGITS // vocab_size)
+def _slices(num_tokens: int, vocab_size: int, num_buffers: int = 2) -> list[slice]:
+    size = max(1, 2 * MAX_LOGITS // (num_buffers * vocab_size))
     return [slice(begin, begin + size) for begin in range(0, num_tokens, size)]
 
 
