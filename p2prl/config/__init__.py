@@ -20,6 +20,12 @@ from p2prl.runtime.toml_model import Section, decode_toml, explain
 ENV_PREFIX = "P2PRL_"
 NOT_CONFIG = {"P2PRL_HOME", "P2PRL_COMMAND", "P2PRL_INSTALLER", "P2PRL_INVITE"}
 
+# Public names of 0.1.0. `units.parse_bytes` does the parsing, and accepts more.
+RESERVED_ENV = NOT_CONFIG
+RATE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([kMG]i?)?B?(?:/s)?\s*")
+SIZE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([kMGT]i?)?B?\s*")
+UNITS = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40}
+
 
 def parse_amount(value: object, example: str) -> object:
     """Return the bytes in a text like `example`; leave a value of another type to pydantic."""
@@ -81,22 +87,22 @@ class SwarmSection(Section):
 
 class LimitsSection(Section):
     threads: Annotated[int, Field(ge=0, le=1024)] = 0
-    """CPU threads for the engine and for the learner each; 0: shares the cores between them."""
+    """CPU threads for engine and trainer each; 0: share the cores between them."""
 
 
 class RolloutSection(Section):
     engine: Annotated[str, AfterValidator(engines.check_name)] = "auto"
-    """auto: vLLM where it is installed and the GPU is large enough, else transformers."""
+    """auto: vllm on an NVIDIA GPU where it is installed and fits, else transformers."""
     dtype: Literal["auto", "float32", "bfloat16", "int8", "nf4"] = "auto"
-    """auto: float32 for transformers on a CPU, which agrees best with the learner, else bfloat16, or int8 where that is too
-    large. nf4: 4 bits, for recipes that admit them."""
+    """auto: bfloat16 where the hardware has it, else float32; int8 where that does not fit. nf4: 4 bits, for recipes that
+    admit it."""
     adapters: Literal["merged", "name"] = "merged"
-    """How vLLM loads LoRA versions. merged: into its weights, as the learner has them; name: as adapters, faster."""
+    """How vLLM loads LoRA versions. merged: into its weights, as the trainer has them; name: as adapters, faster."""
     memory: Size = 0
     """The most memory that the engine may take, like "8GB", which leaves room on the GPU for other programs or a second
     node; 0: most of what is free."""
     gpus: Literal["one", "all"] = "one"
-    """all: each GPU of this machine writes answers; a model that is too large for one lies on several."""
+    """all: each GPU of this machine generates; a model that is too large for one is split over several."""
 
 
 class LearnerSection(Section):
@@ -105,7 +111,7 @@ class LearnerSection(Section):
     lead: bool = True
     """false: only compute gradients in a leader's committee, which needs a third of a leader's memory."""
     pass_tokens: Annotated[int, Field(ge=0)] = 0
-    """The most tokens that the learner computes at once; fewer need less memory. 0: as `p2prl plan` says."""
+    """The most tokens of a micro-batch; fewer need less memory. 0: as `p2prl plan` says."""
     keep: Literal["sample", "all"] = "sample"
     """all: the groups of each training step of this node go into an archive, for `p2prl data export`."""
 

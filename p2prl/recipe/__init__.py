@@ -77,7 +77,7 @@ MAX_ANSWER_TOKENS = 2**17  # as in `records.Tokens`
 
 class Recipe(Section):
     schema_: Annotated[int, Field(alias="schema", ge=1, le=SCHEMA, strict=True)] = UNSAID
-    """The schema that the recipe was written for."""
+    """The schema that the recipe was written for, which fixes its defaults. New recipes have 5."""
     name: Annotated[str, Field(pattern=NAME)]
     """For people; the only key that is not in the swarm id."""
     needs: Annotated[str, Field(pattern=r"^([0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4})?$")] = ""
@@ -92,6 +92,7 @@ class Recipe(Section):
     weights: WeightsSection = WeightsSection()
     parent: ParentSection = ParentSection()
     wire: Literal[1] = 1
+    """Reserved."""
 
     @model_validator(mode="before")
     @classmethod

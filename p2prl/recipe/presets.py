@@ -1,4 +1,4 @@
-"""The settings that new recipes start from. docs/learning.md has the runs that chose the objective and the rates."""
+"""The settings that new recipes start from. docs/learning.md explains the objective."""
 
 from typing import Any
 

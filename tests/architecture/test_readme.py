@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,7 +13,9 @@ import pytest
 from p2prl import config
 from p2prl.cli.main import group
 from p2prl.errors import ConfigError
+from p2prl.recipe.presets import DEFAULT_OBJECTIVE
 from p2prl.runtime.installer import EXTRAS
+from tests.architecture import reference
 from tests.architecture.surface import LIST
 from tests.bench.cli import bench
 
@@ -23,8 +26,8 @@ COMMANDS = {"bin/p2prl": group, "bin/bench": bench}
 
 def commands(text: str) -> Iterator[list[str]]:
     """The words of each command of `bin/` in code blocks and between backquotes."""
-    blocks = re.findall(r"^```\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-    inline = re.findall(r"`([^`]+)`", re.sub(r"^```\n.*?^```", "", text, flags=re.MULTILINE | re.DOTALL))
+    blocks = re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    inline = re.findall(r"`([^`]+)`", re.sub(r"^```\w*\n.*?^```", "", text, flags=re.MULTILINE | re.DOTALL))
     for line in [*"".join(blocks).splitlines(), *inline]:
         for part in line.split("&&"):
             if part.strip().startswith("bin/"):
@@ -53,12 +56,15 @@ def parse(command: click.Command, name: str, words: list[str], parent: click.Con
 
 
 def check_settings(text: str) -> None:
+    text = re.sub(r"bin/p2prl recipe .*", "", text)  # its --set takes keys of recipes
     config.load(ROOT / "no-config.toml", {}, re.findall(r"--set ([a-z]+\.[^\s`]+)", text))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_every_command_exists(page: Path) -> None:
     for words in commands(page.read_text()):
+        if page.name == "extending.md" and words[0] == "bin/p2prl":
+            continue  # they need the page's package: tests/unit/test_extending.py runs them
         try:
             check(words)
         except click.ClickException as error:
@@ -85,6 +91,28 @@ def test_the_pages_name_commands_of_each_program() -> None:
 def test_every_link_leads_to_a_file(page: Path) -> None:
     links = re.findall(r"\]\((?!https?://)([^)#]+)", page.read_text())
     assert [link for link in links if not (page.parent / link).exists()] == []
+
+
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: page.name)
+def test_every_anchor_leads_to_a_heading(page: Path) -> None:
+    for name, anchor in re.findall(r"\]\((?!https?://)([^)#]*)#([^)]+)", page.read_text()):
+        headings = re.findall(r"^#+ (.+)", (page.parent / (name or page.name)).read_text(), re.MULTILINE)
+        assert anchor in [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]
+
+
+def test_code_and_recipes_cite_pages_that_exist() -> None:
+    files = [*ROOT.glob("p2prl/**/*.py"), *ROOT.glob("configs/**/*.toml")]
+    cited = {name for path in files for name in re.findall(r"\bdocs/([\w-]+\.md)", path.read_text())}
+    assert cited and cited <= {page.name for page in PAGES}
+
+
+def test_the_reference_is_current() -> None:
+    assert reference.PAGE.read_text() == reference.render(), "run python -m tests.architecture.reference"
+
+
+def test_the_manual_shows_the_default_objective() -> None:
+    block = (ROOT / "docs" / "learning.md").read_text().split("```")[1].removeprefix("toml")
+    assert tomllib.loads(block)["objective"] == DEFAULT_OBJECTIVE
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Tries a node's engine and learner on this machine's GPU, and measures them: bin/gpu-check [--minutes 8] [--out FOLDER].
 
-In: torch and transformers, vLLM if it is there; no model and no network. Out: gpu-check.json, and its table for docs/gpu.md.
+In: torch and transformers, vLLM if it is there; no model and no network. Out: gpu-check.json, and its table.
 
 Models have random weights in real shapes. `gpu_turn` runs each case. Both files are written anew after each, so a run that is
 cut off leaves what it has found.

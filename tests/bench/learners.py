@@ -1,6 +1,6 @@
 """`bin/bench learners`: how many versions an hour several learners make.
 
-In: models, lines. Out: a table for docs/several-learners.md.
+In: models, lines. Out: a table for docs/benchmarks.md.
 
 Learners have 1, .46, .22 and .1 of the fastest one's speed, and so on again. Each receives with 100 Mbit/s.
 
@@ -44,7 +44,7 @@ class Model(msgspec.Struct, frozen=True):
 
 
 MODELS = (
-    Model("1.5B", 1440, 1.54e9 * 2 * 0.0047, 4e6),  # the largest part of SmolLM2 in docs/thinning.jsonl
+    Model("1.5B", 1440, 1.54e9 * 2 * 0.0047, 4e6),  # the largest part of SmolLM2 in results/thinning.jsonl
     Model("7B LoRA", 388, 0.171 * 81e6, DELTA_SHARE["lora"] * 81e6),  # whole parts, as measured with addition-lora
 )
 

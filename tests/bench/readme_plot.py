@@ -1,4 +1,4 @@
-"""The README's plot, from the raw runs in docs/: `python -m tests.bench.readme_plot`."""
+"""The README's plot, from the raw runs in results/: `python -m tests.bench.readme_plot`."""
 
 import re
 from collections import defaultdict
@@ -11,6 +11,7 @@ from tests.bench.report import read_lines
 from tests.bench.staleness import DEFAULT, Run
 
 DOCS = Path(__file__).parents[2] / "docs"
+RUNS = Path(__file__).parent / "results" / "staleness-runs.jsonl"
 TASKS = ("addition", "two-largest")
 AGES = (0, 4, 32, 64, 256)
 LINES = {  # by a pattern for an objective at any of its rates: label, colour, style
@@ -21,7 +22,8 @@ LINES = {  # by a pattern for an objective at any of its rates: label, colour, s
 
 
 def main() -> None:
-    runs, figure = read_lines(DOCS / "staleness-runs.jsonl", Run), Figure(figsize=(9, 3.4), layout="constrained")
+    runs = read_lines(RUNS, Run)
+    figure = Figure(figsize=(9, 3.4), layout="constrained")
     for axes, task in zip(figure.subplots(1, len(TASKS)), TASKS, strict=True):
         for pattern, (label, color, style) in LINES.items():
             tried = [run for run in runs if run.recipe == task and run.age in AGES]
@@ -36,7 +38,7 @@ def main() -> None:
             axes.plot([*map(AGES.index, ages)], means, style, color=color, label=label)
             axes.scatter([AGES.index(run.age) for run in mine], [run.reward_final for run in mine], 8, color, alpha=0.4)
         axes.set_xticks(range(len(AGES)), [*map(str, AGES)])
-        axes.set(title=f"{task}, tiny model", xlabel="age of the answers, in versions", ylabel="final held-out reward")
+        axes.set(title=f"{task}, tiny model", xlabel="staleness, in versions", ylabel="final held-out reward")
     figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False)
     figure.savefig(DOCS / "staleness.png", dpi=110)
 

@@ -282,7 +282,7 @@ def shown(value: float) -> str:
 
 
 def print_table(state: str, rows: Sequence[Row]) -> None:
-    """Print one table in Markdown, as `docs/scale.md` keeps it."""
+    """Print one table in Markdown."""
     click.echo(f"\n| {state} | {' | '.join(f'{row.nodes} nodes' for row in rows)} | exponent | at {FAR:,} |")
     click.echo("|---|" + "---:|" * (len(rows) + 2))
     columns, fitted = [figures(row) for row in rows], curves(rows)

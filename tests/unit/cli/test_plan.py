@@ -1,4 +1,4 @@
-"""`p2prl plan`: for people, for programs, and the table in docs/gpu.md."""
+"""`p2prl plan`: for people, for programs, and the table in docs/scaling.md."""
 
 import json
 from pathlib import Path
@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from p2prl.cli.main import group
 from tests.hub_server import make
 
-PAGE = Path(__file__).parents[3] / "docs" / "gpu.md"
+PAGE = Path(__file__).parents[3] / "docs" / "scaling.md"
 
 
 def p2prl(home: Path, *args: str) -> tuple[int, str]:
