@@ -4,12 +4,14 @@ Wire records are frozen and encoded as arrays: a field is known by its position,
 a default, and none is renamed or moved. The limits here are the widest that any recipe may use.
 """
 
-from typing import Annotated
+import importlib
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from msgspec import Meta
 
 WIRE_SCHEMAS = (4,)  # that this release speaks; a new one is for changes that earlier releases can't skip
+WIRE_SCHEMA = WIRE_SCHEMAS[-1]  # a public name of 0.1.0
 PIECE_BYTES = 4 * 2**20
 MAX_DIFFICULTY_BYTES = 4096
 MAX_REWARD_FUNCTIONS = 16
@@ -345,3 +347,12 @@ class Hello(Wire, frozen=True):
     software: Name
     clock: float  # unix seconds
     roster: Annotated[bytes, Meta(max_length=40)] = b""  # names the newest roster known, see `roster.mark_of`
+
+
+if not TYPE_CHECKING:  # a type checker would accept any name of this module
+
+    def __getattr__(name: str) -> type:
+        """Keep the import paths that 0.1.0 had for the records of a step."""
+        if name in ("DeltaBase", "StepInput", "StepReport"):
+            return getattr(importlib.import_module("p2prl.step_records"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

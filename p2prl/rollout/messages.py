@@ -32,6 +32,11 @@ class Setup(Wish, frozen=True, tag=True):
     stop: tuple[str, ...] = ()
     sleeps: bool = False
 
+    @property
+    def most_batch_tokens(self) -> int:
+        """The name of `max_batch_tokens` in 0.1.0."""
+        return self.max_batch_tokens
+
 
 class Load(msgspec.Struct, frozen=True, tag=True):
     """Switch to the weights of the safetensors file at `path`."""

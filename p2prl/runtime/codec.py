@@ -107,7 +107,7 @@ def unseal(data: bytes, kind: type[T], swarm: bytes, *, owner: Callable[[T], str
     """
     envelope = decode(data, Envelope, limit=limit_of(kind))
     if envelope.kind != kind.__name__:
-        if not hasattr(records, envelope.kind):
+        if envelope.kind not in vars(records):
             raise UnknownKind(f"this release knows no record {envelope.kind[:40]!r}")
         raise BadRecord(f"expected a {kind.__name__}, got a record that calls itself {envelope.kind[:40]!r}")
     if envelope.swarm != swarm:

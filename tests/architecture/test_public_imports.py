@@ -11,13 +11,13 @@ PUBLIC = {
     "p2prl": "ConfigError Difference Evaluation Export NoDaemon Node P2prlError Status Successor __version__ attach "
     "make_recipe start",
     "p2prl.cli.main": "main",
-    "p2prl.config": "NodeConfig load parse_rate parse_size",
+    "p2prl.config": "NodeConfig RATE RESERVED_ENV SIZE UNITS load parse_rate parse_size",
     "p2prl.engines": "EngineKind Needs",
     "p2prl.environments.protocol": "Answered Conversing Environment HELD_OUT_FROM Replaying Source",
     "p2prl.errors": "ConfigError P2prlError",
     "p2prl.groups.lottery": "Numbers",
     "p2prl.models.inverse_draw": "",
-    "p2prl.models.load": "ModelFiles",
+    "p2prl.models.load": "ModelFiles load_module prepare",
     "p2prl.models.state": "state_hash",
     "p2prl.objectives": "BUILT_IN Batch EssState OBJECTIVES Objective ess_ratio find_objective gepo gepo_vcpo "
     "lr_multiplier objective",
@@ -39,10 +39,11 @@ PUBLIC = {
     "p2prl.recipe": "EnvironmentSection EvalSection LearnerSection LoraSection MAX_RECIPE_BYTES MIXTURE MixMember "
     "ModelSection ObjectiveSection Recipe SCHEMA SamplingSection WeightsSection available data_folders explain find "
     "load parse shipped title_of with_schema",
-    "p2prl.records": "Completion Group Sampling Segment Version",
-    "p2prl.rollout.engine": "Engine",
+    "p2prl.records": "Completion DeltaBase Group Sampling Segment StepInput StepReport Version WIRE_SCHEMA",
+    "p2prl.rollout.engine": "Drawn Engine Stamps check_request make_completion nothing_between",
     "p2prl.rollout.messages": "Setup",
-    "p2prl.rollout.plan": "Plan",
+    "p2prl.rollout.module_weights": "ModuleWeights",
+    "p2prl.rollout.plan": "Machine Model Plan Wish after_kill decide",
 }
 
 
@@ -57,6 +58,18 @@ def test_gepo_is_the_objective_of_0_1_and_the_module_of_0_2():
 
     assert gepo is OBJECTIVES["gepo"] is gepo.gepo
     assert gepo_vcpo is OBJECTIVES["gepo_vcpo"] is gepo.gepo_vcpo
+
+
+def test_an_engine_can_read_every_released_field_of_its_setup():
+    from p2prl.rollout.messages import Setup
+
+    setup = Setup("builtin:addition", "", (0,), 0, max_batch_tokens=7)
+    fields = (
+        "source models_cache stop_ids pad_id threads engine lora adapters device dtype group_size max_new_tokens stop"
+    )
+    fields += " sleeps max_bytes splits dictated precisions"
+    assert set(fields.split()) <= set(Setup.__struct_fields__)
+    assert setup.most_batch_tokens == 7
 
 
 def test_bench_forwards_to_the_checkout():
