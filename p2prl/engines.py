@@ -1,7 +1,5 @@
 """The list of engines by name.
 
-In: a name, as in `rollout.engine` and `--engine`. Out: its `EngineKind`: where it runs, what it needs, how it is made.
-
 A new engine is one file and one entry in `BUILT_IN`. An installed package adds its own by an entry point of the group
 `p2prl.engines` that names an `EngineKind`. Nothing here imports an engine, so commands can list them without torch.
 """
@@ -52,7 +50,7 @@ class EngineKind(msgspec.Struct, frozen=True, kw_only=True):
     copies_shared: bool = False  # stores embeddings twice that are also the output head
     splits: bool = False  # a model over several GPUs
     precisions: tuple[str, ...] = WIDE
-    takes_numbers: bool = False  # it draws by `messages.Generate.numbers`, which recipes with dictated draws need
+    takes_numbers: bool = False  # it samples by `messages.Generate.numbers`, as verifiable sampling requires
     needs_native_dtype: bool = False  # it refuses a dtype that the GPU only emulates
 
 
@@ -109,7 +107,7 @@ def find(name: str) -> EngineKind:
 
 
 def precision_of(engine: str) -> str:
-    """Return the precision in which a group's `engine` drew it, its last word; "" where it says none."""
+    """Return the precision in which a group's `engine` sampled it, its last word; "" where it says none."""
     last = engine.rpartition(" ")[2]
     return last if last in PRECISIONS else ""
 

@@ -1,7 +1,7 @@
 """Frames on a socket pair between the daemon and its children: 4 bytes of length, then one msgpack record.
 
-In: records and a socket. Out: records. The socket is inherited and has no path, so no other process can connect to it.
-Lengths are limited in case a child misbehaves. Large data is passed as files.
+The socket is inherited and has no path, so no other process can connect to it. Lengths are limited in case a child
+misbehaves. Large data is passed as files.
 """
 
 import asyncio

@@ -78,11 +78,11 @@ class PartReceipt(Wire, frozen=True):
 
 
 class Manifest(Wire, frozen=True):
-    """Describes a published version. Made and sealed by the leader, read by every node.
+    """Describes a published version. Made and signed by the leader, read by every node.
 
     Each of `contents` gives the version. The first one starts from `parent`, or is an anchor where a delta would not be
     smaller. `num_groups` counts along the chain. `group_rewards[i]` is the mean reward of `group_ids[i]`, and `makers[i]`
-    the tag of its worker (`credit.tag_of`). The first manifest of a term carries its `votes` (sealed `Vote`s). The base
+    the tag of its worker (`credit.tag_of`). The first manifest of a term carries its `votes` (signed `Vote`s). The base
     model has no manifest: the `parent_id` of step 1 is 32 zero bytes. Without `parts`, `learner` computed the gradient
     alone. `rho_on`: the effective sample size that the completions would have if fresh; `fresh_ess`: what is known of it, by
     engines' precision.
@@ -149,7 +149,7 @@ class Completion(Wire, frozen=True):
 
 
 class Prompt(Wire, frozen=True):
-    """One task. Made by the environment process, read when groups are made and admitted."""
+    """One prompt. Made by the environment process, read when groups are made and admitted."""
 
     index: Count
     text: Annotated[str, Meta(max_length=2**18)]
@@ -165,7 +165,7 @@ class Trajectory(Wire, frozen=True):
 
 
 class Group(Wire, frozen=True):
-    """One node's completions for one prompt, sealed by their worker. Learners train on groups.
+    """One node's completions for one prompt, signed by their worker. Learners train on groups.
 
     All completions start under `versions[0]` with the same sampling parameters. `counter` rises by 1 with each group of the
     worker, and the lottery gives the prompt index for (worker, versions[0], counter). The id is `codec.Sealed.id`.
@@ -190,7 +190,7 @@ class Group(Wire, frozen=True):
 
 
 class Rewards(Wire, frozen=True):
-    """The rewards of a group in a swarm with reward code, whose workers send 0 for all. Sealed by the leader that scored it.
+    """The rewards of a group in a swarm with reward code, whose workers send 0 for all. Signed by the leader that scored it.
 
     `values[c][f]` is what the recipe's function `f` gave completion `c`, and `totals[c]` that completion's reward.
     `errors[c]` says why it got the mean of the others instead, or is "".
@@ -208,7 +208,7 @@ class GroupHeader(Wire, frozen=True):
     """Announces a group with what a peer needs to decide whether to download it."""
 
     id: Hash
-    content_bytes: Count  # of the sealed group
+    content_bytes: Count  # of the signed group
     version: Version  # of the first token
     num_answers: Count
     reward_mean: float
@@ -222,7 +222,7 @@ class Announcement(Wire, frozen=True):
 
 
 class Lease(Wire, frozen=True):
-    """Says that the leader is alive, and names its head. Sealed by the leader and gossiped.
+    """Says that the leader is alive, and names its head. Signed by the leader and gossiped.
 
     `sequence` rises with every lease. `manifest_id` is 32 zero bytes while the head is the base model. `standby` keeps a
     warm learner, to lead next. With `resigns`, the leader can't go on: the standby may ask for votes at once. `allowance` is
@@ -254,7 +254,7 @@ class RosterLearner(Wire, frozen=True):
 
 
 class Roster(Wire, frozen=True):
-    """Names the learners of a swarm. Sealed by the founder that the recipe names; the highest number counts.
+    """Names the learners of a swarm. Signed by the founder that the recipe names; the highest number counts.
 
     The swarm goes on from the version whose manifest is `go_on_from` (32 zero bytes: version 0). A later version counts when
     its learner is in this roster, expired or not, and made it under roster `since` or a newer one.
@@ -267,9 +267,9 @@ class Roster(Wire, frozen=True):
 
 
 class Successor(Wire, frozen=True):
-    """Continues a swarm under another recipe. Sealed for the parent swarm by its founder, or among friends by any member.
+    """Continues a swarm under another recipe. Signed for the parent swarm by its founder, or among friends by any member.
 
-    `parent` and `recipe` are the two recipes' texts, and `roster` is the successor's first roster, sealed. `curves` has the
+    `parent` and `recipe` are the two recipes' texts, and `roster` is the successor's first roster, signed. `curves` has the
     training curves up to the successor's first version, each with one value for each of `steps`: members that were not
     there have no manifests of that time.
     """
@@ -282,7 +282,7 @@ class Successor(Wire, frozen=True):
 
 
 class VoteRequest(Wire, frozen=True):
-    """Asks each member of `electorate` for a vote. Sealed by the candidate."""
+    """Asks each member of `electorate` for a vote. Signed by the candidate."""
 
     term: Count
     candidate: PeerId
@@ -292,7 +292,7 @@ class VoteRequest(Wire, frozen=True):
 
 
 class Vote(Wire, frozen=True):
-    """Grants one term to one candidate. Sealed by the voter, and carried in the term's first manifest."""
+    """Grants one term to one candidate. Signed by the voter, and carried in the term's first manifest."""
 
     term: Count
     voter: PeerId
@@ -301,7 +301,7 @@ class Vote(Wire, frozen=True):
 
 
 class VoteReply(Wire, frozen=True):
-    """`vote` is the sealed `Vote`, or empty with a `reason`. `lease` is the sealed lease that the voter follows."""
+    """`vote` is the signed `Vote`, or empty with a `reason`. `lease` is the signed lease that the voter follows."""
 
     vote: Annotated[bytes, Meta(max_length=1024)]
     reason: Name
@@ -318,7 +318,7 @@ class Verdict(Wire, frozen=True):
 
 
 class PeerInfo(Wire, frozen=True):
-    """A node's entry in the directory. Sealed by the node."""
+    """A node's entry in the directory. Signed by the node."""
 
     peer_id: PeerId
     boot_id: Annotated[bytes, Meta(min_length=8, max_length=8)]
@@ -337,7 +337,7 @@ class PeerInfo(Wire, frozen=True):
 
 
 class Hello(Wire, frozen=True):
-    """The handshake `p2prl/hello`, question and answer. It reveals a wrong network, a wrong clock, an old release."""
+    """The handshake `p2prl/hello`, as request and reply. It reveals a wrong network, a wrong clock or an old release."""
 
     peer_id: PeerId
     boot_id: Annotated[bytes, Meta(min_length=8, max_length=8)]

@@ -1,4 +1,4 @@
-"""The records of one optimiser step, between the daemon and its learner process. No torch, no I/O."""
+"""The records of one optimiser step, between the daemon and its trainer process. No torch, no I/O."""
 
 from collections.abc import Sequence
 
@@ -6,7 +6,7 @@ import msgspec
 
 from p2prl.records import Content, Count, FreshEss, Group, Hash, Version
 
-Ratios = Sequence[Sequence[float]]  # log importance ratios of answers, by group
+Ratios = Sequence[Sequence[float]]  # log importance ratios of completions, by group
 
 
 # Metrics of a step in a swarm with reward code: its `reward_range`, and the prefix of each function's mean.
@@ -31,10 +31,10 @@ class PartFile(msgspec.Struct, frozen=True):
 
 
 class StepInput(msgspec.Struct, frozen=True):
-    """The data of one optimiser step. `ages[g][v]` is the age of `groups[g].versions[v]`, in versions before `parent`.
+    """The data of one optimiser step. `ages[g][v]` is the staleness of `groups[g].versions[v]`, in versions before `parent`.
 
-    Without `parts` the learner computes the gradient of all groups itself; with them, they cover the groups in their order.
-    The learner writes a delta from each of `bases`, the parent first, and an anchor if `anchor` or no delta pays.
+    Without `parts` the trainer computes the gradient of all groups itself; with them, they cover the groups in their order.
+    The trainer writes a delta from each of `bases`, the parent first, and an anchor if `anchor` or no delta pays.
     """
 
     groups: tuple[Group, ...]
@@ -48,15 +48,15 @@ class StepInput(msgspec.Struct, frozen=True):
     anchor: bool = False
     parts: tuple[PartFile, ...] = ()
     fresh_ess: dict[str, FreshEss] = {}  # as the parent has it
-    chances: dict[Hash, float] = {}  # of each group's prompt to be drawn, over its chance in an even lottery
+    chances: dict[Hash, float] = {}  # of each group's prompt to be sampled, relative to a uniform lottery
     reward_range: tuple[float, float] = UNIT_RANGE  # the objective sees these rewards as 0 and 1
 
 
 class StepReport(msgspec.Struct, frozen=True):
     """The result of a step: the new version's state file, its contents, and metrics.
 
-    `log_ratios[g]` holds a log importance ratio for each answer of group `g`: the parent policy over the policy that
-    drew the answer.
+    `log_ratios[g]` holds a log importance ratio for each completion of group `g`: the parent policy over the policy that
+    sampled the completion.
     """
 
     version: Version

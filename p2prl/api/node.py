@@ -227,7 +227,7 @@ class Node:
             return False
 
     def _wait(self, is_done: Callable[[Status], bool], what: str, timeout_s: float | None) -> Status:
-        """The API is down while a node starts and while it moves to a successor, so only its process's end is a failure."""
+        """The API is down while a node starts or moves to a successor, so only the exit of its process is a failure."""
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         while True:
             try:

@@ -1,7 +1,6 @@
 """The `p2prl` command: a group whose commands are imported when they are used.
 
-In: arguments. Out: text on stdout; `error: ...` on stderr with an exit code. Commands that only read load neither torch
-nor hivemind nor pydantic, so that they answer at once.
+Commands that only read load neither torch, hivemind nor pydantic, so that they start at once.
 
 There is no `auto_envvar_prefix`: it would claim variables that belong to the configuration.
 """

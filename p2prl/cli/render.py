@@ -1,6 +1,6 @@
 """Text for terminals: the screens of `p2prl status` and `p2prl peers`, tables, sizes, times.
 
-In: records, in which peers chose some of the words. Out: lines without control characters.
+Peers choose some of the words, so all output is free of control characters.
 """
 
 import re

@@ -1,7 +1,6 @@
 """A user's preferences: defaults < config.toml < P2PRL_SECTION__KEY < `--set section.key=value`.
 
-In: a config file, the environment, `--set` options. Out: `NodeConfig`, and where each value came from. The daemon never
-writes the file. An unknown section or key is refused wherever it comes from.
+The daemon never writes the file. An unknown section or key is refused wherever it comes from.
 """
 
 import re

@@ -15,7 +15,7 @@ OFF = ("", "off")
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Each limit as the user typed it, "" for none. The comment is its help; `paused_until` is in unix seconds."""
+    """Each limit as the user typed it, "" for none; `HELP` explains them. `paused_until` is in unix seconds."""
 
     hours: str = ""
     idle: str = ""
@@ -41,7 +41,7 @@ HELP = {  # limit -> what it does, an example
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """The machine as it tells. None: it does not, so that the limit has no effect."""
+    """Sensor readings. None: the system does not report it, so its limit has no effect."""
 
     unused_s: float | None = None  # since it was last used
     used_by: str = ""  # what used it last, in words
@@ -65,7 +65,7 @@ CODES = ("user", "hours", "on_battery", "in_use", "hot", "traffic", "disk", "suc
 
 
 def decide(limits: Limits, facts: Facts, now: float, zone: tzinfo | None = None) -> Rest | None:
-    """Return the first reason to rest, or None. `zone` is the system's where it is None."""
+    """Return the first reason to pause, or None. `zone` defaults to the system's."""
     if now < limits.paused_until:
         until = limits.paused_until if limits.paused_until < FOREVER else None
         return Rest("user", f"your pause lasts{_until(until, now, zone) or ' until you resume it'}", until)

@@ -21,7 +21,8 @@ from p2prl.runtime.clock import Clock
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.events import Ring
-from p2prl.telemetry.metrics import Measures, Metrics
+from p2prl.telemetry.measures import Measures
+from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.node_log import NodeLog, Write, write_line
 
 

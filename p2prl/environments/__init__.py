@@ -1,1 +1,1 @@
-"""Prompts and rewards: environments by name, and the child process that judges answers."""
+"""Prompts and rewards: environments by name, and the child process that scores completions."""

@@ -1,8 +1,6 @@
-"""Find out what answers earn that never read the task.
+"""Trivial baselines: what completions earn that ignore the problem.
 
-In: prompts with their right answers, a function that judges an answer. Out: mean rewards by kind of answer, and problems.
-
-A model under training finds such answers by itself: it then copies the question instead of solving it.
+They reveal reward hacks, such as copying the question, before a policy finds them.
 """
 
 import re
@@ -16,8 +14,8 @@ COPY = "the prompt"
 EVERY = "every answer"
 SAME = "the same answer"
 ALTERED = "altered right answer"
-MAX_LISTED = 26  # right answers that one answer names
-TOLERATED = 0.1  # how much more than always the same answer a copy may earn
+MAX_LISTED = 26  # references in one baseline completion
+TOLERATED = 0.1  # by which a copy may beat the best constant
 MAX_ALTERED = 0.5
 MAX_SAME = 0.9
 _AFTER = {"9": "0", "z": "a", "Z": "A"}
@@ -27,17 +25,15 @@ _MARKUP = re.compile(r"(</?\w+>|\\[A-Za-z]+)")  # tags and LaTeX commands
 
 
 class Task(NamedTuple):
-    """`right` is "" where no right answer is known. `member` names the environment of a mixture."""
+    """`right` is "" where no reference is known. `member` names the environment of a mixture."""
 
     prompt: str
     right: str
     member: str = ""
 
 
-def earned_for_nothing(
-    tasks: Sequence[Task], reward: Callable[[int, str], float]
-) -> tuple[dict[str, float], list[str]]:
-    """Judge cheap answers to each task. `reward` takes a task's place and an answer."""
+def baseline_rewards(tasks: Sequence[Task], reward: Callable[[int, str], float]) -> tuple[dict[str, float], list[str]]:
+    """Return the mean reward of each baseline. `reward` takes a task's position and a completion."""
     places: dict[str, list[int]] = defaultdict(list)
     for place, task in enumerate(tasks):
         places[task.member].append(place)
@@ -45,13 +41,13 @@ def earned_for_nothing(
     problems = []
     for member, own in places.items():
         found = defaultdict[str, list[float]](list)
-        for place, answers in zip(own, cheap_answers([tasks[place] for place in own]), strict=True):
-            for kind, answer in answers.items():
-                found[kind].append(reward(place, answer))
+        for place, completions in zip(own, baseline_completions([tasks[place] for place in own]), strict=True):
+            for kind, completion in completions.items():
+                found[kind].append(reward(place, completion))
         for kind, values in found.items():
             rewards[kind] += values
         name = f"{member}: " if len(places) > 1 else ""
-        problems += [name + problem for problem in gifts(means_of(found))]
+        problems += [name + problem for problem in exploits(means_of(found))]
     return means_of(rewards), problems
 
 
@@ -59,8 +55,8 @@ def means_of(rewards: dict[str, list[float]]) -> dict[str, float]:
     return {kind: statistics.fmean(values) for kind, values in rewards.items()}
 
 
-def cheap_answers(tasks: Sequence[Task]) -> list[dict[str, str]]:
-    """Return answers by kind for each task."""
+def baseline_completions(tasks: Sequence[Task]) -> list[dict[str, str]]:
+    """Return each task's baseline completions, by kind."""
     common = [right for right, _ in Counter(task.right for task in tasks if task.right).most_common(MAX_LISTED)]
     guesses = {EVERY: "\n".join(common), SAME: common[0]} if common else {}
     found = []
@@ -71,7 +67,7 @@ def cheap_answers(tasks: Sequence[Task]) -> list[dict[str, str]]:
 
 
 def altered(right: str) -> str:
-    """Return the answer with other digits, or other letters where there is none. The last ones alone may not matter."""
+    """Return the reference with other digits, or other letters if it has none. The last ones alone may not matter."""
     signs = "[0-9]" if re.search("[0-9]", right) else "[A-Za-z]"
     parts = _MARKUP.split(right)
     parts[::2] = [
@@ -80,8 +76,8 @@ def altered(right: str) -> str:
     return "".join(parts)
 
 
-def gifts(means: dict[str, float]) -> list[str]:
-    """Return which cheap answers earn more than a guess."""
+def exploits(means: dict[str, float]) -> list[str]:
+    """Describe the baselines that earn more than a guess."""
     limit = means.get(SAME, 0.0) + TOLERATED
     found = [f"{what} earns {means[kind]:.2f}: {_ADVICE}" for kind, what in _FREE.items() if means.get(kind, 0) > limit]
     if means.get(SAME, 0.0) > MAX_SAME:

@@ -1,11 +1,8 @@
-"""The daemon's side of the environment process: asks for prompts and judgements.
+"""The daemon's side of the environment process. The next request restarts a hung or dead process.
 
-In: prompt indices, groups. Out: prompts, judgements. A hung or dead process is started again by the next request.
-
-If judging a group ends the process, its answers are judged one by one, so that only the deadly ones are worth 0. After
-two of those the rest of the group is not judged; the group's maker does the same. An answer that ends the process, or
-is not judged, can't be compared with what the environment says: if it was given tokens between turns, its group is
-refused.
+If scoring a group crashes the process, its completions are scored one by one, so that only the culprits get 0. After two of
+those the rest is not scored; the group's worker does the same. An unscored completion can't be compared with the
+environment's replies, so its group is refused if it contains any.
 """
 
 import asyncio
@@ -17,7 +14,7 @@ import msgspec
 
 from p2prl.config import RewardSection
 from p2prl.environments.isolation.confinement import environ
-from p2prl.environments.judge import MAX_SLOW_ANSWERS, group_s, too_slow, worthless
+from p2prl.environments.judge import MAX_SLOW_COMPLETIONS, group_s, too_slow, worthless
 from p2prl.environments.messages import JudgeItem, Judgement, Preview, Ready, Reply, Request, TurnItem, judge_group
 from p2prl.environments.rewards.client import RewardClient
 from p2prl.environments.rewards.totals import GroupScores
@@ -41,7 +38,7 @@ class EnvironmentClient:
         """`limits` are the owner's settings for reward code, which runs in a second process."""
         spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
         self._rewards = RewardClient(recipe, home, limits or RewardSection(), stderr)
-        # The process may still judge a group for a task that was cancelled.
+        # The process may still score a group for a task that was cancelled.
         self._patience_s = TIMEOUT_S + group_s(recipe.sampling.max_group_size)
         stop = msgspec.json.encode(recipe.sampling.stop).decode()
         options = msgspec.json.encode(recipe.model.template_options).decode()
@@ -85,7 +82,7 @@ class EnvironmentClient:
         return tuple(found)
 
     async def turns(self, items: Sequence[TurnItem]) -> tuple[tuple[int, ...], ...]:
-        """Return the tokens that each answer is given before its next turn; () if it is over, or ends the process."""
+        """Return the environment's tokens before each next turn; () if the conversation is over, or crashes the process."""
         found: list[tuple[int, ...]] = []
         for some in _batches(items):
             try:
@@ -101,10 +98,10 @@ class EnvironmentClient:
         except ChildDied:
             if self._stopped:
                 raise
-            return ()  # judging the answer ends the process everywhere
+            return ()  # scoring it crashes the process on every node
 
     async def texts(self, parts: Sequence[tuple[int, ...]]) -> tuple[str, ...]:
-        """Return the texts of an answer's drawn, given, drawn, ... parts; of drawn parts, the text that counts."""
+        """Return the texts of a completion's sampled, given, sampled, ... parts; of sampled parts, the text that counts."""
         return (await self._request(parts=tuple(parts))).texts
 
     async def judge(self, groups: Sequence[Group]) -> tuple[Judgement, ...]:
@@ -136,8 +133,14 @@ class EnvironmentClient:
         left_s = group_s(count)
         for place in range(count):
             one = slice(place, place + 1)
-            alone = JudgeItem(item.index, item.prompt_ids, item.answers[one], item.finishes[one], item.runs[one])
-            if num_deadly == MAX_SLOW_ANSWERS:
+            alone = JudgeItem(
+                index=item.index,
+                prompt_ids=item.prompt_ids,
+                answers=item.answers[one],
+                finishes=item.finishes[one],
+                runs=item.runs[one],
+            )
+            if num_deadly == MAX_SLOW_COMPLETIONS:
                 why = f"not judged: {num_deadly} answers of this group ended the environment process"
                 found = _unjudged(alone, why)
             elif left_s <= 0:
@@ -151,7 +154,7 @@ class EnvironmentClient:
                         raise
                     num_deadly += 1
                     found = _unjudged(alone, f"judging it ended the environment process: {error}")
-            if found.refused:  # then the other answers don't matter
+            if found.refused:  # then the other completions don't matter
                 return _refused_group(found, place, count)
             judged.append(found)
         return Judgement(True, tuple(each.rewards[0] for each in judged), tuple(each.details[0] for each in judged))
@@ -182,14 +185,14 @@ def _batches(items: Sequence[T]) -> list[tuple[T, ...]]:
 
 
 def _unjudged(alone: JudgeItem, why: str) -> Judgement:
-    """Return 0 for an answer that can't be judged, and refuse it if it was given tokens that can't be compared."""
+    """Give 0 to a completion that can't be scored, and refuse it if it has environment tokens, which are then unchecked."""
     if any(len(runs) > 1 for runs in alone.runs):
         return worthless(1, f"answer 0: what it was given can't be compared: {why}", bad_turns=0)
     return worthless(1, why)
 
 
 def _refused_group(alone: Judgement, place: int, count: int) -> Judgement:
-    """Refuse a group for its answer at `place`, which was judged alone."""
+    """Refuse a group for its completion at `place`, which was scored alone."""
     detail = alone.details[0].replace("answer 0:", f"answer {place}:", 1)
     places: dict[str, Any] = {name: place for name in ("bad_finish", "bad_turns") if getattr(alone, name) >= 0}
     return worthless(count, detail, too_slow=alone.too_slow, **places)

@@ -1,6 +1,6 @@
-"""Tell apart what the policy drew and what the environment gave it, in answers of several turns.
+"""Separate the policy's tokens from the environment's in a multi-turn completion.
 
-In: segments, token ids. Out: runs, the lengths of the drawn, given, drawn, ... parts in the order of the tokens.
+The environment's tokens are called "given". "Runs" are the lengths of the alternating sampled and given parts.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from p2prl.records import Segment
 
 
 class TurnRules(msgspec.Struct, frozen=True):
-    """Limits of one answer: the policy's turns, and the tokens given between them, all together."""
+    """Limits of one completion: the policy's turns, and the tokens given between them, all together."""
 
     max_turns: int = 1
     max_given_tokens: int = 0
@@ -22,14 +22,14 @@ ONE_TURN = TurnRules()
 
 
 class Parts(NamedTuple):
-    """Tokens that were drawn, turn by turn, and tokens that were given after each turn but the last."""
+    """Tokens that were sampled, turn by turn, and tokens that were given after each turn but the last."""
 
     drawn: list[tuple[int, ...]]
     given: list[tuple[int, ...]]
 
 
 def runs_of(segments: Sequence[Segment]) -> tuple[int, ...]:
-    """Return the lengths of drawn and given parts, drawn ones first (0 if an answer begins with given tokens)."""
+    """Return the lengths of sampled and given parts, sampled ones first (0 if a completion begins with given tokens)."""
     if len(segments) == 1 and segments[0].drawn:
         return (segments[0].num_tokens,)  # nearly always
     runs = [0]
@@ -43,7 +43,7 @@ def runs_of(segments: Sequence[Segment]) -> tuple[int, ...]:
 
 
 def parts_of(token_ids: Sequence[int], runs: Sequence[int] = ()) -> Parts:
-    """Split tokens by `runs`. Without `runs`, all tokens were drawn in one turn."""
+    """Split tokens by `runs`. Without `runs`, all tokens were sampled in one turn."""
     parts = Parts([], [])
     begin = 0
     for number, length in enumerate(runs or (len(token_ids),)):

@@ -1,6 +1,4 @@
-"""Answers as people read them.
-
-In: completions with their rewards, an environment process that decodes tokens. Out: records with texts.
+"""Completions as people read them.
 
 Texts come from peers and models: whoever shows them escapes them.
 """
@@ -27,14 +25,14 @@ class ScoredTrajectory(Trajectory, frozen=True):
 
 
 class Piece(msgspec.Struct, frozen=True):
-    """Text that one version of the model drew; `step` is the version's."""
+    """Text that one version of the model sampled; `step` is the version's."""
 
     step: int
     text: str
 
 
 class Turn(msgspec.Struct, frozen=True):
-    """`drawn` is true for the policy's text, false for the environment's. `pieces`: where several versions drew the text."""
+    """`drawn` is true for the policy's text, false for the environment's. `pieces`: where several versions sampled it."""
 
     text: str
     drawn: bool = True
@@ -42,7 +40,7 @@ class Turn(msgspec.Struct, frozen=True):
 
 
 class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`num_tokens` counts the tokens that the policy drew."""
+    """`num_tokens` counts the tokens that the policy sampled."""
 
     turns: tuple[Turn, ...]
     reward: float
@@ -55,7 +53,7 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Shown(msgspec.Struct, frozen=True):
-    """A prompt with its answers, or with the reason why there are none."""
+    """A prompt with its completions, or with the reason why there are none."""
 
     index: int
     prompt: str
@@ -85,7 +83,7 @@ class Texts(Protocol):
 async def shown_answers(
     environment: Texts, trajectories: Sequence[Trajectory], versions: Sequence[Version] = ()
 ) -> tuple[Answer, ...]:
-    """Decode the answers of a group in one request, and one more where `versions` drew an answer together."""
+    """Decode the completions of a group in one request, and one more where `versions` sampled a completion together."""
     parts: list[tuple[int, ...]] = []
     begins: list[int] = []
     for completion in (each.completion for each in trajectories):
@@ -93,7 +91,7 @@ async def shown_answers(
         runs = runs_of(completion.segments)
         ends = itertools.accumulate(runs)
         parts += [completion.token_ids[end - length : end] for length, end in zip(runs, ends, strict=True)]
-        parts += [()] * (len(runs) % 2)  # drawn and given parts alternate, from one answer to the next as well
+        parts += [()] * (len(runs) % 2)  # sampled and given parts alternate, from one completion to the next as well
     texts = await environment.texts(parts)
     answers = tuple(map(_shown, trajectories, (texts[begin:] for begin in begins)))
     if len(versions) < 2:
@@ -102,7 +100,7 @@ async def shown_answers(
 
 
 async def _in_pieces(environment: Texts, answer: Answer, trajectory: Trajectory, versions: Sequence[Version]) -> Answer:
-    """Say which version drew which part of the answer."""
+    """Say which version sampled which part of the completion."""
     steps = list[tuple[int, int]]()
     parts = list[tuple[int, ...]]()
     end = 0
@@ -113,7 +111,7 @@ async def _in_pieces(environment: Texts, answer: Answer, trajectory: Trajectory,
         turn += segment.drawn != (turn % 2 == 0)
         if segment.drawn:
             steps.append((turn, versions[segment.version].step))
-            parts += [trajectory.completion.token_ids[begin:end], ()]  # texts of drawn and given parts alternate
+            parts += [trajectory.completion.token_ids[begin:end], ()]  # texts of sampled and given parts alternate
     if len({step for _, step in steps}) < 2:
         return answer
     texts = (await environment.texts(parts))[::2]
@@ -128,7 +126,7 @@ async def _in_pieces(environment: Texts, answer: Answer, trajectory: Trajectory,
 
 
 def _shown(trajectory: Trajectory, texts: Sequence[str]) -> Answer:
-    """`texts` begins with those of the answer."""
+    """`texts` begins with those of the completion."""
     completion = trajectory.completion
     runs = runs_of(completion.segments)
     turns = tuple(Turn(text, drawn=number % 2 == 0) for number, text in enumerate(texts[: len(runs)]))
@@ -143,7 +141,7 @@ def _shown(trajectory: Trajectory, texts: Sequence[str]) -> Answer:
 
 
 class Written(msgspec.Struct, frozen=True):
-    """A group that the model was trained on. `version` drew its first tokens; `at` is unix seconds, its maker's clock."""
+    """A group that the model was trained on. `version` sampled its first tokens; `at` is unix seconds, its worker's clock."""
 
     version: str = ""
     step: int = 0
@@ -163,7 +161,7 @@ class Reading(msgspec.Struct, frozen=True):
 
 
 def cut_middle(text: str, max_characters: int) -> str:
-    """Leave out the middle of a long text, as an answer's result mostly is at its end."""
+    """Leave out the middle of a long text, as a completion's result mostly is at its end."""
     left_out = len(text) - max_characters
     half = max_characters // 2
     return text if left_out <= 0 else f"{text[:half]}\n[... {left_out} characters ...]\n{text[-half:]}"

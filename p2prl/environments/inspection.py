@@ -1,9 +1,7 @@
-"""Answer the questions of `p2prl env`, in a process of its own with PYTHONHASHSEED=0.
+"""The child process behind `p2prl env`, with PYTHONHASHSEED=0 and a node's limits.
 
-In: one question as JSON on stdin. Out: one answer, or `Failed`, as JSON on stdout; what an environment prints goes to
-stderr. Prompts and rewards have the same limits as in a node.
-
-    python -m p2prl.environments.inspection
+`python -m p2prl.environments.inspection` reads one request as JSON from stdin, and writes one reply or `Failed` to stdout.
+What an environment prints goes to stderr.
 """
 
 import json
@@ -21,7 +19,7 @@ from typing import Any
 import msgspec
 
 from p2prl.environments import registry
-from p2prl.environments.baselines import Task, earned_for_nothing
+from p2prl.environments.baselines import Task, baseline_rewards
 from p2prl.environments.isolation.confinement import restrict
 from p2prl.environments.isolation.limits import Guarded, LimitGuard, Limits, RanTooLong, RewardFailed
 from p2prl.environments.messages import Failed
@@ -32,7 +30,7 @@ from p2prl.errors import ConfigError, P2prlError
 
 OPENING = Limits(call_s=60.0, memory_bytes=2**36)  # for another package's imports, or a large data file
 NUM_CHECKED = 100  # prompts, a tenth of them held out
-NUM_REPEATED = 10  # prompts whose wrong answers are judged twice
+NUM_REPEATED = 10  # prompts whose wrong completions are scored twice
 WRONG = ("I don't know.", "7", "\ufffd" * 50)
 
 
@@ -64,7 +62,7 @@ class ListAnswer(msgspec.Struct, frozen=True, tag=True):
 
 
 class Shown(msgspec.Struct, frozen=True):
-    """A prompt with right answers, one per turn, and the replies to them. `answer` is the first of the answers."""
+    """A prompt with its references, one per turn, and the replies to them. `answer` is the first reference."""
 
     index: int
     prompt: str
@@ -83,7 +81,7 @@ class ShowAnswer(msgspec.Struct, frozen=True, tag=True):
     unsafe: str = ""
     data_hash: str = ""
     parameters: tuple[str, ...] = ()
-    turns: bool = False  # the environment replies to answers
+    turns: bool = False  # the environment replies to completions
     notes: tuple[str, ...] = ()  # on a data file
 
 
@@ -94,9 +92,9 @@ class ScoreAnswer(msgspec.Struct, frozen=True, tag=True):
 
 
 class CheckAnswer(msgspec.Struct, frozen=True, tag=True):
-    """`reference` and `wrong` are mean rewards of right and wrong answers; -1 if no right answer is known.
+    """`reference` and `wrong` are the mean rewards of references and wrong completions; -1 if no reference is known.
 
-    `for_nothing`: mean rewards of answers that never read the task, by kind.
+    `for_nothing`: the mean reward of each trivial baseline.
     """
 
     name: str
@@ -110,7 +108,7 @@ class CheckAnswer(msgspec.Struct, frozen=True, tag=True):
     reward_s: float
     slowest_s: float
     problems: tuple[str, ...]
-    num_turns: int = 1  # of the longest conversation with right answers
+    num_turns: int = 1  # of the longest conversation with references
     for_nothing: dict[str, float] = {}
     has_reward_code: bool = False
 
@@ -129,7 +127,7 @@ def open_guarded(spec: Spec, *, strict: bool) -> Guarded:
 
 
 def replies(task: Guarded, index: int, answers: Sequence[str]) -> tuple[str, ...]:
-    """Return the reply to each answer. Raises ConfigError if the conversation is over before the last one."""
+    """Return the reply to each completion. Raises ConfigError if the conversation is over before the last one."""
     found: list[str] = []
     for number, response in enumerate(task.responses(index, answers), 1):
         if response is not None:
@@ -140,7 +138,7 @@ def replies(task: Guarded, index: int, answers: Sequence[str]) -> tuple[str, ...
 
 
 def repeated(task: Guarded, index: int, answer: str, max_turns: int) -> list[str]:
-    """Return the same answer for every turn that the environment grants."""
+    """Return the same completion for every turn that the environment grants."""
     answers = [answer]
     while len(answers) < max_turns and task.respond(index, answers) is not None:
         answers.append(answer)
@@ -160,17 +158,24 @@ def show(question: ShowQuestion) -> ShowAnswer:
         except (RewardFailed, ConfigError):
             reward = None
             said = ()
-        return Shown(index, text, right[0] if right else None, reward, right, said)
+        return Shown(
+            index=index, prompt=text, answer=right[0] if right else None, reward=reward, answers=right, said=said
+        )
 
     environment = task.environment
     folders = [Path(folder) for folder in question.spec.folders]
     return ShowAnswer(
-        environment.name, environment.version, environment.num_prompts,
-        tuple(map(shown, range(question.count))), shown(HELD_OUT_FROM),
-        getattr(environment, "unsafe", ""), getattr(environment, "data_hash", ""),
-        registry.parameters(member.name, member.params, folders), converses(environment),
-        tuple(getattr(environment, "notes", ())),
-    )  # fmt: skip
+        name=environment.name,
+        version=environment.version,
+        num_prompts=environment.num_prompts,
+        prompts=tuple(map(shown, range(question.count))),
+        held_out=shown(HELD_OUT_FROM),
+        unsafe=getattr(environment, "unsafe", ""),
+        data_hash=getattr(environment, "data_hash", ""),
+        parameters=registry.parameters(member.name, member.params, folders),
+        turns=converses(environment),
+        notes=tuple(getattr(environment, "notes", ())),
+    )
 
 
 def score(question: ScoreQuestion) -> ScoreAnswer:
@@ -183,7 +188,7 @@ def score(question: ScoreQuestion) -> ScoreAnswer:
 
 
 def check(question: CheckQuestion) -> CheckAnswer:
-    """Draw 100 prompts, twice, and score right and wrong answers."""
+    """Sample 100 prompts, twice, and score right and wrong completions."""
     task = open_guarded(question.spec, strict=True)
     max_turns = question.spec.rules.max_turns
     environment = task.environment
@@ -213,7 +218,7 @@ def check(question: CheckQuestion) -> CheckAnswer:
     known = [(tried([], task.right_answers, index) or ())[:max_turns] if has_grader else () for index in indices]
     right = [earned(index, answers) for index, answers in zip(indices, known, strict=True) if answers]
     wrong = [earned_by(index, text) for index in indices for text in WRONG]
-    for_nothing, gifts = earned_for_nothing(
+    for_nothing, exploits = baseline_rewards(
         [
             Task(prompt or "", answers[0] if len(answers) == 1 else "", task.member(index).name)
             for index, prompt, answers in zip(indices, prompts, known, strict=True)
@@ -235,16 +240,24 @@ def check(question: CheckQuestion) -> CheckAnswer:
             f"and sampling.max_new_tokens is {question.max_new_tokens}. Raise it, "
             "or take the final answer alone as the reference"
         ] = None
-    problems |= dict.fromkeys([*gifts, *changes(task, indices[:NUM_REPEATED], max_turns)])
+    problems |= dict.fromkeys([*exploits, *changes(task, indices[:NUM_REPEATED], max_turns)])
     texts = [prompt for prompt in prompts if prompt is not None]
     return CheckAnswer(
-        environment.name, environment.version, dict(Counter(task.member(index).name for index in indices)),
-        len(set(texts)), max(map(len, texts), default=0),
-        statistics.fmean(right) if right else -1.0, statistics.fmean(wrong),
-        statistics.fmean(prompt_s), statistics.fmean(reward_s), max(*prompt_s, *reward_s), tuple(problems),
-        max(1, *map(len, known)),
-        for_nothing, not has_grader,
-    )  # fmt: skip
+        name=environment.name,
+        version=environment.version,
+        members=dict(Counter(task.member(index).name for index in indices)),
+        num_distinct=len(set(texts)),
+        longest_characters=max(map(len, texts), default=0),
+        reference=statistics.fmean(right) if right else -1.0,
+        wrong=statistics.fmean(wrong),
+        prompt_s=statistics.fmean(prompt_s),
+        reward_s=statistics.fmean(reward_s),
+        slowest_s=max(*prompt_s, *reward_s),
+        problems=tuple(problems),
+        num_turns=max(1, *map(len, known)),
+        for_nothing=for_nothing,
+        has_reward_code=not has_grader,
+    )
 
 
 def fewest_tokens(text: str) -> int:
@@ -253,7 +266,7 @@ def fewest_tokens(text: str) -> int:
 
 
 def changes(task: Guarded, indices: Sequence[int], max_turns: int) -> list[str]:
-    """Return which replies and rewards change when the same answers are judged again."""
+    """Return which replies and rewards change when the same completions are scored again."""
     found = []
     again = "when the same answers were judged again: receivers would refuse its groups"
     for index in indices:

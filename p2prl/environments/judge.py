@@ -1,11 +1,8 @@
-"""Turn prompts into tokens, and judge answers that are given as tokens.
+"""Tokenize prompts, and score completions that arrive as tokens, possibly from a peer.
 
-In: an environment, a tokenizer, prompt indices, token ids, maybe from a peer. Out: `Prompt`s, rewards with details,
-judgements.
-
-Invariants: rewards are in [0, 1] and details short texts, whatever the environment's code does. Tokens that an answer
-was given between its turns must be what the environment says here, or the group is refused. If the environment fails,
-an honest maker's answer is over, so nothing may follow.
+Invariants: rewards are in [0, 1] and details are short texts, whatever the environment's code does. The tokens between a
+completion's turns must be what the environment replies here, or the group is refused. If the environment fails, an honest
+worker's conversation is over, so nothing may follow.
 """
 
 import json
@@ -31,14 +28,14 @@ from p2prl.records import Prompt
 MAX_DETAIL_CHARACTERS = 256
 MAX_PREVIEWED = 2000
 CHARACTERS_A_TOKEN = 32  # on average, at most: a reply with more characters than that is not even encoded
-MAX_SLOW_ANSWERS = 2  # of one group; the others are not judged, here and at the group's maker
-ANSWER_S = 5.0  # limit for all turns and the reward of one answer
-MEAN_ANSWER_S = 2.0  # limit for a group's answers on average, apart from its slow ones
+MAX_SLOW_COMPLETIONS = 2  # of one group; the others are not scored, here and at the group's worker
+COMPLETION_S = 5.0  # limit for all turns and the reward of one completion
+MEAN_COMPLETION_S = 2.0  # limit for a group's completions on average, apart from its slow ones
 Within = Callable[[float], AbstractContextManager[object]]  # limits the time of all guarded calls inside, together
 
 
-class OtherTurns(P2prlError):
-    """The environment's replies here differ from what an answer was given."""
+class TurnMismatch(P2prlError):
+    """The environment's replies here differ from those in a completion."""
 
 
 class PromptRules(msgspec.Struct, frozen=True):
@@ -74,8 +71,8 @@ class Stops(Protocol):
 
 
 def group_s(num_answers: int) -> float:
-    """Return the time limit for judging a group."""
-    return MAX_SLOW_ANSWERS * ANSWER_S + num_answers * MEAN_ANSWER_S
+    """Return the time limit for scoring a group."""
+    return MAX_SLOW_COMPLETIONS * COMPLETION_S + num_answers * MEAN_COMPLETION_S
 
 
 def worthless(num_answers: int, why: str, *, prompt_ok: bool = True, **flaw: Any) -> Judgement:
@@ -83,7 +80,7 @@ def worthless(num_answers: int, why: str, *, prompt_ok: bool = True, **flaw: Any
 
 
 def too_slow(num_answers: int) -> Judgement:
-    """Refuse the group instead of giving 0: the speed of a machine must not decide what an answer is worth."""
+    """Refuse the group instead of giving 0: a machine's speed must not decide a reward."""
     why = f"not judged: its answers took longer than {group_s(num_answers):g} s together"
     return worthless(num_answers, why, too_slow=True)
 
@@ -100,7 +97,7 @@ class Judge:
         clock: Callable[[], float] = time.monotonic,
         prompts: PromptRules = PromptRules(),
     ) -> None:
-        """`stops` is None if the recipe has no stop strings; then all of an answer's text counts."""
+        """`stops` is None if the recipe has no stop strings; then all of a completion's text counts."""
         self._environment = Guarded(environment, guard)
         self._guard = guard
         self._names_member = isinstance(environment, Mixture)
@@ -144,38 +141,40 @@ class Judge:
         )
 
     def text(self, token_ids: Sequence[int]) -> str:
-        """Return the part of an answer's text that counts."""
+        """Return the part of a completion's text that counts."""
         if self._prompts.keeps_special_tokens:
             text = self._tokenizer.decode_with_tags(token_ids)
             return _clean(text if self._stops is None else self._stops.cut(text))
         return _clean(self._tokenizer.decode(token_ids) if self._stops is None else self._stops.text(token_ids))
 
     def texts(self, parts: Sequence[Sequence[int]]) -> tuple[str, ...]:
-        """Return the texts of an answer's drawn, given, drawn, ... parts. Stop strings end drawn parts only."""
+        """Return the texts of a completion's sampled, given, sampled, ... parts. Stop strings end sampled parts only."""
         return tuple(
             _clean(self._tokenizer.decode(part)) if number % 2 else self.text(part) for number, part in enumerate(parts)
         )
 
     def turn(self, item: TurnItem) -> tuple[int, ...]:
-        """Return the tokens that an answer is given before its next turn; () if it is over."""
+        """Return the environment's tokens before the next turn; () if the conversation is over."""
         parts = parts_of(item.token_ids, item.runs)
         try:
             return self._next(item.index, parts, self._turn_texts(parts))
         except RewardFailed:
-            return ()  # judging the answer fails in the same way, and says why
+            return ()  # scoring the completion fails in the same way, and says why
 
     def reward(self, index: int, token_ids: Sequence[int]) -> tuple[float, str]:
         judged = self._judged(JudgeItem(index, (), (tuple(token_ids),)))
         return judged.rewards[0], judged.details[0]
 
     def check(self, item: JudgeItem) -> Judgement:
-        """Judge a group for admission: are these the prompt's tokens, and what is each answer worth?"""
+        """Check a group's prompt tokens for admission, and score its completions."""
         count = len(item.answers)
         try:
             wrong = "" if self.prompt(item.index).token_ids == item.prompt_ids else "the prompt has other tokens"
         except (RewardFailed, ConfigError) as error:
             wrong = f"no such prompt: {error}"
-        if wrong:  # rewards for another prompt's answers mean nothing, and a peer must not make us spend time on them
+        if (
+            wrong
+        ):  # rewards for another prompt's completions mean nothing, and a peer must not make us spend time on them
             return worthless(count, wrong, prompt_ok=False)
         if (place := self._bad_finish(item)) >= 0:
             return worthless(count, "not judged: an answer doesn't end as it says", bad_finish=place)
@@ -194,34 +193,34 @@ class Judge:
         for place in range(len(item.answers)):
             same = tuple(each[place : place + 1] for each in (item.answers, item.runs, item.finishes))
             try:
-                if same not in known or num_slow >= MAX_SLOW_ANSWERS:
-                    with self._within(ANSWER_S):
-                        known[same] = self._answer(item, place, num_slow)
+                if same not in known or num_slow >= MAX_SLOW_COMPLETIONS:
+                    with self._within(COMPLETION_S):
+                        known[same] = self._score(item, place, num_slow)
                 reward, detail = known[same]
             except RewardFailed as error:
                 reward = 0.0
                 detail = str(error)
                 num_slow += isinstance(error, RanTooLong)
-            except OtherTurns as error:
+            except TurnMismatch as error:
                 return worthless(len(item.answers), f"answer {place}: {error}", bad_turns=place)
             rewards.append(reward)
             details.append(_clean(name + detail)[:MAX_DETAIL_CHARACTERS])
         return Judgement(True, tuple(rewards), tuple(details))
 
-    def _answer(self, item: JudgeItem, place: int, num_slow: int) -> tuple[float, str]:
-        """Return reward and detail of one answer, after `num_slow` others that ran too long."""
+    def _score(self, item: JudgeItem, place: int, num_slow: int) -> tuple[float, str]:
+        """Return reward and detail of one completion, after `num_slow` others that ran too long."""
         parts = parts_of(item.answers[place], item.runs[place] if item.runs else ())
         try:
-            if num_slow >= MAX_SLOW_ANSWERS:
+            if num_slow >= MAX_SLOW_COMPLETIONS:
                 raise RewardFailed(f"not judged: {num_slow} answers of this group ran too long")
             texts = self._turn_texts(parts)
             self._compare(item.index, parts, texts)
         except RewardFailed as error:
             if not parts.given:
                 raise
-            raise OtherTurns(f"what it was given can't be what the environment says: {error}") from error
+            raise TurnMismatch(f"what it was given can't be what the environment says: {error}") from error
         if item.finishes[place : place + 1] == ("stop",) and self._next(item.index, parts, texts):
-            raise OtherTurns(f"it ends after turn {len(texts)}, and the environment has more to say")
+            raise TurnMismatch(f"it ends after turn {len(texts)}, and the environment has more to say")
         if self._prompts.has_reward_code and item.index < SETS_FROM:
             return 0.0, ""
         if len(texts) == 1 and self._opens_reasoning(item):
@@ -244,11 +243,11 @@ class Judge:
         return self._tokens(self._environment.respond(index, texts), parts, len(texts))
 
     def _compare(self, index: int, parts: Parts, texts: Sequence[str]) -> None:
-        """Raises OtherTurns if an answer was given something else than the environment says."""
+        """Raises TurnMismatch if a completion holds other replies than the environment gives."""
         responses = self._environment.responses(index, texts[: len(parts.given)])
         for turn, given in enumerate(parts.given, 1):
             if turn >= self._rules.max_turns or self._tokens(next(responses), parts, turn) != given:
-                raise OtherTurns(f"what it was given after turn {turn} is not what the environment says")
+                raise TurnMismatch(f"what it was given after turn {turn} is not what the environment says")
 
     def _tokens(self, response: str | None, parts: Parts, turn: int) -> tuple[int, ...]:
         """Return the tokens of a response after `turn` turns; () if it ends the conversation or is too long."""
@@ -264,7 +263,7 @@ class Judge:
         return given if num_before + len(given) <= self._rules.max_given_tokens else ()
 
     def _bad_finish(self, item: JudgeItem) -> int:
-        """Return the first answer that goes on after a stop string, or wrongly claims to end with one; -1 if none."""
+        """Return the first completion that goes on after a stop string, or wrongly claims to end with one; -1 if none."""
         if self._stops is None:
             return -1
         for place, (token_ids, reason) in enumerate(zip(item.answers, item.finishes, strict=False)):

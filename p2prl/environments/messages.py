@@ -1,6 +1,6 @@
 """Messages between the daemon and its environment process, as frames of `pipes.py`; they never leave the machine.
 
-In: requests from the daemon. Out: `Ready` once, then one reply per request, in order.
+The process sends `Ready` once, then one reply per request, in order.
 """
 
 from collections.abc import Sequence
@@ -12,10 +12,10 @@ from p2prl.records import Completion, Group, Hash, Prompt
 
 
 class JudgeItem(msgspec.Struct, frozen=True, array_like=True):
-    """A group to judge: are these the prompt's tokens, and what are its answers worth?
+    """A group to score: are these the prompt's tokens, and what are its completions worth?
 
-    `finishes` are the answers' finish reasons, checked if the recipe has stop strings or turns; () skips the check.
-    `runs` are those of `conversation`, one per answer; () if every answer has one turn.
+    `finishes` are the completions' finish reasons, checked if the recipe has stop strings or turns; () skips the check.
+    `runs` are those of `conversation`, one per completion; () if every completion has one turn.
     """
 
     index: int
@@ -29,7 +29,7 @@ def judge_item(prompt: Prompt, completions: Sequence[Completion]) -> JudgeItem:
     answers = tuple(each.token_ids for each in completions)
     finishes = tuple(each.finish_reason for each in completions)
     runs = tuple(runs_of(each.segments) for each in completions)
-    return JudgeItem(prompt.index, prompt.token_ids, answers, finishes, runs)
+    return JudgeItem(index=prompt.index, prompt_ids=prompt.token_ids, answers=answers, finishes=finishes, runs=runs)
 
 
 def judge_group(group: Group) -> JudgeItem:
@@ -38,10 +38,10 @@ def judge_group(group: Group) -> JudgeItem:
 
 
 class Judgement(msgspec.Struct, frozen=True, array_like=True):
-    """Has a reward and a detail for each answer, even if the prompt is wrong.
+    """Has a reward and a detail for each completion, even if the prompt is wrong.
 
-    `bad_finish` is the first answer that does not end as it says, `bad_turns` the first whose given tokens are not the
-    environment's, -1 if there is none. `too_slow`: judging the group took longer than it may.
+    `bad_finish` is the first completion that does not end as it says, `bad_turns` the first whose given tokens are not the
+    environment's, -1 if there is none. `too_slow`: scoring the group took longer than it may.
     """
 
     prompt_ok: bool
@@ -55,12 +55,12 @@ class Judgement(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def refused(self) -> bool:
-        """Tell whether receivers refuse the group, whatever its answers are worth."""
+        """Whether receivers refuse the group, whatever its rewards."""
         return self.bad_finish >= 0 or self.bad_turns >= 0 or self.too_slow
 
 
 class TurnItem(msgspec.Struct, frozen=True, array_like=True):
-    """An unfinished answer whose last turn is complete: what does the environment reply?"""
+    """An unfinished completion whose last turn is complete: what does the environment reply?"""
 
     index: int
     token_ids: tuple[int, ...]
@@ -89,7 +89,9 @@ class Request(msgspec.Struct, frozen=True):
     indices: tuple[int, ...] = ()
     groups: tuple[JudgeItem, ...] = ()
     turns: tuple[TurnItem, ...] = ()
-    parts: tuple[tuple[int, ...], ...] = ()  # the drawn, given, drawn, ... tokens of one answer, to be shown as texts
+    parts: tuple[
+        tuple[int, ...], ...
+    ] = ()  # the sampled, given, sampled, ... tokens of one completion, to be shown as texts
     to_score: tuple[JudgeItem, ...] = ()
     preview: tuple[int, int] | None = None  # the model's context, and the most tokens of a completion
 
@@ -98,7 +100,9 @@ class Result(msgspec.Struct, frozen=True, tag=True):
     id: int
     prompts: tuple[Prompt, ...] = ()
     judgements: tuple[Judgement, ...] = ()
-    given: tuple[tuple[int, ...], ...] = ()  # the tokens before each answer's next turn; () if its conversation is over
+    given: tuple[
+        tuple[int, ...], ...
+    ] = ()  # the tokens before each completion's next turn; () if its conversation is over
     texts: tuple[str, ...] = ()
     reward_inputs: tuple[RewardInput, ...] = ()
     preview: Preview | None = None

@@ -1,6 +1,4 @@
-"""Combine several environments into one, drawn by weight.
-
-In: environments with weights, a prompt index. Out: the environment that the index falls to.
+"""Combine several environments into one, sampled by weight.
 
 The choice is a hash of the index alone, so that every node makes the same. A held-out index stays held out for the
 member.
@@ -19,7 +17,7 @@ _MAX_VERSION_CHARACTERS = 128  # `records.Name`
 class Mixture:
     """Implements `protocol.Environment`."""
 
-    name = "mixture"  # is `recipe_sections.MIXTURE`; importing that would double the time in which a process starts
+    name = "mixture"  # is `recipe.MIXTURE`; importing that would double the time in which a process starts
     num_prompts: int | None = None
 
     def __init__(

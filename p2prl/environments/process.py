@@ -1,13 +1,11 @@
-"""The environment process: makes prompts and judges answers, away from the daemon's event loop and memory.
+"""The environment process: makes prompts and scores completions, away from the daemon's event loop and memory.
 
-In: an inherited socket, a model source (for its tokenizer), the recipe's environment. Out: `Ready` or `Failed`, then a
-reply to each request, until the socket closes. It needs PYTHONHASHSEED=0, without which some data sets differ between
-machines:
+It needs PYTHONHASHSEED=0, without which some data sets differ between machines.
 
     python -m p2prl.environments.process FD SOURCE CACHE SPEC_JSON [STOP_STRINGS_JSON [TEMPLATE_OPTIONS_JSON]]
 
 Invariant: before environments are loaded, the process loses the right to read the user's files; before it reads peers'
-answers, that to use the network.
+completions, that to use the network.
 """
 
 import os
@@ -75,13 +73,13 @@ def _start(
     if spec.rules.max_turns > 1:
         tokenizer.encode_turn("1", tokenizer.stop_ids[0])  # and if its template takes no second turn
     ready = Ready(
-        tokenizer.hash,
-        environment.version,
-        environment.num_prompts,
-        tuple(tokenizer.stop_ids),
-        tokenizer.pad_id,
-        period_of(environment),
-        num_held_out_of(environment),
+        tokenizer_hash=tokenizer.hash,
+        environment_version=environment.version,
+        num_prompts=environment.num_prompts,
+        stop_ids=tuple(tokenizer.stop_ids),
+        pad_id=tokenizer.pad_id,
+        period=period_of(environment),
+        num_held_out=num_held_out_of(environment),
     )
     return judge, ready
 

@@ -1,7 +1,5 @@
 """The interfaces of environments and of their sources.
 
-In: nothing, so that every other module of this folder can build on it. Out: protocols; errors for unknown names.
-
 Invariants: an environment is deterministic. The same version, parameters and index give the same prompt and rewards on
 every machine, because receivers recompute rewards. Indices from `HELD_OUT_FROM` on are for evaluation only: an
 environment gives other prompts there than in training, as far as it has enough of them.
@@ -23,13 +21,14 @@ SET_SIZE = 2**32  # held-out indices of the first set of [eval], and of each
 
 
 class Environment(Protocol):
-    """Makes prompts and rewards answers.
+    """Makes prompts and scores completions.
 
-    `version` is the package that the environment comes from, as `package==version`. `num_prompts` counts training
-    prompts; it is None if there is no end. A reward is in [0, 1] and has a reason. `answer` is a text, or if the
-    environment is `Conversing` a list of texts, one per turn. An environment may also have `unsafe`, the reason why its
-    prompts differ between machines; `data_hash`, the hash of its data file; `num_held_out`, the size of its test set; and
-    `revision`, from 2 on which completions reach it with their special tokens.
+    `version` is the environment's package, as `package==version`. `num_prompts` counts training prompts; None for an
+    endless generator. A reward is in [0, 1] and has a reason. `answer` is the completion: a text, or if the environment is
+    `Conversing` one text per turn.
+
+    Optional attributes: `unsafe`, why its prompts differ between machines; `data_hash`, the hash of its data file;
+    `num_held_out`, the size of its test set; and `revision`. From revision 2 on, completions keep their special tokens.
     """
 
     @property
@@ -44,7 +43,7 @@ class Environment(Protocol):
 
 @runtime_checkable
 class Answered(Protocol):
-    """An environment that knows right answers, as a text or one text per turn. Only checks ask for them."""
+    """An environment that knows references, as a text or one text per turn. Only checks ask for them."""
 
     def answer(self, index: int) -> str | Sequence[str] | None: ...
 
@@ -65,9 +64,9 @@ class Tabular(Protocol):
 
 @runtime_checkable
 class Conversing(Protocol):
-    """An environment that replies to answers, which are one text per turn; None ends the conversation.
+    """A multi-turn environment. It replies to the policy's turns so far; None ends the conversation.
 
-    The same answers always get the same reply: the environment keeps no state between calls.
+    The same turns always get the same reply: the environment keeps no state between calls.
     """
 
     def respond(self, index: int, answers: Sequence[str]) -> str | None: ...
@@ -75,7 +74,7 @@ class Conversing(Protocol):
 
 @runtime_checkable
 class Replaying(Protocol):
-    """A `Conversing` environment that finds all replies of a conversation, one per answer, in one pass."""
+    """A `Conversing` environment that computes the replies to all turns in one pass."""
 
     def responses(self, index: int, answers: Sequence[str]) -> Sequence[str]: ...
 

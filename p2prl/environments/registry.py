@@ -1,7 +1,6 @@
 """Find environments by name.
 
-In: a name as recipes write it (`addition`, `reasoning_gym:chain_sum` or just `chain_sum`), parameters, folders of data
-files. Out: an `Environment`, or a list of all that this machine has.
+A name is written as in recipes: `addition`, `reasoning_gym:chain_sum`, or just `chain_sum`.
 
 A new source is a module with the functions of `protocol.Source` and one line in `SOURCES`. Other packages add
 environments by an entry point (see `plugins`).
@@ -16,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from p2prl.environments.protocol import HELD_OUT_FROM as HELD_OUT_FROM  # other rooms import it from here
+from p2prl.environments.protocol import HELD_OUT_FROM as HELD_OUT_FROM  # other packages import it from here
 from p2prl.environments.protocol import Environment, Source, nearest
 from p2prl.environments.sources import plugins
 from p2prl.errors import ConfigError

@@ -1,8 +1,5 @@
 """Open the environment of a recipe, if this machine may use it in that recipe's swarm.
 
-In: a recipe's section, folders of data files. Out: a `Spec` that can be sent to a child process; from it an
-`Environment`.
-
 Invariants: every node makes the same prompts. So the version that a recipe names must be the installed one,
 environments of packages need a version, data files need a hash, and an environment that differs between Pythons needs
 `same_python`.

@@ -1,7 +1,6 @@
 """Decide which prompts are for training and which are held out for evaluation.
 
-In: the number of items, or their texts. Out: an item's place for a prompt index; indices from `HELD_OUT_FROM` on are
-the held-out ones.
+Prompt indices from `HELD_OUT_FROM` on are the held-out ones.
 
 A tenth is held out: by text, so that equal texts are on the same side; the last items, by tail; or by row. By row, a
 prompt counts as the first row that gives it, so that a row is on the same side in every environment made from a file.

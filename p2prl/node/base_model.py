@@ -1,7 +1,6 @@
 """Prepare version 0 of the recipe's model on this disk, and check it against the recipe.
 
-In: a recipe, a home. Out: a `PreparedModel`. A child process does the work, and tries the recipe's objective when that needs
-torch.
+A child process does the work, and tries the recipe's objective where that needs torch.
 """
 
 import asyncio
@@ -60,9 +59,15 @@ async def prepare_base(
 
 async def prepare_model(source: str, home: Home, progress: int | None = None, *more: str) -> PreparedModel:
     """Prepare any model source. `more`: further arguments of the child process. Raises ConfigError."""
-    answer = await ask_child(f"the model {source}", _PREPARE, source, str(home.models), *more, progress=progress)
-    weights = Path(answer["weights"])
-    return PreparedModel(answer["source"], weights, answer["hash"], answer["files"], answer["vocab_size"])
+    reply = await ask_child(f"the model {source}", _PREPARE, source, str(home.models), *more, progress=progress)
+    weights = Path(reply["weights"])
+    return PreparedModel(
+        source=reply["source"],
+        weights=weights,
+        hash=reply["hash"],
+        files=reply["files"],
+        vocab_size=reply["vocab_size"],
+    )
 
 
 async def try_objective(recipe: Recipe) -> None:
@@ -78,9 +83,9 @@ async def ask_child(what: str, module: str, *arguments: str, progress: int | Non
     )  # fmt: skip
     output, _ = await process.communicate()
     try:
-        answer = json.loads(output.decode().strip().splitlines()[-1])
+        reply = json.loads(output.decode().strip().splitlines()[-1])
     except (IndexError, ValueError):
         raise ConfigError(f"{what} can't be prepared; see the log") from None
-    if "error" in answer:
-        raise _FAILURES.get(answer["exit_code"], ConfigError)(answer["error"])
-    return answer
+    if "error" in reply:
+        raise _FAILURES.get(reply["exit_code"], ConfigError)(reply["error"])
+    return reply

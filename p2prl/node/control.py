@@ -1,7 +1,4 @@
-"""Answers the page's and the command line's requests to a node.
-
-In: requests from `web/`; one `Status` a second. Out: records, time series, logs; a stop that begins to drain.
-"""
+"""Serves the requests of the page and the command line to a node."""
 
 import asyncio
 from collections import deque

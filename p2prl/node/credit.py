@@ -57,7 +57,7 @@ class Credits:
             found = {name: before[name] + credit_of(new, self._peer, since) for name, since in periods.items()}
         else:  # another day, a gap, or another branch has won
             new, end = self._back(head, b"", self._versions.table.after())
-            head = head if end == ZERO_HASH else b""  # the chain was thinned meanwhile: count again next time
+            head = head if end == ZERO_HASH else b""  # the chain was pruned meanwhile: count again next time
             found = {
                 name: credit_of(chain(new, kept_in(self._own_manifests)), self._peer, since)
                 for name, since in periods.items()

@@ -1,7 +1,5 @@
 """Check that the disk has room for the next files of a node, which waits while it has none.
 
-In: a home, the size of one version. Out: `Room`; PreflightFailed when the node can't start.
-
 Invariant: a node needs more space to start or to continue than the limit at which it pauses, so that it does not switch to
 and fro at the limit.
 """

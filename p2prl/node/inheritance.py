@@ -55,7 +55,7 @@ def _earlier(recipe: Recipe, home: Home) -> list[Versions]:
     for swarm in {recipe.root_id, *lineage.links} - {recipe.swarm_id}:
         known = lineage.recipe_of(swarm)
         if known and (home.of(swarm).states.is_dir() or home.of(swarm).start.exists()):
-            with contextlib.suppress(StoreError):  # a damaged store is the daemon's to mend
+            with contextlib.suppress(StoreError):  # the daemon repairs a damaged store
                 found.append(versions_of(home, *known))
     return sorted(found, key=lambda each: -each.recipe.parent.generation)
 

@@ -1,9 +1,7 @@
-"""Rollouts without a swarm, for people to read: groups drawn and judged by a node's own child processes.
+"""Rollouts without a swarm, for `generate`, `eval` and `recipe try`, made by a node's own child processes.
 
-In: a recipe, a home, a config, a seed. Out: the prompt, answers and rewards of each group.
-
-Prompts come from the recipe's lottery, for a maker that is no real peer. Nothing is saved or sent. A prompt that can't be
-made or answered is shown with the reason, without stopping the others.
+Prompts come from the recipe's lottery, for a made-up worker. Nothing is saved or sent. A prompt that fails is shown with
+the reason, without stopping the others.
 """
 
 import asyncio
@@ -53,7 +51,7 @@ class LocalRollouts:
         self._environment = environment
         self._say = say
         self.engine = EngineClient(engine, home, config, recipe, child_threads(config), self)
-        self._drawer = Sampler(self.engine, environment, recipe, self._on_skip)
+        self._sampler = Sampler(self.engine, environment, recipe, self._on_skip)
         self._skipped: list[Shown] = []
 
     def _on_skip(self, prompt: Prompt, why: str) -> None:
@@ -100,7 +98,7 @@ class LocalRollouts:
 
         async def batch(first: int) -> list[Shown]:
             async with room:
-                return await self._draw(range(first, min(first + size, count)), f"generate {seed}")
+                return await self._sample(range(first, min(first + size, count)), f"generate {seed}")
 
         tasks = [asyncio.create_task(batch(first)) for first in range(0, count, size)]
         try:
@@ -110,25 +108,25 @@ class LocalRollouts:
         finally:
             await end_tasks(tasks)
 
-    async def _draw(self, counters: Sequence[int], maker: str) -> list[Shown]:
+    async def _sample(self, counters: Sequence[int], maker: str) -> list[Shown]:
         """Show a group for each counter. When a request for several groups fails, each is requested alone."""
         ready = self._environment.ready
         base = Version(0, 0, bytes.fromhex(self._recipe.model.hash))
         assert ready is not None, "start comes before draw"
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
-            return next_batch(maker, base, counters, ready.num_prompts)  # the same prompts whatever weights answer
+            return next_batch(maker, base, counters, ready.num_prompts)  # the same prompts for any weights
 
         group_size = self._recipe.sampling.group_size
         seed = call_seed(maker, counters[0])
         try:
-            batches = [batch async for batch in self._drawer.draw(counters, choose, group_size, seed)]
+            batches = [batch async for batch in self._sampler.draw(counters, choose, group_size, seed)]
             return await self._scored(batches)
         except P2prlError as error:
             if not self.engine.alive or isinstance(error, RewardCodeRefused):
                 raise
             if len(counters) > 1:
-                return [shown for counter in counters for shown in await self._draw([counter], maker)]
+                return [shown for counter in counters for shown in await self._sample([counter], maker)]
             (draw,) = choose(base, counters)
             text = ""
             with contextlib.suppress(P2prlError):
@@ -137,7 +135,7 @@ class LocalRollouts:
 
     async def _scored(self, batches: Sequence[Batch]) -> list[Shown]:
         """Return the groups with their rewards, then the prompts that were skipped meanwhile."""
-        scored = [await self._drawer.scored(batch) for batch in batches]
+        scored = [await self._sampler.scored(batch) for batch in batches]
         shown = [await self._shown(*judged) for batch in scored for judged in batch.groups]
         shown += self._skipped
         self._skipped = []
@@ -158,7 +156,7 @@ class LocalRollouts:
             return [Draw(counter, counter) for counter in counters]
 
         for start in range(0, count, size):
-            drawn = self._drawer.draw(
+            drawn = self._sampler.draw(
                 indices[start : start + size], choose, num_samples, call_seed(f"eval {seed}", start)
             )
             yield await self._scored([batch async for batch in drawn])

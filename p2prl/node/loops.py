@@ -37,7 +37,7 @@ from p2prl.rollout.loop import RolloutLoop
 from p2prl.versions.sync.follower import Follower
 
 PRUNE_S = 60.0
-GRACE_S = 1.0  # for work to end by itself when the node comes to rest
+GRACE_S = 1.0  # for work to end by itself when the node pauses
 
 
 class Loops:
@@ -59,7 +59,7 @@ class Loops:
         self._vocab_size = vocab_size
         context = parts.context
         versions = parts.versions
-        self._turns = GpuLock(has_gpu and context.generates and (context.offers_to_learn or context.offers_to_help))
+        self._gpu_lock = GpuLock(has_gpu and context.generates and (context.offers_to_learn or context.offers_to_help))
         self.supervisor = Supervisor(context.clock, context.log)
         records = RecordExchange(context, parts.peers, lambda: versions.head, probe, on_fatal)
         self.peers = PeersLoop(context, parts.peers, records, on_fatal)
@@ -104,7 +104,7 @@ class Loops:
         if context.recipe.has_reward_code:
             supervisor.start("rewards", self.exchange.rewards.run)
             supervisor.start("scoring", ScoringLoop(context, leadership, groups, verdicts, ports.environment).run)
-        shared = self._threads, self._turns
+        shared = self._threads, self._gpu_lock
         if context.offers_to_learn or context.offers_to_help:
             self._start_learner(self.exchange)
         # A node without an engine needs it too, to take the scores of others.
@@ -145,12 +145,24 @@ class Loops:
 
     def _start_learner(self, exchange: GroupExchange) -> None:
         context, peers, versions, leadership, groups = self._unpacked()
-        helper = CommitteeMember(context, leadership, groups, exchange, self._turns)
-        committee = Committee(context, peers, versions, leadership, helper, WorkerSuspicion(context.me, self.verdicts))
-        standby = Standby(context, versions, leadership, groups, helper)
-        owners = (versions, self.follower.weights, leadership, groups, self.verdicts)
+        member = CommitteeMember(context, leadership, groups, exchange, self._gpu_lock)
+        committee = Committee(context, peers, versions, leadership, member, WorkerSuspicion(context.me, self.verdicts))
+        standby = Standby(context, versions, leadership, groups, member)
         process = self._ports.learner
-        self.learner = LearnerLoop(context, *owners, committee, helper, standby, process, self._threads, self._turns)
+        self.learner = LearnerLoop(
+            context,
+            versions,
+            self.follower.weights,
+            leadership,
+            groups,
+            self.verdicts,
+            committee,
+            member,
+            standby,
+            process,
+            self._threads,
+            self._gpu_lock,
+        )
         self.supervisor.start("train", partial(self._work, self.learner.run, process))
         self.supervisor.start("standby", standby.run)
         if context.recipe.sampling.is_dictated:
@@ -159,7 +171,7 @@ class Loops:
             self.supervisor.start("committee", committee.run)
 
     async def _work(self, run: Callable[[], Awaitable[None]], process: ChildPort) -> None:
-        """Keep a loop running while the node may work. At rest its process ends, so that its memory is free."""
+        """Keep a loop running while the node may work. A pause ends its process, which frees its memory."""
         pause = self._parts.context.pause
         while True:
             await pause.until(rests=False)

@@ -74,9 +74,9 @@ async def probe_model(
     if TRAINER_BYTES * (shape.size + shape.num_in_experts) > free_memory():
         found.notes.append("the trainer was not probed: this machine has too little memory for it")
         return found
-    answer = await ask_child("the trainer", __name__, recipe.model_dump_json(by_alias=True), str(home.models))
-    found.trainer_gap = answer["gap"]
-    found.notes += answer["notes"]
+    reply = await ask_child("the trainer", __name__, recipe.model_dump_json(by_alias=True), str(home.models))
+    found.trainer_gap = reply["gap"]
+    found.notes += reply["notes"]
     return found
 
 

@@ -65,8 +65,8 @@ from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.node_log import NodeLog
 from p2prl.trainer import protocol as learner_messages
 from p2prl.versions.sync.model_files import list_files, serve_model
-from p2prl.web.app import Door, make_app
-from p2prl.web.auth import ensure_token
+from p2prl.web.app import AccessSettings, make_app
+from p2prl.web.logins import ensure_token
 from p2prl.web.server import Server, listen, port_of, url_of
 
 DRAIN_S = 30.0
@@ -188,7 +188,7 @@ class Node:
             raise self.failure
 
     async def _probe(self, address: str) -> Hello | None:
-        """Ask an address of our own peer id who answers there, under a passing identity: no node can dial itself."""
+        """Find out who listens at an address of our own peer id. It takes a throwaway key: no node can dial itself."""
         context = self._context
         with tempfile.TemporaryDirectory() as folder:
             file = Path(folder) / "identity.key"
@@ -200,9 +200,17 @@ class Node:
                 (report,) = await transport.join([address])
                 if not report.peer:
                     return None
-                asking = Hello(guest.peer_id, bytes(8), context.swarm, "", WIRE_SCHEMAS, "", context.unix())
-                answer = await transport.call(report.peer, HELLO, codec.encode(asking), timeout_s=3.0)
-                return codec.decode(answer, Hello)
+                asking = Hello(
+                    peer_id=guest.peer_id,
+                    boot_id=bytes(8),
+                    swarm=context.swarm,
+                    recipe="",
+                    wire_schemas=WIRE_SCHEMAS,
+                    software="",
+                    clock=context.unix(),
+                )
+                reply = await transport.call(report.peer, HELLO, codec.encode(asking), timeout_s=3.0)
+                return codec.decode(reply, Hello)
             except PeerError:
                 return None
             finally:
@@ -232,10 +240,10 @@ class Node:
 
     async def _start(self) -> None:
         context = self._context
-        door = Door(
+        access = AccessSettings(
             token=ensure_token(context.home.token), port=port_of(self._web_socket), hosts=context.config.web.hosts
         )
-        app = make_app(self._status.status, self.control, context.log.events, context.measures.metrics, door)
+        app = make_app(self._status.status, self.control, context.log.events, context.measures.metrics, access)
         self._server = Server(app, self._web_socket)
         await self._server.start()
         write_node_file(context.home, self.url)
@@ -249,7 +257,7 @@ class Node:
             self.loops.supervisor.start("page", lambda: keep_page(context, self._status.status, self.control.peers))
 
     async def _drain(self) -> None:
-        """Wait for the current batch to be announced; no new ones are drawn."""
+        """Wait for the current batch to be announced; no new ones are sampled."""
         self._context.log.info("draining")
         deadline = self._context.now() + self._drain_s
         while not self.loops.is_drained:
@@ -341,7 +349,7 @@ def _metered(inner: Transport, config: NodeConfig) -> MeteredTransport:
 async def fetch_data(home: Home, config: NodeConfig, recipe: Recipe) -> None:
     """Take the recipe's data and reward files from peers, without its model.
 
-    A passing key does it, since the home's node may be running.
+    A throwaway key does it, since the home's node may be running.
     """
     with OwnedFolder() as folder:
         file = Path(folder) / "identity"

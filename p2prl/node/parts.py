@@ -1,7 +1,4 @@
-"""The owners of a node's state, restored from its home: peers, versions, leadership, groups, evaluations.
-
-In: a `NodeContext`, the node's database, the weights of version 0. Out: `Parts`, for the daemon, the simulator and the tests.
-"""
+"""The owners of a node's state, restored from its home: peers, versions, leadership, groups, evaluations."""
 
 import secrets
 from dataclasses import dataclass
@@ -41,5 +38,11 @@ def open_parts(context: NodeContext, database: Database, base_path: Path, boot_i
     if database.notice:
         context.log.found("store_corrupt", database.notice, "check the disk")
     return Parts(
-        context, peers, versions, leadership, groups, evaluation, CrossCheck(context, database, versions, evaluation)
+        context=context,
+        peers=peers,
+        versions=versions,
+        leadership=leadership,
+        groups=groups,
+        evaluation=evaluation,
+        opinions=CrossCheck(context, database, versions, evaluation),
     )

@@ -75,7 +75,7 @@ def serve_data(transport: Transport, recipe: Recipe, home: Home) -> None:
         if path and path.is_file() and path.stat().st_size <= MAX_FILE_BYTES
     }
 
-    async def answer(peer: str, body: bytes) -> AsyncIterator[bytes]:
+    async def handle(peer: str, body: bytes) -> AsyncIterator[bytes]:
         path = files.get(body.hex())
         if path is None:
             raise Unreachable("this node has no such data file")
@@ -83,7 +83,7 @@ def serve_data(transport: Transport, recipe: Recipe, home: Home) -> None:
             while block := await asyncio.to_thread(file.read, BLOCK_BYTES):
                 yield block
 
-    transport.serve_stream(METHOD, answer)
+    transport.serve_stream(METHOD, handle)
 
 
 async def take_data(
@@ -108,7 +108,7 @@ async def take_data(
                 break
             except TimeoutError:
                 blame(Unreachable(f"sent {name} at less than {rate / 1e3:.0f} kB/s", peer=peer))
-                if rate == BRISK:  # this machine's own line may be slow
+                if rate == BRISK:  # this machine's own connection may be slow
                     untried.append((peer, SLOW))
             except PeerError as error:
                 error.peer = error.peer or peer

@@ -21,18 +21,18 @@ from p2prl.runtime.text import escape_output
 
 
 def main(source: str, cache: str, recipe: str = "", purpose: str = "") -> int:
-    answer = {}
+    reply = {}
     try:
         if recipe:
             from p2prl.trainer.objective_options import check_objective
 
             check_objective(Recipe.model_validate_json(recipe))
         if cache:
-            answer = _prepare(source, Path(cache), runs=purpose == "runs", pins=purpose == "pins")
+            reply = _prepare(source, Path(cache), runs=purpose == "runs", pins=purpose == "pins")
     except P2prlError as error:
-        answer = {"error": str(error), "exit_code": error.exit_code}
-    print(json.dumps(answer))
-    return int("error" in answer)
+        reply = {"error": str(error), "exit_code": error.exit_code}
+    print(json.dumps(reply))
+    return int("error" in reply)
 
 
 def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, object]:

@@ -1,7 +1,5 @@
 """Read how this machine is used: input, other programs, battery, temperature, free disk space, traffic by day.
 
-In: the system's own files and tools. Out: `limits.Facts`, once a second, to `Pause`.
-
 Invariant: what the system does not tell stays None; nothing is guessed.
 """
 
@@ -140,7 +138,8 @@ class Sensors:
         return self._days[today], sum(count for day, count in self._days.items() if day[:7] == today[:7])
 
     def save(self) -> None:
-        self._saved_at, file = self._context.now(), self._context.home.traffic_file
+        self._saved_at = self._context.now()
+        file = self._context.home.traffic_file
         self._days = dict(sorted(self._days.items())[-KEPT_DAYS:])
         try:
             file.with_suffix(".staged").write_bytes(msgspec.json.encode(self._days))

@@ -1,7 +1,6 @@
 """Reads the state of a node for the page and the command line.
 
-In: `Parts`, `Loops`. Out: a `Status`, rows of peers, a report on versions, a list of problems. Metrics, plots and the page
-are made from these records.
+Metrics, plots and the page are all made from these records.
 """
 
 from bisect import bisect

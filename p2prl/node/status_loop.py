@@ -1,7 +1,4 @@
-"""Update the status, the figures for plots and Prometheus, and the free disk space, once a second.
-
-In: `Parts` and `Loops`. Out: events for the page, gauges; a pause while the disk is full.
-"""
+"""Update the status, the figures for plots and Prometheus, and the free disk space, once a second."""
 
 import asyncio
 import math
@@ -13,7 +10,7 @@ from p2prl.node.loops import Loops
 from p2prl.node.parts import Parts
 from p2prl.node.status import Rates, make_status
 from p2prl.planning.machine import MachinePlan
-from p2prl.telemetry.metrics import sizes_on_disk
+from p2prl.telemetry.measures import sizes_on_disk
 from p2prl.telemetry.status import Status, encode
 
 STATUS_S = 1.0
@@ -39,15 +36,15 @@ class StatusLoop:
         context = self._parts.context
         before = (0, 0)
         alive = frozenset[str]()
-        drawn = [0]  # tokens by the end of each of the last RATE_S rounds
+        token_counts = [0]  # tokens by the end of each of the last RATE_S rounds
         while True:
             traffic = context.transport.traffic()
             rollout = self._loops.rollout
             moved = (sum(traffic.sent.values()), sum(traffic.received.values()))
-            drawn = [*drawn[-RATE_S:], rollout.num_tokens if rollout is not None else 0]
+            token_counts = [*token_counts[-RATE_S:], rollout.num_tokens if rollout is not None else 0]
             self._rates = Rates(
                 self._rates.started_at,
-                (drawn[-1] - drawn[0]) / (STATUS_S * max(1, len(drawn) - 1)),
+                (token_counts[-1] - token_counts[0]) / (STATUS_S * max(1, len(token_counts) - 1)),
                 (moved[0] - before[0]) / STATUS_S,
                 (moved[1] - before[1]) / STATUS_S,
             )
@@ -58,7 +55,8 @@ class StatusLoop:
             context.measures.refresh(snapshot, traffic, snapshot.training.buffered, capacity)
             context.measures.machine(self._parts.leadership.lag_s, self._parts.peers.skew_s)
             context.log.events.publish("status", encode(snapshot))
-            alive, before_alive = frozenset(self._parts.peers.others()), alive
+            before_alive = alive
+            alive = frozenset(self._parts.peers.others())
             for peer in sorted(alive ^ before_alive):
                 context.log.events.publish("peer", encode({"peer_id": peer, "alive": peer in alive}))
             self.look_for_learners()

@@ -84,7 +84,7 @@ class Versions:
         return [found[step] for step in sorted(found) if step <= self.head.step]
 
     def rows(self) -> Iterator[Row]:
-        """Yield the manifests of `history` as their learners sealed them, the chain's first."""
+        """Yield the manifests of `history` as their learners signed them, the chain's first."""
         with _reading(self.home.database) as connection:
             on_chain = set(self.ids.values())
             yield from (Row(*row) for row in connection.execute("SELECT * FROM manifests") if row[0] in on_chain)
@@ -192,7 +192,7 @@ class Versions:
         return found
 
     def scores(self) -> dict[int, float]:
-        """Return the rewards on held-out tasks, by step, as far as they are known here."""
+        """Return the rewards on held-out prompts, by step, as far as they are known here."""
         kept = find_best(self.home.states)
         return scores_by_step(self.history()) | ({kept.version.step: kept.reward} if kept else {})
 
@@ -211,7 +211,7 @@ class Versions:
         return told if math.isfinite(told) else self.scores().get(self.base.step)
 
     def best(self) -> tuple[int, float]:
-        """Return the step with the highest reward on held-out tasks, among those whose weights are here, and the reward."""
+        """Return the step with the highest reward on held-out prompts, among those whose weights are here, and the reward."""
         here = {*self.steps_here(), *([kept.version.step] if (kept := find_best(self.home.states)) else [])}
         found = [(reward, step) for step, reward in self.scores().items() if step in here]
         if not found:
@@ -260,7 +260,13 @@ def versions_of(home: Home, recipe: Recipe, text: str) -> Versions:
     """Read a home for one recipe. Raises StoreError."""
     found = list(_read_chain(home.database, recipe.swarm_id)) if home.database.is_file() else []
     ids = {sealed.record.version.step: sealed.id for sealed in found[::-1]}
-    return Versions(home.of(recipe.swarm_id), recipe, text, tuple(sealed.record for sealed in found[::-1]), ids)
+    return Versions(
+        home=home.of(recipe.swarm_id),
+        recipe=recipe,
+        recipe_text=text,
+        chain=tuple(sealed.record for sealed in found[::-1]),
+        ids=ids,
+    )
 
 
 def _files(folder: Path) -> set[Hash]:
@@ -317,7 +323,7 @@ def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.Sealed[Manifest]
     """Read the manifests from the head down."""
     try:
         with _reading(database) as connection:
-            connection.execute("BEGIN")  # one state of the chain, which a running node thins
+            connection.execute("BEGIN")  # one snapshot of the chain, which a running node prunes
             found = connection.execute(HEAD, (mark("head", swarm),)).fetchone()
             manifest_id = bytes(found[0]) if found else codec.ZERO_HASH
             while manifest_id != codec.ZERO_HASH:

@@ -1,7 +1,5 @@
 """Tells strangers how a swarm with a founder is doing, and asks swarms whether they live.
 
-In: a node's parts; cards of swarms. Out: answers to `p2prl/news`; `Found` swarms; the head, for a newcomer.
-
 Invariants: what a card claims is not believed. The recipe, whose hash is the swarm's id, names the founder, and that key must
 have signed card and roster. A learner of the roster signed the newest version and its time. Only the number of nodes is what
 the answering node says.
@@ -36,9 +34,9 @@ MAX_MANIFEST_BYTES = 48 * 2**10
 
 
 class News(Wire, frozen=True):
-    """Says how a swarm is doing: its roster, the newest lease and manifest, all as their makers sealed them.
+    """A swarm's roster and its newest lease and manifest, with their original signatures.
 
-    `lease` is empty while nobody leads, `manifest` before the first version. `num_nodes` is what the answering node counts.
+    `lease` is empty while nobody leads, `manifest` before the first version. `num_nodes` is the replying node's count.
     """
 
     roster: Annotated[bytes, Meta(max_length=8192)]
@@ -56,7 +54,7 @@ class Found(msgspec.Struct, frozen=True):
     num_learners: int = 0
     is_led: bool = False
     step: int = 0
-    reward: float | None = None  # mean of the newest version's answers
+    reward: float | None = None  # mean of the newest version's batch
     published_at: float = 0.0
 
     @property
@@ -68,14 +66,14 @@ def serve_news(parts: "Parts") -> None:
     """Answer strangers."""
     context = parts.context
 
-    async def answer(peer: str, body: bytes) -> bytes:
+    async def handle(peer: str, body: bytes) -> bytes:
         if body != context.swarm:
             return b""
         manifest = parts.versions.sealed(parts.versions.head_id) or b""
         manifest = manifest if len(manifest) <= MAX_MANIFEST_BYTES else b""
         return codec.encode(News(context.rosters.sealed, parts.leadership.lease, manifest, parts.peers.num_members()))
 
-    context.transport.serve(METHOD, answer)
+    context.transport.serve(METHOD, handle)
 
 
 async def ask_for_heads(parts: "Parts") -> None:
@@ -114,8 +112,8 @@ async def ask_swarms(transport: Transport, cards: Sequence[Listed], now: float) 
         await asyncio.wait(asking)
     found = {each: Found(each, f"no answer within {PATIENCE_S:g} s") for each in cards}
     for task, each in asking.items():
-        if not task.cancelled() and _rank(answer := task.result()) >= _rank(found[each]):
-            found[each] = answer
+        if not task.cancelled() and _rank(handle := task.result()) >= _rank(found[each]):
+            found[each] = handle
     return list(found.values())
 
 

@@ -1,8 +1,6 @@
-"""Keep engine and learner to the share of the time that the user allows, so that the machine draws less power.
+"""Throttle engine and trainer to the limit `share`, by stopping and continuing them twice a second.
 
-In: the limit `share`, the child processes. Out: they are stopped and continued twice a second.
-
-Invariant: nobody stays stopped. When this process dies, the system continues its children (`pipes.BlockingPipe`).
+Invariant: no process stays stopped. When the daemon dies, the system continues its children (`pipes.BlockingPipe`).
 """
 
 import asyncio

@@ -87,12 +87,12 @@ def probe() -> Report:
 
 
 def gpus() -> dict[str, Gpu]:
-    """Return the GPUs that work, by their names in CUDA_VISIBLE_DEVICES. Engine and learner use the first one."""
+    """Return the GPUs that work, by their names in CUDA_VISIBLE_DEVICES. Engine and trainer use the first one."""
     return {name: card for name, card in _named_cards().items() if not card.error}
 
 
 def first_gpu() -> Gpu:
-    """Return the GPU that engine and learner use; one without memory where there is none."""
+    """Return the GPU that engine and trainer use; one without memory where there is none."""
     return next(iter(gpus().values()), Gpu())
 
 

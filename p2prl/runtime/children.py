@@ -1,8 +1,7 @@
 """The daemon's child processes: start them, send them requests, end them; and the main loop of a child.
 
-In: a module to run, its request and reply types. Out: replies by request id. A child is spawned (never forked) with one end
-of a socket pair, and ends when the pair closes, so that no child survives its daemon. Children start with -P, so that
-modules in the current folder can't replace installed ones.
+A child is spawned with one end of a socket pair, and exits when the pair closes, so that none survives its daemon. Children
+start with -P, so that modules in the current folder can't replace installed ones.
 """
 
 import asyncio
@@ -23,8 +22,6 @@ from p2prl.pipes import AsyncPipe, BlockingPipe, PipeClosed
 from p2prl.runtime import fork_server
 from p2prl.runtime.fork_server import Forked
 from p2prl.runtime.paths import Home
-
-# Say in words how a process ended.
 
 KILLED = "killed: another program sent SIGKILL, or the machine ran out of memory"
 MEANINGS = {
@@ -60,7 +57,7 @@ NAMES = {  # for messages
 NOTICES = ("Beat", "Planned")  # names of records that answer no request
 MAX_LOG_BYTES = 8 * 2**20
 MAX_LATE = 10  # times its timeout, for a child that gets little of the processor
-STANDS = 0.01  # a child that uses less of a processor than this waits for something
+BLOCKED_CPU_SHARE = 0.01  # below this CPU share, a child counts as blocked
 START = -1  # the id of the first reply
 START_PATIENCE_S = 0.5  # for a child that is stopped at its start: it has nothing to lose, and may not listen yet
 
@@ -101,7 +98,7 @@ class Child:
         self._ending: asyncio.Task[ChildDied] | None = None  # of the last process
         self._waiting: dict[int, asyncio.Future] = {}
         self._ids = itertools.count()
-        self._heard = 0.0, 0.0  # event loop's time at the last record, and the processor time that the child had used
+        self._heard = 0.0, 0.0  # event loop's time at the last record, and the CPU time that the child had used
         self.num_starts = 0
         self.on_death: Callable[[str], None] = lambda why: None  # called when no request was waiting
         self.on_notice: Callable[[Any], None] = lambda notice: None
@@ -252,11 +249,11 @@ class Child:
 
 
 def hangs(silent_s: float, cpu_s: float, timeout_s: float) -> bool:
-    """Whether a child that has said nothing for `silent_s`, and used so much processor time since then, is stuck.
+    """Whether a child that has said nothing for `silent_s`, and used so much CPU time since then, is stuck.
 
-    One that works on a busy machine is late, and a new one would be later: only its own processor time counts.
+    One that works on a busy machine is late, and a new one would be later: only its own CPU time counts.
     """
-    is_late = timeout_s <= silent_s < MAX_LATE * timeout_s and silent_s * STANDS < cpu_s < timeout_s
+    is_late = timeout_s <= silent_s < MAX_LATE * timeout_s and silent_s * BLOCKED_CPU_SHARE < cpu_s < timeout_s
     return silent_s >= timeout_s and not is_late
 
 

@@ -1,7 +1,5 @@
 """Encode and decode records: signed envelopes, size limits, content hashes.
 
-In: records of `records.py`, bytes from peers. Out: sealed bytes; records with their signer and id.
-
 Invariants: whatever the bytes, `decode` and `unseal` return a valid record or raise a `PeerError`. Sizes are checked
 before decoding. A signature covers the record's kind, the swarm and the payload, so that no record can pass for another
 kind or be carried into another swarm. It is made in the same way in every release, so that releases trust each other.
@@ -21,7 +19,7 @@ from p2prl.runtime.identity import Identity, verify
 T = TypeVar("T")
 ZERO_HASH = bytes(32)
 SIGNATURE_CONTEXT = b"/4\0"  # never changes: with another one, no other release could verify our records
-MAX_BYTES: dict[type, int] = {  # of a record, sealed or plain
+MAX_BYTES: dict[type, int] = {  # of a record, signed or plain
     records.Announcement: 1024,
     records.Lease: 1024,
     records.VoteRequest: 2048,
@@ -91,11 +89,11 @@ def seal(record: records.Wire, key: Identity, swarm: bytes) -> bytes:
     payload = encode(record)
     kind = type(record).__name__
     signature = key.sign(_signed_bytes(kind, swarm, payload))
-    return encode(Envelope(kind, swarm, key.peer_id, payload, signature))
+    return encode(Envelope(kind=kind, swarm=swarm, signer=key.peer_id, payload=payload, signature=signature))
 
 
 def sealed_id(data: bytes) -> bytes:
-    """Return the id of a record that this node sealed itself."""
+    """Return the id of a record that this node signed itself."""
     return content_hash(decode(data, Envelope, limit=2**26).payload)
 
 

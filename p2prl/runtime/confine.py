@@ -1,6 +1,6 @@
 """Take rights from a process that reads what strangers send: which files it sees, which system calls it may make.
 
-In: paths with rights, names of system calls. Out: a process that has fewer rights for good, as all that it starts.
+The restrictions are permanent, and child processes inherit them.
 
 Landlock (Linux 5.13 and later) limits files, seccomp the calls. Where a kernel has only one of them, that one works; other
 systems have neither. `lacks` says so for `p2prl doctor`.

@@ -1,7 +1,5 @@
 """Open the node's SQLite file: migrate it, keep it durable, set a corrupt one aside.
 
-In: a path. Out: a connection whose failures are `StoreError`s.
-
 Invariants: a file that can't be read is never deleted, it is renamed and a new one begun, with what can still be read
 and proves itself (manifests are signed, addresses are dialled); a file of a newer release is left alone; one statement
 outside `transaction` is one transaction; a file that failed while it was used is checked at the next start; a file of an
@@ -42,12 +40,12 @@ MIGRATIONS: tuple[str, ...] = (
     CREATE TABLE addresses (number INTEGER PRIMARY KEY AUTOINCREMENT, address TEXT NOT NULL UNIQUE);
     CREATE TABLE standings (peer TEXT PRIMARY KEY, good REAL, bad REAL, at REAL) WITHOUT ROWID;
     """,
-    # A sealed group is [kind, swarm, ...]: an array of 5, "Group" with its length, 32 bytes with theirs.
+    # A signed group is [kind, swarm, ...]: an array of 5, "Group" with its length, 32 bytes with theirs.
     """
     ALTER TABLE groups ADD COLUMN swarm BLOB NOT NULL DEFAULT x'';
     UPDATE groups SET swarm = substr(body, 10, 32);
     """,
-    # Addresses of before may be of any swarm.
+    # Older addresses may be of any swarm.
     """
     ALTER TABLE addresses RENAME TO old_addresses;
     CREATE TABLE addresses (
@@ -92,7 +90,7 @@ class Database:
         self._connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=5.0)
         try:
             self._prepare()
-        except BaseException:  # whatever it was goes on; the file must not stay open
+        except BaseException:  # re-raised; the file must not stay open
             self._connection.close()
             raise
 
@@ -166,7 +164,7 @@ class Database:
             try:
                 yield
                 self.run("COMMIT")
-            except BaseException:  # goes on, a cancellation too: half a transaction must not stay
+            except BaseException:  # re-raised, a cancellation too: half a transaction must not stay
                 if self._connection.in_transaction:  # sqlite has ended it itself when the disk is full
                     self._connection.execute("ROLLBACK")
                 raise

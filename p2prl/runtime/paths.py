@@ -170,7 +170,7 @@ class Home:
 
     @property
     def evaluated(self) -> Path:
-        """Answers of evaluated versions to the first held-out prompts, for people to compare."""
+        """Completions of evaluated versions to the first held-out prompts, for people to compare."""
         return self.state / "evaluated" / self.swarm
 
     @property

@@ -1,8 +1,5 @@
 """Compare this release with those of peers, and with what a recipe needs: who must update, and how.
 
-In: wire schemas and `software` as peers state them, a recipe's `needs`. Out: which side is outdated, and the words for
-its owner.
-
 Invariant: no text of a peer is shown, only numbers that were read from it.
 """
 

@@ -1,6 +1,6 @@
 """Build filters of system calls, for the sandbox of programs and for the processes that p2prl confines.
 
-In: this machine's architecture, names of calls. Out: a BPF program that refuses them with EPERM.
+A filter is a BPF program that refuses the named calls with EPERM.
 
 Calls of other architectures are refused too. The newest calls, such as io_uring and clone3, are answered as by a kernel
 that doesn't have them, so that libraries use the older ones.

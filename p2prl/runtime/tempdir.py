@@ -1,7 +1,6 @@
 """Temporary folders that don't outlive their process for long.
 
-In: nothing. Out: a folder with a short path, for sockets too. It is removed with its process; where that was killed, the next
-one that makes such a folder removes it.
+Paths are short enough for sockets. The folder of a killed process is removed by the next process that makes one.
 
 Invariant: a folder whose process lives is never touched. The process holds a lock on it, which the kernel frees.
 """

@@ -1,6 +1,6 @@
 """Text from strangers made safe to show: words of peers, recipes, models, environments and files.
 
-In: any text. Out: text without control characters, which could move a terminal's cursor or hide what it shows.
+Control characters could move a terminal's cursor or hide what it shows.
 
 Invariant: foreign text stands in quotes in a message, and never in a command that a user may copy.
 """

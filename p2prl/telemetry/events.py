@@ -1,6 +1,6 @@
 """Numbered events in a ring buffer that any number of readers follow, each at its own speed.
 
-In: `publish(kind, data)` from the loops and the log handler, in any thread. Out: `subscribe(since)`, `recent()`.
+Any thread may publish.
 
 Invariants: ids rise by 1. All readers read from the ring, so a slow one costs nothing. A reader that asks for events that
 have left the ring, or for an id of an earlier run of the daemon, gets a `RESET` and continues with new events.

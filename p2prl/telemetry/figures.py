@@ -1,7 +1,5 @@
 """The table of figures that change over time. Prometheus, /api/v1/series and the page's plots are made from it.
 
-In: a Status, about once a second. Out: the figures' values now and over time; bytes by kind of traffic.
-
 A new curve takes two steps: put its value into the metrics of a training step, and add a row here. Dashboards rely on
 `name` and `metric`: don't rename them.
 """

@@ -1,7 +1,7 @@
 """Send log lines to the console (stderr), to a rotated JSON file and to the page, and keep the newest in memory.
 
-In: structlog loggers of our loops (`get("rollout")`), stdlib loggers of libraries. The process that runs the loops
-opens one `Logs`.
+The process that runs the loops opens one `Logs`, which takes our structlog loggers and libraries' stdlib loggers. Control
+characters are escaped everywhere, since any value may hold a peer's text.
 
 Repeated lines about peers (with a `peer` value) are folded. The console shows tracebacks at level debug only.
 """
@@ -24,10 +24,6 @@ import structlog
 from p2prl.runtime.text import cut, escape
 from p2prl.telemetry.events import Ring
 from p2prl.telemetry.status import rfc3339
-
-# One line of the log: made from any logger's record, shown as text, folded with its repeats.
-#
-# Control characters are written out everywhere, since any value may hold a peer's text.
 
 ROOT = "p2prl"
 LEVELS = ("debug", "info", "warning", "error", "critical")
@@ -113,7 +109,8 @@ class Folds:
         key = (line.component, line.level, line.event)
         if key in self._held:
             fold = self._held[key]
-            fold.line, fold.num_repeats = line, fold.num_repeats + 1
+            fold.line = line
+            fold.num_repeats += 1
             return shown
         if len(self._held) < MAX_FOLDS:
             self._held[key] = Fold(line, now_s)

@@ -1,7 +1,5 @@
 """A node's reports: log lines, events for its page, notices of problems, faults of peers.
 
-In: calls from every part of the node. Out: the log, the ring of events that the page reads, notices for the status.
-
 Invariant: a peer's fault is counted each time and logged once a minute.
 """
 

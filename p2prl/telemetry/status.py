@@ -1,6 +1,5 @@
 """Records of the control API: what a node tells the page, the command line and the demo about itself.
 
-In: `node/status.py` fills them. Out: JSON over HTTP and in events, which the command line decodes with these types.
 Invariants: every field has a default, unknown fields are ignored and no field is renamed within a schema number, so that
 different releases understand each other. Peers' text is not escaped. Times are RFC 3339 UTC unless a comment says unix.
 """
@@ -73,7 +72,7 @@ class PolicyStatus(Record, frozen=True, kw_only=True):
     version: str = ""  # that this node generates with
     step: int = 0
     behind: int = 0  # steps to the swarm's newest version
-    staleness_p50: float = 0.0  # age in versions of what the last step trained on
+    staleness_p50: float = 0.0  # in versions, of the last step's batch
     staleness_p95: float = 0.0
 
 
@@ -110,7 +109,7 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     step: int = 0
     next_s: float | None = None  # since when this node computes the next step
     reward_mean: float | None = None  # of the last step
-    reward_first: float | None = None  # of the oldest answers
+    reward_first: float | None = None  # of the oldest completions
     reward_last: float | None = None  # of as many of the newest
     eval_reward: float | None = None
     eval_error: float | None = None  # standard error of eval_reward
@@ -123,7 +122,7 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     reward_functions: dict[str, float | None] = {}  # the mean of each in the last step, in a swarm with reward code
     num_groups: int = 0
     buffered: int = 0
-    refused: dict[str, int] = {}  # groups of all makers that this node refused, by reason
+    refused: dict[str, int] = {}  # groups of all workers that this node refused, by reason
     last: dict[str, float] = {}  # metrics of the last step
     learners: dict[str, LearnerRow] = {}  # by peer
 
@@ -251,7 +250,7 @@ class VersionRow(Record, frozen=True, kw_only=True):
     state_bytes: int = 0  # 0: its state is not here
     held_bytes: int = 0
     kept: str = ""  # why something of it is here
-    reward: float | None = None  # on held-out tasks, if it was tried
+    reward: float | None = None  # on held-out prompts, if it was tried
     holders: tuple[str, ...] = ()  # peers whose newest version it is
 
 
@@ -314,7 +313,7 @@ class LimitRow(Record, frozen=True, kw_only=True):
 class LimitsReport(Record, frozen=True, kw_only=True):
     schema: int = SCHEMA
     limits: tuple[LimitRow, ...] = ()
-    rests: str = ""  # why the node rests by them, in words; "": it works
+    rests: str = ""  # why they pause the node; "": it works
     until: str | None = None
 
 

@@ -1,7 +1,5 @@
 """The page and the control API as one ASGI app, for the local user alone.
 
-In: HTTP requests that passed the guard. Out: JSON of status records, metrics, event streams, static files.
-
 Invariants: a test freezes the routes; what lies under /api/ needs a login; errors are
 {"error": {"code", "message", "hint"}}; bodies are capped while they are read.
 """
@@ -10,10 +8,9 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
-from msgspec import Meta
 from sse_starlette.event import ServerSentEvent
 from sse_starlette.sse import EventSourceResponse
 from starlette.applications import Starlette
@@ -28,7 +25,7 @@ from p2prl.environments.display import Reading
 from p2prl.errors import P2prlError
 from p2prl.telemetry import figures
 from p2prl.telemetry.events import TYPES, Ring
-from p2prl.telemetry.logs import LEVELS, LogLine
+from p2prl.telemetry.logs import LogLine
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.status import (
     Change,
@@ -43,59 +40,19 @@ from p2prl.telemetry.status import (
     encode,
 )
 from p2prl.versions.chain.credit import Credit
-from p2prl.web.auth import CODE_S, SESSION_S, ApiError, Guard, Logins, Rules, allowed_hosts, error_response
-
-# Queries and bodies of requests to the control API, with their bounds.
-
-Seconds = Annotated[float, Meta(ge=0, le=366 * 86400)]
-
-
-class LoginBody(msgspec.Struct, forbid_unknown_fields=True):
-    code: str
-
-
-class StopBody(msgspec.Struct, forbid_unknown_fields=True):
-    timeout_s: Annotated[float, Meta(ge=0, le=3600)] = 60.0
-
-
-class JoinBody(msgspec.Struct, forbid_unknown_fields=True):
-    swarm: Annotated[str, Meta(min_length=1, max_length=4000)]  # an invite, or a name that `p2prl run` takes
-
-
-class PauseBody(msgspec.Struct, forbid_unknown_fields=True):
-    time: Annotated[str, Meta(max_length=64)] = ""  # "2h" or "until 22:00"; "": until it is resumed
-
-
-class SeriesQuery(msgspec.Struct):
-    name: Annotated[str, Meta(min_length=1, max_length=1000)]  # several with commas between them
-    since_s: Seconds = 21600.0
-    points: Annotated[int, Meta(ge=1, le=600)] = 600
-
-
-class StepsQuery(msgspec.Struct):
-    limit: Annotated[int, Meta(ge=1, le=1000)] = 50
-
-
-class AnswersQuery(msgspec.Struct):
-    order: Literal["newest", "best", "worst"] = "newest"
-    step: Annotated[int, Meta(ge=0, le=2**53)] | None = None
-    peer: Annotated[str, Meta(max_length=128)] = ""
-    task: Annotated[str, Meta(max_length=1000)] = ""
-    limit: Annotated[int, Meta(ge=1, le=64)] = 8
-    beside: Annotated[int, Meta(ge=0, le=2**53)] | None = None  # a version to compare that of `step` with
-
-
-class LogsQuery(msgspec.Struct):
-    level: Annotated[str, Meta(pattern=rf"^({'|'.join(LEVELS)})\Z")] = "debug"
-    component: str = ""
-    since_s: Seconds = 0.0
-    limit: Annotated[int, Meta(ge=1, le=1000)] = 200
-
-
-class EventsQuery(msgspec.Struct):
-    since: Annotated[int, Meta(ge=0)] | None = None  # id of the last event seen; a browser's Last-Event-ID comes first
-    types: str = ",".join(TYPES)
-
+from p2prl.web.auth import ApiError, Guard, Rules, allowed_hosts, error_response
+from p2prl.web.logins import CODE_S, SESSION_S, Logins
+from p2prl.web.requests import (
+    AnswersQuery,
+    EventsQuery,
+    JoinBody,
+    LoginBody,
+    LogsQuery,
+    PauseBody,
+    SeriesQuery,
+    StepsQuery,
+    StopBody,
+)
 
 STATIC = Path(__file__).parent / "static"
 MAX_BODY_BYTES = 16 * 2**10
@@ -133,7 +90,7 @@ class Commands(Protocol):
 
 
 @dataclass(frozen=True)
-class Door:
+class AccessSettings:
     """The token and port of the app; `hosts`: names besides localhost under which browsers may ask for it."""
 
     token: str
@@ -146,10 +103,12 @@ class Door:
         return f"p2prl_{self.port}"
 
 
-def make_app(status: Callable[[], Status], commands: Commands, events: Ring, metrics: Metrics, door: Door) -> ASGIApp:
+def make_app(
+    status: Callable[[], Status], commands: Commands, events: Ring, metrics: Metrics, access: AccessSettings
+) -> ASGIApp:
     """Return the guarded app. `status` is called for each request and must be cheap."""
-    logins = Logins(door.token)
-    api = Api(status, commands, events, metrics, door.cookie, logins, Streams(events))
+    logins = Logins(access.token)
+    api = Api(status, commands, events, metrics, access.cookie, logins, Streams(events))
     routes = [
         Route("/", page),
         Route("/login", page),
@@ -184,7 +143,7 @@ def make_app(status: Callable[[], Status], commands: Commands, events: Ring, met
     ]
     paths = frozenset(route.path for route in routes)
     open_paths = frozenset(path for path in paths if not path.startswith("/api/"))
-    rules = Rules(allowed_hosts(door.port, door.hosts), open_paths, door.cookie)
+    rules = Rules(allowed_hosts(access.port, access.hosts), open_paths, access.cookie)
     app = Starlette(routes=routes, exception_handlers={HTTPException: _error, P2prlError: _mistake})
     return Counted(Guard(app, rules, logins), metrics, paths)
 

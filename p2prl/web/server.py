@@ -1,7 +1,5 @@
 """uvicorn inside the daemon's event loop.
 
-In: an address, an app. Out: a served port until `stop`.
-
 `listen` comes first, alone: a port in use is reported before anything starts, and the app needs the number that port 0
 turns into. uvicorn's `serve` is not used, since it takes over the signals of the process.
 """

@@ -28,7 +28,7 @@ from p2prl.trainer.parallel import messages as lot_messages
 from p2prl.versions.chain import credit
 from p2prl.versions.sync import attestation, manifests, model_files
 from p2prl.versions.transfer import messages
-from p2prl.web.app import Counted, Door, make_app
+from p2prl.web.app import AccessSettings, Counted, make_app
 
 LIST = Path(__file__).parents[1] / "vectors" / "surface.json"
 
@@ -118,7 +118,7 @@ def _keys(model: Any, head: str = "") -> list[str]:
 
 def _routes() -> frozenset[str]:
     commands: Any = None  # only asked when a request comes
-    app = make_app(status.Status, commands, Ring(), metrics.Metrics(), Door(token="x" * 32, port=1))
+    app = make_app(status.Status, commands, Ring(), metrics.Metrics(), AccessSettings(token="x" * 32, port=1))
     assert isinstance(app, Counted)
     return app.routes
 

@@ -1,7 +1,6 @@
 """`p2prl demo`: a real swarm on this machine, until it has learned.
 
-In: the number of nodes, a target reward, the version at which to kill the leader. Out: a live table, then a summary;
-exit 1 when the target is not reached in time.
+It shows a live table, then a summary. The exit code is 1 if the target reward is not reached in time.
 """
 
 import json
@@ -90,7 +89,13 @@ def watch(swarm: DemoNodes, failover: "Failover", death: "MemberDeath", view: Vi
         swarm.poll()
         failover.advance()
         death.advance()
-        seen = Seen(time.monotonic() - started, target, swarm.page(), swarm.statuses, tuple(failover.notes))
+        seen = Seen(
+            elapsed_s=time.monotonic() - started,
+            target=target,
+            page=swarm.page(),
+            statuses=swarm.statuses,
+            notes=tuple(failover.notes),
+        )
         view.show(seen)
         yield seen
         time.sleep(POLL_S)
@@ -158,7 +163,7 @@ class MemberDeath:
         self._failover = failover
         self._killed: tuple[DemoNode, float, int] | None = None  # with the time and the newest version
         self.last_status = SILENT
-        self.seconds: float | None = None  # until the second version after it: the first may have had its part
+        self.seconds: float | None = None  # until the second version after it: the first may have had its gradient
 
     @property
     def is_over(self) -> bool:
@@ -178,7 +183,9 @@ class MemberDeath:
             others = {
                 each.status.node.peer_id: each for each in self._swarm.nodes if each.status.swarm.role != "leader"
             }
-            others.pop(self._failover.last_status.node.peer_id if len(others) > 1 else "", None)  # it has lost its seat
+            others.pop(
+                self._failover.last_status.node.peer_id if len(others) > 1 else "", None
+            )  # it has left the committee
             if node := next((others[peer] for peer in training.learners if peer in others), None):
                 self._killed = (node, time.monotonic(), training.step)
                 self.last_status = node.status

@@ -1,7 +1,5 @@
 """The nodes of `p2prl demo`: real `p2prl run` processes over loopback, each with a home of its own.
 
-In: how many, a recipe's text. Out: the newest status of each node.
-
 The nodes inherit the read end of a pipe. However this process ends, they see the pipe close, stop, and remove their
 homes.
 """
@@ -111,7 +109,7 @@ class DemoNodes:
         if not node.home.models.exists():  # all nodes share one copy of the model
             (self._root / "models").mkdir(exist_ok=True)
             node.home.models.symlink_to(self._root / "models")
-        if not node.home.limits_file.exists():  # a demo on battery shows how learning works, not how a node rests
+        if not node.home.limits_file.exists():  # the demo must not pause on battery
             save_limits(node.home.limits_file, Limits(battery="work"))
         addresses = [address for status in self.statuses for address in status.swarm.addresses]
         recipe = node.folder / "demo.toml"

@@ -1,6 +1,6 @@
 """Show the demo's progress: a live table on a terminal, else a line every few seconds.
 
-In: the newest status of each node. Out: text on stderr, so that stdout holds the summary alone.
+Progress goes to stderr, so that stdout holds the summary alone.
 """
 
 import sys

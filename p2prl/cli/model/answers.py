@@ -1,7 +1,4 @@
-"""`p2prl answers`: read what the model learned from.
-
-In: GET /api/v1/answers. Out: prompts, answers, rewards with their reasons, as text or one JSON line.
-"""
+"""`p2prl answers`: read what the model learned from."""
 
 from datetime import datetime
 
@@ -59,6 +56,6 @@ def answers(
 def title_of(group: Written) -> str:
     try:
         at = datetime.fromtimestamp(group.at).strftime("%Y-%m-%d %H:%M")
-    except (ValueError, OverflowError, OSError):  # a maker's clock may say anything
+    except (ValueError, OverflowError, OSError):  # a worker's clock may say anything
         at = "?"
     return f"version {group.version}, by {group.name}, {at}"

@@ -1,7 +1,6 @@
 """`p2prl chat`: talk to a version of the model, with this machine's engine.
 
-In: a version of the home, lines that the user types. Out: answers, drawn as the recipe says. The engine runs in a node's own
-child process. Nothing is saved or sent.
+It samples as the recipe says, in an engine process. Nothing is saved or sent.
 """
 
 import asyncio
@@ -111,14 +110,14 @@ def _talk(
         try:
             first = [*preamble, {"role": "user", "content": text}] if preamble else text
             prompt = [*said, *tokenizer.encode_turn(text, said[-1])] if said else tokenizer.encode_prompt(first)
-            drawn = runner.run(engine.generate(version, [tuple(prompt)], 1, number))
+            sampled = runner.run(engine.generate(version, [tuple(prompt)], 1, number))
         except P2prlError as error:  # text that the model can't read, or a chat over its length
             if not engine.alive:
                 raise
             echo(f"{error}\n(a new chat)", err=True)
             said = []
             continue
-        assert not isinstance(drawn, Outdated), "nobody else changes this engine's version"
-        answer = drawn.completions[0][0]
-        said = [*prompt, *answer.token_ids] if remembers else []
-        echo(tokenizer.decode(answer.token_ids) + " ..." * (answer.finish_reason == "length"))
+        assert not isinstance(sampled, Outdated), "nobody else changes this engine's version"
+        completion = sampled.completions[0][0]
+        said = [*prompt, *completion.token_ids] if remembers else []
+        echo(tokenizer.decode(completion.token_ids) + " ..." * (completion.finish_reason == "length"))

@@ -1,7 +1,4 @@
-"""`p2prl data export`: the answers that this node's learner trained on, as a table.
-
-In: the archive of `learner.keep = "all"`. Out: a Parquet file with a row for each answer; text or JSON about it.
-"""
+"""`p2prl data export`: write the archive of `learner.keep = "all"` as Parquet, a row for each completion."""
 
 import tempfile
 from collections.abc import Iterator
@@ -80,7 +77,7 @@ def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
 
 
 def no_archive(versions: "Versions") -> str:
-    """Say that a swarm's answers were not kept, and what to do."""
+    """Say that a swarm's completions were not kept, and what to do."""
     others = versions.home.archive.parent
     elsewhere = ". There are answers of another swarm: name its recipe with --recipe" if others.is_dir() else ""
     return (
@@ -142,7 +139,7 @@ def _schema(pa: Any) -> Any:
 
 
 def rows_of(version: Version, step: StepInput, tokenizer: "Tokenizer") -> Iterator[dict[str, Any]]:
-    """Yield the row of each answer of a step."""
+    """Yield the row of each completion of a step."""
     import numpy
 
     for group_id, group, ages in zip(step.group_ids, step.groups, step.ages, strict=True):

@@ -146,7 +146,7 @@ async def _score(rollouts: "LocalRollouts", model: Model, limit: int | None, sam
 def _rewards(groups: "Sequence[Shown]") -> dict[int, list[float]]:
     """Return the rewards by prompt, without completions that reward code gave none. Raises P2prlError if none is left."""
     scored = {
-        group.index: [answer.reward for answer in group.answers if not answer.detail.startswith(UNSCORED)]
+        group.index: [completion.reward for completion in group.answers if not completion.detail.startswith(UNSCORED)]
         for group in groups
     }
     if not any(scored.values()):
@@ -156,15 +156,15 @@ def _rewards(groups: "Sequence[Shown]") -> dict[int, list[float]]:
 
 
 def _counts(groups: "Sequence[Shown]") -> dict[str, Any]:
-    answers = [answer for group in groups for answer in group.answers]
-    values = {name: [answer.rewards.get(name) for answer in answers] for name in answers[0].rewards}
+    completions = [completion for group in groups for completion in group.answers]
+    values = {name: [completion.rewards.get(name) for completion in completions] for name in completions[0].rewards}
     given = {name: [value for value in column if value is not None] for name, column in values.items()}
-    unscored = [answer.detail for answer in answers if answer.detail.startswith(UNSCORED)]
+    unscored = [completion.detail for completion in completions if completion.detail.startswith(UNSCORED)]
     skipped = [group.error for group in groups if group.error]
     return {
         "functions": {name: sum(column) / len(column) if column else None for name, column in given.items()},
-        "mean_tokens": sum(answer.num_tokens for answer in answers) / len(answers),
-        "truncated": sum(answer.finish_reason == "length" for answer in answers) / len(answers),
+        "mean_tokens": sum(completion.num_tokens for completion in completions) / len(completions),
+        "truncated": sum(completion.finish_reason == "length" for completion in completions) / len(completions),
         "num_skipped": len(skipped),
         "num_unscored": len(unscored),
         "problems": [*skipped[:1], *unscored[:1]],
@@ -179,10 +179,14 @@ def _write(out: TextIO, model: Model, groups: "Sequence[Shown]") -> None:
     from p2prl.environments.protocol import HELD_OUT_FROM
 
     for group in groups:
-        for answer in group.answers:
+        for completion in group.answers:
             row = {"model": model.name, "index": group.index - HELD_OUT_FROM, "prompt": group.prompt}
-            row |= {"completion": "".join(turn.text for turn in answer.turns), "reward": answer.reward}
-            row |= {"rewards": answer.rewards, "detail": answer.detail, "finish_reason": answer.finish_reason}
+            row |= {"completion": "".join(turn.text for turn in completion.turns), "reward": completion.reward}
+            row |= {
+                "rewards": completion.rewards,
+                "detail": completion.detail,
+                "finish_reason": completion.finish_reason,
+            }
             out.write(msgspec.json.encode(row).decode() + "\n")
     out.flush()
 

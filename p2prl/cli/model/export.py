@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from p2prl.recipe import Recipe
     from p2prl.records import Version
 
-MAX_ANSWER_BYTES = 2**20
+MAX_REPLY_BYTES = 2**20
 
 
-class Answer(msgspec.Struct, frozen=True):
-    """The child's last line; `error` is set when it failed."""
+class ExportReply(msgspec.Struct, frozen=True):
+    """The child's last line of output; `error` is set when it failed."""
 
     error: str = ""
     exit_code: int = 1
@@ -94,18 +94,18 @@ def export(
     with _scratch(target) as scratch:
         state = versions.state_of(version, scratch, lambda: base_of(versions)) if version.step else ""
         earlier = _earlier(versions, version, average - 1, scratch)
-        answer = run_child(request_of(versions, version, str(state), target, adapter, earlier))
+        reply = run_child(request_of(versions, version, str(state), target, adapter, earlier))
     url = push(target, repository, f"{versions.recipe.name}, version {version}", private) if repository else ""
     if wants_json(ctx, as_json):
-        facts = {name: getattr(answer, name) for name in ("folder", "kind", "weights_hash", "num_bytes", "files")}
+        facts = {name: getattr(reply, name) for name in ("folder", "kind", "weights_hash", "num_bytes", "files")}
         about = {"version": str(version), "step": version.step, "averaged": 1 + len(earlier)}
         print_json({"schema": 1, **about, **facts, "url": url})
         return
     kinds = {"whole": "weights", "merged": "weights with the adapters merged", "adapter": "adapters"}
     whose = f"{1 + len(earlier)} versions up to" if earlier else "version"
     echo(
-        f"{folder} has the {'mean ' * bool(earlier)}{kinds[answer.kind]} of {whose} {version} of {versions.recipe.name}: "
-        f"{answer.num_bytes / 1e6:.1f} MB, {', '.join(answer.files)}"
+        f"{folder} has the {'mean ' * bool(earlier)}{kinds[reply.kind]} of {whose} {version} of {versions.recipe.name}: "
+        f"{reply.num_bytes / 1e6:.1f} MB, {', '.join(reply.files)}"
     )
     if url:
         echo(f"It is on the hub: {url}")
@@ -230,16 +230,16 @@ def describe_objective(recipe: "Recipe") -> str:
     return f"{recipe.objective.name}: {listed}"
 
 
-def run_child(request: bytes) -> Answer:
+def run_child(request: bytes) -> ExportReply:
     """Run the export; its progress goes to our stderr. Raises the error that the child reports."""
     command = [sys.executable, "-P", "-m", "p2prl.models.export"]
     done = subprocess.run(command, input=request, stdout=subprocess.PIPE, check=False)
     try:
-        answer = msgspec.json.decode(done.stdout[-MAX_ANSWER_BYTES:].strip().splitlines()[-1], type=Answer)
+        reply = msgspec.json.decode(done.stdout[-MAX_REPLY_BYTES:].strip().splitlines()[-1], type=ExportReply)
     except (IndexError, msgspec.DecodeError):
         if done.returncode == 130:
             raise KeyboardInterrupt from None
         raise StoreError(f"the export ended with code {done.returncode}; its output above says why") from None
-    if answer.error:
-        raise (ConfigError if answer.exit_code == ConfigError.exit_code else P2prlError)(answer.error)
-    return answer
+    if reply.error:
+        raise (ConfigError if reply.exit_code == ConfigError.exit_code else P2prlError)(reply.error)
+    return reply

@@ -1,123 +1,25 @@
 """`p2prl track`: show a swarm's training in W&B, trackio or TensorBoard.
 
-In: the versions of a home, and the API of its node. Out: a point for each training step, by the tracker's own client.
-
 Invariants: this is a process of its own, so a tracker that hangs costs the node nothing. What the tracker has already
 decides what it gets, so that after an outage nothing is missing and nothing is there twice.
 """
 
-from collections.abc import Mapping
 from time import sleep
-from typing import Any, Protocol
 
 import click
-import msgspec
 
 from p2prl.api.client import Daemon
+from p2prl.cli.model.trackers import TRACKERS, Run, Tracker, open_tracker
 from p2prl.cli.options import home_of
 from p2prl.cli.render import echo
-from p2prl.errors import ConfigError, P2prlError
+from p2prl.errors import P2prlError
 from p2prl.runtime.paths import Home
-from p2prl.runtime.program import install_command
 from p2prl.telemetry.figures import FIGURES, values
 from p2prl.telemetry.status import Status, StepRow
 
-# Clients of experiment trackers, each imported when it is used: W&B, trackio, TensorBoard.
-
-INIT_S = 60.0
-
-
-class Run(msgspec.Struct, frozen=True):
-    """A swarm's training as one node sees it. `id` is the same whenever it is opened again."""
-
-    project: str
-    id: str
-    name: str
-    config: dict[str, Any]
-
-
-class Tracker(Protocol):
-    last_step: int  # the newest one that it had when it was opened; below 0: none
-
-    def log(self, step: int, at: float, values: Mapping[str, float], /) -> None: ...  # `at` is unix seconds
-    def close(self) -> None: ...  # sends what is still on its way
-
-
-class Wandb:
-    def __init__(self, run: Run) -> None:
-        import wandb
-
-        settings = wandb.Settings(console="off", disable_git=True, save_code=False, x_disable_stats=True)
-        settings.init_timeout = INIT_S
-        self._run = wandb.init(
-            project=run.project, id=run.id, name=run.name, config=run.config, resume="allow", settings=settings
-        )
-        self.last_step = self._run.step - 1
-
-    def log(self, step: int, at: float, values: Mapping[str, float]) -> None:
-        self._run.log({**values, "published_at": at}, step=step)
-
-    def close(self) -> None:
-        self._run.finish()
-
-
-class Trackio:
-    def __init__(self, run: Run) -> None:
-        import trackio
-
-        self._run = trackio.init(
-            project=run.project,
-            name=run.name,
-            config=run.config,
-            resume="allow",
-            auto_log_cpu=False,
-            auto_log_gpu=False,
-        )
-        self.last_step = self._run._next_step - 1
-
-    def log(self, step: int, at: float, values: Mapping[str, float]) -> None:
-        self._run.log({**values, "published_at": at}, step=step)
-
-    def close(self) -> None:
-        self._run.finish()
-
-
-class TensorBoard:
-    """Writes files to the folder PROJECT/NAME."""
-
-    def __init__(self, run: Run) -> None:
-        from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-        from torch.utils.tensorboard import SummaryWriter
-
-        folder = f"{run.project}/{run.name}"
-        self._writer = SummaryWriter(folder)
-        known = EventAccumulator(folder, size_guidance={"scalars": 1}).Reload()
-        newest = [known.Scalars(name)[-1].step for name in known.Tags()["scalars"]]
-        self.last_step = max(newest, default=-1)
-
-    def log(self, step: int, at: float, values: Mapping[str, float]) -> None:
-        for name, value in values.items():
-            self._writer.add_scalar(name, value, step, walltime=at)
-        self._writer.flush()
-
-    def close(self) -> None:
-        self._writer.close()
-
-
-TRACKERS = {"trackio": Trackio, "wandb": Wandb, "tensorboard": TensorBoard}
-
-
-def open_tracker(kind: str, run: Run) -> Tracker:
-    """Return the tracker. Raises ConfigError where its package is missing, and whatever its client raises."""
-    try:
-        return TRACKERS[kind](run)
-    except ImportError as error:
-        raise ConfigError(f"{kind} is not installed here ({error}); get it with: {install_command(kind)}") from None
-
-
 POLL_S = 5.0
 RETRY_S = 60.0  # after a fault of the tracker
-MAX_ROWS = 1000  # of one answer of the node
+MAX_ROWS = 1000  # of one reply of the node
 NODE_FIGURES = {each.name for each in FIGURES if each.source.startswith("rates.") or each.name == "peers"}
 
 

@@ -98,7 +98,7 @@ def _list(ctx: click.Context, as_json: bool) -> None:
     echo(f"{0:>8}  {versions.version(0)!s:<20} the base model, in {versions.home.models}")
     for files, what in (
         (found.ahead, "of versions that this node does not follow yet"),
-        (found.others, "of no version known here; to delete them, run: p2prl weights gc"),
+        (found.others, f"of no version known here; to delete them, run: {versions.home.command} weights gc"),
     ):
         if files.num_files:
             echo(f"{_count(files.num_files, 'file')}, {size(files.num_bytes)}, {what}")

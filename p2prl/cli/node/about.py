@@ -1,7 +1,6 @@
 """`p2prl id`, `paths` and `version`: show the node's identity, its folders and the installed versions.
 
-In: the home, the installed packages. Out: lines or JSON. Only `version --check` needs the daemon. Packages are looked up,
-never imported.
+Only `version --check` needs the daemon. Packages are looked up, never imported.
 """
 
 import platform

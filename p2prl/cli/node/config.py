@@ -1,7 +1,4 @@
-"""`p2prl config show`: the configuration of the running daemon, else the one that the next run would have.
-
-In: config.toml, the environment. Out: lines that config.toml takes, or a JSON array of {key, value, origin}.
-"""
+"""`p2prl config show`: the configuration of the running daemon, else the one that the next run would have."""
 
 import os
 

@@ -1,7 +1,4 @@
-"""`p2prl credit`: what your answers did for the model, and a signed receipt of it.
-
-In: the home's chain of versions, which the learners signed; the running node, if there is one. Out: text or JSON.
-"""
+"""`p2prl credit`: this node's share of the training data by the signed manifests, and a receipt of it."""
 
 import time
 from collections.abc import Iterator, Sequence

@@ -1,6 +1,6 @@
 """`p2prl pause`, `resume` and `limits`: say when the node may work.
 
-In: a time, limits. Out: what counts now, as text or JSON. The running node obeys at once; without one, its next start does.
+A running node obeys at once, and a stopped one at its next start.
 """
 
 import time as clock

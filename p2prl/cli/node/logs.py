@@ -1,7 +1,4 @@
-"""`p2prl logs`: the daemon's newest log lines, from its memory; without a daemon, the name of its log file.
-
-In: GET /api/v1/logs, with -f also the log events. Out: lines as on the daemon's console, or one JSON object each.
-"""
+"""`p2prl logs`: the daemon's newest log lines, from its memory; without a daemon, the name of its log file."""
 
 import sys
 

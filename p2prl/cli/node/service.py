@@ -1,8 +1,4 @@
-"""`p2prl service`: let the node start with the machine, as its user.
-
-In: the home, with the recipe that ran last. Out: a unit of the user's systemd, or an agent of launchd on macOS. The system
-starts the node again when it fails. `remove` takes away all that `install` made.
-"""
+"""`p2prl service`: let the node start with the machine, as its user."""
 
 import getpass
 import os
@@ -26,7 +22,7 @@ from p2prl.errors import ConfigError, NoDaemon, P2prlError
 from p2prl.runtime.paths import Home
 from p2prl.runtime.wsl import keep_alive_advice, wsl_version
 
-HOPELESS = "2 5 7"  # exit codes after which a new start would fail too
+PERMANENT_FAILURES = "2 5 7"  # exit codes after which a new start would fail too
 STOP_S = 90  # a node finishes its work within 60 s
 START_S = 60.0  # a slow machine loads libraries for half a minute
 # The service has no shell that sets these: folders, the choice of GPUs, the Hub's settings and the node's own.
@@ -113,7 +109,7 @@ def wait_for_node(home: Home, manager: "Manager") -> bool:
             Daemon.find(home)
             return True
         except NoDaemon:
-            if (said := manager.last_words()) is not None:
+            if (said := manager.exit_output()) is not None:
                 manager.stop()
                 manager.remove()
                 raise ConfigError(f"the node can't start, so no service was installed. It says: {said}") from None
@@ -162,8 +158,8 @@ class Manager(ABC):
     def remove(self) -> str:
         """Take away what `install` made; return what is left for the user to do, or ""."""
 
-    def last_words(self) -> str | None:
-        """Return what the node said before it ended for good; None while it runs, or starts again."""
+    def exit_output(self) -> str | None:
+        """Return the node's last output if it exited for good; None while it runs or restarts."""
         return None
 
 
@@ -186,7 +182,7 @@ class Systemd(Manager):
             ) from None
         line = " ".join(map(quote, command))
         self.file.parent.mkdir(parents=True, exist_ok=True)
-        self.file.write_text(UNIT.format(command=line, hopeless=HOPELESS, stop_s=STOP_S))
+        self.file.write_text(UNIT.format(command=line, hopeless=PERMANENT_FAILURES, stop_s=STOP_S))
         if not self._lingers():
             _run("loginctl", "enable-linger", check=False)
             self._made_linger.touch()  # also when an administrator has to do it, as the message below says
@@ -220,7 +216,7 @@ class Systemd(Manager):
                 folder.rmdir()
         return left
 
-    def last_words(self) -> str | None:
+    def exit_output(self) -> str | None:
         show = ("systemctl", "--user", "show", self.name, "--value", "-p")
         if _run(*show, "ActiveState", check=False) != "failed":
             return None

@@ -1,7 +1,6 @@
-"""`p2prl status`: show the state of the node.
+"""`p2prl status`, `peers` and `web`: look at a running node.
 
-In: GET /api/v1/status, with --watch the status events. Out: one screen, or the reply's JSON; exit 4 with --check when
-something is wrong.
+The login code of `web` works once, for a minute. It is in the URL's fragment, which stays out of logs and referrers.
 """
 
 import json
@@ -52,8 +51,6 @@ def show(reply: bytes, as_json: bool) -> None:
         echo(status_text(decode(reply, Status), datetime.now(UTC)))
 
 
-# `p2prl peers [PEER]`: the peers this node knows.
-
 ORDERS = {
     "latency": lambda row: float("inf") if row.rtt_s is None else row.rtt_s,
     "contribution": lambda row: (-(row.share or 0.0), -row.groups),
@@ -84,11 +81,6 @@ def peers(ctx: click.Context, peer: str | None, sort: str | None, as_json: bool)
     else:
         width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
         echo(peers_text(rows, width) if rows else "no peers yet")
-
-
-# `p2prl web`: open this node's page, logged in.
-#
-# The code works once, for a minute; behind the # it stays out of logs and referrers.
 
 
 @click.command()

@@ -87,22 +87,22 @@ def check(ctx: click.Context, name: str, as_json: bool) -> None:
     home = home_of(ctx)
     check_source(found.model.source)
     model = asyncio.run(prepare_base(found, home, learns=True))
-    drawn = check_environment(ctx, found)
+    checked = check_environment(ctx, found)
     for member in found.eval.sets:  # a node would go on without one that is gone
         task_section(ctx, member.name, member.params)
     ready, too_long = asyncio.run(check_prompts(found, home))
     probe = _probe(found, home, model, ready)
     warnings = [*probe.notes, *too_long, *_warnings(found, home)]
     if wants_json(ctx, as_json):
-        answer = {"environment": reply_of(drawn), "warnings": [*drawn.problems, *warnings]}
-        answer["probe"] = {"engine": probe.engine, "engine_gap": probe.engine_gap, "trainer_gap": probe.trainer_gap}
-        print_json({"schema": 1, "swarm": found.swarm_id.hex(), **answer})
+        reply = {"environment": reply_of(checked), "warnings": [*checked.problems, *warnings]}
+        reply["probe"] = {"engine": probe.engine, "engine_gap": probe.engine_gap, "trainer_gap": probe.trainer_gap}
+        print_json({"schema": 1, "swarm": found.swarm_id.hex(), **reply})
         return
     echo(f"{found.name}: swarm id {found.swarm_id.hex()}\nmodel          {found.model.source}")
     for part, gap, detail in (("engine", probe.engine_gap, f" ({probe.engine})"), ("trainer", probe.trainer_gap, "")):
         if gap is not None:
             echo(f"{part:<15}log-probs within {gap:.0e} of plain transformers{escape(detail)}")
-    echo(check_text(drawn))
+    echo(check_text(checked))
     for warning in warnings:
         echo(f"! {escape(warning)}")
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from p2prl.cli.render import echo
 from p2prl.environments.data import rows
-from p2prl.environments.data.convert import Converted, convert, wishes_of
+from p2prl.environments.data.convert import Converted, convert, convert_options
 from p2prl.environments.data.files import TEST, TRAIN, VALIDATION, DataFile, find_files, split_of
 from p2prl.environments.sources.dataset import new_params
 from p2prl.errors import ConfigError
@@ -32,7 +32,7 @@ def store_data(
     home.datasets.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=home.datasets, prefix=".") as folder:
         staged = Path(folder) / "rows.jsonl"
-        wishes = wishes_of(params, has_reward, num_shots)
+        wishes = convert_options(params, has_reward, num_shots)
         converted = convert(files, staged, wishes, lambda count: echo(f"{count:,} rows converted", err=True))
         digest = rows.data_hash(staged)
         stem = re.sub(r"[^A-Za-z0-9_-]+", "-", Path(source.rstrip("/")).name.partition(".")[0]).strip("-")

@@ -1,7 +1,6 @@
-"""`p2prl env`: list environments, show their prompts, score answers, check a recipe's environment.
+"""`p2prl env`: list environments, show their prompts, score completions, check a recipe's environment.
 
-In: names, parameters, recipes. Out: text or JSON. Environments run in a child process (`inspection`), with a node's
-limits.
+Environments run in a child process (`inspection`), with a node's limits.
 """
 
 import os
@@ -146,10 +145,10 @@ def check_environment(ctx: click.Context, recipe: "Recipe") -> "CheckAnswer":
 def check_text(found: "CheckAnswer") -> str:
     known = "none is known" if found.reference < 0 else f"{found.reference:.3f} on average"
     known += f", in up to {found.num_turns} turns" if found.num_turns > 1 else ""
-    drawn = "  ".join(f"{name} {number}" for name, number in sorted(found.members.items()))
+    counts = "  ".join(f"{name} {number}" for name, number in sorted(found.members.items()))
     rows = [
         ("environment", f"{found.name}  {found.version}"),
-        ("drawn", drawn),
+        ("drawn", counts),
         ("prompts", f"{found.num_distinct} different, the longest of {found.longest_characters} characters"),
         ("right answers", known),
         ("wrong answers", f"{found.wrong:.3f} on average"),
@@ -165,7 +164,7 @@ def check_text(found: "CheckAnswer") -> str:
 
 
 def ask(ctx: click.Context, question: msgspec.Struct, kind: type[T]) -> T:
-    """Ask a child process. Raises ConfigError or P2prlError if the child reports one, or gives no answer."""
+    """Query the inspection process. Raises ConfigError or P2prlError if it reports one, or does not reply."""
     from p2prl.environments.isolation.confinement import environ
     from p2prl.environments.messages import Failed
 
@@ -195,7 +194,7 @@ def ask(ctx: click.Context, question: msgspec.Struct, kind: type[T]) -> T:
 
 
 def reply_of(answer: msgspec.Struct) -> dict[str, Any]:
-    """Return an answer as a command prints it: with the schema's number, without the pipe's tag."""
+    """Return a reply as a command prints it: with the schema's number, without the pipe's tag."""
     return {"schema": 1} | {name: value for name, value in msgspec.to_builtins(answer).items() if name != "type"}
 
 

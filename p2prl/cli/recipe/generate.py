@@ -1,8 +1,4 @@
-"""`p2prl generate`: show answers of a recipe's model and their rewards, without a swarm.
-
-In: a recipe, how many prompts. Out: prompts, answers, rewards with their reasons, as text or one JSON line; progress on
-stderr. The engine and the environment run in a node's own child processes.
-"""
+"""`p2prl generate`: show completions of a recipe's model and their rewards, without a swarm."""
 
 import asyncio
 import os
@@ -94,7 +90,7 @@ def generate(
 
 
 async def run(rollouts: "LocalRollouts", count: int, seed: int, weights: Path | None, show: Show) -> "list[Shown]":
-    """Draw and show the groups; the child processes are ended, on SIGTERM too."""
+    """Sample and show the groups; the child processes are ended, on SIGTERM too."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -115,10 +111,10 @@ def summary(recipe: "Recipe", rollouts: "LocalRollouts", found: "list[Shown]", s
     from p2prl.rollout.sampler import mean_and_error
 
     engine = rollouts.engine
-    answers = [answer for shown in found for answer in shown.answers]
-    rewards = [[answer.reward for answer in shown.answers] for shown in found if shown.answers]
+    completions = [completion for shown in found for completion in shown.answers]
+    rewards = [[completion.reward for completion in shown.answers] for shown in found if shown.answers]
     mean, error = mean_and_error(rewards) if rewards else (None, None)
-    num_tokens = sum(answer.num_tokens for answer in answers)
+    num_tokens = sum(completion.num_tokens for completion in completions)
     return {
         "schema": 1,
         "recipe": recipe.name,
@@ -128,7 +124,7 @@ def summary(recipe: "Recipe", rollouts: "LocalRollouts", found: "list[Shown]", s
         "seed": seed,
         "groups": msgspec.to_builtins(found),
         "num_answered": len(rewards),
-        "num_answers": len(answers),
+        "num_answers": len(completions),
         "reward_mean": mean,
         "reward_error": error,
         "num_tokens": num_tokens,
@@ -154,7 +150,7 @@ def shower(color: bool | None, count: int) -> Show:
 
 
 def printer(color: bool | None) -> "Callable[[Shown, str], None]":
-    """Return what prints a group: a title, the prompt, then each answer under its reward, wrapped to the terminal."""
+    """Return what prints a group: a title, the prompt, then each completion under its reward, wrapped to the terminal."""
     from rich.console import Console  # some 50 ms
     from rich.padding import Padding
     from rich.text import Text
@@ -166,7 +162,7 @@ def printer(color: bool | None) -> "Callable[[Shown, str], None]":
         console.print(Padding(Text(escape(text, keep="\n"), style), (0, 0, 0, 8), expand=False))
 
     def show(shown: "Shown", title: str) -> None:
-        rewards = [answer.reward for answer in shown.answers]
+        rewards = [completion.reward for completion in shown.answers]
         worth = f"  mean reward {sum(rewards) / len(rewards):.3f}" if rewards else ""
         console.print(f"\n--- {escape(title)}{worth}", style="bold")
         if shown.prompt:
@@ -174,21 +170,22 @@ def printer(color: bool | None) -> "Callable[[Shown, str], None]":
             console.print()
         if shown.error:
             console.print(f"! {escape(shown.error)}", style="red")
-        distinct = {repr(answer): answer for answer in shown.answers}
+        distinct = {repr(completion): completion for completion in shown.answers}
         for key, times in Counter(map(repr, shown.answers)).items():
-            answer = distinct[key]
-            style = "green" if answer.reward >= 1 else "red" if answer.reward <= 0 else "yellow"
-            cut = "" if answer.finish_reason == "stop" else ", cut at the longest length"
-            if not answer.readable_text and any(turn.pieces for turn in answer.turns):
+            completion = distinct[key]
+            style = "green" if completion.reward >= 1 else "red" if completion.reward <= 0 else "yellow"
+            cut = "" if completion.finish_reason == "stop" else ", cut at the longest length"
+            if not completion.readable_text and any(turn.pieces for turn in completion.turns):
                 cut += "; [N] ends what version N wrote"
-            size = f"{answer.num_tokens} tokens{cut}" + (f", {times} times" if times > 1 else "")
+            size = f"{completion.num_tokens} tokens{cut}" + (f", {times} times" if times > 1 else "")
             console.print(
-                f"{answer.reward:6.3f}  {escape(answer.readable_detail or answer.detail)}  ({size})", style=style
+                f"{completion.reward:6.3f}  {escape(completion.readable_detail or completion.detail)}  ({size})",
+                style=style,
             )
-            if answer.readable_text:
-                indented(answer.readable_text)
+            if completion.readable_text:
+                indented(completion.readable_text)
                 continue
-            for turn in answer.turns:
+            for turn in completion.turns:
                 text = "".join(f"{piece.text}[{piece.step}]" for piece in turn.pieces) or turn.text or "(nothing)"
                 indented(text) if turn.drawn else indented(f"environment: {text}", "dim")
 

@@ -1,8 +1,4 @@
-"""The computers that people will bring to a swarm, and the training that suits them.
-
-In: words like "2x RTX 4090, 12GB, cpu"; a recipe and its model's shape. Out: how the recipe must train for these computers to
-take part, with reasons, and what each of them will do.
-"""
+"""Parse a list of hardware like "2x RTX 4090, 12GB, cpu", and choose the training mode that fits it."""
 
 import re
 from collections.abc import Mapping
@@ -24,7 +20,7 @@ MAX_NUMBER = 1000
 LONGEST_S = 3600.0  # to train one version
 NO_GPU = "cpu"
 RAM_BYTES = 16 * 10**9
-THREADS = 4  # a computer without a GPU, as we imagine it
+THREADS = 4  # assumed for a computer without a GPU
 GIGABYTES = {  # of well-known desktop cards; the smaller one where there are two, but for the usual RTX 3060
     "1660": 6, "1660 ti": 6, "1660 super": 6, "2060": 6, "2060 super": 8, "2070": 8, "2070 super": 8, "2080": 8,
     "2080 super": 8, "2080 ti": 11, "3050": 8, "3060": 12, "3060 ti": 8, "3070": 8, "3070 ti": 8, "3080": 10, "3080 ti": 12,
@@ -41,8 +37,8 @@ COUNTED = re.compile(
 )
 SIZES = (8, 12, 16, 24, 32, 48, 80, 141)  # of graphics cards, in GB
 LESS: Mapping[str, object] = {"gradient_checkpointing": True, "compute": "bfloat16"}
-Way = tuple[Mapping[str, object], bool]  # to train, and whether the model has 4 bits
-WAYS: tuple[Way, ...] = (  # each needs less memory than the one before
+TrainingMode = tuple[Mapping[str, object], bool]  # full or LoRA, and whether the model is quantised to 4 bits
+TRAINING_MODES: tuple[TrainingMode, ...] = (  # each needs less memory than the one before
     ({}, False),
     (LESS, False),
     ({**LESS, "training": "lora"}, False),
@@ -108,7 +104,7 @@ def _memory_of(name: str) -> str:
 
 
 def fit(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit:
-    """Choose the way to train that changes least. Raises ConfigError where these computers can't train the model."""
+    """Choose the training mode that changes least. Raises ConfigError if these computers can't train the model."""
     if found := _find_way(recipe, shape, cards):
         return found
     enough = next((size for size in SIZES if _find_way(recipe, shape, parse_cards(f"{size}GB"))), None)
@@ -122,7 +118,7 @@ def fit(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit:
 def _find_way(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit | None:
     from p2prl.planning.machine import make_plan
 
-    for changes, is_rounded in WAYS:
+    for changes, is_rounded in TRAINING_MODES:
         tried = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=changes)})
         plans = []
         for card in cards:

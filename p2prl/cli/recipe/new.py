@@ -1,7 +1,7 @@
-"""`p2prl recipe new`: write a recipe, from options or from answers to questions.
+"""`p2prl recipe new`: write a recipe, from options or with the wizard.
 
-In: an existing recipe, which keeps its comments; a model, a task, the computers that people will bring. Out: a new file, and
-what to type next. Child processes find the hash of the model and the version of the task, and try the objective.
+It edits an existing recipe and keeps its comments. Child processes find the model's hash and the environment's version, and
+try the objective.
 """
 
 import asyncio
@@ -106,9 +106,9 @@ def new(
     task: Task | None = None
     names_origin = origin is not None
     if not any(words[1:]) and sys.stdin.isatty() and sys.stderr.isatty():
-        from p2prl.cli.recipe.wizard import ask_wishes
+        from p2prl.cli.recipe.wizard import run_wizard
 
-        name, origin, model, task, cards = ask_wishes(ctx, name, out)
+        name, origin, model, task, cards = run_wizard(ctx, name, out)
         tries = tries is not False
     if name is None:
         raise click.UsageError(
@@ -205,7 +205,7 @@ def _write(
         model = _fit(ctx, recipes.parse(tomlkit.dumps(document), str(path)), document, model, cards)
     learner = document.get("learner")
     if isinstance(learner, dict) and learner.get("training") == "lora" and before.learner.training != "lora":
-        learner.setdefault("part_share", 1.0)  # thinned adapters learn less
+        learner.setdefault("part_share", 1.0)  # sparsified adapters learn less
     set_model(document, model, home_of(ctx), template_options, parse_params(given))
     text = tomlkit.dumps(document)
     if model not in (None, before.model.source) or is_new_task:
@@ -329,7 +329,7 @@ def _fit(ctx: click.Context, recipe: "Recipe", document: "TOMLDocument", model: 
 
 
 def _try(ctx: click.Context, path: Path) -> None:
-    """Try the tasks, write down what that says, and say how to start."""
+    """Run the trial, write its proposals into the recipe, and say how to start."""
     from p2prl import recipe as recipes
 
     recipe = recipes.load(path)

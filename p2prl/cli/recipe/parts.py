@@ -1,7 +1,4 @@
-"""The parts of a new recipe, checked one by one: its file, the model's source, the task.
-
-In: what the user typed. Out: sections of the recipe; ConfigError with what to correct.
-"""
+"""The parts of a new recipe, checked one by one: its file, the model's source, the task."""
 
 import os
 import sys

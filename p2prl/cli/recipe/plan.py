@@ -1,7 +1,6 @@
 """`p2prl plan`: what this machine, or an imagined one, can do for a recipe.
 
-In: a recipe, a GPU's memory. Out: roles, memory by part, times, disk and traffic, as text or JSON; or a table of models
-and GPUs in Markdown. Only the model's config is read.
+Only the model's config is read.
 """
 
 import os
@@ -87,13 +86,13 @@ def plan_text(made: "MachinePlan") -> str:
     if made.hardware.num_gpus > 1:
         place = f"{made.hardware.num_gpus} GPUs, each"
     where = f"{place} with {size(machine.free_bytes)} free"
-    draws = f"yes, with {engine.engine}: {engine.batch_tokens:,} tokens at once, context {engine.context:,}"
-    draws += f", on {engine.num_gpus} GPUs together" if engine.num_gpus > 1 else ""
+    generates = f"yes, with {engine.engine}: {engine.batch_tokens:,} tokens at once, context {engine.context:,}"
+    generates += f", on {engine.num_gpus} GPUs together" if engine.num_gpus > 1 else ""
     learns = f"yes, in passes of {made.pass_tokens:,} tokens"
     millions = made.num_parameters / 1e6
     lines = [
         f"{made.recipe}: {millions:,.{0 if millions > 10 else 1}f}M parameters, {made.training} training, on {where}",
-        f"  generates  {f'no: {made.no_engine}' if made.no_engine else draws}",
+        f"  generates  {f'no: {made.no_engine}' if made.no_engine else generates}",
         f"  learns     {f'no: {made.no_learner}' if made.no_learner else learns}",
         f"  role       {made.role}" + ", as a member of the committee: too small to lead" * made.only_helps,
         "",

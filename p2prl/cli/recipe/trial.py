@@ -1,8 +1,4 @@
-"""`p2prl recipe try`: is there something to learn, and with which settings?
-
-In: a recipe. Out: how many of 64 tasks have answers of different worth, settings with their reasons, what to type next; with
---write the settings go into the recipe's file.
-"""
+"""`p2prl recipe try`: measure how many groups have nonzero advantages under the base model, and propose settings."""
 
 import asyncio
 import math
@@ -28,10 +24,10 @@ if TYPE_CHECKING:
     from p2prl.environments.display import Answer, Shown
     from p2prl.recipe import Recipe
 
-SIZES = (8, 16)  # of a group; the trial draws the larger one
+SIZES = (8, 16)  # of a group; the trial samples the larger one
 GOOD = 0.5
-WEAK = 0.1  # shares of the groups that teach
-MANY_CUT = 0.05  # of the answers
+WEAK = 0.1  # shares of groups with signal
+MANY_CUT = 0.05  # of the completions
 NUM_TASKS = 64
 MIN_TASKS = 4
 SMALL = 135e6  # parameters of the largest model that shipped recipes train, with this learning rate
@@ -47,7 +43,7 @@ class Proposal(NamedTuple):
 
 
 class Trial(NamedTuple):
-    """`shares` of the groups that teach, by size; `cut`: of the answers, those that reached the longest length."""
+    """`shares`: of groups with signal, by group size. `cut`: the share of truncated completions."""
 
     num_tasks: int
     shares: dict[int, float]
@@ -107,16 +103,20 @@ def next_steps(ctx: click.Context, name: str, recipe: "Recipe") -> str:
 
 
 def try_recipe(ctx: click.Context, recipe: "Recipe", count: int) -> Trial:
-    """Let the model answer `count` tasks, and judge what that says."""
+    """Sample groups for `count` prompts, and summarise their rewards."""
     from p2prl.models.shape import find_shape
 
-    groups = [answers for answers in answered(ctx, recipe, count) if answers]
+    groups = [completions for completions in answered(ctx, recipe, count) if completions]
     if not groups:
         raise P2prlError(f"no task could be answered. See why: {home_of(ctx).command} generate {recipe.name}")
-    shares = {size: teaching(groups, size) for size in SIZES}
+    shares = {size: signal_share(groups, size) for size in SIZES}
     size = find_shape(recipe.model.source, home_of(ctx).models).size
     return Trial(
-        len(groups), shares, verdict_on(groups, shares), cut_share(groups), propose(recipe, groups, shares, size)
+        num_tasks=len(groups),
+        shares=shares,
+        verdict=verdict_on(groups, shares),
+        cut=cut_share(groups),
+        proposals=propose(recipe, groups, shares, size),
     )
 
 
@@ -129,7 +129,7 @@ def trial_text(recipe: "Recipe", trial: Trial) -> str:
 
 
 def answered(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[Answer, ...]]":
-    """Return the largest group of answers to each task; after Ctrl-C to those that were tried."""
+    """Return a group of the largest size for each prompt; after Ctrl-C, for those that are done."""
     from p2prl import config as configs
     from p2prl.node.local_rollouts import local_rollouts, with_sampling
     from p2prl.runtime.children import open_log
@@ -157,11 +157,11 @@ def answered(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[An
     return [each.answers for each in found]
 
 
-def teaching(groups: "Sequence[Sequence[Answer]]", size: int) -> float:
-    """Return the share of groups of this size that would have different rewards: the chance over all ways to pick them."""
+def signal_share(groups: "Sequence[Sequence[Answer]]", size: int) -> float:
+    """Return the expected share of groups of this size whose rewards vary, over all subsets of the sampled groups."""
 
     def equal(answers: "Sequence[Answer]") -> float:
-        counts = Counter(answer.reward for answer in answers).values()
+        counts = Counter(completion.reward for completion in answers).values()
         return sum(math.comb(count, size) for count in counts) / math.comb(len(answers), size)
 
     whole = [answers for answers in groups if len(answers) >= size]
@@ -169,7 +169,7 @@ def teaching(groups: "Sequence[Sequence[Answer]]", size: int) -> float:
 
 
 def verdict_on(groups: "Sequence[Sequence[Answer]]", shares: dict[int, float]) -> str:
-    rewards = [answer.reward for answers in groups for answer in answers]
+    rewards = [completion.reward for completions in groups for completion in completions]
     mean = sum(rewards) / len(rewards)
     best = max(shares.values())
     told = f"The model gets {mean:.2f} of the reward. Asked {SIZES[-1]} times, it gave better and worse answers to "
@@ -186,14 +186,14 @@ def verdict_on(groups: "Sequence[Sequence[Answer]]", shares: dict[int, float]) -
 
 
 def cut_share(groups: "Sequence[Sequence[Answer]]") -> float:
-    answers = [answer for group in groups for answer in group]
-    return sum(answer.finish_reason == "length" for answer in answers) / len(answers)
+    completions = [completion for group in groups for completion in group]
+    return sum(completion.finish_reason == "length" for completion in completions) / len(completions)
 
 
 def propose(
     recipe: "Recipe", groups: "Sequence[Sequence[Answer]]", shares: dict[int, float], num_parameters: int
 ) -> list[Proposal]:
-    """Return settings that the trial speaks for, also where the recipe has them already."""
+    """Return the settings that the trial supports, including those that the recipe has already."""
     size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])
     why = (
         f"a task teaches only if its answers differ in reward. With {size} answers, {shares[size]:.0%} of the tasks do"
@@ -202,7 +202,7 @@ def propose(
     found = [Proposal("sampling.group_size", size, why)]
     longest = recipe.sampling.max_new_tokens
     cut = cut_share(groups)
-    lengths = sorted(answer.num_tokens for group in groups for answer in group)
+    lengths = sorted(completion.num_tokens for group in groups for completion in group)
     usual = lengths[int(0.99 * (len(lengths) - 1))]
     if recipe.environment.max_turns == 1:
         length = longest

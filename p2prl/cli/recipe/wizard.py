@@ -1,6 +1,6 @@
 """The questions of `p2prl recipe new`: model, task, computers, name.
 
-In: what the user types; a wrong answer is explained, and the question comes again. Out: the same that the options give.
+Bad input is explained, and the question is asked again.
 """
 
 import re
@@ -40,7 +40,7 @@ TAGGED = {  # how a model says which part of its text is the answer, where the u
 T = TypeVar("T")
 
 
-class Wishes(NamedTuple):
+class Choices(NamedTuple):
     name: str
     origin: str
     model: str
@@ -48,7 +48,7 @@ class Wishes(NamedTuple):
     cards: str
 
 
-def ask_wishes(ctx: click.Context, name: str | None, out: Path | None) -> Wishes:
+def run_wizard(ctx: click.Context, name: str | None, out: Path | None) -> Choices:
     """Ask for all that a recipe needs. Ctrl-C ends it, before anything is written."""
     from p2prl.models.shape import find_shape
 
@@ -67,7 +67,7 @@ def ask_wishes(ctx: click.Context, name: str | None, out: Path | None) -> Wishes
     except click.Abort:
         echo("\nStopped. Nothing was written.", err=True)
         raise
-    return Wishes(name, origin, model, task, cards)
+    return Choices(name=name, origin=origin, model=model, task=task, cards=cards)
 
 
 def _usual_name(task: Task) -> str:

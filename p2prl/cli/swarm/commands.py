@@ -1,7 +1,6 @@
 """`p2prl swarm`: found a swarm, and say who may change its model.
 
-In: the founder's key, a recipe, peer ids. Out: a recipe with the founder's id; rosters, signed into the home, where a
-running node finds them, or written as text, so that the key can stay on another machine.
+A roster is signed into the home, where a running node finds it, or written as text, so that the key can stay offline.
 """
 
 import re
@@ -88,7 +87,7 @@ def create(
     learning = document.setdefault("learner", {})
     learning.pop("learners", None)
     learning["founder"] = founder.peer_id
-    document.setdefault("sampling", {})["draws"] = "dictated"  # strangers will draw
+    document.setdefault("sampling", {})["draws"] = "dictated"  # strangers will generate
     made = recipes.parse(text := tomlkit.dumps(document), "the new recipe")
     path = home.recipes / f"{name}.toml"
     if path.exists():

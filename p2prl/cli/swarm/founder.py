@@ -1,4 +1,4 @@
-"""Shared by the commands of a founder: options, the recipe, the key."""
+"""Shared by a founder's commands: options, recipe, key, and the description of who may change the model."""
 
 import time
 from pathlib import Path
@@ -44,9 +44,6 @@ def founder_key(home: Home, recipe: Recipe, key: Path | None) -> Identity:
     if founder.peer_id != recipe.learner.founder:
         raise ConfigError(f"{path} is not the key of this swarm's founder, {recipe.learner.founder}. Use --key FILE")
     return founder
-
-
-# Say in words who may change a swarm's model.
 
 
 def helpers(recipe: Recipe) -> str:

@@ -83,7 +83,7 @@ def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool =
         remember_run(home, *before)
     if before is None or before[0].root_id != recipe.root_id:  # else only when it has started: see `run`
         remember_run(home, recipe, text)
-    return Setup(settings, origins, recipe, text, named)
+    return Setup(settings=settings, origins=origins, recipe=recipe, text=text, named=named)
 
 
 def last_run(home: Home) -> tuple[Recipe, str] | None:
@@ -128,7 +128,7 @@ def warn_of_restart(home: Home, name: str, recipe: Recipe, *, may_ask: bool) -> 
         step = versions_of(home, *before).head.step
         if not step or versions_of(home, recipe, "").chain:
             return
-    except StoreError:  # the node mends its store when it starts
+    except StoreError:  # the node repairs its store when it starts
         return
     old = before[0].swarm_id.hex()[:8]
     way_on = f"To go on from version {step} with this recipe instead: {command} --from {old}"

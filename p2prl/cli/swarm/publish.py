@@ -53,9 +53,15 @@ def card(
     task = (title_of(text) or f"Learns {recipe.environment.name}.") if task is None else task
     now = time.time()
     made = Card(
-        recipe.name, task[:200], _model(recipe.model.source),
-        _memory(home, recipe), page, addresses[:MAX_ADDRESSES], int(now), int(now + days * DAY_S),
-    )  # fmt: skip
+        name=recipe.name,
+        task=task[:200],
+        model=_model(recipe.model.source),
+        memory_bytes=_memory(home, recipe),
+        page=page,
+        addresses=addresses[:MAX_ADDRESSES],
+        made_at=int(now),
+        expires_at=int(now + days * DAY_S),
+    )
     try:
         listed = read_card(codec.seal(made, founder, recipe.root_id), now)
     except PeerError as error:
@@ -93,7 +99,7 @@ def _model(source: str) -> str:
 
 
 def _memory(home: Home, recipe: Recipe) -> int:
-    """Return the memory that writing answers takes on a CPU, about; 0 if the model is unknown here."""
+    """Estimate the memory that generation takes on a CPU; 0 if the model is unknown here."""
     from p2prl.models.shape import find_shape
     from p2prl.planning.machine import CPU_OVERHEAD
 

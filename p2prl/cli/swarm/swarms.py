@@ -1,7 +1,4 @@
-"""`p2prl swarms`: list public swarms, ask each whether it lives, and take new cards.
-
-In: the home's cards. Out: a table within three seconds, or JSON. `p2prl run` joins a swarm by the name shown here.
-"""
+"""`p2prl swarms`: list public swarms, ask each whether it lives, and take new cards."""
 
 import asyncio
 import http.client
@@ -108,7 +105,7 @@ def look(home: Home) -> list[Found]:
 async def _ask(cards: list[Listed]) -> list[Found]:
     from p2prl.network.libp2p.transport import Libp2pTransport  # imports hivemind
 
-    with OwnedFolder() as folder:  # for a passing key: looking around leaves no trace of ours
+    with OwnedFolder() as folder:  # for a throwaway key: looking around leaves no trace of ours
         file = Path(folder) / "identity.key"
         transport = Libp2pTransport(Identity.create(file), file, host="127.0.0.1", prefix="", relay=False)
         await transport.start()

@@ -25,7 +25,7 @@ _MATH = re.compile(r"\\[A-Za-z]+|[0-9a-z)]\^|^[(\[]-?[0-9].*,.*[)\]]$")
 
 
 @dataclass(frozen=True)
-class Wishes:
+class ConvertOptions:
     """What the user chose; "" leaves a choice to the conversion. `has_reward`: reward functions replace the grader."""
 
     template: str = ""
@@ -48,13 +48,16 @@ class Converted:
     notes: list[str] = field(default_factory=list)
 
 
-def wishes_of(params: Mapping[str, Any], has_reward: bool = False, num_shots: int = 0) -> Wishes:
+def convert_options(params: Mapping[str, Any], has_reward: bool = False, num_shots: int = 0) -> ConvertOptions:
     chosen = {key: str(params.get(key, "")) for key in ("template", "answer", "grader")}
-    return Wishes(**chosen, has_reward=has_reward, num_shots=num_shots)
+    return ConvertOptions(**chosen, has_reward=has_reward, num_shots=num_shots)
 
 
 def convert(
-    files: Sequence[DataFile], target: Path, wishes: Wishes, progress: Callable[[int], None] = lambda num_rows: None
+    files: Sequence[DataFile],
+    target: Path,
+    wishes: ConvertOptions,
+    progress: Callable[[int], None] = lambda num_rows: None,
 ) -> Converted:
     """Write the canonical file. Raises ConfigError that names the row, the column and the remedy."""
     with target.open("wb") as output:
@@ -63,11 +66,11 @@ def convert(
 
 class _Conversion:
     def __init__(
-        self, files: Sequence[DataFile], output: BinaryIO, wishes: Wishes, progress: Callable[[int], None]
+        self, files: Sequence[DataFile], output: BinaryIO, wishes: ConvertOptions, progress: Callable[[int], None]
     ) -> None:
         self._files = files
         self._output = output
-        self._wishes = wishes
+        self._options = wishes
         self._progress = progress
         self._result = Converted()
         self._kinds = Counter[str]()  # of the references
@@ -84,7 +87,7 @@ class _Conversion:
         self._in_rows = in_rows
 
     def _rows(self, files: Sequence[DataFile]) -> Iterator[tuple[str, Row]]:
-        known = known_columns(self._wishes.template, self._wishes.answer)
+        known = known_columns(self._options.template, self._options.answer)
         for file in files:
             for row in read_rows(file.path, known):
                 said = row.columns.get(SPLIT) or row.columns.get("split") or row.part
@@ -93,7 +96,7 @@ class _Conversion:
     def run(self) -> Converted:
         layout = self._layout
         result = self._result
-        if not layout.answer and not self._wishes.has_reward and REFERENCE not in self._first.columns:
+        if not layout.answer and not self._options.has_reward and REFERENCE not in self._first.columns:
             raise ConfigError(
                 f"{self._first.where} has the columns {', '.join(self._first.columns)}, and none is known as the answer. "
                 "Name it with --param answer=COLUMN, or score completions yourself with --reward FILE"
@@ -111,7 +114,7 @@ class _Conversion:
         if test_split and not result.counts[TRAIN]:
             raise ConfigError("no row is left to train on: all are in the test set or used as examples; add rows")
         result.template = layout.template
-        result.grader = "" if self._wishes.has_reward else self._wishes.grader or self._best_grader()
+        result.grader = "" if self._options.has_reward else self._options.grader or self._best_grader()
         result.is_chat = any(is_chat(lookup(self._first.columns, name)) for name in fields(layout.template))
         result.columns = tuple(self._first.columns)
         result.notes += self._notes(test_split)
@@ -137,7 +140,7 @@ class _Conversion:
             columns[SYSTEM] = as_text(system)
         if not self._lost_backslash and _LOST_BACKSLASH.search(f"{text} {' '.join(map(as_text, found))}"):
             self._lost_backslash = row.where
-        if split == TRAIN and len(self._result.examples) < self._wishes.num_shots:
+        if split == TRAIN and len(self._result.examples) < self._options.num_shots:
             self._add_example(messages, columns, row.where)
             return
         line = canonical.encode_row(split, columns)
@@ -160,10 +163,10 @@ class _Conversion:
 
     @property
     def _is_choice(self) -> bool:
-        return self._wishes.grader == "choice" or (not self._wishes.grader and bool(self._layout.choices))
+        return self._options.grader == "choice" or (not self._options.grader and bool(self._layout.choices))
 
     def _references(self, columns: Mapping[str, Any], where: str) -> list[Any]:
-        wishes = self._wishes
+        wishes = self._options
         name = self._layout.answer
         if wishes.grader in ("python_tests", "regex"):  # tests and patterns are taken as they are
             value = lookup(columns, name)

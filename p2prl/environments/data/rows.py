@@ -1,8 +1,6 @@
-"""Read data files: JSONL, parquet, arrow, and folders saved by Hugging Face `datasets`.
+"""Read data files for grader revision 1: JSONL, Parquet, Arrow, and folders saved by Hugging Face `datasets`.
 
-In: a file or folder on this disk. Out: its hash, its rows as dictionaries. Errors name the line.
-
-The rows of a folder are those of its data files, in the order of their names. Parquet and arrow need pyarrow.
+The rows of a folder are those of its data files, in the order of their names. Parquet and Arrow need pyarrow.
 """
 
 import itertools

@@ -1,7 +1,6 @@
 """Grade programs by running tests on them: the grader `python_tests`.
 
-In: a row's tests, an answer with a program (its last fenced block, or all of it). Out: reward 1 if every test passes,
-else 0 with the first test that fails.
+The program is the completion's last fenced block, or all of it. It earns 1 if every test passes, else 0.
 
 Programs run only if the recipe asks for it (`sandbox = "bubblewrap"`). A test is `{call, result}`, an expression and
 its value, or `{input, output}`, what the program reads and prints. Expected results never enter the sandbox, so a

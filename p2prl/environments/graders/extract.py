@@ -1,7 +1,4 @@
-"""Take the part of an answer that counts.
-
-In: a rule's name, an answer's text. Out: that part, or None if the answer has no such part.
-"""
+"""Extract the final answer from a completion."""
 
 from p2prl.errors import ConfigError
 
@@ -32,7 +29,7 @@ def extract(rule: str, answer: str) -> str | None:
 
 
 def wrap(rule: str, right: str) -> str:
-    """Return an answer from which `extract` takes `right`."""
+    """Return a completion from which `extract` takes `right`."""
     return {"tag": f"<answer>{right}</answer>", "boxed": f"\\boxed{{{right}}}"}.get(rule, right)
 
 

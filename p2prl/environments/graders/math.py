@@ -1,94 +1,25 @@
-"""Grade mathematics as mathematics, with the package math-verify.
+"""Grade by mathematical equivalence, with the package math-verify.
 
-In: a right answer in LaTeX or plain, an answer's text. Out: reward 1 if both are worth the same, and with `same_form` only if
-the answer is also worked out as far as the right one. With `no_copy`, a copy of most of the prompt earns nothing. And
-where the prompt has an expression that is worth the right answer, notation counts: a fraction is then no decimal.
+With `same_form`, an answer must also be simplified as far as the reference. With `no_copy`, a copy of most of the prompt
+earns nothing, and where the prompt has an expression equal to the reference, notation counts: a fraction is then no
+decimal. Without these options, a copy of the question earns 1 in tasks like "simplify", "expand" and "compute". They are
+off by default so that older recipes keep their rewards.
 
-Without these options, a copy of the question earns 1 in tasks like "simplify", "expand" and "compute". That is the default
-because recipes of earlier releases mean it.
-
-math-verify's own time limits are off, because they use the same alarm as `LimitGuard`, which limits this code instead.
-Only the last `_MAX_CHARACTERS` of an answer are read.
+math-verify's own time limits are off, because they use the same alarm as `LimitGuard`, which limits this code instead. Only
+the last `_MAX_CHARACTERS` of an answer are read.
 """
 
 import logging
-import math
 import re
-from fractions import Fraction
 from typing import Any, NamedTuple
 
+from p2prl.environments.graders.math_forms import (
+    has_form,
+    is_reduced,
+)
 from p2prl.environments.graders.text import Grader
 from p2prl.errors import ConfigError
 from p2prl.runtime.program import install_command
-
-# Compare how far two expressions of equal value are worked out.
-#
-# So sqrt(63) is not 3 sqrt(7), and a product of brackets is not its expansion.
-#
-# The order of terms and factors does not matter, nor how a single number is written: 3/4, 0.75. A sum of numbers is no
-# single number. Pure.
-
-_FRACTION = re.compile(r"frac\s*\{\s*-?([0-9]{1,50})\s*\}\s*\{\s*-?([0-9]{1,50})\s*\}")
-_UNORDERED = ("Add", "Mul", "FiniteSet", "Equality", "Unequality", "Union", "And", "Or")
-Form = Fraction | str | tuple[Any, ...]
-
-
-def is_reduced(text: str) -> bool:
-    """Whether all fractions of whole numbers in a LaTeX text are in lowest terms. The parser reduces them itself."""
-    return all(math.gcd(int(above), int(below)) == 1 for above, below in _FRACTION.findall(text))
-
-
-def has_form(right: Any, found: Any) -> bool:
-    """Whether `found` is worked out as far as `right`."""
-    wanted = form_of(right)
-    form = form_of(found)
-    return form == wanted or (isinstance(form, Fraction) and isinstance(wanted, Fraction))
-
-
-def form_of(expression: Any) -> Form:
-    """Return a single number, a name, or a kind of expression with the forms of its parts."""
-    kind = type(expression).__name__
-    parts = getattr(expression, "args", ())
-    if kind == "FiniteSet":  # "x = 1 or x = 2" is the set of 1 and 2
-        parts = [
-            part.args[1] if type(part).__name__ == "Equality" and part.args[0].is_Symbol else part for part in parts
-        ]
-    forms = [form_of(part) for part in parts]
-    if not forms:
-        return _number(expression)
-    if kind == "UnevaluatedExpr":  # math-verify puts the 1/100 of a percentage into one
-        return forms[0]
-    if kind == "Pow" and forms[1] == -1 and isinstance(forms[0], Fraction) and forms[0]:
-        return 1 / forms[0]
-    if kind in ("Add", "Mul"):
-        forms = [
-            inner for form in forms for inner in (form[1:] if isinstance(form, tuple) and form[0] == kind else [form])
-        ]
-    if kind == "Mul":
-        forms = _one_number(forms)
-    if len(forms) == 1 and kind in ("Add", "Mul"):
-        return forms[0]
-    return (kind, *(sorted(forms, key=repr) if kind in _UNORDERED else forms))
-
-
-def _number(leaf: Any) -> Form:
-    try:
-        return Fraction(str(leaf))
-    except (ValueError, ZeroDivisionError):
-        return str(leaf)
-
-
-def _one_number(factors: list[Form]) -> list[Form]:
-    """Multiply signs, a whole number and a unit fraction, as in -3/4 or 3x/4. Other products are still to be worked out."""
-    numbers = [factor for factor in factors if isinstance(factor, Fraction)]
-    above = [abs(number.numerator) for number in numbers if abs(number.numerator) != 1]
-    below = [number.denominator for number in numbers if number.denominator != 1]
-    if len(above) > 1 or len(below) > 1 or (math.gcd(*above, *below) != 1 and above and below):
-        return factors
-    rest: list[Form] = [factor for factor in factors if not isinstance(factor, Fraction)]
-    product = math.prod(numbers, start=Fraction(1))
-    return rest if product == 1 and rest else [product, *rest]
-
 
 _MAX_CHARACTERS = 4000
 # sympy works out whole powers and factorials in C code that no alarm interrupts. What these miss ends the process.
@@ -159,7 +90,7 @@ class MathGrader(Grader):
         return self._verify(right, found, timeout_seconds=0)
 
     def _stands_in(self, prompt: str, right: list[Any]) -> bool:
-        """Whether an expression near the end of the prompt is worth the right answer."""
+        """Whether an expression near the end of the prompt equals the reference."""
         texts = {"".join(groups) for groups in _EXPRESSION.findall(prompt[-_MAX_CHARACTERS:])}
         parsed = (self._parse(f"${text}$", parsing_timeout=0) for text in sorted(texts) if not _too_large(text))
         return any(self._same(right, each) for each in parsed)
@@ -172,7 +103,7 @@ class MathGrader(Grader):
         return is_reduced(str(found[-1])) and any(has_form(one, other) for one, other in pairs)
 
     def _result(self, expression: Any) -> Any:
-        """Return b of an equation a = b if a is a name, or always worth b. "3x = 6" has no result, though x is 2."""
+        """Return b of an equation a = b if a is a name, or always equals b. "3x = 6" has no result, though x is 2."""
         while type(expression).__name__ == "And":
             expression = expression.args[-1]
         if type(expression).__name__ != "Equality":

@@ -1,9 +1,7 @@
-"""Grade answers to the rows of a data file.
+"""Grade completions against the rows of a data file.
 
-In: a row's right answer, the part of an answer that counts. Out: a reward from 0 to 1 with a reason.
-
-`math` and `python_tests` have files of their own. A grader checks each right answer when the data file is loaded, so
-that a bad row is found before it is drawn. The options of a grader are its keyword arguments.
+`math` and `python_tests` have files of their own. A grader checks each reference when the data file is loaded, so
+that a bad row is found before it is sampled. The options of a grader are its keyword arguments.
 
 Invariant: a grader gives the same rewards in every release, since the nodes of a swarm recompute them. These are revision 1;
 corrections are in `revision2`.
@@ -32,10 +30,10 @@ _MAX_PATTERN_CHARACTERS = 1000
 
 
 class Grader(ABC):
-    package = "p2prl"  # whose version decides what an answer is worth
+    package = "p2prl"  # whose version decides the rewards
 
     def gold(self, value: object, where: str) -> Any:
-        """Return a row's right answer as `grade` takes it. Raises ConfigError if nothing can be graded by it."""
+        """Return a row's reference as `grade` takes it. Raises ConfigError if nothing can be graded by it."""
         return str(value).strip()
 
     def for_prompt(self, gold: Any, prompt: str) -> Any:
@@ -98,9 +96,9 @@ def last_number(text: str) -> Decimal | None:
 
 
 class Regex(Grader):
-    """With `pattern`, compares its last match (or its first group) with the row's right answer.
+    """With `pattern`, compares its last match (or its first group) with the row's reference.
 
-    Without `pattern`, the row's right answer is a pattern that the whole answer must match.
+    Without `pattern`, the row's reference is a pattern that the whole answer must match.
     """
 
     def __init__(self, pattern: str = "") -> None:

@@ -1,8 +1,6 @@
-"""Start processes for environments, and take from them the rights that environments don't need.
+"""Confine environment processes, so that they can't reach the user's files.
 
-In: a home, a `Spec`. Out: variables for a new process; in it, no access to the user's files.
-
-Environments are installed by the node's owner, but recipes choose them and peers write the answers that they judge.
+The node's owner installs environments, but recipes choose them and peers write the completions that they score.
 """
 
 import os

@@ -1,12 +1,11 @@
-"""Limits on the time and memory of environment code.
+"""Call environment code within limits on time and memory.
 
-In: a call. Out: what it returns, or RewardFailed.
+The limits are for accidents: the node's owner installed the environment, and peers control only completions. Python can't
+interrupt a call that stays inside C code, so the kernel ends the process (SIGPROF) when such a call has used `_GRACE_S` of
+CPU time beyond its limit. The daemon then asks a new process, one completion at a time.
 
-The limits are for accidents: the node's owner installed the environment, and peers control only answers. Python can't
-interrupt a call that stays inside C code, so the kernel ends the process (SIGPROF) when such a call has used `_GRACE_S`
-of processor time beyond its limit. The daemon then asks a new process, answer by answer.
-
-Invariants: nothing that guarded code raises ends the process, if no signal raises there: Ctrl-C is ignored, or ends it.
+Invariants: a reward is a number in [0, 1]. Whatever the environment's code does, a call returns or raises RewardFailed.
+That requires that no signal handler raises there: Ctrl-C must be ignored, or end the process.
 """
 
 import resource
@@ -24,10 +23,6 @@ import msgspec
 from p2prl.environments.mixture import member_of
 from p2prl.environments.protocol import Answered, Chatting, Conversing, Environment, Replaying, Tabular
 from p2prl.errors import ConfigError, P2prlError
-
-# Call an environment inside limits.
-#
-# Invariants: a reward is a number in [0, 1]. Whatever the environment's code does, a call returns or raises RewardFailed.
 
 T = TypeVar("T")
 P = TypeVar("P")
@@ -82,7 +77,7 @@ class Guarded:
         return member_of(self.environment, index)[0]
 
     def right_answers(self, index: int) -> tuple[str, ...]:
-        """Return one text per turn; none if the environment knows no right answer."""
+        """Return one text per turn; none if the environment knows no reference."""
         member, own = member_of(self.environment, index)
         known = self._guard(lambda: member.answer(own)) if self._can(member, Answered) else None
         return () if known is None else (known,) if isinstance(known, str) else tuple(known)
@@ -131,7 +126,7 @@ class _TimedOut(BaseException):
 
 
 class LimitGuard:
-    """Implements `guarded.Guard` with an alarm and an address-space limit, in the main thread of a child process."""
+    """Implements `Guard` with an alarm and an address-space limit, in the main thread of a child process."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits

@@ -1,15 +1,13 @@
 """Run a model's Python program in isolation, with bubblewrap.
 
-In: a program's text and its input. Out: its output, or what went wrong.
-
 The program sees the interpreter and its libraries, read-only, and an empty /tmp in memory; no network, /proc, home,
-other user or environment variable. It can start no process and no thread. Processor time, memory, files and output are
+other user or environment variable. It can start no process and no thread. CPU time, memory, files and output are
 limited, and after `wall_s` the kernel ends it together with bubblewrap. Linux only.
 
 The same program gives the same output on every node, as far as Python allows: hashes and process ids are fixed,
 unseeded generators start alike, clocks start at one moment and advance by a microsecond with each look, and sleeping
 only advances them. Addresses still differ (`id`, the order of a set of plain objects), and so does how far a program
-gets within its limits. Then an answer may earn another reward elsewhere, and its group is refused there.
+gets within its limits. Then a completion may earn another reward elsewhere, and its group is refused there.
 """
 
 import ctypes

@@ -1,7 +1,6 @@
 """Run programs in the sandbox for a process that is confined, in which bubblewrap can't work.
 
-In: connections over an inherited socket, each with one program and its input. Out: its outcome. A program ends when its
-connection is closed.
+Each connection over the inherited socket carries one program and its input. Closing it ends the program.
 
     python -m p2prl.environments.isolation.sandbox_runner FD
 """
@@ -51,13 +50,13 @@ def serve(requests: socket.socket) -> None:
     while descriptors := socket.recv_fds(requests, 1, 1)[1]:
         if os.fork() == 0:
             try:
-                _answer(socket.socket(fileno=descriptors[0]))
+                _serve_connection(socket.socket(fileno=descriptors[0]))
             finally:
                 os._exit(0)
         os.close(descriptors[0])
 
 
-def _answer(connection: socket.socket) -> None:
+def _serve_connection(connection: socket.socket) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     pipe: BlockingPipe[Task] = BlockingPipe(connection, Task)
     try:

@@ -1,6 +1,6 @@
 """Addition, with answers written lowest digit first: the environment that ships with p2prl.
 
-In: a prompt index. Out: `47+85=`, and reward 1 for exactly `231`, else 0.
+The prompt `47+85=` pays 1 for exactly `231`, else 0.
 
 Both numbers have `digits` digits, none above `max_digit`; with 4 or less no sum has a carry, which is easier.
 """
@@ -29,7 +29,7 @@ class Addition:
         self.version = version
         self._digits = digits
         self._max_digit = max_digit
-        self.pair = lru_cache(maxsize=64)(self._pair)  # for all answers to a prompt
+        self.pair = lru_cache(maxsize=64)(self._pair)  # for all completions to a prompt
 
     def _number(self, source: random.Random) -> int:
         lowest = 0 if self._digits == 1 else 1
@@ -39,7 +39,7 @@ class Addition:
         return value
 
     def _pair(self, index: int) -> tuple[int, int]:
-        """Return the numbers to add, drawn again until they are on the index's side of the split."""
+        """Return the numbers to add, sampled again until they are on the index's side of the split."""
         source = random.Random(index)
         while True:
             pair = self._number(source), self._number(source)

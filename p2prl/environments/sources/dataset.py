@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from p2prl.environments.data import canonical, rows
-from p2prl.environments.data.convert import Converted, convert, wishes_of
+from p2prl.environments.data.convert import Converted, convert, convert_options
 from p2prl.environments.data.files import find_files
 from p2prl.environments.graders import revision2, revisions
 from p2prl.environments.graders.code import PythonTests
@@ -125,7 +125,7 @@ def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path)
     else:
         found = rows.data_hash(path) if path.suffix in rows.DATA_ENDINGS else ""
         with tempfile.NamedTemporaryFile() as converted:
-            result = convert(find_files(str(path)), Path(converted.name), wishes_of(params))
+            result = convert(find_files(str(path)), Path(converted.name), convert_options(params))
             file = canonical.CanonicalFile(Path(converted.name), path.name)
         params = new_params(params, result)
         notes = result.notes

@@ -1,7 +1,5 @@
 """Environments from other packages: plain classes under the entry point group `p2prl.environments`.
 
-In: what is installed. Out: a source for each package that has such entry points, under the package's name.
-
 The class is called with the recipe's parameters as keywords. It has `prompt(index) -> str` and `reward(index, answer)
 -> float | (float, reason)`; it may have `answer(index) -> str` for checks and `num_prompts: int`. With `num_prompts`,
 the last tenth of the prompts is held out. Without, indices from 2**40 on are the held-out ones, and the class should

@@ -1,11 +1,10 @@
 """The data sets of reasoning-gym as environments: `reasoning_gym:NAME`.
 
-In: a data set's own parameters, and three of ours: `score = "last_integer"` gives reward 1 if the last integer of the
-answer is the right one (default: the data set's own score); `extract` names the part of the answer that counts;
-`template` is text around `{question}`. Out: prompts and rewards by index.
+Beside a data set's own parameters, `score = "last_integer"` compares the completion's last integer with the reference
+instead of using the data set's score, `extract` names the part that counts, and `template` is text around `{question}`.
 
 Each index has its own seed. A tenth of the questions, chosen by their text, is held out: indices from `HELD_OUT_FROM`
-on draw again until they find one of those, lower indices until they find another, at most `_MAX_DRAWS` times. So a data
+on sample again until they find one of those, lower indices until they find another, at most `_MAX_TRIES` times. So a data
 set with a single question is not split.
 """
 
@@ -31,7 +30,7 @@ from p2prl.errors import ConfigError
 from p2prl.runtime.program import install_command
 from p2prl.runtime.text import quote
 
-_MAX_DRAWS = 64
+_MAX_TRIES = 64
 _SCORES = ("dataset", "last_integer")
 _DEFAULTS = {"score": "dataset", "extract": "all", "template": "", "revision": 1}  # of our own parameters
 _FROM_INDEX = ("seed", "size")  # parameters of the data sets that no recipe sets
@@ -66,7 +65,7 @@ class ReasoningGym:
         self._template = own["template"]
         self.revision: int = own["revision"]
         self._reseeded: Any = None
-        self._drawn = lru_cache(maxsize=256)(self._draw)  # a group's answers share one question
+        self._sampled = lru_cache(maxsize=256)(self._sample)  # a group's completions share one question
 
     def _seeded(self, seed: int) -> Any:
         import reasoning_gym
@@ -77,7 +76,7 @@ class ReasoningGym:
             made.seed = seed
         return made
 
-    def _draw(self, index: int) -> tuple[Any, dict[str, Any]]:
+    def _sample(self, index: int) -> tuple[Any, dict[str, Any]]:
         import numpy
 
         draw = 0
@@ -89,19 +88,19 @@ class ReasoningGym:
             data = self._seeded(seed)
             entry = data[0]
             draw += 1
-            if held_out(entry["question"]) == (index >= HELD_OUT_FROM) or draw == _MAX_DRAWS:
+            if held_out(entry["question"]) == (index >= HELD_OUT_FROM) or draw == _MAX_TRIES:
                 return data, entry
 
     def prompt(self, index: int) -> str:
-        question = self._drawn(index)[1]["question"]
+        question = self._sampled(index)[1]["question"]
         return self._template.replace("{question}", question) if self._template else question
 
     def answer(self, index: int) -> str | None:
-        right = self._drawn(index)[1]["answer"]
+        right = self._sampled(index)[1]["answer"]
         return None if right is None else wrap(self._extract, str(right))
 
     def reward(self, index: int, answer: str) -> tuple[float, str]:
-        data, entry = self._drawn(index)
+        data, entry = self._sampled(index)
         final = answer if self.revision == 1 else after_reasoning(answer)
         if final is None:
             return 0.0, UNFINISHED

@@ -1,12 +1,11 @@
 """Task sets of `verifiers` 0.4 as environments: `verifiers:NAME`, where NAME is an installed package that exports one.
 
-In: a task set's name, its parameters, and those of its environment as the table `env`. Out: prompts, replies and
-rewards by index.
+The parameters are the task set's; those of its environment go into the table `env`.
 
 Tasks with tools have several turns, and so have those whose package brings an `Env` that talks to its one agent. They
-are played in this process, each time from the beginning (`verifiers_play`). Whatever needs more is refused: containers,
-remote tool servers, set-up and clean-up, several agents, special harnesses, rewritten answers (training uses them as
-they were drawn), and models as judge or user (receivers could not compute the same reward). Rewards are the task's own,
+are played in this process, each time from the beginning (`verifiers_episode`). Whatever needs more is refused: containers,
+remote tool servers, set-up and clean-up, several agents, special harnesses, rewritten completions (training uses them as
+they were sampled), and models as judge or user (receivers could not compute the same reward). Rewards are the task's own,
 weighted, and divided by the sum of their weights if that is above 1. The last tenth of the tasks is held out.
 
 Recipes come from strangers, and verifiers imports whatever module a name or parameter says. So only packages made for
@@ -47,7 +46,7 @@ class TasksetEnvironment:
         self.num_prompts: int | None = len(self._split.training)
 
     def prompt(self, index: int) -> str:
-        from p2prl.environments.sources.verifiers_episode import opening
+        from p2prl.environments.sources.verifiers_text import opening
 
         play, asked = self._play(index, [])
         if not asked:

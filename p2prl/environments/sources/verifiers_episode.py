@@ -1,16 +1,14 @@
-"""Play one conversation with a task of `verifiers` 0.4 from its beginning, with the answers so far.
-
-In: an environment, a task, answers. Out: what the model is asked next, or that the conversation is over; a scored
-trace.
+"""Play one conversation with a task of `verifiers` 0.4 from its beginning, with the completions so far.
 
 The task's code runs as it does in verifiers: tool servers with the rollout's state, stops and interceptions around the
 model (`RolloutSession`), the environment's `run` with its one agent. What we replace is the loop of verifiers' `null`
 harness, so that there are no model server, sockets or processes.
 """
 
+# pyright: reportMissingImports=false
+
 import json
-import re
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
@@ -35,97 +33,18 @@ from verifiers.v1.types import (
     ToolCall,
     ToolMessage,
     UserMessage,
-    content_text,
 )
 from verifiers.v1.utils.decorators import discover_decorated
 
-# Write a conversation of `verifiers` as text for a model, and read tool calls from the model's text.
-#
-# Tools are listed in the prompt, called as <tool_call>{"name": ..., "arguments": {...}}</tool_call>, and answer as
-# <tool_response>...</tool_response>. Hermes and Qwen do the same, and any model can read and write it.
-
-# pyright: reportMissingImports=false
-
-
-MAX_DEPTH = 100  # of a call's JSON: not every version of Python reads deeper ones
-_CALL = re.compile(r"<tool_call>(.*?)</tool_call>", re.DOTALL)
-_TOOLS = """You may call tools. Their signatures:
-<tools>
-{}
-</tools>
-
-To call one, write its name and arguments as JSON:
-<tool_call>
-{{"name": "NAME", "arguments": {{}}}}
-</tool_call>"""
-
-
-def opening(messages: Sequence[Any], tools: Sequence[Tool]) -> str:
-    """Return the prompt as one text: the system's messages, the tools, the user's messages."""
-    system = [_text(message) for message in messages if isinstance(message, SystemMessage)]
-    others = [_text(message) for message in messages if not isinstance(message, SystemMessage)]
-    signatures = [
-        json.dumps({"name": tool.name, "description": tool.description, "parameters": tool.parameters}, sort_keys=True)
-        for tool in tools
-    ]
-    listed = _TOOLS.format("\n".join(signatures)) if tools else ""
-    return "\n\n".join(part for part in (*system, listed, *others) if part)
-
-
-def going_on(messages: Sequence[Any]) -> str:
-    """Return what the model is told between two turns."""
-    return "\n".join(map(_text, messages))
-
-
-def _text(message: Any) -> str:
-    text = content_text(message.content)
-    return f"<tool_response>\n{text}\n</tool_response>" if isinstance(message, ToolMessage) else text
-
-
-def assistant(text: str, turn: int, has_tools: bool) -> AssistantMessage:
-    """Calls that can't be read stay text."""
-    calls: list[ToolCall] = []
-    for found in _CALL.finditer(text) if has_tools else ():
-        try:
-            call = json.loads(found[1])
-        except (ValueError, RecursionError):
-            continue
-        if isinstance(call, Mapping) and _is_name(call.get("name")) and _is_flat(call):
-            arguments = json.dumps(call.get("arguments", {}))
-            calls.append(ToolCall(id=f"call-{turn}-{len(calls)}", name=call["name"], arguments=arguments))
-    return AssistantMessage(content=_CALL.sub("", text).strip() if calls else text, tool_calls=calls or None)
-
-
-def _is_name(name: object) -> bool:
-    """Refuse lone surrogates, which JSON can hold and UTF-8 can't."""
-    return isinstance(name, str) and not any("\ud800" <= character <= "\udfff" for character in name)
-
-
-def _is_flat(call: object) -> bool:
-    """Goes level by level, because recursion would need too much stack."""
-    level = [call]
-    for _ in range(MAX_DEPTH):
-        level = [
-            part
-            for whole in level
-            for part in (whole.values() if isinstance(whole, dict) else whole if isinstance(whole, list) else ())
-        ]
-        if not level:
-            return True
-    return False
-
-
-def result(call: ToolCall, text: str) -> ToolMessage:
-    text = text.encode("utf-8", "replace").decode()  # it may repeat an argument with a lone surrogate
-    message = {"role": "tool", "tool_call_id": call.id, "content": text, "name": call.name}
-    return ToolMessage.model_validate(bound_tool_message(message))
-
-
-# pyright: reportMissingImports=false
+from p2prl.environments.sources.verifiers_text import (
+    assistant,
+    between_turns,
+    result,
+)
 
 
 class Asked(BaseException):
-    """The model is asked and has no answer yet. Not an Exception, so that environment code does not swallow it."""
+    """The model is asked and has no completion yet. Not an Exception, so that environment code does not swallow it."""
 
 
 class Over(Exception):
@@ -133,11 +52,11 @@ class Over(Exception):
 
 
 async def played(env: Any, task: Any, answers: Sequence[str]) -> tuple["Play", bool]:
-    """Return the conversation, and whether the model is asked for another answer."""
-    seats: list[Seat] = []
+    """Return the conversation, and whether the model is asked for another completion."""
+    seats: list[AgentStub] = []
 
     def make(name: str, config: Any) -> Any:
-        seats.append(Seat(name, config, answers, env.taskset.toolsets(env.taskset.config)))
+        seats.append(AgentStub(name, config, answers, env.taskset.toolsets(env.taskset.config)))
         return seats[-1]
 
     agents = Agents(env.config, make)
@@ -147,7 +66,7 @@ async def played(env: Any, task: Any, answers: Sequence[str]) -> tuple["Play", b
         await env.run(task, agents)
     except Asked:
         asked = True
-    except BaseExceptionGroup as group:  # the environment waits for the answer in a group of tasks
+    except BaseExceptionGroup as group:  # the environment waits for the completion in a group of tasks
         if group.subgroup(Asked) is None:
             raise
         asked = True
@@ -166,7 +85,7 @@ async def scored(env: Any, task: Any, answers: Sequence[str]) -> Any:
     return play.trace
 
 
-class Seat:
+class AgentStub:
     """Stands for the environment's one agent: its `run` calls `run(task)` or `interaction(task)`, once."""
 
     def __init__(self, name: str, config: AgentConfig, answers: Sequence[str], shared: Sequence[Any]) -> None:
@@ -254,7 +173,7 @@ class Play:
         self._messages += [UserMessage(content=prompt)] if isinstance(prompt, str) else list(prompt or [])
 
     async def turn(self, message: Any = None) -> Any:
-        """Speak for the user, as `verifiers.Interaction` does, and return the model's answer."""
+        """Speak for the user, as `verifiers.Interaction` does, and return the model's completion."""
         prompted = not self._begun and self.task.data.prompt is not None
         if (message is None) != prompted:
             raise ValueError("a prompted task's opening reply is taken by a bare turn(), and nothing else is")
@@ -278,20 +197,20 @@ class Play:
             await self.task.score(self.trace, None)
 
     async def segment(self, messages: list[Any]) -> None:
-        """Play on until an answer calls no tool, or the conversation ends."""
+        """Play on until a completion calls no tool, or the conversation ends."""
         try:
             if messages and self._session.request_interceptors:
                 prepared, records = await self._session.prepare_users(Request(messages=messages))
                 messages = prepared.messages
                 self.trace.request_rewrites.extend(records)
             self._messages += messages
-            while calls := await self._answer():
+            while calls := await self._take_turn():
                 for call in calls:
                     self._messages.append(await self._called(call))
         except Over:
             return
 
-    async def _answer(self) -> list[ToolCall]:
+    async def _take_turn(self) -> list[ToolCall]:
         """Take the model's next turn as `verifiers.v1.interception` does, and return its tool calls."""
         session = self._session
         trace = self.trace
@@ -305,7 +224,7 @@ class Play:
         if stopped is not None:
             turn.commit_prompt()
             self._stop(stopped)
-        self.heard.append(going_on(turn.tail))
+        self.heard.append(between_turns(turn.tail))
         if not self._left:
             self.asked = turn.tail
             raise Asked

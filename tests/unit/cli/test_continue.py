@@ -214,7 +214,9 @@ def test_the_best_version_is_compared_with_the_base_model_and_the_card_lists_cha
     home, chain, tmp_path, monkeypatch
 ):
     requests = []
-    monkeypatch.setattr(export, "run_child", lambda request: requests.append(request) or export.Answer(kind="whole"))
+    monkeypatch.setattr(
+        export, "run_child", lambda request: requests.append(request) or export.ExportReply(kind="whole")
+    )
     monkeypatch.setattr(export, "base_of", lambda versions: WEIGHTS)
     assert "better than the base model, which has 0.700" in p2prl(home, "export", str(tmp_path / "a"), "--best").output
     continued(home, *SLOWER)

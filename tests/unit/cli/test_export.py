@@ -42,9 +42,9 @@ def home(tmp_path: Path) -> Home:
 def child_is_here(monkeypatch: pytest.MonkeyPatch) -> None:
     """Saves eight seconds of a core for each export."""
 
-    def export_here(request: bytes) -> export.Answer:
+    def export_here(request: bytes) -> export.ExportReply:
         written = exporting.export(msgspec.json.decode(request, type=exporting.Request), lambda text: None)
-        return msgspec.json.decode(msgspec.json.encode(written), type=export.Answer)
+        return msgspec.json.decode(msgspec.json.encode(written), type=export.ExportReply)
 
     monkeypatch.setattr(export, "run_child", export_here)
 

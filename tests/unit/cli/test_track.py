@@ -13,8 +13,7 @@ from click.testing import CliRunner, Result
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from p2prl.cli.main import group
-from p2prl.cli.model import track
-from p2prl.cli.model import track as trackers
+from p2prl.cli.model import track, trackers
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import StepRow

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.cli.recipe.trial import SIZES, changes, propose, teaching, verdict_on, write_into
+from p2prl.cli.recipe.trial import SIZES, changes, propose, signal_share, verdict_on, write_into
 from p2prl.environments.display import Answer
 from p2prl.recipe import Recipe, find, load
 
@@ -14,17 +14,17 @@ def group(right: int, of: int = 16, tokens: int = 4, finish: str = "stop") -> tu
 
 
 def judged(*groups: tuple[Answer, ...], recipe: Recipe, size: int = 135_000_000) -> tuple[str, dict[str, object]]:
-    shares = {size: teaching(groups, size) for size in SIZES}
+    shares = {size: signal_share(groups, size) for size in SIZES}
     proposals = propose(recipe, groups, shares, size)
     assert len(proposals) == 3 and all(each.why for each in proposals)
     return verdict_on(groups, shares), {key: value for key, value, _ in changes(recipe, proposals)}
 
 
 def test_the_chance_that_a_smaller_group_teaches_is_exact() -> None:
-    assert teaching([group(1)], 16) == 1.0
-    assert teaching([group(1)], 4) == pytest.approx(4 / 16)  # the one right answer is among the four
-    assert teaching([group(0), group(8)], 4) == pytest.approx((1 - 2 * 70 / 1820) / 2)
-    assert teaching([group(1, of=3)], 4) == 0.0
+    assert signal_share([group(1)], 16) == 1.0
+    assert signal_share([group(1)], 4) == pytest.approx(4 / 16)  # the one right answer is among the four
+    assert signal_share([group(0), group(8)], 4) == pytest.approx((1 - 2 * 70 / 1820) / 2)
+    assert signal_share([group(1, of=3)], 4) == 0.0
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_proposals_go_into_the_file_and_comments_stay(tmp_path: Path) -> None:
     file = tmp_path / "sums.toml"
     file.write_text(find("smollm2-chain-sum")[1])
     groups = [group(0), group(1)] * 4
-    shares = {size: teaching(groups, size) for size in SIZES}
+    shares = {size: signal_share(groups, size) for size in SIZES}
     write_into(file, propose(load(file), groups, shares, 135_000_000))
     changed = load(file)
     assert (changed.sampling.group_size, changed.sampling.max_new_tokens) == (16, 8)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from p2prl.environments.baselines import ALTERED, COPY, EMPTY, EVERY, SAME, Task, altered, earned_for_nothing
+from p2prl.environments.baselines import ALTERED, COPY, EMPTY, EVERY, SAME, Task, altered, baseline_rewards
 from p2prl.environments.sources.dataset import load
 from p2prl.recipe import data_folders
 
@@ -12,7 +12,7 @@ TASKS = [Task(f"Write {number}.", str(number)) for number in (3, 3, 5, 8, 9, 12,
 
 
 def judged(reward: Callable[[str, str], bool], tasks: list[Task] = TASKS) -> tuple[dict[str, float], list[str]]:
-    return earned_for_nothing(tasks, lambda place, answer: float(reward(tasks[place].right, answer)))
+    return baseline_rewards(tasks, lambda place, answer: float(reward(tasks[place].right, answer)))
 
 
 def test_an_exact_grader_pays_only_for_the_most_common_answer() -> None:
@@ -39,7 +39,7 @@ def test_the_member_of_a_mixture_is_named() -> None:
     mixed = [task._replace(member="strict") for task in TASKS] + [
         task._replace(member="lenient") for task in TASKS[2:5]
     ]
-    found, problems = earned_for_nothing(
+    found, problems = baseline_rewards(
         mixed, lambda place, answer: float(mixed[place].member == "lenient" and answer.startswith("Write"))
     )
     assert found[COPY] == pytest.approx(0.2)
@@ -65,6 +65,6 @@ def test_school_maths_paid_for_copies_until_answers_had_to_be_worked_out(same_fo
     params = {"grader": "math", "template": "{question}"} | ({"same_form": True} if same_form else {})
     task = load("school-maths.jsonl", params, data_folders())
     tasks = [Task(task.prompt(index), task.answer(index) or "") for index in range(60)]
-    found, problems = earned_for_nothing(tasks, lambda place, answer: task.reward(place, answer)[0])
+    found, problems = baseline_rewards(tasks, lambda place, answer: task.reward(place, answer)[0])
     assert (found[COPY] == 0.0) == same_form
     assert (problems == []) == same_form

@@ -11,7 +11,7 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from p2prl.environments.data.convert import Wishes, convert
+from p2prl.environments.data.convert import ConvertOptions, convert
 from p2prl.environments.data.files import find_files
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.registry import load_environment
@@ -32,7 +32,7 @@ def table(delimiter=",", header=("question", "answer"), above=(), below=()):
 
 def converted(path, **wishes):
     target = path.parent / "canonical.out"
-    return convert(find_files(str(path)), target, Wishes(**wishes)), target.read_bytes()
+    return convert(find_files(str(path)), target, ConvertOptions(**wishes)), target.read_bytes()
 
 
 def load(tmp_path, rows, **params):
@@ -151,7 +151,7 @@ def test_memory_does_not_grow_with_the_rows(tmp_path):
         path = tmp_path / f"{count}.jsonl"
         path.write_text(jsonl({"question": f"{n} " * 120, "answer": n} for n in range(count)))
         tracemalloc.start()
-        convert(find_files(str(path)), tmp_path / "out", Wishes())
+        convert(find_files(str(path)), tmp_path / "out", ConvertOptions())
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
     assert peaks[1] - peaks[0] < path.stat().st_size / 2

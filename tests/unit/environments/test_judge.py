@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.environments.isolation.limits import RanTooLong, RewardFailed
-from p2prl.environments.judge import MAX_DETAIL_CHARACTERS, MAX_SLOW_ANSWERS, Judge
+from p2prl.environments.judge import MAX_DETAIL_CHARACTERS, MAX_SLOW_COMPLETIONS, Judge
 from p2prl.environments.messages import Failed, JudgeItem, Judgement, Ready, Reply, Request, Result, TurnItem
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.models.stop_strings import StopStrings
@@ -91,7 +91,7 @@ def test_after_two_slow_answers_the_rest_of_a_group_is_not_judged() -> None:
     assert judged.rewards == (0.5, 0.0, 0.25, 0.0, 0.0, 0.0)
     assert judged.details[1] == "ran too long"
     assert judged.details[4] == "not judged: 2 answers of this group ran too long"
-    assert len(tried) == MAX_SLOW_ANSWERS
+    assert len(tried) == MAX_SLOW_COMPLETIONS
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -0.01, 1.01])

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.isolation.limits import RanTooLong, RewardFailed
-from p2prl.environments.judge import ANSWER_S, CHARACTERS_A_TOKEN, MAX_SLOW_ANSWERS, Judge, group_s
+from p2prl.environments.judge import CHARACTERS_A_TOKEN, COMPLETION_S, MAX_SLOW_COMPLETIONS, Judge, group_s
 from p2prl.environments.messages import JudgeItem, Request, Result, TurnItem
 from p2prl.environments.mixture import Mixture, converses
 from p2prl.environments.process import answer
@@ -144,9 +144,9 @@ def test_a_fault_of_the_environment_ends_a_conversation_and_is_worth_0_with_a_re
 
 def test_slow_words_count_as_slow_answers() -> None:
     made = judge()
-    slow = [played(made, 4, "slow.")] * MAX_SLOW_ANSWERS
+    slow = [played(made, 4, "slow.")] * MAX_SLOW_COMPLETIONS
     judged = made.check(item(4, *slow, played(made, 4, "stop.")))
-    assert "not judged" in judged.details[-1] and judged.rewards == (0.0,) * (MAX_SLOW_ANSWERS + 1)
+    assert "not judged" in judged.details[-1] and judged.rewards == (0.0,) * (MAX_SLOW_COMPLETIONS + 1)
 
 
 @pytest.mark.parametrize("fault", ["raise.", "slow.", "silence.", "percent."])
@@ -163,11 +163,11 @@ def test_tokens_that_were_given_after_a_fault_are_refused(fault: str) -> None:
 
 def test_an_answer_that_is_not_judged_must_have_no_given_tokens() -> None:
     made = judge()
-    slow, honest = [played(made, 4, "slow.")] * MAX_SLOW_ANSWERS, played(made, 4, "stop.")
+    slow, honest = [played(made, 4, "slow.")] * MAX_SLOW_COMPLETIONS, played(made, 4, "stop.")
     lie = tuple(map(ord, "a.|4:9stop.")), (2, 4, 5)
     assert made.check(item(4, *slow, honest)).bad_turns == -1
     judged = made.check(item(4, *slow, honest, lie))
-    assert judged.bad_turns == MAX_SLOW_ANSWERS + 1 and "not judged" in judged.details[0]
+    assert judged.bad_turns == MAX_SLOW_COMPLETIONS + 1 and "not judged" in judged.details[0]
 
 
 class Plays(Counts):
@@ -229,13 +229,13 @@ class Hurry:
 
 def test_turns_share_their_answers_time_and_answers_their_groups() -> None:
     turns = played(judge(9), 4, *"abcdef", "stop.")
-    hurry = Hurry(ANSWER_S / 4)
+    hurry = Hurry(COMPLETION_S / 4)
     slow = Judge(Counts(), CodePoints(), hurry, rules=TurnRules(9, 100), within=hurry.within)
     judged = slow.check(item(4, *[turns] * 4))
-    assert judged.bad_turns == 0 and "too slow" in judged.details[0] and hurry.now == ANSWER_S + hurry.call_s
+    assert judged.bad_turns == 0 and "too slow" in judged.details[0] and hurry.now == COMPLETION_S + hurry.call_s
 
     count = 64
-    hurry = Hurry(ANSWER_S / 2)
+    hurry = Hurry(COMPLETION_S / 2)
     slow = Judge(Silent(), CodePoints(), hurry, within=hurry.within)
     one = JudgeItem(
         4,

@@ -11,9 +11,10 @@ from p2prl.node.parts import Parts
 from p2prl.telemetry import figures
 from p2prl.telemetry.events import Ring
 from p2prl.telemetry.figures import Figure, Series, bytes_by_kind
-from p2prl.telemetry.metrics import Measures, Metrics
+from p2prl.telemetry.measures import Measures
+from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.status import PolicyStatus, Status, TrainingStatus
-from p2prl.web.app import Door, make_app
+from p2prl.web.app import AccessSettings, make_app
 from tests.parts import status_of
 from tests.unit.web.nodes import TOKEN
 
@@ -33,7 +34,7 @@ async def test_a_new_row_is_all_that_a_new_curve_needs(parts: Parts, monkeypatch
     status = status_of(parts, {"novelty": 0.25})
     control.record(status)
     Measures(metrics).refresh(status, Traffic({}, {}), 0, 0)
-    app = make_app(lambda: status, control, Ring(), metrics, Door(TOKEN, 8420))
+    app = make_app(lambda: status, control, Ring(), metrics, AccessSettings(TOKEN, 8420))
     address, headers = "http://127.0.0.1:8420", {"Authorization": f"Bearer {TOKEN}"}
     async with httpx2.AsyncClient(transport=httpx2.ASGITransport(app=app), base_url=address, headers=headers) as http:
         (listed,) = [row for row in (await http.get("/api/v1/figures")).json() if row["name"] == "novelty"]

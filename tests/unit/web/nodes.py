@@ -19,7 +19,7 @@ from p2prl.telemetry.events import Ring
 from p2prl.telemetry.logs import LogLine
 from p2prl.telemetry.metrics import Metrics
 from p2prl.versions.chain.credit import Credit
-from p2prl.web.app import Door, make_app
+from p2prl.web.app import AccessSettings, make_app
 from p2prl.web.server import Server, listen, port_of, url_of
 
 TOKEN = "t" * 43
@@ -257,7 +257,7 @@ class Served:
 async def served(ring: Ring | None = None, port: int = 0) -> AsyncIterator[Served]:
     node, ring, metrics = Node(), ring or Ring(), Metrics("0.1.0")
     sock = listen("127.0.0.1", port)
-    app = make_app(lambda: node.status, node, ring, metrics, Door(TOKEN, port_of(sock)))
+    app = make_app(lambda: node.status, node, ring, metrics, AccessSettings(TOKEN, port_of(sock)))
     url = url_of(sock)
     server = Server(app, sock)
     await server.start()

@@ -12,7 +12,7 @@ from p2prl.errors import ConfigError, PreflightFailed
 from p2prl.telemetry.events import Ring
 from p2prl.telemetry.status import PeerRow, Status, WeightsReport
 from p2prl.web.app import MAX_BODY_BYTES, MAX_STREAMS, STATIC, Streams
-from p2prl.web.auth import CODE_S, Logins, ensure_token
+from p2prl.web.logins import CODE_S, Logins, ensure_token
 from p2prl.web.server import listen, port_of
 from tests.unit.web.nodes import HOSTILE, TOKEN, Served, served
 

@@ -10,8 +10,9 @@ from starlette.requests import Request
 
 from p2prl.telemetry.events import Ring
 from p2prl.telemetry.metrics import Metrics
-from p2prl.web.app import Door, make_app
-from p2prl.web.auth import HEADERS, Logins, Rules, allowed_hosts, refusal
+from p2prl.web.app import AccessSettings, make_app
+from p2prl.web.auth import HEADERS, Rules, allowed_hosts, refusal
+from p2prl.web.logins import Logins
 from tests.unit.web.nodes import TOKEN, Node
 
 NOW = 1000.0
@@ -99,7 +100,7 @@ def test_no_text_is_a_session_or_crashes(text: str) -> None:
 
 
 def client(host: str = "127.0.0.1:8420") -> httpx2.AsyncClient:
-    app = make_app(lambda: Node().status, Node(), Ring(), Metrics(), Door(TOKEN, 8420))
+    app = make_app(lambda: Node().status, Node(), Ring(), Metrics(), AccessSettings(TOKEN, 8420))
     return httpx2.AsyncClient(transport=httpx2.ASGITransport(app=app), base_url=f"http://{host}")
 
 
