@@ -21,7 +21,7 @@ LAYER_TYPES = {"full_attention", SLIDING}
 
 
 class AttentionLayer(NamedTuple):
-    index: int
+    number: int
     scale: float | None
     window: int | None  # a token sees so many positions, its own included
 

@@ -79,7 +79,7 @@ class SlotDecoder:
             return as_bias(mask, dtype)[:, None, None]
 
         def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-            keys, values = self._layers[layer.index]
+            keys, values = self._layers[layer.number]
             keys[slots, :, columns] = key
             values[slots, :, columns] = value
             start = max(0, shortest - layer.window) if layer.window else 0
@@ -98,9 +98,9 @@ class SlotDecoder:
     def _attend_spans(
         self, spans: Sequence[Span], layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor
     ) -> Tensor:
-        if layer.index not in self._layers:
-            self._layers[layer.index] = [self._allocate(key), self._allocate(value)]
-        keys, values = (each.transpose(1, 2) for each in self._layers[layer.index])
+        if layer.number not in self._layers:
+            self._layers[layer.number] = [self._allocate(key), self._allocate(value)]
+        keys, values = (each.transpose(1, 2) for each in self._layers[layer.number])
         sizes = [len(span.tokens) for span in spans]
 
         @cache
