@@ -1,7 +1,5 @@
 """Lets people read what the model was trained on: sampled groups with their texts.
 
-In: questions of the page and the command line, questions of peers. Out: prompts, answers, rewards with reasons.
-
 Learners keep a sample of all groups (`table`), other nodes of their own ones only. A new leader has none from before, so a
 node shows the leader's groups and its own together.
 

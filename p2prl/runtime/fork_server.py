@@ -3,8 +3,6 @@
 These take each child five seconds of a core. So nodes that share a machine, as in a demo, may share a `ForkServer`; its
 socket is in their environment. A node alone starts its children by itself, and so does one whose `ForkServer` is gone.
 
-In: orders from nodes of the same user. Out: a child for each, and its exit code.
-
 Invariants: the process has one thread and never computes, so a child can't tell how it began. Only for Linux without a GPU:
 elsewhere forked processes can't use all of the system. It ends with its owner, and the children with their daemons.
 """

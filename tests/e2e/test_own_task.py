@@ -54,7 +54,16 @@ def write_task(tmp_path):
 def test_a_friend_generates_for_a_founders_reward_without_running_it(make_node, tmp_path):
     write_task(tmp_path)
     founder = make_node("founder")
-    data = ("--env", "train.jsonl", "--test", "test.jsonl", "--reward", "rewards.py:correct,brief=0.5")
+    data = (
+        "--model",
+        "builtin:addition",
+        "--env",
+        "train.jsonl",
+        "--test",
+        "test.jsonl",
+        "--reward",
+        "rewards.py:correct,brief=0.5",
+    )
     p2prl(founder.home, "recipe", "new", "sums", *data, "--set", "eval.every=2", "--set", "eval.prompts=8")
     path = str(tmp_path / "sums.toml")
     assert recipes.find(path)[0].needs == "0.3.0"

@@ -74,11 +74,13 @@ class Head:
     @torch.no_grad()
     def distributions(self, hidden: Tensor, tokens: Tokens) -> Iterator[tuple[slice, Tensor]]:
         """Yield slices of the tokens, with the log-probs [n, V] that each was sampled by."""
-        wide = None if self.layer is None else self.layer.weight.float()
-        for part in _slices(len(tokens.ids), len(wide) if wide is not None else hidden.shape[1]):
+        for part in _slices(len(tokens.ids), hidden.shape[1] if self.layer is None else len(self.layer.weight)):
             states = hidden[part].float()
-            logits = states if wide is None else nn.functional.linear(states, wide)
-            yield part, torch.log_softmax(logits / tokens.temperature[part, None], -1)
+            temperature = tokens.temperature[part]
+            if self.layer is None:
+                yield part, (states / temperature[:, None]).log_softmax(-1)
+            else:
+                yield part, _all_logits(states, self.layer.weight, temperature).log_softmax(-1)
 
 
 @dataclass(frozen=True)
@@ -146,10 +148,7 @@ class _Logprobs(torch.autograd.Function):
         parts = _slices(len(ids), len(weight), num_buffers=1)
         kept = None
         for part in parts:
-            states = hidden[part].float()
-            logits = states.new_empty(len(states), len(weight))
-            for tile in _tiles(weight):
-                logits[:, tile] = _logits(states, weight[tile].float(), temperature[part])
+            logits = _all_logits(hidden[part].float(), weight, temperature[part])
             for rows in _tiles(logits):
                 every = logits[rows].log_softmax(-1)
                 total[part][rows] = logits[rows].amax(-1) - every.amax(-1)
@@ -177,6 +176,13 @@ class _Logprobs(torch.autograd.Function):
                 if for_weight is not None:
                     for_weight[tile].addmm_(change.t(), states[part])
         return None if for_hidden is None else for_hidden.to(hidden.dtype), for_weight, None, None
+
+
+def _all_logits(hidden: Tensor, weight: Tensor, temperature: Tensor) -> Tensor:
+    logits = hidden.new_empty(len(hidden), len(weight))
+    for tile in _tiles(weight):
+        logits[:, tile] = _logits(hidden, weight[tile].float(), temperature)
+    return logits
 
 
 def _logits(hidden: Tensor, wide: Tensor, temperature: Tensor) -> Tensor:

@@ -60,7 +60,7 @@ def test_ctrl_c_says_that_nothing_was_written(tmp_path: Path) -> None:
         ("Qwen3 0.6B", "RTX 3060, cpu", "full", False, "1 x no GPU: writes answers"),
         ("Qwen3 1.7B", "2x 8GB", "lora", False, "2 x 8GB: writes answers and can train"),
         ("Qwen3 4B", "4090, 4060", "lora", False, "1 x 4060 (8GB): writes answers\n  Only one"),
-        ("Qwen3 4B", "12GB", "lora", True, "--install 4bit"),
+        ("Qwen3 4B", "8GB", "lora", True, "--install 4bit"),
     ],
 )
 def test_the_way_to_train_fits_the_computers(
