@@ -119,7 +119,7 @@ def test_its_groups_pass_their_audits_under_rebuilt_weights_and_are_trained_on(m
         await asyncio.sleep(135)  # so that the worker begins under a version that is not kept whole
         worker = start(world, places[1], places[0], Pace(generate_s=LATE_S))
         try:
-            await asyncio.sleep(LATE_S + 150)
+            await asyncio.sleep(LATE_S + 40 * VERSION_S)  # a new key has one place a step, and waits for its audits
             given, audits = worker.status().given, leader.learner._script.audits
             ages = [version.manifest.metrics["age_max"] for version in world.recorder.published.values()]
             held = leader.parts.versions.files.held

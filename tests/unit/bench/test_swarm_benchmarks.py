@@ -1,0 +1,29 @@
+"""`bin/bench swarm` and `bin/bench workers`, at the smallest size."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from tests.bench import swarm_run
+from tests.bench.swarm import swarm
+from tests.bench.workers import workers
+
+
+@pytest.mark.slow
+def test_a_learner_that_lacks_groups_is_reported_as_idle(monkeypatch):
+    for name, value in {"WARM_UP": 1, "STATE_BYTES": 4e8}.items():
+        monkeypatch.setattr(swarm_run, name, value)
+    result = CliRunner().invoke(swarm, ["--workers", "2", "--versions", "1", "--json"], catch_exceptions=False)
+    busy = json.loads(result.stdout)["figures"]["busy_share"]
+    assert 0 < busy["value"] < 0.5 and not busy["met"], "new keys alone fill no batch before longest_wait_s"
+    assert busy["details"]["learner_sent_bytes"] >= busy["details"]["delta_bytes"] / 2 > 2e6
+
+
+@pytest.mark.slow
+def test_more_workers_reach_a_reward_sooner_and_runs_are_kept(tmp_path):
+    options = ["--size=1", "--size=8", "--seeds=1", "--target=0.76", f"--runs={tmp_path / 'runs'}", "--json"]
+    first, again = (json.loads(CliRunner().invoke(workers, options, catch_exceptions=False).stdout) for _ in range(2))
+    one, eight = (figure["value"] for figure in first["figures"].values())
+    assert one > 2 * eight > 0
+    assert again["figures"] == first["figures"] and len((tmp_path / "runs").read_text().splitlines()) == 2
