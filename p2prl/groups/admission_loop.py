@@ -184,7 +184,9 @@ class AdmissionLoop:
     def _is_behind(self, group: Group) -> bool:
         """Whether this node is yet to follow the group's versions: ages count from its own head, in both directions."""
         versions = self._versions
-        return versions.leader != self._context.me and max(each.step for each in group.versions) > versions.head.step
+        if versions.leader == self._context.me:  # a newcomer that was alone may lead, and then find a better chain
+            return any(map(versions.is_better, filter(None, map(versions.tree.find, group.versions))))
+        return max(each.step for each in group.versions) > versions.head.step
 
     async def _conclude(self, examined: Sequence[Arrived], judgements: Sequence[Judgement]) -> None:
         for arrived, judgement in zip(examined, judgements, strict=True):
