@@ -81,7 +81,7 @@ def test_any_split_gives_the_gradient_of_one_learner(tools, tmp_path, name: str,
         lots = [[group for group in range(NUM_GROUPS) if members[group] == member] for member in sorted({*members})]
         merged = merge([compute(lot_of(step, lot)) for lot in lots])
         assert relative_error(merged.gradient, whole.gradient) < 1e-5
-        assert merged.ess.rho == pytest.approx(whole.ess.rho, rel=1e-9)
+        assert merged.ess.rho == pytest.approx(whole.ess.rho, rel=1e-5)  # other trees round differently
         assert merged.ess_weights.rho == pytest.approx(whole.ess_weights.rho, rel=1e-5)
         assert merged.sums == pytest.approx(whole.sums, rel=1e-4, abs=1e-4)
         assert (merged.num_answers, merged.num_groups, merged.maxima) == (64, NUM_GROUPS, whole.maxima)
@@ -230,7 +230,9 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
 def test_a_part_passes_where_rounding_put_its_answers_across_the_clip(
     policy, recipe, tools, tmp_path, rounding: float, passes: bool
 ) -> None:
-    keys = {"clip": 0.03 if rounding > MAX_ROUNDING else 0.01, "options": {"near": 0.2}}
+    # The true log ratios are all about 0, so the check may pair a completion with the claim for one of another length.
+    # The narrow clip is crossed in any pairing.
+    keys = {"clip": 0.03 if rounding > MAX_ROUNDING else 0.002, "options": {"near": 0.2}}
     recipe = recipe_with(recipe, learner={"compute": "bfloat16"}, objective=keys)
     learner = Learner(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
     lot, path = tools.make_step(policy, 6, 1), tmp_path / "part"

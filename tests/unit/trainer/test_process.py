@@ -232,7 +232,7 @@ def test_passes_that_need_too_much_memory_are_halved_and_that_is_remembered(lear
         if sizes[-1] > 100:
             raise RuntimeError("DefaultCPUAllocator: can't allocate memory")
 
-    step, other = (tools.make_step(policy, 4, seed) for seed in (2, 3))
+    step, other = (tools.make_step(policy, 16, seed) for seed in (2, 3))
     policy.module.register_forward_pre_hook(limited, with_kwargs=True)
     assert isinstance(reply_to(learner, protocol.Train(1, step)), protocol.Trained)
     assert sizes[0] > 100 >= max(sizes[-2:])
