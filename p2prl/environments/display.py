@@ -6,16 +6,18 @@ Texts come from peers and models: whoever shows them escapes them.
 import itertools
 import re
 from collections.abc import Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from p2prl.environments.conversation import runs_of
 from p2prl.environments.messages import Judgement
 from p2prl.environments.protocol import HELD_OUT_FROM
-from p2prl.recipe import Recipe
 from p2prl.records import Completion, Prompt, Trajectory, Version
 from p2prl.runtime.text import quote
+
+if TYPE_CHECKING:  # the environment process loads no pydantic
+    from p2prl.recipe import Recipe
 
 
 class ScoredTrajectory(Trajectory, frozen=True):
@@ -61,7 +63,7 @@ class Shown(msgspec.Struct, frozen=True):
     error: str = ""
 
 
-def readable(shown: Shown, recipe: Recipe) -> Shown:
+def readable(shown: Shown, recipe: "Recipe") -> Shown:
     """Add the usual spelling to sums of the built-in task, whose model writes the lowest digit first."""
     if recipe.environment.name != "addition":
         return shown

@@ -31,7 +31,8 @@ def offer_vllm(recipe: Recipe, home: Home, settings: NodeConfig, *, may_ask: boo
     if subprocess.call([sys.executable, "-P", "-m", installer.__name__, "vllm"]):
         echo("vLLM was not installed, so transformers generates.", err=True)
     else:
-        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+        command = [sys.executable, "-P", *sys.orig_argv[1:]]
+        os.execv(command[0], command)
 
 
 def _would_use_vllm(recipe: Recipe, home: Home, settings: NodeConfig) -> bool:

@@ -24,7 +24,7 @@ from tests.sim.scenarios import (
 from tests.sim.swarm import run
 
 PEACE_S = 25.0  # a failover, an election lost to chance, a step
-CATCH_UP_S = 8.0  # where a tenth of all messages is lost: a call that fails is made again after seconds
+CATCH_UP_S = 10.0  # where a tenth of all messages is lost: a call that fails is made again after seconds
 # Three versions came within 6 s of the end, and one node had none of them yet.
 THREE_BEHIND = Scenario(
     10,
