@@ -6,6 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from p2prl.recipe import find
+from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 from tests.bench import version
 from tests.bench.off_policy import Run, off_policy
@@ -14,7 +15,7 @@ from tests.bench.report import Report, read_lines
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
-def test_off_policy_runs_are_paired_and_as_stale_as_they_say(tmp_path):
+def test_off_policy_runs_are_paired_and_as_stale_as_they_say(tmp_path, warm_start):
     raw = tmp_path / "runs.jsonl"
     words = ["addition", "--steps", "4", "--staleness", "2", "--raw", str(raw), "--home", str(tmp_path), "--json"]
     result = CliRunner().invoke(off_policy, words, catch_exceptions=False)
@@ -25,7 +26,8 @@ def test_off_policy_runs_are_paired_and_as_stale_as_they_say(tmp_path):
     assert json.loads(result.stdout)["runs"][0]["gain"]["reward"] == 0
 
 
-async def test_a_version_counts_each_prompt_once_and_all_stages(tmp_path):
+async def test_a_version_counts_each_prompt_once_and_all_stages(tmp_path, monkeypatch):
+    monkeypatch.delenv(fork_server.SOCKET, raising=False)  # only descendants' CPU time is counted
     recipe = find("addition")[0]
     result, prompts = await version.measure(Report(Home.locate(tmp_path), as_json=True), recipe, 1)
     generated = len(prompts) * recipe.sampling.group_size * result["completion_tokens"]["mean"]

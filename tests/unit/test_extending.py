@@ -13,6 +13,7 @@ import torch
 
 from p2prl import recipe
 from p2prl.objectives import Batch, find_objective
+from p2prl.runtime import fork_server
 from tests import plugins
 from tests.architecture.test_readme import commands
 
@@ -38,6 +39,7 @@ def site(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_the_commands_use_all_three_entry_points(site, tmp_path):
     environ = os.environ | {"PYTHONPATH": f"{site}:{ROOT}", "P2PRL_HOME": str(tmp_path / "home")}
+    environ.pop(fork_server.SOCKET, None)  # that of other tests has not this PYTHONPATH
     for program, *words in commands(PAGE):
         if program == "bin/p2prl":
             done = subprocess.run(
