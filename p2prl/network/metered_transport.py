@@ -29,6 +29,9 @@ from p2prl.network.transport import (
 )
 from p2prl.runtime.clock import Clock
 
+# Peers share a cap by turns. A turn is shorter than the items that they ask for, or small items would get a small share.
+TURN_BYTES = 16 * 2**10
+TURN_S = 0.001
 CAP_BURST_S = 0.1
 IDLE_S = 1.0  # without an upload to other peers, until new keys have the whole cap
 SMALL_BYTES = 4 * 2**10  # replies up to this size are sent at once: heartbeats, votes
@@ -191,10 +194,16 @@ class MeteredTransport:
                 num_bytes -= part
 
     async def _take_up(self, num_bytes: int) -> None:
+        rate = self._up.rate
+        num_turns = max(1, round(num_bytes / max(TURN_BYTES, rate * TURN_S))) if rate else 1
+        taken = 0
         try:
-            await asyncio.sleep(self._up.take(num_bytes, self._now()))
+            for turns_left in range(num_turns, 0, -1):
+                turn = (num_bytes - taken) // turns_left
+                taken += turn
+                await asyncio.sleep(self._up.take(turn, self._now()))
         except asyncio.CancelledError:
-            self._up.take(-num_bytes, self._now())
+            self._up.take(-taken, self._now())
             raise
 
     async def call(self, peer: str, method: str, body: bytes, *, timeout_s: float = 5.0) -> bytes:

@@ -181,6 +181,25 @@ def test_the_uplink_is_measured_where_peers_take_what_they_get_over_the_internet
     virtual(program)
 
 
+def test_short_items_get_no_smaller_share():
+    async def first_items(peer, body):
+        while True:
+            yield bytes(32 * 2**10)
+
+    async def program():
+        a, one, other = await swarm("a", "one", "other", up=3.0e6)
+        a.serve_stream("load", first_items)
+        a.serve_stream("long", megabytes)
+        short = Moved()
+        pulling = asyncio.create_task(short.drain(one, "a", 200))
+        long = sum([len(item) async for item in other.stream("a", "long", b"\x0a", max_bytes=2**30)])
+        assert short.between(0.0, now()) == pytest.approx(long, rel=0.1)
+        pulling.cancel()
+        await asyncio.wait([pulling])
+
+    virtual(program)
+
+
 def test_long_items_get_no_larger_share():
     async def program():
         a, one, other = await swarm("a", "one", "other", up=1.0e6)
