@@ -94,11 +94,11 @@ class _Merged(torch.autograd.Function):
         return grad_value, None, None, grad_a.to(a.dtype), grad_b.to(b.dtype), None
 
 
-def adapt(module: nn.Module, lora: Lora, bases: Mapping[str, Tensor], packs: bool = False) -> dict[str, Adapter]:
+def adapt(module: nn.Module, lora: Lora, bases: Mapping[str, Tensor], quantises: bool = False) -> dict[str, Adapter]:
     """Freeze the module but for new adapters, and return them by their weight's name. Raises ConfigError.
 
     `bases` may have the module's weights in bf16; those that it lacks are copied, since the module's own will be merged ones.
-    `packs`: keep in 4 bits what was rounded so.
+    `quantises`: keep in 4 bits what was rounded so.
     """
     targets = find_targets(module, lora.targets)
     for parameter in module.parameters():
@@ -108,7 +108,7 @@ def adapt(module: nn.Module, lora: Lora, bases: Mapping[str, Tensor], packs: boo
         weight = target.weight
         a = nn.Parameter(torch.zeros(lora.rank, target.num_inputs, device=weight.device))
         b = nn.Parameter(torch.zeros(target.num_outputs, lora.rank, device=weight.device))
-        packed = PackedWeight(weight.detach(), NF4) if packs else None
+        packed = PackedWeight(weight.detach(), NF4) if quantises else None
         if packed is not None and torch.equal(packed.wide(), weight.detach().bfloat16()):
             base = packed
             del target.layer.weight

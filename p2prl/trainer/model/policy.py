@@ -67,10 +67,10 @@ class Policy:
         device: str = "",
         home: str = "cpu",
         ranks: Ranks | None = None,
-        packs: bool = False,
+        quantises: bool = False,
         fixed: Mapping[str, Tensor] | None = None,
     ) -> None:
-        """`bases`: the module's weights, where another copy lies. `device`: see `at_work`. `packs`: see `adapt`.
+        """`bases`: the module's weights, where another copy lies. `device`: see `at_work`. `quantises`: see `adapt`.
 
         `fixed`: tensors that each version's file has, and that training leaves alone: stored buffers, an image tower.
         With several `ranks` the module comes in the CPU's memory, and this process's share of it goes to `home`.
@@ -93,7 +93,7 @@ class Policy:
             for value in module.parameters():
                 value.copy_(value.bfloat16())
         if lora is not None:
-            self.adapters = adapt(module, lora, self.bases, packs)
+            self.adapters = adapt(module, lora, self.bases, quantises)
         self.head = Head(module)
         self.shards = Shards(self.ranks)
         self.work_device = torch.device(device or next(module.parameters()).device)
@@ -105,7 +105,7 @@ class Policy:
         self.shares_prompts = self.packs_sequences or (
             may_cache and self._passes_probe("sharing of prompts", shared_prompt_fault)
         )
-        if self.ranks.count > 1 and not packs:
+        if self.ranks.count > 1 and not quantises:
             self.shards.divide(module, self.work_device, torch.device(home))
         # The roundings of the master weights, under their names in the version's file; backward passes leave gradients there.
         halves = {name + half: value for name, each in self.adapters.items() for half, value in each.halves}
@@ -134,7 +134,7 @@ class Policy:
         source = recipe.model.source
         version = Version(0, 0, bytes.fromhex(recipe.model.hash))
         module, notes = load_for_training(source, cache)
-        packs = device == "cuda" and source.endswith(ROUNDED) and find_spec("bitsandbytes") is not None
+        quantises = device == "cuda" and source.endswith(ROUNDED) and find_spec("bitsandbytes") is not None
         base = map_state(prepare(source, cache, lambda _: None).weights)
         bases = base if recipe.needs_base else None
         untrained = base.keys() - dict(module.named_parameters()).keys()
@@ -153,7 +153,7 @@ class Policy:
             device=device,
             home=home,
             ranks=ranks,
-            packs=packs,
+            quantises=quantises,
             fixed=fixed,
         )
         policy.notes += notes

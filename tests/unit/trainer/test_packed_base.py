@@ -62,7 +62,7 @@ def test_steps_are_those_of_a_base_in_bf16(
     chosen = recipe_on(recipe, source, files.hash, gradient_checkpointing=checkpointing)
     chosen = chosen.model_copy(update={"objective": chosen.objective.model_copy(update={"name": objective})})
     wide = Policy.load(chosen, tmp_path)
-    packed = Policy(load_narrow(source, tmp_path), chosen.learner, wide.version, packs=True)
+    packed = Policy(load_narrow(source, tmp_path), chosen.learner, wide.version, quantises=True)
     assert sum(value.nbytes for value in packed.module.buffers()) > 0
     step = step_run.draw(wide, PLAN)
     for _ in range(2):
