@@ -43,6 +43,9 @@ class Model(NamedTuple):
 @click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
 @click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="A version of the swarm in this home.")
 @click.option("--against", metavar="MODEL", help="Compare with base, a version's number, or an exported folder.")
+@click.option("--test", metavar="DATA", help="Another test set than the recipe's: a file, a folder or hf:OWNER/NAME.")
+@click.option("--reward", metavar="FILE[:F,G]", help="Other reward functions, for --test.")
+@click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="How to read --test, as in `recipe new`.")
 @click.option("--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time.")
 @click.option("--samples", default=1, type=click.IntRange(1, 256), help="Completions a prompt; above 1 gives pass@k.")
 @click.option("--pass-at", "threshold", default=1.0, show_default=True, help="The reward that counts as a pass.")
@@ -56,7 +59,8 @@ class Model(NamedTuple):
 def evaluate(
     ctx: click.Context, as_json: bool, recipe: str, weights: Path | None, step: int | None, against: str | None,
     is_greedy: bool, samples: int, threshold: float, limit: int | None, max_new_tokens: int | None, engine: str | None,
-    seed: int, out: TextIO | None, trust_code: bool | None,
+    seed: int, out: TextIO | None, trust_code: bool | None, test: str | None, reward: str | None,
+    params: tuple[str, ...],
 ) -> None:  # fmt: skip
     """Score a model on RECIPE's whole test set: the base model, unless --weights or --version names another.
 
@@ -64,6 +68,8 @@ def evaluate(
     """
     from p2prl import config as configs
     from p2prl import recipe as recipes
+    from p2prl.cli.model.other_test_set import with_test_set
+    from p2prl.cli.recipe.env import checked_params, parse_params
     from p2prl.evaluation import statistics
     from p2prl.node.local_rollouts import local_rollouts, with_sampling
     from p2prl.runtime.children import open_log
@@ -72,10 +78,14 @@ def evaluate(
         raise click.UsageError("--weights and --version both name the model; compare two with --against", ctx)
     if is_greedy and samples > 1:
         raise click.UsageError("greedy completions are all the same: leave out --samples or --greedy", ctx)
+    if (reward or params) and not test:
+        raise click.UsageError("--reward and --param belong to --test DATA. Write both", ctx)
     home = home_of(ctx)
-    chosen, _ = recipes.find(recipe, (home.recipes,))
+    chosen, text = recipes.find(recipe, (home.recipes,))
+    if test:
+        chosen = with_test_set(ctx, (chosen, text), test, reward, checked_params(parse_params(params)))
     settings, _ = configs.load(home.config_file, os.environ, [f"rollout.engine={engine}"] if engine else [])
-    require_trust(home, chosen, recipe, trust_code)
+    require_trust(home, chosen, "" if reward else recipe, trust_code)
     home.create()
     length = max_new_tokens or chosen.sampling.max_new_tokens
     local = with_sampling(chosen, group_size=samples, hard_group_size=0, top_k=int(is_greedy), max_new_tokens=length)

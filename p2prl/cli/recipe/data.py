@@ -3,6 +3,7 @@
 import os
 import re
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -25,22 +26,23 @@ class StoredData(NamedTuple):
 def store_data(
     home: Home, source: str, params: dict[str, Any], test: str = "", *, has_reward: bool = False, num_shots: int = 0
 ) -> StoredData:
-    """Convert `source`, with the test set `test` if there is one, into the home's folder of data sets."""
-    files = find_files(source)
+    """Convert `source` and the test set `test` into the home's folder of data sets. One of the two may be empty."""
+    files = find_files(source) if source else []
     if test:
         files = [*(file for file in files if file.split in ("", TRAIN)), *_test_files(test)]
     home.datasets.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=home.datasets, prefix=".") as folder:
         staged = Path(folder) / "rows.jsonl"
-        wishes = convert_options(params, has_reward, num_shots)
-        converted = convert(files, staged, wishes, lambda count: echo(f"{count:,} rows converted", err=True))
+        options = replace(convert_options(params, has_reward, num_shots), is_test_only=not source)
+        converted = convert(files, staged, options, lambda count: echo(f"{count:,} rows converted", err=True))
         digest = rows.data_hash(staged)
-        stem = re.sub(r"[^A-Za-z0-9_-]+", "-", Path(source.rstrip("/")).name.partition(".")[0]).strip("-")
+        stem = re.sub(r"[^A-Za-z0-9_-]+", "-", Path((source or test).rstrip("/")).name.partition(".")[0]).strip("-")
         name = f"{stem[:48] or 'data'}-{digest[:8]}.jsonl"
         os.replace(staged, home.datasets / name)
     counts = converted.counts
     scorer = f"the grader is {converted.grader}" if converted.grader else "your functions score the completions"
-    echo(f"{counts[TRAIN]:,} rows to train on, {counts[TEST]:,} to test on; {scorer}.", err=True)
+    sizes = f"{counts[TRAIN]:,} rows to train on, {counts[TEST]:,}" if source else f"{counts[TEST]:,} rows"
+    echo(f"{sizes} to test on; {scorer}.", err=True)
     for note in converted.notes:
         echo(f"! {escape(note)}", err=True)
     return StoredData(f"dataset:{name}", new_params(params, converted) | {"hash": digest}, converted)

@@ -9,7 +9,8 @@ import json
 import re
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -275,16 +276,12 @@ def _set_default_objective(document: "TOMLDocument") -> None:
     from p2prl.recipe.presets import DEFAULT_OBJECTIVE
 
     objective = document.setdefault("objective", {})
-    trailing = []  # comments on the next section
-    while objective.value.body and objective.value.body[-1][0] is None:
-        trailing.append(objective.value.body.pop()[1])
     options = tomlkit.inline_table()
     options.update(DEFAULT_OBJECTIVE["options"])
-    objective.update(DEFAULT_OBJECTIVE | {"options": options})
+    with _above_trailing_comments(objective):
+        objective.update(DEFAULT_OBJECTIVE | {"options": options})
     for key in set(objective) - set(DEFAULT_OBJECTIVE):
         del objective[key]
-    for item in reversed(trailing):
-        objective.add(item)
     tables = [item for _, item in document.body if isinstance(item, tomlkit.items.Table)]
     place = next(place for place, table in enumerate(tables) if table is objective)
     above = tables[place - 1] if place else None
@@ -391,4 +388,18 @@ def set_values(document: "TOMLDocument", given: Sequence[str]) -> None:
         if item == "objective.options" and isinstance(value, dict) and value:  # the clip suits those that are there
             table.setdefault(key, value).update(value)
         else:
-            table[key if dot else section] = value
+            with _above_trailing_comments(table):
+                table[key if dot else section] = value
+
+
+@contextmanager
+def _above_trailing_comments(table: object) -> Generator[None]:
+    """Add keys above the comments at a table's end, which describe the next table."""
+    from tomlkit.items import Table
+
+    body = table.value.body if isinstance(table, Table) else []
+    trailing = []
+    while body and body[-1][0] is None:
+        trailing.append(body.pop())
+    yield
+    body.extend(reversed(trailing))

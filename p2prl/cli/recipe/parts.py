@@ -75,6 +75,8 @@ def make_task(
     stored = store_data(home, name, params, test, has_reward=reward is not None, num_shots=num_shots)
     if reward is not None:
         reward.check_columns(stored.converted.columns)
+        if stored.converted.test_columns:
+            reward.check_columns(sorted(stored.converted.test_columns), "the test set")
     section = task_section(ctx, stored.name, stored.params)
     if stored.converted.examples:
         section["examples"] = stored.converted.examples

@@ -34,14 +34,14 @@ class RewardFile:
                 raise ConfigError(f"there are {len(given)} weights for the functions {', '.join(self.weights)}")
             self.weights = dict(zip(self.weights, given, strict=True))
 
-    def check_columns(self, columns: Collection[str]) -> None:
+    def check_columns(self, columns: Collection[str], what: str = "the data") -> None:
         """Raise ConfigError for a function that needs a column which the data lacks."""
         known = {name.casefold() for name in (*GIVEN, *columns)}
         for function in self.weights:
             for name in self.outline.required.get(function, ()):
                 if name.casefold() not in known:
                     raise ConfigError(
-                        f"{function} in {self.path.name} takes {name!r}, and the data has the columns "
+                        f"{function} in {self.path.name} takes {name!r}, and {what} has the columns "
                         f"{', '.join(columns)}. Rename the parameter or the column"
                     )
 

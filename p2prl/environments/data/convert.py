@@ -33,6 +33,7 @@ class ConvertOptions:
     grader: str = ""
     has_reward: bool = False
     num_shots: int = 0
+    is_test_only: bool = False  # for evaluation, which needs no training rows
 
 
 @dataclass
@@ -43,6 +44,7 @@ class Converted:
     grader: str = ""
     is_chat: bool = False
     columns: tuple[str, ...] = ()
+    test_columns: set[str] = field(default_factory=set)
     counts: Counter[str] = field(default_factory=Counter)
     examples: list[dict[str, str]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
@@ -56,30 +58,32 @@ def convert_options(params: Mapping[str, Any], has_reward: bool = False, num_sho
 def convert(
     files: Sequence[DataFile],
     target: Path,
-    wishes: ConvertOptions,
+    options: ConvertOptions,
     progress: Callable[[int], None] = lambda num_rows: None,
 ) -> Converted:
     """Write the canonical file. Raises ConfigError that names the row, the column and the remedy."""
     with target.open("wb") as output:
-        return _Conversion(files, output, wishes, progress).run()
+        return _Conversion(files, output, options, progress).run()
 
 
 class _Conversion:
     def __init__(
-        self, files: Sequence[DataFile], output: BinaryIO, wishes: ConvertOptions, progress: Callable[[int], None]
+        self, files: Sequence[DataFile], output: BinaryIO, options: ConvertOptions, progress: Callable[[int], None]
     ) -> None:
         self._files = files
         self._output = output
-        self._options = wishes
+        self._options = options
         self._progress = progress
         self._result = Converted()
         self._kinds = Counter[str]()  # of the references
         self._test_prompts = set[bytes]()
         self._lost_backslash = ""
-        first = next((row for split, row in self._rows(files) if split in ("", TRAIN)), None)
+        first = next((row for split, row in self._rows(files) if split in ("", TRAIN) or options.is_test_only), None)
+        if first is None and options.is_test_only:
+            raise ConfigError(f"{files[0].path.name} has no rows; name another test set")
         if first is None:
             raise ConfigError(f"{files[0].path.name} has no rows to train on; name the training data with --env")
-        self._layout = recognise(first.columns, first.where, wishes.template, wishes.answer)
+        self._layout = recognise(first.columns, first.where, options.template, options.answer)
         self._first = first
         # Sheets, JSON keys and a column named split can hold splits too, so all rows have to be looked at.
         in_rows = bool(first.part) or any(name in first.columns for name in ("split", SPLIT))
@@ -111,7 +115,7 @@ class _Conversion:
         for split, row in self._rows([file for file in self._files if file.split in ("", TRAIN)]):
             if split in ("", TRAIN):
                 self._add(row, TRAIN if test_split else "")
-        if test_split and not result.counts[TRAIN]:
+        if test_split and not result.counts[TRAIN] and not self._options.is_test_only:
             raise ConfigError("no row is left to train on: all are in the test set or used as examples; add rows")
         result.template = layout.template
         result.grader = "" if self._options.has_reward else self._options.grader or self._best_grader()
@@ -130,6 +134,7 @@ class _Conversion:
         digest = blake2b(text.strip().encode(), digest_size=12).digest()
         if split == TEST:
             self._test_prompts.add(digest)
+            self._result.test_columns.update(row.columns)
         elif digest in self._test_prompts:
             counts["leaked"] += 1
             return
@@ -166,12 +171,12 @@ class _Conversion:
         return self._options.grader == "choice" or (not self._options.grader and bool(self._layout.choices))
 
     def _references(self, columns: Mapping[str, Any], where: str) -> list[Any]:
-        wishes = self._options
+        options = self._options
         name = self._layout.answer
-        if wishes.grader in ("python_tests", "regex"):  # tests and patterns are taken as they are
+        if options.grader in ("python_tests", "regex"):  # tests and patterns are taken as they are
             value = lookup(columns, name)
-            found = [] if is_empty(value) else [value if wishes.grader == "python_tests" else as_text(value)]
-        elif wishes.has_reward:  # the functions get every column, whatever it holds
+            found = [] if is_empty(value) else [value if options.grader == "python_tests" else as_text(value)]
+        elif options.has_reward:  # the functions get every column, whatever it holds
             try:
                 return references(self._layout, columns, where, self._is_choice)
             except ConfigError:
@@ -180,8 +185,8 @@ class _Conversion:
             found = references(self._layout, columns, where, self._is_choice)
         if not found:
             raise ConfigError(f"{where} has nothing in column {name!r}; fill it or remove the row")
-        for text in found if wishes.grader in ("", "number") else ():
-            if wishes.grader and only_number(text) is None:
+        for text in found if options.grader in ("", "number") else ():
+            if options.grader and only_number(text) is None:
                 raise ConfigError(
                     f"column {name!r} of {where} has {text[:50]!r}, which is not one number; correct it, or take "
                     "--param grader=math or grader=exact"
@@ -202,7 +207,7 @@ class _Conversion:
         used = {name.lower() for name in fields(self._layout.template)}
         if counts["leaked"]:
             yield f"{counts['leaked']:,} training rows have the prompt of a test row, and are left out"
-        if not counts[TEST] or not counts[TRAIN]:
+        if not (counts[TEST] and counts[TRAIN]) and not self._options.is_test_only:
             yield "there are too few rows to hold some out, so versions are evaluated on the training rows"
         if test_split == TEST and VALIDATION in self._splits:
             yield "the validation split is not used; to evaluate on it, name it with --test"

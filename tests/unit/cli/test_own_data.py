@@ -10,10 +10,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
+import tomlkit
 from click.testing import CliRunner
 
 from p2prl import recipe
 from p2prl.cli.main import group
+from p2prl.cli.recipe.new import set_values
 from p2prl.cli.recipe.reward import RewardFile
 from p2prl.errors import ConfigError
 
@@ -110,3 +112,9 @@ def test_the_examples_reward_what_they_say():
     assert instructions["follows"](texts, ["lowercase"] * 3, ["bees"] * 3) == [1.0, 0.0, 0.0]
     reviews = RewardFile(str(EXAMPLES / "reviews.py"))
     assert reviews.outline.models == ("distilbert/distilbert-base-uncased-finetuned-sst-2-english",)
+
+
+def test_a_new_key_does_not_part_the_next_section_from_its_comment():
+    document = tomlkit.parse("[objective]\nclip = 1\n\n# On the rate.\n[learner]\nlearning_rate = 1\n")
+    set_values(document, ["objective.kl_base=0.5", "objective.clip=2"])
+    assert "clip = 2\nkl_base = 0.5\n\n# On the rate.\n[learner]" in tomlkit.dumps(document)
