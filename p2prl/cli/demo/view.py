@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 LINES_EVERY_S = 5.0
+FEW_GROUPS = 64
 BAR_CHARS = 16
 LEFT = ("  node", "state", "version")
 RIGHT = ("groups", "tok/s", "peers", "out", "in")
@@ -40,7 +41,12 @@ class Seen(msgspec.Struct, frozen=True):
 
     @property
     def reward(self) -> float:
-        return self.furthest.training.reward_last or 0.0
+        """The reward that counts towards the target. Early on, the newer half of the run alone is too noisy."""
+        training = self.furthest.training
+        last = training.reward_last or 0.0
+        if training.num_groups >= FEW_GROUPS:
+            return last
+        return min(last, (last + (training.reward_first or 0.0)) / 2)
 
 
 class Lines:

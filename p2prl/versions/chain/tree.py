@@ -10,6 +10,7 @@ Memory: about 0.5 kB a version plus 0.12 kB a group. `prune` drops side branches
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
+from itertools import islice, repeat
 
 import msgspec
 
@@ -390,26 +391,17 @@ class VersionTree:
 def first_last_rewards(
     oldest_first: Iterable[Link | Manifest], newest_first: Iterable[Link | Manifest], num_answers: int = REWARD_WINDOW
 ) -> tuple[float, float] | None:
-    """Return the mean rewards at both ends of a chain, as the status and the public page show them."""
-    first = _mean(_rewards(oldest_first), num_answers)
-    last = _mean(_rewards(newest_first, newest=True), num_answers)
-    return None if first is None or last is None else (first, last)
+    """Return the mean rewards at both ends of a chain. In a short chain they are those of its two halves."""
+    oldest = list(islice(_rewards(oldest_first), 2 * num_answers))
+    if not oldest:
+        return None
+    window = max(1, len(oldest) // 2)
+    return sum(oldest[:window]) / window, sum(islice(_rewards(newest_first, newest=True), window)) / window
 
 
-def _rewards(links: Iterable[Link | Manifest], *, newest: bool = False) -> Iterator[tuple[float, int]]:
-    """Yield (mean reward, number of answers) of each group, in the order of training or the newest first."""
+def _rewards(links: Iterable[Link | Manifest], *, newest: bool = False) -> Iterator[float]:
+    """Yield its group's mean reward for each completion, in the order of training or the newest first."""
     for link in links:
-        pairs = list(zip(link.group_rewards, link.group_answers, strict=True))
-        yield from reversed(pairs) if newest else pairs
-
-
-def _mean(groups: Iterator[tuple[float, int]], num_answers: int) -> float | None:
-    total = 0.0
-    count = 0
-    for reward, answers in groups:
-        taken = min(answers, num_answers - count)
-        total += reward * taken
-        count += taken
-        if count >= num_answers:
-            break
-    return total / count if count else None
+        groups = list(zip(link.group_rewards, link.group_answers, strict=True))
+        for reward, size in reversed(groups) if newest else groups:
+            yield from repeat(reward, size)

@@ -177,11 +177,11 @@ def test_first_and_last_rewards_count_answers():
     chain = VersionTree(BASE)
     assert chain.first_last_rewards(BASE_ID) is None
     one = grow(chain, BASE_ID, groups("g1"), group_rewards=(0.0, 1.0), group_answers=(8, 4))
-    assert chain.first_last_rewards(one, 8) == (0.0, 0.5)
+    assert chain.first_last_rewards(one, 8) == (0.0, 4 / 6)
     two = grow(chain, one, groups("g2"), group_rewards=(1.0, 0.5), group_answers=(8, 8))
     assert chain.first_last_rewards(two, 10) == (0.2, (0.5 * 8 + 1.0 * 2) / 10)
-    assert chain.first_last_rewards(two, 10_000) == (16 / 28, 16 / 28)
-    assert chain.first_last_rewards(one, 8) == (0.0, 0.5)
+    assert chain.first_last_rewards(two, 10_000) == (6 / 14, 10 / 14)
+    assert chain.first_last_rewards(one, 4) == (0.0, 1.0)
 
 
 def test_prune_drops_old_side_branches_only():
