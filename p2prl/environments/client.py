@@ -14,10 +14,19 @@ import msgspec
 
 from p2prl.config import RewardSection
 from p2prl.environments.isolation.confinement import environ
-from p2prl.environments.judge import MAX_SLOW_COMPLETIONS, group_s, too_slow, worthless
-from p2prl.environments.messages import JudgeItem, Judgement, Preview, Ready, Reply, Request, TurnItem, judge_group
+from p2prl.environments.messages import (
+    Preview,
+    Ready,
+    Reply,
+    Request,
+    ScoringItem,
+    ScoringResult,
+    TurnItem,
+    scoring_item_of,
+)
 from p2prl.environments.rewards.client import RewardClient
 from p2prl.environments.rewards.totals import GroupScores
+from p2prl.environments.scorer import MAX_SLOW_COMPLETIONS, group_s, too_slow, zero_rewards
 from p2prl.environments.spec import recipe_spec
 from p2prl.recipe import Recipe, data_folders
 from p2prl.records import Group, Prompt
@@ -66,7 +75,7 @@ class EnvironmentClient:
     async def preview(self, context: int, completion_tokens: int) -> Preview:
         return (await self._request(preview=(context, completion_tokens))).preview
 
-    async def score(self, item: JudgeItem) -> GroupScores:
+    async def run_reward_code(self, item: ScoringItem) -> GroupScores:
         """Run the recipe's reward code on a group. Raises ConfigError where it may not run, or can't be imported."""
         (given,) = (await self._request(to_score=(item,))).reward_inputs
         return await self._rewards.score(given)
@@ -104,36 +113,38 @@ class EnvironmentClient:
         """Return the texts of a completion's sampled, given, sampled, ... parts; of sampled parts, the text that counts."""
         return (await self._request(parts=tuple(parts))).texts
 
-    async def judge(self, groups: Sequence[Group]) -> tuple[Judgement, ...]:
-        return await self.judge_items(tuple(map(judge_group, groups)))
+    async def score_groups(self, groups: Sequence[Group]) -> tuple[ScoringResult, ...]:
+        return await self.score_items(tuple(map(scoring_item_of, groups)))
 
-    async def judge_items(self, items: tuple[JudgeItem, ...]) -> tuple[Judgement, ...]:
+    async def score_items(self, items: tuple[ScoringItem, ...]) -> tuple[ScoringResult, ...]:
         """Raises ChildDied if the process can't be started, or a prompt ends it."""
-        return tuple([await self._judged(item) for item in items])  # other callers' requests may come in between
+        return tuple([await self._score_item(item) for item in items])  # other callers' requests may come in between
 
-    async def _judged(self, item: JudgeItem) -> Judgement:
+    async def _score_item(self, item: ScoringItem) -> ScoringResult:
         try:
             return (await self._ask(item))[0]
         except ChildDied as error:
             self._report(error)
             return await self._one_by_one(item)
 
-    async def _ask(self, item: JudgeItem) -> tuple[Judgement, float]:
-        """Return the judgement, and the seconds it took without waiting for the process or starting it."""
+    async def _ask(self, item: ScoringItem) -> tuple[ScoringResult, float]:
+        """Return the result, and the seconds it took without waiting for the process or starting it."""
         reply, seconds = await self._timed(self._patience_s + group_s(len(item.answers)), groups=(item,))
-        return reply.judgements[0], seconds
+        return reply.results[0], seconds
 
-    async def _one_by_one(self, item: JudgeItem) -> Judgement:
-        prompt, _ = await self._ask(JudgeItem(item.index, item.prompt_ids, ()))  # raises if the prompt ends the process
+    async def _one_by_one(self, item: ScoringItem) -> ScoringResult:
+        prompt, _ = await self._ask(
+            ScoringItem(item.index, item.prompt_ids, ())
+        )  # raises if the prompt ends the process
         count = len(item.answers)
         if not prompt.prompt_ok:
-            return worthless(count, "the prompt has other tokens", prompt_ok=False)
-        judged: list[Judgement] = []
+            return zero_rewards(count, "the prompt has other tokens", prompt_ok=False)
+        results: list[ScoringResult] = []
         num_deadly = 0
         left_s = group_s(count)
         for place in range(count):
             one = slice(place, place + 1)
-            alone = JudgeItem(
+            alone = ScoringItem(
                 index=item.index,
                 prompt_ids=item.prompt_ids,
                 answers=item.answers[one],
@@ -142,7 +153,7 @@ class EnvironmentClient:
             )
             if num_deadly == MAX_SLOW_COMPLETIONS:
                 why = f"not judged: {num_deadly} answers of this group ended the environment process"
-                found = _unjudged(alone, why)
+                found = _unscored(alone, why)
             elif left_s <= 0:
                 return too_slow(count)
             else:
@@ -153,11 +164,13 @@ class EnvironmentClient:
                     if self._stopped:
                         raise
                     num_deadly += 1
-                    found = _unjudged(alone, f"judging it ended the environment process: {error}")
+                    found = _unscored(alone, f"judging it ended the environment process: {error}")
             if found.refused:  # then the other completions don't matter
                 return _refused_group(found, place, count)
-            judged.append(found)
-        return Judgement(True, tuple(each.rewards[0] for each in judged), tuple(each.details[0] for each in judged))
+            results.append(found)
+        return ScoringResult(
+            True, tuple(each.rewards[0] for each in results), tuple(each.details[0] for each in results)
+        )
 
     def _report(self, error: ChildDied) -> None:
         """Report a death that no caller hears of, because the request is sent again. Raises `error` after `stop`."""
@@ -184,15 +197,15 @@ def _batches(items: Sequence[T]) -> list[tuple[T, ...]]:
     return [tuple(items[first : first + ITEMS_AT_ONCE]) for first in range(0, len(items), ITEMS_AT_ONCE)]
 
 
-def _unjudged(alone: JudgeItem, why: str) -> Judgement:
+def _unscored(alone: ScoringItem, why: str) -> ScoringResult:
     """Give 0 to a completion that can't be scored, and refuse it if it has environment tokens, which are then unchecked."""
     if any(len(runs) > 1 for runs in alone.runs):
-        return worthless(1, f"answer 0: what it was given can't be compared: {why}", bad_turns=0)
-    return worthless(1, why)
+        return zero_rewards(1, f"answer 0: what it was given can't be compared: {why}", bad_turns=0)
+    return zero_rewards(1, why)
 
 
-def _refused_group(alone: Judgement, place: int, count: int) -> Judgement:
+def _refused_group(alone: ScoringResult, place: int, count: int) -> ScoringResult:
     """Refuse a group for its completion at `place`, which was scored alone."""
     detail = alone.details[0].replace("answer 0:", f"answer {place}:", 1)
     places: dict[str, Any] = {name: place for name in ("bad_finish", "bad_turns") if getattr(alone, name) >= 0}
-    return worthless(count, detail, too_slow=alone.too_slow, **places)
+    return zero_rewards(count, detail, too_slow=alone.too_slow, **places)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 import msgspec
 
 from p2prl.environments.conversation import runs_of
-from p2prl.environments.messages import Judgement
+from p2prl.environments.messages import ScoringResult
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.records import Completion, Prompt, Trajectory, Version
 from p2prl.runtime.text import quote
@@ -169,12 +169,12 @@ def cut_middle(text: str, max_characters: int) -> str:
     return text if left_out <= 0 else f"{text[:half]}\n[... {left_out} characters ...]\n{text[-half:]}"
 
 
-def trajectories_of(completions: Sequence[Completion], judgement: Judgement) -> tuple[Trajectory, ...]:
+def trajectories_of(completions: Sequence[Completion], result: ScoringResult) -> tuple[Trajectory, ...]:
     """Return the completions with their rewards; by function too, where reward code has scored them."""
-    judged = list(zip(completions, judgement.rewards, judgement.details, strict=True))
-    if not judgement.by_function:
-        return tuple(Trajectory(*each) for each in judged)
-    return tuple(ScoredTrajectory(*each, values) for each, values in zip(judged, judgement.by_function, strict=True))
+    scored = list(zip(completions, result.rewards, result.details, strict=True))
+    if not result.by_function:
+        return tuple(Trajectory(*each) for each in scored)
+    return tuple(ScoredTrajectory(*each, values) for each, values in zip(scored, result.by_function, strict=True))
 
 
 def too_long_text(prompt: Prompt, completion_tokens: int, context: int) -> str:

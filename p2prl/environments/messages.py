@@ -11,7 +11,7 @@ from p2prl.environments.conversation import runs_of
 from p2prl.records import Completion, Group, Hash, Prompt
 
 
-class JudgeItem(msgspec.Struct, frozen=True, array_like=True):
+class ScoringItem(msgspec.Struct, frozen=True, array_like=True):
     """A group to score: are these the prompt's tokens, and what are its completions worth?
 
     `finishes` are the completions' finish reasons, checked if the recipe has stop strings or turns; () skips the check.
@@ -25,19 +25,19 @@ class JudgeItem(msgspec.Struct, frozen=True, array_like=True):
     runs: tuple[tuple[int, ...], ...] = ()
 
 
-def judge_item(prompt: Prompt, completions: Sequence[Completion]) -> JudgeItem:
+def scoring_item(prompt: Prompt, completions: Sequence[Completion]) -> ScoringItem:
     answers = tuple(each.token_ids for each in completions)
     finishes = tuple(each.finish_reason for each in completions)
     runs = tuple(runs_of(each.segments) for each in completions)
-    return JudgeItem(index=prompt.index, prompt_ids=prompt.token_ids, answers=answers, finishes=finishes, runs=runs)
+    return ScoringItem(index=prompt.index, prompt_ids=prompt.token_ids, answers=answers, finishes=finishes, runs=runs)
 
 
-def judge_group(group: Group) -> JudgeItem:
+def scoring_item_of(group: Group) -> ScoringItem:
     completions = [trajectory.completion for trajectory in group.trajectories]
-    return judge_item(Prompt(group.prompt_index, "", group.prompt_ids), completions)
+    return scoring_item(Prompt(group.prompt_index, "", group.prompt_ids), completions)
 
 
-class Judgement(msgspec.Struct, frozen=True, array_like=True):
+class ScoringResult(msgspec.Struct, frozen=True, array_like=True):
     """Has a reward and a detail for each completion, even if the prompt is wrong.
 
     `bad_finish` is the first completion that does not end as it says, `bad_turns` the first whose given tokens are not the
@@ -87,19 +87,19 @@ class Preview(msgspec.Struct, frozen=True):
 class Request(msgspec.Struct, frozen=True):
     id: int
     indices: tuple[int, ...] = ()
-    groups: tuple[JudgeItem, ...] = ()
+    groups: tuple[ScoringItem, ...] = ()
     turns: tuple[TurnItem, ...] = ()
     parts: tuple[
         tuple[int, ...], ...
     ] = ()  # the sampled, given, sampled, ... tokens of one completion, to be shown as texts
-    to_score: tuple[JudgeItem, ...] = ()
+    to_score: tuple[ScoringItem, ...] = ()
     preview: tuple[int, int] | None = None  # the model's context, and the most tokens of a completion
 
 
 class Result(msgspec.Struct, frozen=True, tag=True):
     id: int
     prompts: tuple[Prompt, ...] = ()
-    judgements: tuple[Judgement, ...] = ()
+    results: tuple[ScoringResult, ...] = ()
     given: tuple[
         tuple[int, ...], ...
     ] = ()  # the tokens before each completion's next turn; () if its conversation is over

@@ -18,9 +18,9 @@ import msgspec
 
 from p2prl.environments.isolation.confinement import restrict
 from p2prl.environments.isolation.limits import LimitGuard, Limits, RewardFailed
-from p2prl.environments.judge import Judge, prompt_rules
 from p2prl.environments.messages import Failed, Ready, Request, Result
 from p2prl.environments.mixture import num_held_out_of, period_of
+from p2prl.environments.scorer import Scorer, prompt_rules
 from p2prl.environments.spec import Spec, decode, open_environment
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.load import load_tokenizer
@@ -37,7 +37,7 @@ def main(fd: int, source: str, cache: Path, spec_json: str, stop_json: str = "[]
     pipe: BlockingPipe[Request] = BlockingPipe.inherited(fd, Request)
     try:
         try:
-            judge, ready = _start(source, cache, spec_json, stop_json, restrict, options_json)
+            scorer, ready = _start(source, cache, spec_json, stop_json, restrict, options_json)
             confine.refuse_calls({"socket"})
         except (P2prlError, ImportError, OSError) as error:
             pipe.send(Failed(str(error)))
@@ -45,7 +45,7 @@ def main(fd: int, source: str, cache: Path, spec_json: str, stop_json: str = "[]
         pipe.send(ready)
     except PipeClosed:
         return 0
-    serve(judge, pipe)
+    serve(scorer, pipe)
     return 0
 
 
@@ -56,7 +56,7 @@ def _start(
     stop_json: str,
     confined: Callable[[Spec], None] = lambda spec: None,
     options_json: str = "{}",
-) -> tuple[Judge, Ready]:
+) -> tuple[Scorer, Ready]:
     if os.environ.get("PYTHONHASHSEED") != "0":
         raise P2prlError(
             "the environment process was started without PYTHONHASHSEED=0: its rewards could differ; set it"
@@ -68,8 +68,8 @@ def _start(
     stop = msgspec.json.decode(stop_json, type=tuple[str, ...])
     stops = StopStrings(stop, tokenizer.decode, tokenizer.stop_ids) if stop else None
     guard = LimitGuard(Limits())
-    judge = Judge(environment, tokenizer, guard, stops, spec.rules, guard.within, prompts=prompt_rules(spec))
-    judge.prompt(0)  # fails now if the model can't read the environment's prompts
+    scorer = Scorer(environment, tokenizer, guard, stops, spec.rules, guard.within, prompts=prompt_rules(spec))
+    scorer.prompt(0)  # fails now if the model can't read the environment's prompts
     if spec.rules.max_turns > 1:
         tokenizer.encode_turn("1", tokenizer.stop_ids[0])  # and if its template takes no second turn
     ready = Ready(
@@ -81,31 +81,31 @@ def _start(
         period=period_of(environment),
         num_held_out=num_held_out_of(environment),
     )
-    return judge, ready
+    return scorer, ready
 
 
-def answer(judge: Judge, request: Request) -> Result | Failed:
+def answer(scorer: Scorer, request: Request) -> Result | Failed:
     try:
-        prompts = map(judge.prompt, request.indices)
-        judgements = map(judge.check, request.groups)
-        given = map(judge.turn, request.turns)
+        prompts = map(scorer.prompt, request.indices)
+        results = map(scorer.check, request.groups)
+        given = map(scorer.turn, request.turns)
         return Result(
             id=request.id,
             prompts=tuple(prompts),
-            judgements=tuple(judgements),
+            results=tuple(results),
             given=tuple(given),
-            texts=judge.texts(request.parts),
-            reward_inputs=tuple(map(judge.reward_input, request.to_score)),
-            preview=request.preview and judge.preview(*request.preview),
+            texts=scorer.texts(request.parts),
+            reward_inputs=tuple(map(scorer.reward_input, request.to_score)),
+            preview=request.preview and scorer.preview(*request.preview),
         )
     except (RewardFailed, ConfigError) as error:
         return Failed(str(error), request.id)
 
 
-def serve(judge: Judge, pipe: BlockingPipe[Request]) -> None:
+def serve(scorer: Scorer, pipe: BlockingPipe[Request]) -> None:
     while True:
         try:
-            pipe.send(answer(judge, pipe.receive()))
+            pipe.send(answer(scorer, pipe.receive()))
         except PipeClosed:
             return
 

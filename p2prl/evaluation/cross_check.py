@@ -26,18 +26,18 @@ TOPIC = "opinion"
 SPEAK_S = 10.0
 EXPIRES_S = 600.0  # for opinions that are not sure
 DOUBTFUL = 3  # versions in a row that make sure
-JUDGES = 2
+MIN_VALIDATORS = 2
 NOTICE = "doubtful_versions"
 STOPPED = "stopped_learner"
 
 
 class Opinion(Wire, frozen=True):
-    """Says what `judge` thinks of the newest versions. `learner` made the doubtful ones; `agreed` is the newest good one.
+    """Says what a validator thinks of the newest versions. `learner` made the doubtful ones; `agreed` is the newest good one.
 
     `since` is that of the roster: an opinion ends when the founder names a version to go on from.
     """
 
-    judge: PeerId
+    judge: PeerId  # the validator: a learner that has evaluated the versions itself
     learner: Annotated[str, Meta(max_length=64)]
     num_doubtful: Count
     reward: float  # of the last one that was scored
@@ -61,8 +61,8 @@ class CrossCheck:
         self._database = database
         self._versions = versions
         self._store = store
-        self._newest: dict[str, tuple[Opinion, float]] = {}  # by judge, with the time at which it was heard
-        self._sure: dict[tuple[str, str], tuple[Opinion, bytes]] = {}  # by judge and learner, as sealed
+        self._newest: dict[str, tuple[Opinion, float]] = {}  # by validator, with the time at which it was heard
+        self._sure: dict[tuple[str, str], tuple[Opinion, bytes]] = {}  # by validator and learner, as sealed
         self._good_step = -1  # as it was saved last
         self._scored_since = self._since
         if context.rosters.founder:
@@ -80,7 +80,7 @@ class CrossCheck:
             self._conclude()
             told = (
                 [sealed for _, sealed in self._sure.values()] if context.can_learn else []
-            )  # their judges may be gone
+            )  # their validators may be gone
             if opinion is not None and not opinion.is_sure:
                 told.append(context.seal(opinion))
             for data in told:
@@ -99,7 +99,7 @@ class CrossCheck:
             return None
         learner = scores.doubtful[0].head.learner if scores.doubtful else ""
         good = scores.agreed and (scores.agreed.head.manifest_id, scores.agreed.head.version.step)
-        if good is None:  # this node has judged for a short time only
+        if good is None:  # this node has validated for a short time only
             others = (each for each, _ in self._newest.values() if each.judge != learner)
             best = max(others, key=lambda each: each.agreed_step, default=None)
             good = (best.agreed, best.agreed_step) if best else (roster.go_on_from, 0)
@@ -140,15 +140,17 @@ class CrossCheck:
             self._store.scores.forget()
         self._sure = {name: each for name, each in self._sure.items() if each[0].since == self._since}
         self._newest = {
-            judge: (opinion, at)
-            for judge, (opinion, at) in self._newest.items()
-            if now - at < EXPIRES_S and opinion.since == self._since and rosters.may_learn(judge)
+            validator: (opinion, at)
+            for validator, (opinion, at) in self._newest.items()
+            if now - at < EXPIRES_S and opinion.since == self._since and rosters.may_learn(validator)
         }
         self._stop_learners([opinion for opinion, _ in self._sure.values()])
         doubts = [each for each, _ in self._newest.values() if each.num_doubtful and rosters.may_learn(each.learner)]
         self._store.scores.is_doubted = bool(doubts)
         accused = {each.learner for each in doubts}
-        agreed = [(each.agreed_step, each.agreed) for judge, (each, _) in self._newest.items() if judge not in accused]
+        agreed = [
+            (each.agreed_step, each.agreed) for validator, (each, _) in self._newest.items() if validator not in accused
+        ]
         good, good_id = max(agreed, default=(0, b""))
         manifest = self._versions.manifest(good_id) if doubts else None
         self._store.scores.preferred = manifest and manifest.version
@@ -166,7 +168,7 @@ class CrossCheck:
         against: dict[str, list[Opinion]] = {}
         for opinion in filter(lambda each: each.learner, sure):  # version 0 has none
             against.setdefault(opinion.learner, []).append(opinion)
-        stopped = {learner: opinions for learner, opinions in against.items() if len(opinions) >= JUDGES}
+        stopped = {learner: opinions for learner, opinions in against.items() if len(opinions) >= MIN_VALIDATORS}
         if not stopped:
             self._context.log.clear(STOPPED)
             return

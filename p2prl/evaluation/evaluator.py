@@ -44,7 +44,10 @@ class ScoreReport(Wire, frozen=True):
 
 
 class Trial(NamedTuple):
-    """`is_opinion`: only for this node's own judgement of the learner. `averaged`: versions whose mean is evaluated, too."""
+    """`is_opinion`: only for this node's own cross-check of the learner.
+
+    `averaged`: versions whose mean is evaluated, too.
+    """
 
     head: Head
     is_opinion: bool
@@ -68,14 +71,14 @@ class Evaluator:
         """Return the version that this node must evaluate now; it is due no more."""
         scores = self._store.scores
         leadership = self._leadership
-        judges = self._has_opinion and (leadership.stands_by() or scores.is_doubted)
-        scores.is_scored_here = leadership.leads or judges
+        validates = self._has_opinion and (leadership.stands_by() or scores.is_doubted)
+        scores.is_scored_here = leadership.leads or validates
         if not (leadership.leads or leadership.leader) or (due := scores.take_due()) is None:
             return None
         if self._context.recipe.has_reward_code and not self._context.can_learn:
             return None
         is_ours = leadership.leads or (self._is_chosen(due.version) and not scores.is_last(due.version))
-        gives_opinion = (judges and scores.needs_opinion(due.version)) or (
+        gives_opinion = (validates and scores.needs_opinion(due.version)) or (
             self._has_opinion and scores.is_last(due.version)
         )
         if not self._versions.has_state(due.version) or not (is_ours or gives_opinion):
@@ -101,7 +104,7 @@ class Evaluator:
 
     @property
     def _has_opinion(self) -> bool:
-        """Whether this node is a learner that judges the leader's versions."""
+        """Whether this node is a learner that cross-checks the leader's versions."""
         return bool(self._context.rosters.founder) and self._context.can_learn and not self._leadership.leads
 
     def _can_score(self, peer: str) -> bool:

@@ -16,7 +16,7 @@ import msgspec
 
 from p2prl.engines import WIDE, precision_of
 from p2prl.environments.conversation import ONE_TURN, TurnRules, parts_of, runs_of
-from p2prl.environments.messages import Judgement
+from p2prl.environments.messages import ScoringResult
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Sampling, Verdict, Version
 from p2prl.runtime.codec import limit_of
@@ -138,20 +138,20 @@ def examine(group: Group, group_id: bytes, signer: str, rules: AdmissionRules, k
     )
 
 
-def conclude(group: Group, group_id: bytes, judgement: Judgement) -> Verdict:
+def conclude(group: Group, group_id: bytes, result: ScoringResult) -> Verdict:
     """Return the verdict on a group that passed `examine`, from this node's environment."""
-    if not judgement.prompt_ok:
-        detail = judgement.details[0] if judgement.details else ""
+    if not result.prompt_ok:
+        detail = result.details[0] if result.details else ""
         return refusal(group_id, "wrong_prompt", detail)
-    if judgement.too_slow:
-        return refusal(group_id, "too_slow", judgement.details[0] if judgement.details else "")
-    if judgement.bad_finish >= 0:
-        return refusal(group_id, "bad_finish", f"answer {judgement.bad_finish}")
-    if judgement.bad_turns >= 0:
-        return refusal(group_id, "wrong_turns", judgement.details[0] if judgement.details else "")
-    if len(judgement.rewards) != len(group.trajectories):
+    if result.too_slow:
+        return refusal(group_id, "too_slow", result.details[0] if result.details else "")
+    if result.bad_finish >= 0:
+        return refusal(group_id, "bad_finish", f"answer {result.bad_finish}")
+    if result.bad_turns >= 0:
+        return refusal(group_id, "wrong_turns", result.details[0] if result.details else "")
+    if len(result.rewards) != len(group.trajectories):
         return refusal(group_id, "wrong_reward", "The numbers of rewards and answers differ.")
-    for position, (trajectory, reward) in enumerate(zip(group.trajectories, judgement.rewards, strict=True)):
+    for position, (trajectory, reward) in enumerate(zip(group.trajectories, result.rewards, strict=True)):
         if not abs(trajectory.reward - reward) <= REWARD_TOLERANCE:  # also false for nan
             return refusal(group_id, "wrong_reward", f"answer {position}: {trajectory.reward:g}, here {reward:g}")
     return Verdict(group_id, True, "")

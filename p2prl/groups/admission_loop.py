@@ -12,7 +12,7 @@ from typing import NamedTuple
 from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
 from p2prl.core.supervisor import end_tasks
-from p2prl.environments.messages import Judgement
+from p2prl.environments.messages import ScoringResult
 from p2prl.errors import P2prlError, PeerError, StoreError
 from p2prl.groups import admission
 from p2prl.groups.lottery import prompt_index
@@ -101,7 +101,7 @@ class AdmissionLoop:
         self._rules = rules
         self._known = admission.Knowledge(
             age_of=versions.age_of,
-            seen=groups.was_judged,
+            seen=groups.has_verdict,
             group_at=groups.at_counter,
             lottery=self._lottery,
             group_size=self._group_size,
@@ -146,13 +146,13 @@ class AdmissionLoop:
             batch = [await self._arrived.get()]
             while not self._arrived.empty() and len(batch) < BATCH:
                 batch.append(self._arrived.get_nowait())
-            await self._judge(batch)
+            await self._validate(batch)
 
     async def stop(self) -> None:
         await end_tasks(self._held)
         await self._unknown.stop()
 
-    async def _judge(self, batch: Sequence[Arrived]) -> None:
+    async def _validate(self, batch: Sequence[Arrived]) -> None:
         examined: list[Arrived] = []
         for arrived in batch:
             await asyncio.sleep(0)  # examining a large group takes a moment: let other tasks run in between
@@ -171,8 +171,8 @@ class AdmissionLoop:
         if not examined:
             return
         try:
-            judgements = await self._environment.judge([arrived.sealed.record for arrived in examined])
-            await self._conclude(examined, judgements)
+            results = await self._environment.score_groups([arrived.sealed.record for arrived in examined])
+            await self._conclude(examined, results)
         except P2prlError as error:  # the environment failed, or the disk
             self._groups.let_come_again([arrived.sealed.id for arrived in examined])
             if isinstance(error, StoreError):
@@ -188,12 +188,12 @@ class AdmissionLoop:
             return any(map(versions.is_better, filter(None, map(versions.tree.find, group.versions))))
         return max(each.step for each in group.versions) > versions.head.step
 
-    async def _conclude(self, examined: Sequence[Arrived], judgements: Sequence[Judgement]) -> None:
-        for arrived, judgement in zip(examined, judgements, strict=True):
+    async def _conclude(self, examined: Sequence[Arrived], results: Sequence[ScoringResult]) -> None:
+        for arrived, result in zip(examined, results, strict=True):
             await asyncio.sleep(0)  # saving a large group takes a moment too
             await self._groups.make_room()
             sealed = arrived.sealed
-            verdict = admission.conclude(sealed.record, sealed.id, judgement)
+            verdict = admission.conclude(sealed.record, sealed.id, result)
             if reason := admission.already_here(sealed.record, sealed.id, self._known):  # earlier in this batch
                 verdict = admission.refusal(sealed.id, reason)
             if verdict.admitted:
@@ -209,5 +209,5 @@ class AdmissionLoop:
 
     def _tell(self, arrived: Arrived, verdict: Verdict) -> None:
         lag_s = self._context.unix() - arrived.sealed.record.made_at
-        self._context.measures.judged(verdict.admitted, verdict.reason, lag_s)
-        self._verdicts.judged(arrived.sealed.signer, verdict)
+        self._context.measures.record_verdict(verdict.admitted, verdict.reason, lag_s)
+        self._verdicts.record_verdict(arrived.sealed.signer, verdict)

@@ -270,7 +270,7 @@ class GroupExchange:
 
     def _announce_to_new_validators(self) -> None:
         before = self._validators
-        self._validators = self._leadership.judges() - {self._context.me}
+        self._validators = self._leadership.validators() - {self._context.me}
         self._pulling &= self._validators
         if new := self._validators - before:
             self.announce([row.header for row in self._groups.waiting()], new)

@@ -23,35 +23,35 @@ import msgspec
 from p2prl.records import Announcement, GroupHeader
 from p2prl.versions.chain.manifest import PREFIX_BYTES, is_short, short_id
 
-Judge = Callable[[str], bool]
+IsNew = Callable[[str], bool]
 Owner = Callable[[str], str]
 RENEWED = 32
-MAX_JUDGED = 128  # in one look
-UNJUDGED = ("", True)
+MAX_CLASSIFIED = 128  # in one look
+UNCLASSIFIED = ("", True)
 
 
 class Announcers:
     """Remembers for a moment which announcers are new keys, and which share one place.
 
-    Free keys can make them thousands, so one look classifies at most MAX_JUDGED. Those that wait count as one new key.
+    Free keys can make them thousands, so one look classifies at most MAX_CLASSIFIED. Those that wait count as one new key.
     """
 
     def __init__(self) -> None:
-        self._judged: dict[str, tuple[str, bool]] = {}  # the longest ago first
+        self._classified: dict[str, tuple[str, bool]] = {}  # the longest ago first
 
-    def look(self, announcers: Iterable[str], is_new: Judge, owner_of: Owner) -> None:
+    def look(self, announcers: Iterable[str], is_new: IsNew, owner_of: Owner) -> None:
         """Classify new announcers, and again those that were classified longest ago."""
-        for announcer in list(islice(self._judged, RENEWED)):
-            del self._judged[announcer]
-        for announcer in islice(filterfalse(self._judged.__contains__, announcers), MAX_JUDGED):
-            self._judged[announcer] = owner_of(announcer), is_new(announcer)
+        for announcer in list(islice(self._classified, RENEWED)):
+            del self._classified[announcer]
+        for announcer in islice(filterfalse(self._classified.__contains__, announcers), MAX_CLASSIFIED):
+            self._classified[announcer] = owner_of(announcer), is_new(announcer)
 
     def of(self, announcers: Iterable[str]) -> Iterator[tuple[str, bool]]:
         """Yield the name that each announcer shares with those of its place, and whether it is new."""
-        return map(self._judged.get, announcers, repeat(UNJUDGED))
+        return map(self._classified.get, announcers, repeat(UNCLASSIFIED))
 
     def forget(self, announcer: str) -> None:
-        self._judged.pop(announcer, None)
+        self._classified.pop(announcer, None)
 
 
 class Shares:
@@ -201,7 +201,7 @@ class PullQueue:
             self._asked.pop(group_id, None)
 
     def to_pull(
-        self, now: float, limit: int, is_new: Judge = never, owner_of: Owner = str, busy: Container[str] = ()
+        self, now: float, limit: int, is_new: IsNew = never, owner_of: Owner = str, busy: Container[str] = ()
     ) -> tuple[Pull, ...]:
         """Return the pulls to start now, with at most `limit` bodies on their way; groups of the newest versions first.
 
@@ -244,9 +244,9 @@ class PullQueue:
 
         It stops at the first entries of `room` announcers: there may be thousands.
         """
-        judged = list(self._announcers.of(self._entries[group_id].announcer for group_id in self._asked))
-        asked = Counter(owner for owner, _ in judged)
-        new_room = max_new - sum(is_new for _, is_new in judged)
+        classified = list(self._announcers.of(self._entries[group_id].announcer for group_id in self._asked))
+        asked = Counter(owner for owner, _ in classified)
+        new_room = max_new - sum(is_new for _, is_new in classified)
         rounds: list[list[tuple[_Entry, bool]]] = [[] for _ in range(self._rules.max_asked)]
         num_first_new = 0
         for entry, (owner, is_new) in zip(ready, self._announcers.of(map(attrgetter("announcer"), ready)), strict=True):

@@ -18,7 +18,7 @@ from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
-from p2prl.environments.messages import judge_group
+from p2prl.environments.messages import scoring_item_of
 from p2prl.environments.rewards.totals import GroupScores
 from p2prl.errors import BadRecord, P2prlError, PeerError, StoreError
 from p2prl.groups.store import Groups
@@ -149,7 +149,7 @@ class ScoringLoop:
         if (group := (await self._groups.load_one(row.id)).get(row.id)) is None:
             return
         try:
-            scores = await self._environment.score(judge_group(group))
+            scores = await self._environment.run_reward_code(scoring_item_of(group))
         except StoreError:
             raise
         except P2prlError as error:  # no process starts; the groups wait for one

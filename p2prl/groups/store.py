@@ -17,7 +17,7 @@ from p2prl.errors import BadRecord, PeerError
 from p2prl.groups import rewards
 from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.outcomes import PASSED_OVER, QUEUE_S, SCREENED_OUT, Outcomes
-from p2prl.groups.pull_queue import Judge, Owner, Pull, PullQueue
+from p2prl.groups.pull_queue import IsNew, Owner, Pull, PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
 from p2prl.records import Announcement, Group, GroupHeader, Hash, Rewards, Version
 from p2prl.runtime import codec
@@ -185,7 +185,7 @@ class Groups:
         """Take a group that a peer other than its worker offers."""
         self._queue.told(holder, worker, (header,), self._context.now())
 
-    def to_pull(self, limit: int, is_new: Judge, owner_of: Owner, busy: Container[str] = ()) -> tuple[Pull, ...]:
+    def to_pull(self, limit: int, is_new: IsNew, owner_of: Owner, busy: Container[str] = ()) -> tuple[Pull, ...]:
         return self._queue.to_pull(self._context.now(), limit, is_new, owner_of, busy)
 
     def let_finish(self, group_ids: Iterable[Hash]) -> None:
@@ -215,7 +215,7 @@ class Groups:
         self._queue.forget(group_ids)
         self._queue.reopen(group_ids)
 
-    def was_judged(self, group_id: Hash) -> bool:
+    def has_verdict(self, group_id: Hash) -> bool:
         return self._table.knows(group_id)
 
     def at_counter(self, worker: str, counter: int) -> Hash | None:

@@ -60,7 +60,7 @@ class StoredGroup(msgspec.Struct, frozen=True):
     num_answers: int
     made_at: float
     content_bytes: int
-    updated_at: float  # when the group was saved, judged, dropped or trained on
+    updated_at: float  # when the group was saved, validated, dropped or trained on
     teaches: bool  # its completions have different rewards
     has_rewards: bool = False  # from the leader, in a swarm with reward code
     reward_variance: float = 0.0

@@ -63,9 +63,9 @@ class Verdicts:
         """Note the counter and the first version of a group that keeps to the rules."""
         self._counters.add(worker, counter, step)
 
-    def judged(self, worker: str, verdict: Verdict) -> None:
+    def record_verdict(self, worker: str, verdict: Verdict) -> None:
         """Count the verdict for the worker's reputation, and send it to the worker if we lead."""
-        self._peers.judged(worker, verdict)
+        self._peers.record_verdict(worker, verdict)
         if self._leadership.leads and worker != self._context.me:
             batch = self._waiting.setdefault(worker, [])
             if len(batch) < BATCH:
@@ -77,7 +77,7 @@ class Verdicts:
         """Refuse a group that was admitted before."""
         verdict = refusal(group_id, reason, detail)
         self._groups.refuse(group_id, reason)
-        self.judged(worker, verdict)
+        self.record_verdict(worker, verdict)
 
     def check_logprobs(self, worker: str, group_id: Hash, log_ratios: Sequence[float]) -> None:
         """Quarantine a worker whose completions contradict the log-probs that it reports, and refuse its pending groups."""
@@ -87,7 +87,7 @@ class Verdicts:
             fix = "restart the node; if it happens again, start it with --engine transformers"
             self._context.log.error("this node's engine reports wrong log-probs, which spoils the training", fix=fix)
             return
-        self.judged(worker, refusal(group_id, "unlikely_draws"))
+        self.record_verdict(worker, refusal(group_id, "unlikely_draws"))
         self._refuse_all(worker, "unlikely_draws")
 
     def to_audit(

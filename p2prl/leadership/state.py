@@ -225,7 +225,7 @@ class Leadership:
             return False
         return self.leads or election.standby(self._election, self.candidates()) == self._context.me
 
-    def judges(self) -> frozenset[str]:
+    def validators(self) -> frozenset[str]:
         """Return the peers that validate groups: the leader and the standby."""
         standby = election.standby(self._election, self.candidates())
         return frozenset(peer for peer in (self.leader, standby) if peer)

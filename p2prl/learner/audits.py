@@ -156,7 +156,7 @@ class WorkerSuspicion:
     def scored(self, lot: StepInput, ratios: Ratios) -> None:
         self._scored.update(zip(lot.group_ids, ratios, strict=True))
 
-    def judge(self, step: StepInput, receipts: Sequence[PartReceipt], reported: Ratios) -> None:
+    def assess(self, step: StepInput, receipts: Sequence[PartReceipt], reported: Ratios) -> None:
         """Test the workers of a step that was made. Without receipts, the leader computed all of it."""
         ours = [each.member == self._me for each in receipts for _ in range(each.num_groups)] or [True] * len(reported)
         suspects = []

@@ -33,14 +33,14 @@ class EngineCheck:
             total -= sum(ratios)
             num_tokens += sum(segment.num_tokens for segment in segments if segment.drawn)
             if num_tokens >= MIN_TOKENS:
-                self._judge(group.engine, total / num_tokens)
+                self._assess(group.engine, total / num_tokens)
                 total, num_tokens = 0.0, 0
             self._sums[group.engine] = (total, num_tokens)
         for engine in list(self._sums)[:-MAX_ENGINES]:  # those that were not seen for longest
             del self._sums[engine]
             self.disagreeing.pop(engine, None)
 
-    def _judge(self, engine: str, kl: float) -> None:
+    def _assess(self, engine: str, kl: float) -> None:
         if abs(kl) > (MAX_KL_4_BITS if precision_of(engine) == "nf4" else MAX_KL):
             self.disagreeing[engine] = abs(kl)
         else:

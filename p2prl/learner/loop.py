@@ -317,7 +317,7 @@ class LearnerLoop:
         await self._archive.keep(report, step)
         if (culprit := self._suspects.worked(step.group_ids)) is not None:
             self._refuse(culprit)
-        self._committee.suspicion.judge(step, receipts, report.log_ratios)
+        self._committee.suspicion.assess(step, receipts, report.log_ratios)
         self._check_engines(step, report)
         return True
 

@@ -194,7 +194,9 @@ class Standby:
 
     def _gives_to(self, peer: str) -> bool:
         is_fast = SIZE * self._versions.max_bytes <= COPY_S * (self._context.transport.uplink or math.inf)
-        return is_fast and not self._saves_traffic() and self._leadership.leads and peer in self._leadership.judges()
+        return (
+            is_fast and not self._saves_traffic() and self._leadership.leads and peer in self._leadership.validators()
+        )
 
     async def _on_checkpoint(self, peer: str, body: bytes) -> bytes:
         """Answer with the manifest of a recent checkpoint, or with b"" and write one after the next step."""

@@ -1,4 +1,4 @@
-"""Ends completions at the recipe's stop strings: the same rule for samplers, judges and admission.
+"""Ends completions at the recipe's stop strings: the same rule for samplers, scorers and admission.
 
 The token that completes a stop string is the completion's last: it was sampled, so it is trained on. The text that rewards
 see ends with that stop string, since a grader may look for it (`</answer>`); the rest of the token's text is cut off.

@@ -29,7 +29,7 @@ class Room(msgspec.Struct, frozen=True):
         return f"the disk is full: {_mb(self.free_bytes)} are free, this node needs {_mb(self.floor_bytes)}"
 
 
-def judge(free_bytes: int, version_bytes: int, was_full: bool = False) -> Room:
+def assess(free_bytes: int, version_bytes: int, was_full: bool = False) -> Room:
     floor = floor_bytes(version_bytes)
     return Room(free_bytes, floor, free_bytes < (SLACK * floor if was_full else floor))
 
@@ -41,7 +41,7 @@ def free_bytes(home: Home) -> int:
 
 def check_room(home: Home, version_bytes: int = 0) -> None:
     """Raise PreflightFailed when there is too little space to start."""
-    room = judge(free_bytes(home), version_bytes, was_full=True)
+    room = assess(free_bytes(home), version_bytes, was_full=True)
     if room.full:
         raise PreflightFailed(
             f"{room.message} and {_mb(int(SLACK * room.floor_bytes))} to start. "

@@ -17,7 +17,7 @@ from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.display import Shown, shown_answers, trajectories_of
-from p2prl.environments.messages import Judgement
+from p2prl.environments.messages import ScoringResult
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.rewards.client import RewardCodeRefused
 from p2prl.errors import P2prlError
@@ -136,7 +136,7 @@ class LocalRollouts:
     async def _scored(self, batches: Sequence[Batch]) -> list[Shown]:
         """Return the groups with their rewards, then the prompts that were skipped meanwhile."""
         scored = [await self._sampler.scored(batch) for batch in batches]
-        shown = [await self._shown(*judged) for batch in scored for judged in batch.groups]
+        shown = [await self._shown(*pair) for batch in scored for pair in batch.groups]
         shown += self._skipped
         self._skipped = []
         return shown
@@ -161,15 +161,15 @@ class LocalRollouts:
             )
             yield await self._scored([batch async for batch in drawn])
 
-    async def _shown(self, group: Answered, judgement: Judgement) -> Shown:
+    async def _shown(self, group: Answered, result: ScoringResult) -> Shown:
         prompt = group.prompt
-        if not judgement.prompt_ok:
-            return Shown(prompt.index, prompt.text, error=judgement.details[0] if judgement.details else "")
-        judged = list(trajectories_of(group.completions, judgement))
-        for place in {judgement.bad_finish, judgement.bad_turns} - {-1}:
-            detail = f"{judged[place].detail} (other peers would refuse this answer)"
-            judged[place] = msgspec.structs.replace(judged[place], detail=detail)
-        return Shown(prompt.index, prompt.text, await shown_answers(self._environment, judged))
+        if not result.prompt_ok:
+            return Shown(prompt.index, prompt.text, error=result.details[0] if result.details else "")
+        trajectories = list(trajectories_of(group.completions, result))
+        for place in {result.bad_finish, result.bad_turns} - {-1}:
+            detail = f"{trajectories[place].detail} (other peers would refuse this answer)"
+            trajectories[place] = msgspec.structs.replace(trajectories[place], detail=detail)
+        return Shown(prompt.index, prompt.text, await shown_answers(self._environment, trajectories))
 
 
 def local_rollouts(

@@ -64,7 +64,7 @@ class Loops:
         records = RecordExchange(context, parts.peers, lambda: versions.head, probe, on_fatal)
         self.peers = PeersLoop(context, parts.peers, records, on_fatal)
         self.follower = Follower(context, parts.peers, versions)
-        self.follower.manifests.chain_check.judges = parts.leadership.judges
+        self.follower.manifests.chain_check.validators = parts.leadership.validators
         self.follower.committee = lambda: parts.leadership.members
         self.verdicts = Verdicts(context, parts.peers, parts.leadership, parts.groups)
         self.succession = Succession(parts)

@@ -90,7 +90,7 @@ class StatusLoop:
         next_sizes = 0.0
         version_bytes = self._parts.versions.state_path(self._parts.versions.base).stat().st_size
         while True:
-            room = disk.judge(disk.free_bytes(context.home), version_bytes, context.pause.disk_full)
+            room = disk.assess(disk.free_bytes(context.home), version_bytes, context.pause.disk_full)
             fix = f"free some space at {context.home.state} and {context.home.cache}; the node then goes on by itself"
             context.pause.disk(room.full, room.message, fix)
             if context.now() >= next_sizes:

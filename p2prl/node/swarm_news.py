@@ -138,12 +138,12 @@ async def _ask(transport: Transport, listed: Listed, address: str, now: float) -
             body = await transport.call(report.peer, METHOD, current.swarm_id, timeout_s=PATIENCE_S)
         if not text or not body:
             raise Unreachable("the node there is in another swarm now")
-        return judge(listed, named, codec.decode(body, News), now, current.swarm_id if current else b"")
+        return assess(listed, named, codec.decode(body, News), now, current.swarm_id if current else b"")
     except (PeerError, ConfigError) as error:
         return Found(listed, str(error))
 
 
-def judge(listed: Listed, text: str, news: News, now: float, successor: bytes = b"") -> Found:
+def assess(listed: Listed, text: str, news: News, now: float, successor: bytes = b"") -> Found:
     """Check the reply of a node, which may be in a `successor` of the card's swarm. Raises ConfigError or PeerError."""
     recipe = recipes.parse(text, "its recipe")
     if recipe.swarm_id != listed.swarm:

@@ -218,8 +218,8 @@ class PeersLoop:
     async def _greet_all(self, connected: frozenset[str]) -> None:
         greeted = dict.fromkeys(self._to_greet(connected))
         await asyncio.gather(*((self._ping if self._met.get(peer) else self._greet)(peer) for peer in greeted))
-        self._judge_clock()
-        self._judge_releases()
+        self._check_clock()
+        self._check_releases()
         self._rosters.look()
         self._save_addresses()
 
@@ -341,22 +341,22 @@ class PeersLoop:
             text = f"{peer} is in another swarm ({hello.swarm.hex()[:8]})"
             self._context.log.notice("wrong_network", text, "check the invite or the bootstrap address")
 
-    def _judge_clock(self) -> None:
+    def _check_clock(self) -> None:
         """End a node that starts with a wrong clock; a running one shows a notice and counts as degraded."""
-        found = skew.judge(self._offsets)
+        found = skew.assess(self._offsets)
         self._peers.skew_s = found.offset_s
-        if found.kind is skew.Judged.FINE:
+        if found.kind is skew.SkewKind.FINE:
             if self._offsets:
                 self._clock_was_right = True
                 self._context.log.clear("clock_skew")
             return
-        is_off = found.kind is skew.Judged.OFF
+        is_off = found.kind is skew.SkewKind.OFF
         if is_off and not self._clock_was_right and self._context.now() - self._began < NEWCOMER_S:
             text = f"{found.message}. {skew.FIX[0].upper()}{skew.FIX[1:]}, then start again"
             self._on_fatal(PreflightFailed(text))
         self._context.log.notice("clock_skew", found.message, skew.FIX, "error" if is_off else "warning")
 
-    def _judge_releases(self) -> None:
+    def _check_releases(self) -> None:
         """Show who must update p2prl while releases that can't work together meet."""
         outdated = self._peers.outdated()
         for who, (text, fix) in NOTICES.items():

@@ -19,7 +19,7 @@ from p2prl.records import PeerInfo, Version
 from p2prl.runtime import releases
 
 COUNT_S = 1.0  # between two counts of the new peers
-JUDGED_AGAIN = 64  # new peers for each count, which may have proven themselves: judging all takes milliseconds
+RECLASSIFIED = 64  # new peers for each count, which may have proven themselves: classifying all takes milliseconds
 RTT_WEIGHT = 0.2  # of a new sample in the moving average
 KEPT_BOOTS = 4  # boot ids of earlier runs that are remembered for each peer
 
@@ -92,7 +92,7 @@ class Membership:
         self._votes = votes
         self._new = Counter[str]()  # new peers in the table that are not gone, by network, as of `_counted_at`
         self._counted_at = float("-inf")
-        self._came_new: dict[str, None] = {}  # the one that was judged longest ago first
+        self._came_new: dict[str, None] = {}  # the one that was classified longest ago first
         self._boot_id = boot_id
         self._rules = rules or MembershipRules()
         self._members: dict[str, Member] = {}
@@ -117,7 +117,7 @@ class Membership:
         network = self._network_of(peer)
         if now - self._counted_at >= COUNT_S:
             here = [each for each in self._came_new if self._liveness(self._members[each], now) is not Liveness.GONE]
-            for each in here[:JUDGED_AGAIN]:
+            for each in here[:RECLASSIFIED]:
                 del self._came_new[each]
                 if self._is_new(each):
                     self._came_new[each] = None

@@ -44,7 +44,7 @@ class VerdictCounts(msgspec.Struct):
     refused: int = 0
 
 
-def judged(standing: Standing, admitted: bool, reason: str, now: float) -> Standing:
+def after_verdict(standing: Standing, admitted: bool, reason: str, now: float) -> Standing:
     """Return the standing after one more verdict."""
     good, bad = _faded(standing, now)
     if admitted:
@@ -75,10 +75,10 @@ class Reputations:
         self._counts: dict[str, VerdictCounts] = {}
         self._changed: set[str] = set()
 
-    def judged(self, peer: str, verdict: Verdict, now: float) -> bool:
+    def record_verdict(self, peer: str, verdict: Verdict, now: float) -> bool:
         """Count a verdict; True when it puts the peer into quarantine."""
         before = self.standing(peer)
-        after = judged(before, verdict.admitted, verdict.reason, now)
+        after = after_verdict(before, verdict.admitted, verdict.reason, now)
         if peer not in self._standings and len(self._standings) >= MAX_PEERS:
             weakest = min(self._standings, key=lambda each: (self._standings[each].bad, self._standings[each].good))
             del self._standings[weakest]

@@ -17,7 +17,7 @@ WITNESSES = 3
 FIX = "set it by NTP (timedatectl set-ntp true)"
 
 
-class Judged(StrEnum):
+class SkewKind(StrEnum):
     FINE = "fine"
     WARN = "warn"  # the median is beyond the limit, but fewer than WITNESSES peers are
     OFF = "off"  # the median and at least WITNESSES peers are beyond the limit
@@ -26,7 +26,7 @@ class Judged(StrEnum):
 class Skew(msgspec.Struct, frozen=True):
     """`offset_s` is the median, positive when this clock is ahead; `num_peers` are beyond the limit, on its side."""
 
-    kind: Judged
+    kind: SkewKind
     offset_s: float = 0.0
     num_peers: int = 0
 
@@ -47,11 +47,11 @@ def offset(sent_at: float, received_at: float, theirs: float) -> float | None:
     return (sent_at + received_at) / 2 - theirs
 
 
-def judge(offsets: Mapping[str, float]) -> Skew:
+def assess(offsets: Mapping[str, float]) -> Skew:
     if not offsets:
-        return Skew(Judged.FINE)
+        return Skew(SkewKind.FINE)
     middle = median(offsets.values())
     if abs(middle) <= MAX_SKEW_S:
-        return Skew(Judged.FINE, middle)
+        return Skew(SkewKind.FINE, middle)
     agreeing = sum(1 for value in offsets.values() if abs(value) > MAX_SKEW_S and (value > 0) == (middle > 0))
-    return Skew(Judged.OFF if agreeing >= WITNESSES else Judged.WARN, middle, agreeing)
+    return Skew(SkewKind.OFF if agreeing >= WITNESSES else SkewKind.WARN, middle, agreeing)

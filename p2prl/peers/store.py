@@ -178,9 +178,9 @@ class Peers:
 
     # -- reputation -------------------------------------------------------------------------------------------------
 
-    def judged(self, peer: str, verdict: Verdict) -> None:
+    def record_verdict(self, peer: str, verdict: Verdict) -> None:
         """Count a verdict of this node on a group of `peer`."""
-        if peer != self._context.me and self._reputations.judged(peer, verdict, self._context.unix()):
+        if peer != self._context.me and self._reputations.record_verdict(peer, verdict, self._context.unix()):
             text = "peer in quarantine: its groups are refused for a few hours"
             self._context.log.warning(text, peer=peer, why=verdict.reason)
 

@@ -270,12 +270,12 @@ class RolloutLoop:
         )
         made_at = context.unix()
         groups = list[Group]()
-        for answered, judgement in batch.groups:
-            if judgement.refused:  # too slow, or not as it says: receivers would come to the same
-                context.log.warning("a group was left out", why=judgement.details[0])
+        for answered, result in batch.groups:
+            if result.refused:  # too slow, or not as it says: receivers would come to the same
+                context.log.warning("a group was left out", why=result.details[0])
                 continue
             parts = (answered.draw, answered.prompt, answered.completions, answered.versions)
-            groups.append(sampler.make_group(origin, *parts, judgement, made_at))
+            groups.append(sampler.make_group(origin, *parts, result, made_at))
         return groups
 
     async def _publish(self, groups: Sequence[Group]) -> None:
@@ -376,8 +376,8 @@ def _score(batches: Sequence[Batch]) -> tuple[float, float]:
 
 def _rewards(batches: Sequence[Batch]) -> list[tuple[float, ...]]:
     """Return the rewards by prompt. Raises P2prlError if no prompt has any."""
-    judgements = (judged for batch in batches for _, judged in batch.groups)
-    found = [judged.rewards for judged in judgements if len(judged.unscored) < len(judged.rewards)]
+    results = (result for batch in batches for _, result in batch.groups)
+    found = [result.rewards for result in results if len(result.unscored) < len(result.rewards)]
     if not found:
         raise P2prlError("no held-out prompt got a reward")
     return found

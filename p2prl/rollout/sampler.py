@@ -17,9 +17,9 @@ from blake3 import blake3
 from p2prl.core.ports import EnvironmentPort
 from p2prl.environments.conversation import runs_of
 from p2prl.environments.display import too_long_text, trajectories_of
-from p2prl.environments.messages import Judgement, TurnItem, judge_item
+from p2prl.environments.messages import ScoringResult, TurnItem, scoring_item
 from p2prl.environments.protocol import SETS_FROM
-from p2prl.environments.rewards.totals import as_judgement
+from p2prl.environments.rewards.totals import as_scoring_result
 from p2prl.errors import EngineError
 from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.lottery import Numbers, draw_key, prompt_index
@@ -106,16 +106,16 @@ def make_group(
     prompt: Prompt,
     completions: Sequence[Completion],
     versions: Sequence[Version],
-    judgement: Judgement,
+    result: ScoringResult,
     made_at: float,
 ) -> Group:
     """Return the record of a prompt's completions, whose segments index `versions`. Raises EngineError."""
-    if not judgement.prompt_ok or prompt.index != draw.prompt_index:
+    if not result.prompt_ok or prompt.index != draw.prompt_index:
         raise EngineError(f"prompt {draw.prompt_index} is not what the environment makes of it; restart the node")
-    if not len(completions) == len(judgement.rewards) == len(judgement.details):
-        raise EngineError(f"{len(completions)} answers but {len(judgement.rewards)} rewards; restart the node")
+    if not len(completions) == len(result.rewards) == len(result.details):
+        raise EngineError(f"{len(completions)} answers but {len(result.rewards)} rewards; restart the node")
     used = sorted({part.version for each in completions for part in each.segments})
-    trajectories = trajectories_of([_renumbered(completion, used) for completion in completions], judgement)
+    trajectories = trajectories_of([_renumbered(completion, used) for completion in completions], result)
     return Group(
         **msgspec.structs.asdict(origin),
         counter=draw.counter,
@@ -208,7 +208,7 @@ class Answered(NamedTuple):
 class Batch(NamedTuple):
     """Scored groups that were sampled together; the engine worked on them for `wall_s`."""
 
-    groups: list[tuple[Answered, Judgement]]
+    groups: list[tuple[Answered, ScoringResult]]
     wall_s: float
 
     @property
@@ -270,9 +270,9 @@ class Sampler:
                 [each for group in groups for each in group.answers], version, seeds
             )
             groups = [group for group in groups if 0 < len({part.version for part in group.segments}) <= MAX_VERSIONS]
-            items = tuple(judge_item(group.prompt, group.completions) for group in groups)
-            judged = await self._environment.judge_items(items)
-            yield Batch(list(zip(groups, judged, strict=True)), wall_s)
+            items = tuple(scoring_item(group.prompt, group.completions) for group in groups)
+            results = await self._environment.score_items(items)
+            yield Batch(list(zip(groups, results, strict=True)), wall_s)
 
     def _fits(self, prompt: Prompt) -> bool:
         """Whether the prompt leaves room for the longest completion, with all its turns."""
@@ -291,12 +291,12 @@ class Sampler:
     async def scored(self, batch: Batch) -> Batch:
         """Return the batch with the rewards of the recipe's reward code, if it has any. Raises ConfigError."""
         groups = []
-        for group, judgement in batch.groups:
+        for group, result in batch.groups:
             is_own = self._recipe.has_reward_code and group.prompt.index < SETS_FROM
-            if is_own and judgement.prompt_ok and not judgement.refused:
-                scores = await self._environment.score(judge_item(group.prompt, group.completions))
-                judgement = as_judgement(scores, self._recipe.reward.functions)
-            groups.append((group, judgement))
+            if is_own and result.prompt_ok and not result.refused:
+                scores = await self._environment.run_reward_code(scoring_item(group.prompt, group.completions))
+                result = as_scoring_result(scores, self._recipe.reward.functions)
+            groups.append((group, result))
         return batch._replace(groups=groups)
 
     async def _converse(self, going: Sequence[Answer], version: Version, seeds: Iterator[int]) -> float:

@@ -71,7 +71,7 @@ class Measures:
                 if is_scored:
                     metrics.rollout_reward.observe(trajectory.reward)
 
-    def judged(self, admitted: bool, reason: str, lag_s: float) -> None:
+    def record_verdict(self, admitted: bool, reason: str, lag_s: float) -> None:
         """Count admission's verdict on a group that was made `lag_s` seconds ago."""
         if admitted:
             self.metrics.admission_groups.labels("admitted", "").inc()

@@ -220,7 +220,7 @@ class Versions:
         return order_key(num_groups, version) > self.tree.key(self.head_id)
 
     def obey_roster(self) -> None:
-        """Judge all versions by the newest roster, and go back to the newest one that counts, where the head does not."""
+        """Assess all versions by the newest roster, and go back to the newest one that counts, where the head does not."""
         roster = self._context.rosters.newest
         if roster is None:
             return

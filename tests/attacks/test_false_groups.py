@@ -115,7 +115,7 @@ async def test_35_only_ten_audited_groups_earn_a_standing_at_all_nodes_and_for_g
     """Typed answers are admitted, as their rewards are right."""
     peers, honest, cheat = siege.life(0).parts.peers, siege.places[HONEST].peer, identity_of(77, 0).peer_id
     for number in range(2 * store.NEW_GROUPS):
-        peers.judged(cheat, Verdict(bytes([number]) * 32, True, ""))
+        peers.record_verdict(cheat, Verdict(bytes([number]) * 32, True, ""))
     assert peers.is_new(cheat)
     await siege.until(lambda: not peers.is_new(honest), 120)
     assert len(trained(siege, HONEST)) >= store.NEW_GROUPS
@@ -190,7 +190,7 @@ async def test_19_who_chooses_its_prompts_shares_the_corner_of_new_keys(siege: S
     peers, verdicts = leader.parts.peers, leader.loops.verdicts
     for number in range(store.NEW_GROUPS):
         for life in (honest, cheat):
-            peers.judged(life.context.me, Verdict(bytes([number]) * 32, True, ""))
+            peers.record_verdict(life.context.me, Verdict(bytes([number]) * 32, True, ""))
     assert not verdicts.is_new(cheat.context.me)
     counters = itertools.count(2**40, 5000)  # about so far apart are those that give one of 5,000 prompts
     cheat.parts.groups.next_counters = lambda num: tuple(itertools.islice(counters, num))

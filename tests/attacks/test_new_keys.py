@@ -54,9 +54,9 @@ def test_17_a_quarantined_peer_that_returns_with_a_new_key_is_new(memory_path: P
             peers = siege.life(0).parts.peers
             liar = siege.places[2].peer
             for number in range(store.NEW_GROUPS):
-                peers.judged(liar, Verdict(bytes([number]) * 32, True, ""))
+                peers.record_verdict(liar, Verdict(bytes([number]) * 32, True, ""))
             assert not peers.is_new(liar)
-            peers.judged(liar, refusal(bytes(32), "unlikely_draws"))
+            peers.record_verdict(liar, refusal(bytes(32), "unlikely_draws"))
             assert peers.is_quarantined(liar)
             newcomer = "12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
             assert peers.is_new(newcomer) and not peers.is_quarantined(newcomer)

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2prl.core.supervisor import end_tasks
-from p2prl.environments.messages import judge_group
+from p2prl.environments.messages import scoring_item_of
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.groups.exchange import ANNOUNCE
 from p2prl.groups.lottery import prompt_index
@@ -30,7 +30,7 @@ from tests.sim.scripted_engine import END_ID, ScriptedEngine
 from tests.sim.scripted_ports import ScriptedEnvironment
 from tests.sim.swarm import LEARNERS_S, Swarm, founder_of, play
 
-JUDGE = ScriptedEnvironment(Pace())._judge
+SCORER = ScriptedEnvironment(Pace())._scorer
 LONGEST = 72  # tokens of a completion
 FOUR = Scenario(
     4, 1e4, 1, pace=Pace(step_s=2.0), learning=Learning(groups_per_step=4), num_learners=2, polls_rarely=True
@@ -116,8 +116,8 @@ def junk(template: Group, key: Identity, versions: tuple[Version, ...]) -> Group
     tokens = (template.prompt_ids[-2],) * (LONGEST - 1) + (END_ID,)
     typed = Trajectory(Completion(tokens, struct.pack("<f", -0.1) * LONGEST, segments, "stop"), 0.0)
     group = replace(template, maker=key.peer_id, counter=0, versions=versions, prompt_index=index)
-    group = replace(group, prompt_ids=JUDGE.prompt(index).token_ids, trajectories=(typed,) * len(group.trajectories))
-    rewards = JUDGE.check(judge_group(group)).rewards
+    group = replace(group, prompt_ids=SCORER.prompt(index).token_ids, trajectories=(typed,) * len(group.trajectories))
+    rewards = SCORER.check(scoring_item_of(group)).rewards
     return replace(group, trajectories=tuple(replace(typed, reward=reward) for reward in rewards))
 
 
@@ -183,7 +183,7 @@ def test_52_junk_of_throwaway_keys_costs_under_a_tenth_of_the_versions(num_versi
 
 
 def test_53_weights_that_answer_the_public_held_out_prompts_alone_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    public = {JUDGE.prompt(HELD_OUT_FROM + number).token_ids for number in range(16)}
+    public = {SCORER.prompt(HELD_OUT_FROM + number).token_ids for number in range(16)}
     generate = ScriptedEngine.generate
 
     def crammed(engine: ScriptedEngine, prompts, num_answers, *args, **options):

@@ -18,9 +18,9 @@ from typing import TypeVar
 
 import torch
 
-from p2prl.environments.judge import Judge
-from p2prl.environments.messages import judge_group
+from p2prl.environments.messages import scoring_item_of
 from p2prl.environments.protocol import HELD_OUT_FROM
+from p2prl.environments.scorer import Scorer
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.evaluation.scores import OPINION_EVERY
 from p2prl.groups import admission
@@ -52,7 +52,7 @@ class Round:
         self.learner, self.weights = Learner(Policy.load(self.recipe, folder), self.recipe), folder / "weights"
         self.learner.policy.write_weights(self.weights)
         environment = open_environment(spec_of(recipe.environment, data_folders()))
-        self.judge = Judge(environment, self.free.tokenizer, lambda work: work())
+        self.scorer = Scorer(environment, self.free.tokenizer, lambda work: work())
         self.num_prompts = environment.num_prompts
         tokenizer = self.free.tokenizer
         self.rules = admission.rules_of(self.recipe, tokenizer.hash, tuple(tokenizer.stop_ids), self.num_prompts)
@@ -98,15 +98,15 @@ class Round:
         for data in sealed:
             found = codec.unseal(data, Group, self.recipe.swarm_id)
             assert not admission.examine(found.record, found.id, found.record.maker, self.rules, known)
-            assert admission.conclude(found.record, found.id, self.judge.check(judge_group(found.record))).admitted
+            assert admission.conclude(found.record, found.id, self.scorer.check(scoring_item_of(found.record))).admitted
 
     def score(self) -> None:
         """Answer the held-out prompts, as the standby does beside the leader."""
         indices = range(HELD_OUT_FROM, HELD_OUT_FROM + self.recipe.eval.prompts)
-        ids = [self.judge.prompt(index).token_ids for index in indices]
+        ids = [self.scorer.prompt(index).token_ids for index in indices]
         answers = self.free.engine.generate(ids, 1, self.recipe.sampling.record(), 0).completions
         for index, (answer,) in zip(indices, answers, strict=True):
-            self.judge.reward(index, answer.token_ids)
+            self.scorer.reward(index, answer.token_ids)
 
 
 def main(name: str, num_rounds: int, num_groups: int = 0) -> None:

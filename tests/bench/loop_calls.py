@@ -88,7 +88,7 @@ def fill(parts: Parts) -> None:
     info = parts.peers.describe(version)
     for number in range(NUM):
         for _ in range(2 * NEW_GROUPS * (number >= NUM // 2)):
-            parts.peers.judged(peer(number), Verdict(codec.ZERO_HASH, True, ""))
+            parts.peers.record_verdict(peer(number), Verdict(codec.ZERO_HASH, True, ""))
         parts.peers.heard(peer(number))
         parts.peers.record(msgspec.structs.replace(info, peer_id=peer(number)))
     for number in range(NUM // 2):

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 import psutil
 
-from p2prl.environments.messages import judge_item
+from p2prl.environments.messages import scoring_item
 from p2prl.environments.mixture import own_index
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.models.load import ModelFiles, load_tokenizer, prepare
@@ -157,7 +157,7 @@ class Bench:
             nonlocal num_tokens, busy_s
             for prompts, seed in waiting:
                 drawn = await self._draw(prompts, seed, self._sampling)
-                items = tuple(map(judge_item, prompts, drawn.completions))
+                items = tuple(map(scoring_item, prompts, drawn.completions))
                 busy_s += drawn.wall_s
                 num_tokens += sum(len(answer) for item in items for answer in item.answers)
 

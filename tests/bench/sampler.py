@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from blake3 import blake3
 
-from p2prl.environments.judge import Judge
-from p2prl.environments.messages import Judgement, judge_item
+from p2prl.environments.messages import ScoringResult, scoring_item
 from p2prl.environments.protocol import HELD_OUT_FROM, Environment
+from p2prl.environments.scorer import Scorer
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.groups.lottery import Numbers
 from p2prl.models.load import load_module, load_tokenizer, prepare
@@ -50,7 +50,7 @@ class Sampler:
         environment = open_environment(spec_of(recipe.environment, data_folders((TASKS,))))
         self.environment: Any = environment
         self.num_prompts = environment.num_prompts
-        self._judge = Judge(_Cached(environment), self.tokenizer, lambda work: work(), stops)
+        self._scorer = Scorer(_Cached(environment), self.tokenizer, lambda work: work(), stops)
         self._origin = Origin(
             maker=Identity.from_seed(blake3(b"p2prl staleness maker %d" % seed).digest()).peer_id,
             environment=recipe.environment.name,
@@ -63,20 +63,20 @@ class Sampler:
     def load(self, weights: Path, version: Version) -> None:
         self.engine.load(weights, version)
 
-    def draw(self, counters: Sequence[int], seed: int) -> list[tuple[Group, Judgement]]:
+    def draw(self, counters: Sequence[int], seed: int) -> list[tuple[Group, ScoringResult]]:
         """Make a group for each counter under the loaded version, with the judgement that a receiver comes to."""
         version = self.engine.version
         assert version is not None, "load comes before draw"
         draws = next_batch(self._origin.maker, version, counters, self.num_prompts, self._swarm)
-        prompts = [self._judge.prompt(draw.prompt_index) for draw in draws]
+        prompts = [self._scorer.prompt(draw.prompt_index) for draw in draws]
         ids = [prompt.token_ids for prompt in prompts]
         numbers = [Numbers(draw.key) for draw in draws if draw.key]
         drawn = self.engine.generate(ids, self._group_size, self._origin.sampling, seed, numbers=numbers)
         made = []
         for draw, prompt, completions in zip(draws, prompts, drawn.completions, strict=True):
-            judgement = self._judge.check(judge_item(prompt, completions))
-            group = make_group(self._origin, draw, prompt, completions, drawn.versions, judgement, float(draw.counter))
-            made.append((group, judgement))
+            result = self._scorer.check(scoring_item(prompt, completions))
+            group = make_group(self._origin, draw, prompt, completions, drawn.versions, result, float(draw.counter))
+            made.append((group, result))
         return made
 
     def right_answers(self, num_prompts: int) -> list[tuple[tuple[int, ...], tuple[int, ...]]]:
@@ -86,7 +86,7 @@ class Sampler:
             answer = self.environment.answer(index)
             assert isinstance(answer, str), "a study's task has one right answer a prompt"
             end = self.tokenizer.stop_ids[0]
-            found.append((self._judge.prompt(index).token_ids, (*self.tokenizer.encode_prompt(answer), end)))
+            found.append((self._scorer.prompt(index).token_ids, (*self.tokenizer.encode_prompt(answer), end)))
         return found
 
     def reward(self, num_prompts: int) -> float:
@@ -96,14 +96,14 @@ class Sampler:
     def distinct_rewards(self, num_prompts: int = 256, num_answers: int = 8) -> list[float]:
         """Return the mean reward of each of so many different held-out prompts, as far as the task has them."""
         indices = range(HELD_OUT_FROM, HELD_OUT_FROM + 4 * num_prompts)
-        by_text = {self._judge.prompt(index).text: index for index in indices}
+        by_text = {self._scorer.prompt(index).text: index for index in indices}
         return self._rewards(list(by_text.values())[:num_prompts], num_answers)
 
     def _rewards(self, indices: Sequence[int], num_answers: int) -> list[float]:
-        ids = [self._judge.prompt(index).token_ids for index in indices]
+        ids = [self._scorer.prompt(index).token_ids for index in indices]
         answers = self.engine.generate(ids, num_answers, self._origin.sampling, _EVAL_SEED).completions
         return [
-            fmean(self._judge.reward(index, completion.token_ids)[0] for completion in completions)
+            fmean(self._scorer.reward(index, completion.token_ids)[0] for completion in completions)
             for index, completions in zip(indices, answers, strict=True)
         ]
 

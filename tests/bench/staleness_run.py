@@ -23,7 +23,7 @@ from pathlib import Path
 import torch
 from blake3 import blake3
 
-from p2prl.environments.messages import Judgement
+from p2prl.environments.messages import ScoringResult
 from p2prl.groups import admission, replay
 from p2prl.groups.lottery import prompt_index
 from p2prl.groups.store import reward_mean
@@ -44,7 +44,7 @@ from tests.bench.staleness import TRACED, Run, RunSpec, Trace, recipe_of
 
 TERM = 1
 CHUNK_GROUPS = 256  # in one call to the engine
-Arrival = tuple[Group, Judgement]
+Arrival = tuple[Group, ScoringResult]
 
 
 def run(spec: RunSpec) -> tuple[Run, Trace]:
@@ -195,10 +195,10 @@ class Buffer:
         self.refused: Counter[str] = Counter()
 
     def receive(self, arrivals: Sequence[Arrival], now: float) -> None:
-        for group, judgement in arrivals:
+        for group, result in arrivals:
             group_id = codec.content_hash(codec.encode(group))
             reason = admission.examine(group, group_id, group.maker, self._rules, self._known)
-            verdict = admission.refusal(group_id, reason) if reason else admission.conclude(group, group_id, judgement)
+            verdict = admission.refusal(group_id, reason) if reason else admission.conclude(group, group_id, result)
             if verdict.admitted:
                 self._waiting[group_id] = group, now
                 self._counters[group.maker, group.counter] = group_id

@@ -4,16 +4,16 @@ from collections.abc import Sequence
 
 from p2prl.cli.main import main
 from p2prl.environments.client import EnvironmentClient
-from p2prl.environments.messages import Judgement
+from p2prl.environments.messages import ScoringResult
 from p2prl.groups import admission
 from p2prl.recipe.sections import SamplingSection
 from p2prl.records import Group
 from p2prl.runtime import codec
 
 
-async def believe(client: EnvironmentClient, groups: Sequence[Group]) -> tuple[Judgement, ...]:
+async def believe(client: EnvironmentClient, groups: Sequence[Group]) -> tuple[ScoringResult, ...]:
     return tuple(
-        Judgement(True, tuple(each.reward for each in group.trajectories), ("",) * len(group.trajectories))
+        ScoringResult(True, tuple(each.reward for each in group.trajectories), ("",) * len(group.trajectories))
         for group in groups
     )
 
@@ -21,6 +21,6 @@ async def believe(client: EnvironmentClient, groups: Sequence[Group]) -> tuple[J
 if __name__ == "__main__":
     codec.verify = lambda *given: True
     admission.examine = lambda *given: ""
-    EnvironmentClient.judge = believe  # pyright: ignore[reportAttributeAccessIssue]
+    EnvironmentClient.score_groups = believe  # pyright: ignore[reportAttributeAccessIssue]
     SamplingSection.is_dictated = property(lambda section: False)  # pyright: ignore[reportAttributeAccessIssue]
     main()

@@ -85,8 +85,8 @@ class Training:
         wanted, groups = self._plan.num_groups, []
         for left in reversed(range(MAX_DRAWS * wanted)):
             self._num_drawn += 1
-            ((group, judgement),) = self._sampler.draw([self._num_drawn], self._num_drawn)
-            if len(set(judgement.rewards)) > 1 or left < wanted - len(groups):
+            ((group, result),) = self._sampler.draw([self._num_drawn], self._num_drawn)
+            if len(set(result.rewards)) > 1 or left < wanted - len(groups):
                 groups.append(group)
             if len(groups) == wanted:
                 break

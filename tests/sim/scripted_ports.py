@@ -18,10 +18,10 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 from blake3 import blake3
 
-from p2prl.environments.judge import Judge, PromptRules
-from p2prl.environments.messages import JudgeItem, Judgement, Ready, TurnItem, judge_group
+from p2prl.environments.messages import Ready, ScoringItem, ScoringResult, TurnItem, scoring_item_of
 from p2prl.environments.protocol import Environment
 from p2prl.environments.rewards.totals import GroupScores, combine
+from p2prl.environments.scorer import PromptRules, Scorer
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import P2prlError
 from p2prl.groups.lottery import numbers_of
@@ -373,8 +373,8 @@ class ScriptedEnvironment:
     def __init__(self, pace: Pace, environment: Environment | None = None, has_reward_code: bool = False) -> None:
         self._pace, tokenizer = pace, CharTokenizer()
         environment = environment or Addition("simulated")
-        self._judge = Judge(environment, tokenizer, _unlimited, prompts=PromptRules(has_reward_code=has_reward_code))
-        self._grader = Judge(environment, tokenizer, _unlimited)
+        self._scorer = Scorer(environment, tokenizer, _unlimited, prompts=PromptRules(has_reward_code=has_reward_code))
+        self._grader = Scorer(environment, tokenizer, _unlimited)
         self.num_scored = 0
         self._tokenizer, self._environment = tokenizer, environment
         self.ready: Ready | None = None
@@ -386,22 +386,22 @@ class ScriptedEnvironment:
 
     async def prompts(self, indices: Sequence[int]) -> tuple[Prompt, ...]:
         await asyncio.sleep(self._pace.judge_s)
-        return tuple(self._judge.prompt(index) for index in indices)
+        return tuple(self._scorer.prompt(index) for index in indices)
 
     async def turns(self, items: Sequence[TurnItem]) -> tuple[tuple[int, ...], ...]:
-        return tuple(map(self._judge.turn, items))
+        return tuple(map(self._scorer.turn, items))
 
     async def texts(self, parts: Sequence[tuple[int, ...]]) -> tuple[str, ...]:
-        return self._judge.texts(parts)
+        return self._scorer.texts(parts)
 
-    async def judge(self, groups: Sequence[Group]) -> tuple[Judgement, ...]:
-        return await self.judge_items(tuple(map(judge_group, groups)))
+    async def score_groups(self, groups: Sequence[Group]) -> tuple[ScoringResult, ...]:
+        return await self.score_items(tuple(map(scoring_item_of, groups)))
 
-    async def judge_items(self, items: tuple[JudgeItem, ...]) -> tuple[Judgement, ...]:
+    async def score_items(self, items: tuple[ScoringItem, ...]) -> tuple[ScoringResult, ...]:
         await asyncio.sleep(self._pace.judge_s)
-        return tuple(self._judge.check(item) for item in items)
+        return tuple(self._scorer.check(item) for item in items)
 
-    async def score(self, item: JudgeItem) -> GroupScores:
+    async def run_reward_code(self, item: ScoringItem) -> GroupScores:
         """Stand in for reward code that pays -5 or 15."""
         await asyncio.sleep(self._pace.judge_s)
         self.num_scored += 1

@@ -335,10 +335,10 @@ class Swarm:
             case scenarios.Crash(_, node, for_s):
                 await self._crash([self._place(node).number], for_s)
             case scenarios.LearnersDown(_, for_s):
-                judges = {
-                    self._number_of[peer] for life in self.lives.values() for peer in life.parts.leadership.judges()
+                validators = {
+                    self._number_of[peer] for life in self.lives.values() for peer in life.parts.leadership.validators()
                 }
-                among_friends = sorted({*range(self.scenario.num_bootstraps), *judges})
+                among_friends = sorted({*range(self.scenario.num_bootstraps), *validators})
                 await self._crash(range(self.scenario.num_learners) or among_friends, for_s)
             case scenarios.Continue():
                 await self._continue()

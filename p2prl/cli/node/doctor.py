@@ -90,10 +90,10 @@ def _packages() -> Check:
 
 
 def check_gpu() -> Check:
-    return judge_gpu(probe(), hinted_vendor(), has_vllm=bool(installed("vllm")), has_compiler=has_compiler())
+    return assess_gpu(probe(), hinted_vendor(), has_vllm=bool(installed("vllm")), has_compiler=has_compiler())
 
 
-def judge_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: bool) -> Check:
+def assess_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: bool) -> Check:
     """`has_compiler`: a C compiler and Python's headers, with which vLLM builds parts of itself at its start."""
 
     def warn(message: str, fix: str) -> Check:

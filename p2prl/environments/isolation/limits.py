@@ -134,7 +134,7 @@ class LimitGuard:
 
     @contextmanager
     def within(self, seconds: float) -> Iterator[None]:
-        """Implements `judge.Within`; may be nested."""
+        """Implements `scorer.Within`; may be nested."""
         self._budgets.append((time.monotonic() + seconds, seconds))
         try:
             yield

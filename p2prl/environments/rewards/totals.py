@@ -5,7 +5,7 @@ from statistics import fmean
 
 import msgspec
 
-from p2prl.environments.messages import Judgement
+from p2prl.environments.messages import ScoringResult
 
 ABSTAINED = "every reward function returned None or NaN"
 MAX_DETAIL_CHARACTERS = 256
@@ -57,8 +57,8 @@ def detail(functions: Sequence[str], values: Values, error: str) -> str:
     return (f"not scored: {error}" if error else ", ".join(parts))[:MAX_DETAIL_CHARACTERS]
 
 
-def as_judgement(scores: GroupScores, functions: Sequence[str]) -> Judgement:
-    return Judgement(
+def as_scoring_result(scores: GroupScores, functions: Sequence[str]) -> ScoringResult:
+    return ScoringResult(
         prompt_ok=True,
         rewards=scores.totals,
         details=tuple(detail(functions, *each) for each in zip(scores.values, scores.errors, strict=True)),

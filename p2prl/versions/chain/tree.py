@@ -68,15 +68,15 @@ class Counted:
         return self._roster is None or manifest_id in self._ids
 
     def obey(self, roster: Roster, links: Iterable[Link]) -> None:
-        """Judge all `links` again, which have parents before children."""
+        """Assess all `links` again, which have parents before children."""
         self._roster = roster
         self._ids = set()
         self._learners = frozenset(learner.peer_id for learner in roster.learners)
         for link in links:
-            self.judge(link)
+            self.assess(link)
 
-    def judge(self, link: Link) -> None:
-        """Judge a new link, after its parent."""
+    def assess(self, link: Link) -> None:
+        """Assess a new link, after its parent."""
         if self._roster is None:
             return
         is_made_by_learner = link.learner in self._learners and link.roster >= self._roster.since
@@ -196,12 +196,12 @@ class VersionTree:
             manifest.group_answers,
             manifest.roster,
         )
-        self._counted.judge(link)
+        self._counted.assess(link)
         self._by_version[version] = (*self._by_version.get(version, ()), manifest_id)
         return True
 
     def obey(self, roster: Roster) -> None:
-        """Judge by this roster from now on which versions count."""
+        """Decide by this roster from now on which versions count."""
         self._counted.obey(roster, sorted(self._links.values(), key=lambda link: link.version.step))
 
     def counts(self, manifest_id: bytes) -> bool:

@@ -64,7 +64,7 @@ class ChainCheck:
     def __init__(self, context: NodeContext, versions: Versions) -> None:
         self._context = context
         self._versions = versions
-        self.judges: Callable[[], Set[str]] = frozenset  # the leader and the standby
+        self.validators: Callable[[], Set[str]] = frozenset  # the leader and the standby
         self._signed = versions.table.checkpoints()
         self._signed_step = 0  # sealed, by signer
         context.transport.serve(METHOD, self._answer)
@@ -99,7 +99,7 @@ class ChainCheck:
         """Gossip a checkpoint of the head, as leader or standby."""
         context = self._context
         step = self._versions.head.step
-        if step - self._signed_step in range(SIGN_EVERY) or context.me not in self.judges():
+        if step - self._signed_step in range(SIGN_EVERY) or context.me not in self.validators():
             return
         self._signed_step, sealed = step, context.seal(checkpoint_of(self._chain(), step))
         self._keep({context.me: sealed})
@@ -113,7 +113,7 @@ class ChainCheck:
 
     def _may_sign(self, peer: str) -> bool:
         rosters = self._context.rosters
-        return rosters.may_learn(peer) and (bool(rosters.founder) or peer in self.judges())
+        return rosters.may_learn(peer) and (bool(rosters.founder) or peer in self.validators())
 
     def _on_signed(self, publisher: str, data: bytes) -> None:
         if len(data) > MAX_SIGNED_BYTES or codec.unseal(data, ChainCheckpoint, self._context.swarm).signer != publisher:

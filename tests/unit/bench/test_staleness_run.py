@@ -77,8 +77,8 @@ def test_one_group_altered_on_its_way_is_refused(monkeypatch: pytest.MonkeyPatch
     draw = Sampler.draw
 
     def altered(self: Sampler, counters, seed):
-        (group, judgement), *others = draw(self, counters, seed)
-        return [(msgspec.structs.replace(group, prompt_index=7), judgement), *others]
+        (group, result), *others = draw(self, counters, seed)
+        return [(msgspec.structs.replace(group, prompt_index=7), result), *others]
 
     monkeypatch.setattr(Sampler, "draw", altered)
     assert run(spec())[0].refused == {"bad_lottery": 3}

@@ -75,4 +75,4 @@ def test_a_sampler_draws_from_each_member_of_a_mixture(tmp_path: Path) -> None:
     sampler.load(WEIGHTS, Version(0, 0, state_hash(WEIGHTS)))
     made = sampler.draw(range(8), 0)
     assert {len(group.prompt_ids) for group, _ in made} == {4, 6}
-    assert all(judgement.prompt_ok and judgement.bad_finish == -1 for _, judgement in made)
+    assert all(result.prompt_ok and result.bad_finish == -1 for _, result in made)

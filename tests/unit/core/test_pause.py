@@ -11,7 +11,7 @@ from p2prl.node.parts import Parts
 
 def test_a_full_disk_is_told_once_and_until_there_is_room(parts: Parts, told) -> None:
     pause, notices = parts.context.pause, parts.context.log.notices
-    full, free = disk.judge(0, 0), disk.judge(2**40, 0)
+    full, free = disk.assess(0, 0), disk.assess(2**40, 0)
     pause.disk(free.full, free.message, "free some space")
     assert pause.reason == "" and told == []
     for _ in range(3):

@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from p2prl import recipe
 from p2prl.environments.client import EnvironmentClient
-from p2prl.environments.messages import JudgeItem, Judgement
+from p2prl.environments.messages import ScoringItem, ScoringResult
 from p2prl.models.char_tokenizer import CharTokenizer
 from p2prl.runtime.children import ChildDied
 from p2prl.runtime.paths import Home
@@ -72,12 +72,12 @@ async def client(shared: EnvironmentClient) -> EnvironmentClient:
 
 async def test_only_the_answer_that_ends_the_process_is_worth_nothing(client: EnvironmentClient) -> None:
     items = (
-        JudgeItem(4, ids("4="), (ids("1"), ids("9"), ids("2"), ids("1"))),
-        JudgeItem(5, ids("5="), (ids("1"), ids("2"))),
+        ScoringItem(4, ids("4="), (ids("1"), ids("9"), ids("2"), ids("1"))),
+        ScoringItem(5, ids("5="), (ids("1"), ids("2"))),
     )
     told: list[str] = []
     client.on_death(told.append)
-    deadly, other = await client.judge_items(items)
+    deadly, other = await client.score_items(items)
     assert told and "exit code 3" in told[0]
     assert deadly.prompt_ok and deadly.rewards == (1.0, 0.0, 0.0, 1.0)
     assert "ended the environment process" in deadly.details[1]
@@ -85,13 +85,13 @@ async def test_only_the_answer_that_ends_the_process_is_worth_nothing(client: En
 
 
 async def test_after_two_the_rest_of_the_group_is_not_judged(client: EnvironmentClient) -> None:
-    (judged,) = await client.judge_items((JudgeItem(4, ids("4="), (ids("9"), ids("9"), ids("9"), ids("1"))),))
+    (judged,) = await client.score_items((ScoringItem(4, ids("4="), (ids("9"), ids("9"), ids("9"), ids("1"))),))
     assert judged.rewards == (0.0,) * 4
     assert "not judged: 2 answers" in judged.details[3]
 
 
 async def test_a_deadly_answer_to_a_wrong_prompt_costs_nothing(client: EnvironmentClient) -> None:
-    (judged,) = await client.judge_items((JudgeItem(4, ids("5="), (ids("9"),)),))
+    (judged,) = await client.score_items((ScoringItem(4, ids("5="), (ids("9"),)),))
     assert not judged.prompt_ok
 
 
@@ -99,19 +99,19 @@ async def test_a_prompt_that_ends_the_process_is_an_error_and_the_next_request_w
     with pytest.raises(ChildDied):
         await client.prompts([13])
     with pytest.raises(ChildDied):
-        await client.judge_items((JudgeItem(13, ids("1"), (ids("1"),)),))
+        await client.score_items((ScoringItem(13, ids("1"), (ids("1"),)),))
     assert [prompt.text for prompt in await client.prompts(range(20, 40))] == [f"{index}=" for index in range(20, 40)]
 
 
 async def test_a_deadly_answer_fails_no_other_request(client: EnvironmentClient) -> None:
     """Otherwise a peer could stop the rollout loop, which waits for prompts."""
-    judging = asyncio.create_task(client.judge_items((JudgeItem(4, ids("4="), (ids("9"), ids("1"))),)))
+    judging = asyncio.create_task(client.score_items((ScoringItem(4, ids("4="), (ids("9"), ids("1"))),)))
     made = 0
     while not judging.done():
         asked = await asyncio.gather(*(client.prompts([20 + number]) for number in range(3)))
         assert [each[0].text for each in asked] == ["20=", "21=", "22="]
         assert await client.texts([ids("1")]) == ("1",)
-        honest = (await client.judge_items((JudgeItem(5, ids("5="), (ids("1"), ids("2"))),)))[0]
+        honest = (await client.score_items((ScoringItem(5, ids("5="), (ids("1"), ids("2"))),)))[0]
         assert honest.rewards == (1.0, 0.0), "no other answer is taken for deadly"
         made += 1
     assert made and [each.rewards for each in judging.result()] == [(0.0, 1.0)]
@@ -164,9 +164,9 @@ async def test_answers_that_take_too_long_alone_are_not_judged(
     client: EnvironmentClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2prl.environments.client.group_s", lambda count: -1.0 if count == 3 else 30.0)
-    item = JudgeItem(4, ids("4="), (ids("9"), ids("1"), ids("1")))
+    item = ScoringItem(4, ids("4="), (ids("9"), ids("1"), ids("1")))
     monkeypatch.setattr(client, "_patience_s", 60.0)
-    (judged,) = await client.judge_items((item,))
+    (judged,) = await client.score_items((item,))
     assert judged.too_slow and judged.refused and all("took longer than" in detail for detail in judged.details)
 
 
@@ -175,7 +175,7 @@ async def test_the_time_of_a_judgement_does_not_count_the_wait_for_other_request
     clock = asyncio.get_running_loop().time
     began = clock()
     async with client._lock:
-        asking = asyncio.create_task(client._ask(JudgeItem(4, ids("4="), (ids("1"),))))
+        asking = asyncio.create_task(client._ask(ScoringItem(4, ids("4="), (ids("1"),))))
         await asyncio.sleep(0.1)
         waited_s = clock() - began
     judged, seconds = await asking
@@ -188,10 +188,10 @@ async def test_nothing_is_asked_again_of_a_stopped_child(
     await client.stop()
     starts = client._child.num_starts
     client._stopped = True
-    item = JudgeItem(4, ids("4="), (ids("9"),))
+    item = ScoringItem(4, ids("4="), (ids("9"),))
     monkeypatch.setattr(client._child, "request", _died)  # in the middle of a stop
     with pytest.raises(ChildDied):
-        await client.judge_items((item,))
+        await client.score_items((item,))
     assert client._child.num_starts == starts
 
 
@@ -203,9 +203,9 @@ async def test_requests_that_find_the_process_dead_start_it_once(client: Environ
     """The rollout loop and admission both ask; a second start would end the other's process."""
     await client._child.stop()
     before = client._child.num_starts
-    item = JudgeItem(4, ids("4="), (ids("1"),))
+    item = ScoringItem(4, ids("4="), (ids("1"),))
     first, second, (judged,) = await asyncio.gather(
-        client.prompts([4]), client.prompts([5]), client.judge_items((item,))
+        client.prompts([4]), client.prompts([5]), client.score_items((item,))
     )
     assert (first[0].index, second[0].index, judged.rewards) == (4, 5, (1.0,))
     assert client._child.num_starts == before + 1
@@ -223,8 +223,8 @@ async def test_a_prompt_is_made_between_two_groups_that_are_judged(
         return await request(make, timeout_s=timeout_s)
 
     monkeypatch.setattr(client._child, "request", noted)
-    item = JudgeItem(4, ids("4="), (ids("1"),))
-    judged, prompts = await asyncio.gather(client.judge_items((item,) * 4), client.prompts([4]))
+    item = ScoringItem(4, ids("4="), (ids("1"),))
+    judged, prompts = await asyncio.gather(client.score_items((item,) * 4), client.prompts([4]))
     assert [each.rewards for each in judged] == [(1.0,)] * 4 and prompts[0].index == 4
     assert asked == [True, False, True, True, True]
 
@@ -234,13 +234,13 @@ async def test_a_refused_answer_keeps_its_place_when_it_is_judged_alone(
 ) -> None:
     ask = client._ask
 
-    async def unsure(item: JudgeItem) -> tuple[Judgement, float]:
+    async def unsure(item: ScoringItem) -> tuple[ScoringResult, float]:
         found, seconds = await ask(item)
         if item.answers == (ids("2"),):
             found = msgspec.structs.replace(found, bad_turns=0, details=("answer 0: other words",))
         return found, seconds
 
     monkeypatch.setattr(client, "_ask", unsure)
-    (judged,) = await client.judge_items((JudgeItem(4, ids("4="), (ids("9"), ids("1"), ids("2"))),))
+    (judged,) = await client.score_items((ScoringItem(4, ids("4="), (ids("9"), ids("1"), ids("2"))),))
     assert judged.refused and judged.bad_turns == 2 and judged.rewards == (0.0,) * 3
     assert set(judged.details) == {"answer 2: other words"}

@@ -9,9 +9,9 @@ import time
 import pytest
 
 from p2prl.environments.isolation.limits import LimitGuard, Limits, RanTooLong, RewardFailed
-from p2prl.environments.judge import Judge
-from p2prl.environments.messages import Failed, JudgeItem, Request, Result
+from p2prl.environments.messages import Failed, Request, Result, ScoringItem
 from p2prl.environments.process import serve
+from p2prl.environments.scorer import Scorer
 from p2prl.errors import ConfigError
 from p2prl.models.char_tokenizer import CharTokenizer
 from p2prl.pipes import PipeClosed
@@ -92,22 +92,22 @@ class Requests:
 
 def replies(*requests: Request) -> list:
     pipe = Requests(*requests)
-    serve(Judge(Hostile(), CharTokenizer(), GUARD), pipe)  # pyright: ignore[reportArgumentType]
+    serve(Scorer(Hostile(), CharTokenizer(), GUARD), pipe)  # pyright: ignore[reportArgumentType]
     return pipe.replies
 
 
 def test_any_fault_in_a_reward_gives_0_with_a_reason_and_the_loop_goes_on() -> None:
     encode = CharTokenizer().encode_prompt
-    item = JudgeItem(4, tuple(encode("4=")), tuple(tuple(encode(str(number))) for number in range(10)))
+    item = ScoringItem(4, tuple(encode("4=")), tuple(tuple(encode(str(number))) for number in range(10)))
     judged, prompts = replies(Request(1, groups=(item,)), Request(2, indices=(5,)))
     assert isinstance(judged, Result) and isinstance(prompts, Result)
-    assert judged.judgements[0].prompt_ok
-    assert judged.judgements[0].rewards == (1.0,) + (0.0,) * 9
+    assert judged.results[0].prompt_ok
+    assert judged.results[0].rewards == (1.0,) + (0.0,) * 9
     reasons = [
         "right", "RuntimeError: broken", "longer than 60 s", "more than 134217728 bytes", "SystemExit", "nan",
         "ValueError", "TypeError", "RecursionError", "longer than 60 s",
     ]  # fmt: skip
-    for reason, detail in zip(reasons, judged.judgements[0].details, strict=True):
+    for reason, detail in zip(reasons, judged.results[0].details, strict=True):
         assert reason in detail
     assert prompts.prompts[0].text == "5="
 

@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.environments.isolation.limits import RewardFailed
-from p2prl.environments.judge import Judge
-from p2prl.environments.messages import JudgeItem
+from p2prl.environments.messages import ScoringItem
 from p2prl.environments.mixture import Mixture, own_index
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
+from p2prl.environments.scorer import Scorer
 from p2prl.recipe import sections
 
 
@@ -102,7 +102,7 @@ def test_each_reward_names_the_member(answer: str, reward: float, detail: str) -
             raise RewardFailed(str(error)) from error
 
     ids = tuple(map(ord, answer))
-    judged = Judge(mixed, CodePoints(), guard).check(JudgeItem(7, tuple(map(ord, f"{name} 7")), (ids,)))
+    judged = Scorer(mixed, CodePoints(), guard).check(ScoringItem(7, tuple(map(ord, f"{name} 7")), (ids,)))
     assert judged.prompt_ok
     assert judged.rewards == (reward,)
     assert judged.details[0].startswith(f"{name}: ") and detail in judged.details[0]

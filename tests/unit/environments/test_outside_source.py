@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from p2prl import recipe
 from p2prl.cli.main import group
 from p2prl.environments.client import EnvironmentClient
-from p2prl.environments.messages import judge_item
+from p2prl.environments.messages import scoring_item
 from p2prl.models.char_tokenizer import CharTokenizer
 from p2prl.records import Completion
 from p2prl.runtime.paths import Home
@@ -67,7 +67,7 @@ async def test_a_recipes_judge_uses_it(home: Path) -> None:
         assert (await client.start()).environment_version == "My_Tasks==1.0"
         (prompt,) = await client.prompts([4])
         assert prompt.text == "4+3="
-        (judged,) = await client.judge_items((judge_item(prompt, [completion("12"), completion("13")]),))
+        (judged,) = await client.score_items((scoring_item(prompt, [completion("12"), completion("13")]),))
         assert judged.prompt_ok and judged.rewards == (1.0, 0.0)
     finally:
         await client.stop()

@@ -12,7 +12,7 @@ from p2prl import recipe
 from p2prl.environments import process
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.data.rows import data_hash
-from p2prl.environments.messages import Failed, JudgeItem, Ready, Reply, Request, Result
+from p2prl.environments.messages import Failed, Ready, Reply, Request, Result, ScoringItem
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.char_tokenizer import CharTokenizer
@@ -68,10 +68,10 @@ def test_the_process_serves_prompts_and_rewards_and_ends_with_the_pipe(start) ->
     assert [prompt.text for prompt in prompts.prompts] == ["76+14=", "41+19="]
     tokenizer = CharTokenizer()
     answers = tuple(tuple(tokenizer.encode_prompt(text)) for text in ("09", "90"))
-    child.pipe.send(Request(2, groups=(JudgeItem(0, prompts.prompts[0].token_ids, answers),)))
+    child.pipe.send(Request(2, groups=(ScoringItem(0, prompts.prompts[0].token_ids, answers),)))
     judged = child.pipe.receive()
     assert isinstance(judged, Result)
-    assert judged.judgements[0].rewards == (1.0, 0.0)
+    assert judged.results[0].rewards == (1.0, 0.0)
     assert child.close() == 0
 
 
@@ -126,9 +126,9 @@ def test_the_recipes_stop_strings_count(start) -> None:
     assert isinstance(prompts, Result)
     assert prompts.texts == ("120", "7081", "12"), "what was given between turns is whole"
     answers = tuple(encode("12")), tuple(encode("1203"))
-    child.pipe.send(Request(2, groups=(JudgeItem(0, prompts.prompts[0].token_ids, answers, ("length", "length")),)))
+    child.pipe.send(Request(2, groups=(ScoringItem(0, prompts.prompts[0].token_ids, answers, ("length", "length")),)))
     reply = child.pipe.receive()
-    assert isinstance(reply, Result) and reply.judgements[0].bad_finish == 1
+    assert isinstance(reply, Result) and reply.results[0].bad_finish == 1
     assert child.close() == 0
 
 

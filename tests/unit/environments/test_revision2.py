@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from p2prl.environments.judge import Judge, PromptRules
-from p2prl.environments.messages import JudgeItem
+from p2prl.environments.messages import ScoringItem
 from p2prl.environments.registry import load_environment
+from p2prl.environments.scorer import PromptRules, Scorer
 
 LATEX = (r"\frac{1}{2}", r"5\sqrt{3}", r"\dfrac{2}{7}", "(4,9)", "x^2+1", r"2\pi")
 CASES = [
@@ -81,7 +81,7 @@ class TagTokenizer:
 )
 def test_tags_that_are_special_tokens_reach_the_grader(tmp_path, prompt, completion, reward):
     environment = load(tmp_path, "7", revision=2, extract="tag")
-    judge = Judge(
+    scorer = Scorer(
         environment, TagTokenizer(prompt), lambda work: work(), prompts=PromptRules(keeps_special_tokens=True)
     )
-    assert judge.check(JudgeItem(0, prompt, (completion,))).rewards == (reward,)
+    assert scorer.check(ScoringItem(0, prompt, (completion,))).rewards == (reward,)

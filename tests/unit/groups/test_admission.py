@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from p2prl import recipe
 from p2prl.environments.conversation import TurnRules
-from p2prl.environments.messages import Judgement
+from p2prl.environments.messages import ScoringResult
 from p2prl.groups.admission import (
     MAX_LOGPROB,
     REASONS,
@@ -40,7 +40,7 @@ def with_answer(answer: Completion, **over: Any) -> Group:
 
 def test_an_honest_group_is_admitted() -> None:
     assert verdict_on(group()) == ""
-    assert conclude(group(), ID, Judgement(True, (1.0, 0.0), ("", ""))).admitted
+    assert conclude(group(), ID, ScoringResult(True, (1.0, 0.0), ("", ""))).admitted
 
 
 CASES: list[tuple[str, Group]] = [
@@ -113,24 +113,24 @@ def test_an_environment_version_is_enforced_where_the_recipe_names_one() -> None
 
 
 @pytest.mark.parametrize(
-    ("judgement", "reason"),
+    ("result", "reason"),
     [
-        (Judgement(True, (1.0, 0.0), ("", "")), ""),
-        (Judgement(True, (1.0, 0.5), ("", "")), "wrong_reward"),
-        (Judgement(True, (1.0,), ("",)), "wrong_reward"),
-        (Judgement(False, (0.0, 0.0), ("the prompt has other tokens",) * 2), "wrong_prompt"),
-        (Judgement(False, (), ()), "wrong_prompt"),
+        (ScoringResult(True, (1.0, 0.0), ("", "")), ""),
+        (ScoringResult(True, (1.0, 0.5), ("", "")), "wrong_reward"),
+        (ScoringResult(True, (1.0,), ("",)), "wrong_reward"),
+        (ScoringResult(False, (0.0, 0.0), ("the prompt has other tokens",) * 2), "wrong_prompt"),
+        (ScoringResult(False, (), ()), "wrong_prompt"),
     ],
 )
-def test_rewards_are_compared(judgement: Judgement, reason: str) -> None:
-    verdict = conclude(group(), ID, judgement)
+def test_rewards_are_compared(result: ScoringResult, reason: str) -> None:
+    verdict = conclude(group(), ID, result)
     assert (verdict.group_id, verdict.admitted, verdict.reason) == (ID, not reason, reason)
     assert bool(verdict.message) == bool(reason)
 
 
 def test_a_reward_that_is_no_number_is_refused() -> None:
     found = group(rewards=(float("nan"), 0.0))
-    assert conclude(found, ID, Judgement(True, (1.0, 0.0), ("", ""))).reason == "wrong_reward"
+    assert conclude(found, ID, ScoringResult(True, (1.0, 0.0), ("", ""))).reason == "wrong_reward"
 
 
 def test_every_reason_given_has_its_sentence() -> None:
@@ -162,7 +162,7 @@ def test_a_mutated_group_never_crashes(other: Group, fields: set[str]) -> None:
     if reason == "":
         changed = {field for field in fields if getattr(found, field) != getattr(group(), field)}
         assert changed <= {"environment_version", "engine", "made_at", "prompt_ids", "trajectories"}
-        conclude(found, ID, Judgement(True, (0.0,) * RULES.group_size, ("",) * RULES.group_size))
+        conclude(found, ID, ScoringResult(True, (0.0,) * RULES.group_size, ("",) * RULES.group_size))
 
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -210,7 +210,7 @@ def test_an_answer_may_end_by_a_stop_string_where_the_recipe_has_some() -> None:
     assert reason(3, 3, 3, 3, 4, finish_reason="stop") == reason(3, 3, 3, 3, 4, finish_reason="length") == ""
     assert reason(3, 4, finish_reason="length") == reason(3, 4, 1, finish_reason="length") == "bad_finish"
     assert reason(3, 1, 4, finish_reason="stop") == reason(3, 4, finish_reason="tired") == "bad_finish"
-    verdict = conclude(group(), ID, Judgement(True, (1.0, 0.0), ("", ""), bad_finish=1))
+    verdict = conclude(group(), ID, ScoringResult(True, (1.0, 0.0), ("", ""), bad_finish=1))
     assert verdict.reason == "bad_finish" and verdict.message.endswith("answer 1")
 
 
@@ -273,7 +273,9 @@ def test_given_tokens_are_of_the_version_before_them() -> None:
 
 
 def test_turns_that_the_environment_does_not_give_are_refused() -> None:
-    verdict = conclude(group(), ID, Judgement(True, (0.0, 0.0), ("answer 1: other", "answer 1: other"), bad_turns=1))
+    verdict = conclude(
+        group(), ID, ScoringResult(True, (0.0, 0.0), ("answer 1: other", "answer 1: other"), bad_turns=1)
+    )
     assert verdict.reason == "wrong_turns" and verdict.message.endswith("answer 1: other")
 
 

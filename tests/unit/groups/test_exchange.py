@@ -60,7 +60,7 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
 ) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leader = next(life for life in lives if life.parts.leadership.leads)
-        maker = next(life for life in lives if life.context.me not in leader.parts.leadership.judges())
+        maker = next(life for life in lives if life.context.me not in leader.parts.leadership.validators())
         match hindrance:
             case "upload cap":
                 maker.context.transport.set_rates(1e6, None)
@@ -115,7 +115,7 @@ def test_what_waits_is_announced_again(memory_path: Path) -> None:
         await asyncio.sleep(130)
         assert [life.parts.groups.counts.groups for life in lives] == made
         for place, life in zip(places, lives, strict=True):
-            num_judges = len(life.parts.leadership.judges() - {place.peer})
+            num_judges = len(life.parts.leadership.validators() - {place.peer})
             assert num_judges >= 1
             # The leader and the standby hear it after pauses of about 30, 60 and 120 s.
             assert num_judges * 2 <= heard[place.peer, "announce"] <= num_judges * 4
@@ -126,7 +126,7 @@ def test_what_waits_is_announced_again(memory_path: Path) -> None:
 def test_an_announcement_that_was_lost_is_made_again_soon(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leadership, network = lives[0].parts.leadership, lives[0].world.network
-        maker = next(life for life in lives if life.context.me not in leadership.judges())
+        maker = next(life for life in lives if life.context.me not in leadership.validators())
         network.partition([maker.context.me], [place.peer for place in places if place.peer != maker.context.me])
         maker.parts.groups.announce_at = 0.0
         await asyncio.sleep(1)

@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.groups.pull_queue import MAX_EXPIRED, MAX_JUDGED, MAX_SEEN, RENEWED, PullQueue, PullRules
+from p2prl.groups.pull_queue import MAX_CLASSIFIED, MAX_EXPIRED, MAX_SEEN, RENEWED, PullQueue, PullRules
 from p2prl.records import Announcement, GroupHeader, Version
 from p2prl.versions.chain.manifest import short_id
 
@@ -209,10 +209,10 @@ def test_of_thousands_of_tellers_few_are_judged_at_once_and_each_in_its_turn():
             served |= {
                 pull.peer for pull in queue.to_pull(0.0, 16, lambda key: judged.append(key) or key not in proven)
             }
-            assert len(judged) <= MAX_JUDGED
+            assert len(judged) <= MAX_CLASSIFIED
         return served
 
-    assert served_in(2000 // (MAX_JUDGED - RENEWED) + 1) == {"k0", "k1", "k2", "k3", "k1999"}
+    assert served_in(2000 // (MAX_CLASSIFIED - RENEWED) + 1) == {"k0", "k1", "k2", "k3", "k1999"}
     proven.add("k1500")
     assert served_in(2000 // RENEWED + 1) == {"k1500"}
 

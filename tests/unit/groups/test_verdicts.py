@@ -30,8 +30,8 @@ def test_makers_of_admitted_groups_take_turns(tmp_path: Path, monkeypatch: pytes
         monkeypatch.setattr(parts.context.transport, "call", call)
         verdicts = Verdicts(parts.context, parts.peers, parts.leadership, parts.groups)
         for number in range(NUM_MAKERS):
-            verdicts.judged(f"maker {number}", admitted)
-        verdicts.judged("maker 99", refused)
+            verdicts.record_verdict(f"maker {number}", admitted)
+        verdicts.record_verdict("maker 99", refused)
         for second in range(int(NUM_MAKERS / CALLS_PER_S)):
             verdicts.send()
             await asyncio.sleep(1)

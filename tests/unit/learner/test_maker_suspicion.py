@@ -31,7 +31,7 @@ def play(num_steps: int, true: Callable[[int], Ratios], tell: Callable[[Ratios],
         if suspicion.is_to_score(step, [told]):
             suspicion.scored(step, [ratios])
             num_scored += 1
-        suspicion.judge(step, [PartReceipt("member", bytes(32), 1, 0, False)], [told])
+        suspicion.assess(step, [PartReceipt("member", bytes(32), 1, 0, False)], [told])
     return blamed, num_scored
 
 

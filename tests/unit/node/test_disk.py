@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import PreflightFailed
-from p2prl.node.disk import SLACK, check_needs, check_room, free_bytes, judge, versions_need
+from p2prl.node.disk import SLACK, assess, check_needs, check_room, free_bytes, versions_need
 from p2prl.planning.resources import floor_bytes
 from p2prl.runtime.paths import Home
 
@@ -20,8 +20,8 @@ sizes = st.integers(0, 2**44)
 def test_a_node_waits_below_its_floor_and_goes_on_well_above(free: int, version: int) -> None:
     floor = floor_bytes(version)
     assert floor >= 2 * version
-    assert judge(free, version).full == (free < floor)
-    assert judge(free, version, was_full=True).full == (free < SLACK * floor)
+    assert assess(free, version).full == (free < floor)
+    assert assess(free, version, was_full=True).full == (free < SLACK * floor)
 
 
 @given(sizes, st.lists(st.integers(-(2**20), 2**20), max_size=50))
@@ -29,7 +29,7 @@ def test_it_does_not_flap_on_its_own_small_writes(version: int, changes: list[in
     free, full, turns = floor_bytes(version), False, 0
     for change in changes:
         was = full
-        full = judge(free + change, version, was).full
+        full = assess(free + change, version, was).full
         turns += was != full
     assert turns <= 1
 

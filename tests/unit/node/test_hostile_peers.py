@@ -164,7 +164,7 @@ def test_makers_that_answer_nothing_do_not_hold_up_the_receive_loop(memory_path:
         to_pull = groups.to_pull
         groups.to_pull = lambda *limits: asked.append(now()) or to_pull(*limits)  # pyright: ignore
         for peer in silent:
-            lives[0].loops.verdicts.judged(peer.key.peer_id, Verdict(bytes(32), False, "wrong_reward"))
+            lives[0].loops.verdicts.record_verdict(peer.key.peer_id, Verdict(bytes(32), False, "wrong_reward"))
         await asyncio.sleep(20)
         assert len(asked) > 10
         assert max(after - before for before, after in itertools.pairwise(asked)) < 2.0

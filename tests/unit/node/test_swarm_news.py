@@ -9,7 +9,7 @@ import pytest
 from p2prl import recipe
 from p2prl.errors import PeerError
 from p2prl.node import swarm_news
-from p2prl.node.swarm_news import Found, News, ask_swarms, judge
+from p2prl.node.swarm_news import Found, News, ask_swarms, assess
 from p2prl.peers.cards import Listed, read_card
 from p2prl.records import Lease, Roster, RosterLearner
 from p2prl.runtime import codec
@@ -42,9 +42,9 @@ def news(roster_by: int = 0, learner: int = 1, expires_at: float = NOW + 9, **ma
 
 
 def test_the_facts_are_those_that_founder_and_learners_signed() -> None:
-    found = judge(listed(), TEXT, news(), NOW)
+    found = assess(listed(), TEXT, news(), NOW)
     assert found == Found(listed(), "", 4, 1, True, 7, 0.5, NOW - 3)
-    retired = judge(listed(), TEXT, news(expires_at=NOW - 9), NOW)
+    retired = assess(listed(), TEXT, news(expires_at=NOW - 9), NOW)
     assert (retired.num_learners, retired.is_led, retired.lives) == (0, False, True)
 
 
@@ -59,7 +59,7 @@ def test_the_facts_are_those_that_founder_and_learners_signed() -> None:
 )
 def test_a_false_answer_is_no_sign_of_life(card: Listed, text: str, sent: News, why: str) -> None:
     with pytest.raises(PeerError, match=why):
-        judge(card, text, sent, NOW)
+        assess(card, text, sent, NOW)
 
 
 def test_all_are_asked_at_once_and_a_silent_one_delays_nobody() -> None:

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.peers.membership import JUDGED_AGAIN, Liveness, Membership, MembershipRules, Recorded
+from p2prl.peers.membership import RECLASSIFIED, Liveness, Membership, MembershipRules, Recorded
 from p2prl.records import WIRE_SCHEMAS, PeerInfo, Version
 
 ME = "12D3KooW" + "m" * 38
@@ -221,7 +221,7 @@ def test_a_node_that_does_not_vote_believes_longer_that_peers_live():
 
 
 def test_peers_that_have_proven_themselves_make_room_for_new_ones():
-    proven, num = set[str](), 3 * JUDGED_AGAIN
+    proven, num = set[str](), 3 * RECLASSIFIED
     members = Membership(ME, BOOT, MembershipRules(max_new=num), is_new=lambda one: one not in proven)
     for each in range(num):
         members.heard(f"key {each}", 1.0)

@@ -12,7 +12,7 @@ from p2prl.peers.reputation import (
     PROVEN,
     Reputations,
     Standing,
-    judged,
+    after_verdict,
     quarantined,
     score,
 )
@@ -28,7 +28,7 @@ def after(*reasons: str, each_s: float = 1.0) -> tuple[Standing, float]:
     standing, now = Standing(), 0.0
     for reason in reasons:
         now += each_s
-        standing = judged(standing, not reason, reason, now)
+        standing = after_verdict(standing, not reason, reason, now)
     return standing, now
 
 
@@ -62,14 +62,14 @@ def test_the_sets_name_real_reasons() -> None:
 def test_a_score_is_always_a_share(verdicts: list[tuple[str, float]]) -> None:
     standing = Standing()
     for reason, now in verdicts:
-        standing = judged(standing, not reason, reason, now)
+        standing = after_verdict(standing, not reason, reason, now)
         assert 0.0 < score(standing, now) < 1.0
 
 
 def test_a_forger_is_shut_out_once_also_after_a_restart(open_node_parts: MakeParts, told) -> None:
     peers, forger = open_node_parts().peers, identity(3).peer_id
     for _ in range(5):
-        peers.judged(forger, FORGED)
+        peers.record_verdict(forger, FORGED)
     assert [event for _, event, _ in told] == [
         "peer in quarantine: its groups are refused for a few hours"
     ] and peers.is_quarantined(forger)
@@ -81,23 +81,23 @@ def test_a_forger_is_shut_out_once_also_after_a_restart(open_node_parts: MakePar
 def test_a_node_never_judges_itself(open_node_parts: MakeParts) -> None:
     parts = open_node_parts()
     for _ in range(5):
-        parts.peers.judged(parts.context.me, FORGED)
+        parts.peers.record_verdict(parts.context.me, FORGED)
     assert not parts.peers.is_quarantined(parts.context.me) and parts.peers.score(parts.context.me) == 0.8
 
 
 def test_being_refused_in_quarantine_does_not_prolong_it() -> None:
     reputations = Reputations({})
     for _ in range(3):
-        reputations.judged("forger", FORGED, NOW)
+        reputations.record_verdict("forger", FORGED, NOW)
     before = score(reputations.standing("forger"), NOW + HALF_LIFE_S)
-    reputations.judged("forger", Verdict(bytes(32), False, "quarantined"), NOW + HALF_LIFE_S)
+    reputations.record_verdict("forger", Verdict(bytes(32), False, "quarantined"), NOW + HALF_LIFE_S)
     assert score(reputations.standing("forger"), NOW + HALF_LIFE_S) == before
 
 
 def test_counts_are_for_people() -> None:
     reputations = Reputations({})
     for verdict in (GOOD, GOOD, FORGED):
-        reputations.judged("maker", verdict, NOW)
+        reputations.record_verdict("maker", verdict, NOW)
     counts = reputations.counts("maker")
     assert (counts.admitted, counts.refused) == (2, 1)
 
@@ -106,8 +106,8 @@ def test_a_crowd_of_new_peers_does_not_push_out_the_one_in_quarantine(monkeypatc
     monkeypatch.setattr(reputation, "MAX_PEERS", 8)
     reputations = Reputations({})
     for _ in range(3):
-        reputations.judged("forger", FORGED, NOW)
+        reputations.record_verdict("forger", FORGED, NOW)
     for number in range(100):
-        reputations.judged(f"new {number}", GOOD, NOW)
+        reputations.record_verdict(f"new {number}", GOOD, NOW)
     assert quarantined(reputations.standing("forger"), NOW)
     assert len(reputations.take_changed()) <= 8

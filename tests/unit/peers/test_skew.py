@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.peers.skew import MAX_SKEW_S, WITNESSES, Judged, judge, offset
+from p2prl.peers.skew import MAX_SKEW_S, WITNESSES, SkewKind, assess, offset
 
 near = st.floats(-MAX_SKEW_S, MAX_SKEW_S)
 anything = st.floats(-1e9, 1e9)
@@ -18,18 +18,18 @@ def named(values: list[float]) -> dict[str, float]:
 
 @given(st.lists(anything, max_size=WITNESSES - 1))
 def test_fewer_than_three_peers_stop_no_node(lies: list[float]) -> None:
-    assert judge(named(lies)).kind is not Judged.OFF
+    assert assess(named(lies)).kind is not SkewKind.OFF
 
 
 @given(st.lists(near, max_size=20), st.lists(anything, max_size=2))
 def test_two_liars_among_honest_peers_stop_no_node(honest: list[float], lies: list[float]) -> None:
-    assert judge(named(honest + lies)).kind is not Judged.OFF
+    assert assess(named(honest + lies)).kind is not SkewKind.OFF
 
 
 @given(st.lists(near, min_size=1, max_size=20), st.data())
 def test_a_minority_of_liars_changes_nothing(honest: list[float], data: st.DataObject) -> None:
     lies = data.draw(st.lists(anything, max_size=len(honest) - 1))
-    assert judge(named(honest + lies)).kind is Judged.FINE
+    assert assess(named(honest + lies)).kind is SkewKind.FINE
 
 
 @given(st.floats(2 * MAX_SKEW_S + 0.1, 1e6), st.booleans(), st.lists(near, min_size=WITNESSES, max_size=20), st.data())
@@ -38,8 +38,8 @@ def test_a_clock_that_is_off_is_found_despite_a_minority(
 ) -> None:
     ours = error if ahead else -error
     lies = data.draw(st.lists(anything, max_size=len(jitter) - 1))
-    found = judge(named([ours + late for late in jitter] + lies))
-    assert found.kind is Judged.OFF
+    found = assess(named([ours + late for late in jitter] + lies))
+    assert found.kind is SkewKind.OFF
     assert (found.offset_s > 0) == ahead
     assert ("ahead of" if ahead else "behind") in found.message
 
@@ -48,7 +48,7 @@ def test_a_clock_that_is_off_is_found_despite_a_minority(
 def test_the_order_of_peers_does_not_matter(offsets: dict[str, float], random) -> None:
     names = list(offsets)
     random.shuffle(names)
-    assert judge({name: offsets[name] for name in names}) == judge(offsets)
+    assert assess({name: offsets[name] for name in names}) == assess(offsets)
 
 
 @pytest.mark.parametrize("theirs", [math.nan, math.inf, -math.inf, 1e300])

@@ -13,7 +13,7 @@ from p2prl import recipe
 from p2prl.config import NodeConfig
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.conversation import parts_of, runs_of
-from p2prl.environments.messages import JudgeItem, TurnItem
+from p2prl.environments.messages import ScoringItem, TurnItem
 from p2prl.groups import admission
 from p2prl.groups.lottery import prompt_index
 from p2prl.models.builtin import WEIGHTS
@@ -138,8 +138,8 @@ async def test_answers_in_turns_are_admitted_by_every_receiver_and_no_other(
         MAKER, "sums:sums", ready.environment_version, ready.tokenizer_hash, sums().sampling.record(), engine.ready.name
     )
     made = [
-        make_group(origin, group.draw, group.prompt, group.completions, group.versions, judgement, factories.NOW)
-        for group, judgement in batch.groups
+        make_group(origin, group.draw, group.prompt, group.completions, group.versions, result, factories.NOW)
+        for group, result in batch.groups
     ]
     completions = [trajectory.completion for group in made for trajectory in group.trajectories]
     turns = [len(parts_of(each.token_ids, runs_of(each.segments)).drawn) for each in completions]
@@ -149,9 +149,9 @@ async def test_answers_in_turns_are_admitted_by_every_receiver_and_no_other(
     )
     rules = admission.rules_of(sums(), ready.tokenizer_hash, ready.stop_ids, ready.num_prompts, engine.ready.vocab_size)
     assert {admission.examine(group, bytes(32), MAKER, rules, known) for group in made} == {""}
-    judgements = await environment.judge(made)
-    assert [judgement for _, judgement in batch.groups] == list(judgements)
-    verdicts = [admission.conclude(group, bytes(32), each) for group, each in zip(made, judgements, strict=True)]
+    results = await environment.score_groups(made)
+    assert [result for _, result in batch.groups] == list(results)
+    verdicts = [admission.conclude(group, bytes(32), each) for group, each in zip(made, results, strict=True)]
     assert [verdict.reason for verdict in verdicts] == [""] * 6
     for each in completions:
         parts = parts_of(each.token_ids, runs_of(each.segments))
@@ -168,8 +168,8 @@ async def test_answers_in_turns_are_admitted_by_every_receiver_and_no_other(
     )
     for forged in (other_words(*whole), cut_short(*whole)):
         assert admission.examine(forged, bytes(32), MAKER, rules, known) == ""
-        (judgement,) = await environment.judge([forged])
-        verdict = admission.conclude(forged, bytes(32), judgement)
+        (result,) = await environment.score_groups([forged])
+        verdict = admission.conclude(forged, bytes(32), result)
         assert verdict.reason == "wrong_turns" and f"answer {whole[1]}" in verdict.message
 
 
@@ -217,11 +217,13 @@ async def test_judging_finds_the_answer_whose_turns_end_the_environment(environm
     deadly, right = (*ids("77"), END_ID), (*ids("62"), END_ID, *ids("23+13="), *ids("63"), END_ID)
     other = (*right[:3], *ids("23+14="), *right[9:])
     runs = ((3,), (3, 6, 3), (3, 6, 3))
-    item = JudgeItem(3, ids("13+13="), (deadly, right, other), ("stop",) * 3, runs)
-    (judged,) = await environment.judge_items((item,))
+    item = ScoringItem(3, ids("13+13="), (deadly, right, other), ("stop",) * 3, runs)
+    (judged,) = await environment.score_items((item,))
     assert judged.rewards == (0.0,) * 3 and judged.bad_turns == 2
     assert judged.details[0].startswith("answer 2: what it was given after turn 1")
-    (judged,) = await environment.judge_items((JudgeItem(3, ids("13+13="), (deadly, right), ("stop",) * 2, runs[:2]),))
+    (judged,) = await environment.score_items(
+        (ScoringItem(3, ids("13+13="), (deadly, right), ("stop",) * 2, runs[:2]),)
+    )
     assert judged.rewards == (0.0, 1.0) and not judged.refused
     assert "ended the environment process" in judged.details[0] and judged.details[1] == "2 answers"
 
@@ -233,7 +235,7 @@ async def test_what_deadly_answers_were_given_and_what_comes_after_them_is_not_a
     lie_of_deadly = (*deadly, *lie[3:])
     for answers, bad in (((lie_of_deadly, deadly), 0), ((deadly, deadly, lie), 2), ((deadly, deadly, deadly), -1)):
         runs = tuple((3, 6, 3) if len(answer) > 3 else (3,) for answer in answers)
-        item = JudgeItem(3, ids("13+13="), answers, ("stop",) * len(answers), runs)
-        (judged,) = await environment.judge_items((item,))
+        item = ScoringItem(3, ids("13+13="), answers, ("stop",) * len(answers), runs)
+        (judged,) = await environment.score_items((item,))
         assert judged.bad_turns == bad and set(judged.rewards) == {0.0}
         assert bad < 0 or judged.details[0].startswith(f"answer {bad}: what it was given can't be compared")

@@ -329,13 +329,13 @@ async def test_a_group_that_nobody_may_take_for_its_size_is_left_out(
 async def test_a_group_that_comes_out_otherwise_when_judged_is_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str
 ) -> None:
-    judge_items = ScriptedEnvironment.judge_items
+    score_items = ScriptedEnvironment.score_items
 
     async def unsure(self, items):
-        first, *others = await judge_items(self, items)
+        first, *others = await score_items(self, items)
         return (msgspec.structs.replace(first, **{fault: 0}, details=("answer 0: other",)), *others)
 
-    monkeypatch.setattr(ScriptedEnvironment, "judge_items", unsure)
+    monkeypatch.setattr(ScriptedEnvironment, "score_items", unsure)
     engine = HeldEngine(batch_s=0.005)
     loop, parts = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH)
     running = asyncio.create_task(loop.run())

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.environments.messages import Judgement, judge_group, judge_item
+from p2prl.environments.messages import ScoringResult, scoring_item, scoring_item_of
 from p2prl.errors import EngineError
 from p2prl.groups.lottery import prompt_index
 from p2prl.groups.store import header_of
@@ -15,7 +15,7 @@ from tests.factories import version
 MAKER = factories.identity(0).peer_id
 ORIGIN = sampler.Origin(MAKER, "addition", "p2prl==0.1.0", bytes(32), factories.SAMPLING, "scripted 1")
 ANSWERS = (factories.completion(), factories.completion(5, 1))
-JUDGED = Judgement(True, (1.0, 0.25), ("right", "nearly"))
+JUDGED = ScoringResult(True, (1.0, 0.25), ("right", "nearly"))
 SEGMENTS = st.lists(st.builds(Segment, st.integers(0, 4), st.integers(1, 9), st.booleans()), max_size=20)
 
 
@@ -39,7 +39,7 @@ def test_a_group_says_what_was_drawn() -> None:
         (ANSWERS[0], 1.0, "right"),
         (ANSWERS[1], 0.25, "nearly"),
     ]
-    assert judge_group(group) == judge_item(prompt, ANSWERS)
+    assert scoring_item_of(group) == scoring_item(prompt, ANSWERS)
     header = header_of(group, codec.content_hash(b"x"), 321)
     assert (header.version, header.num_answers, header.reward_mean) == (version(3), 2, 0.625)
 
@@ -58,11 +58,13 @@ def test_a_group_names_the_versions_that_drew_it_and_no_other(later: tuple[list[
 
 
 @pytest.mark.parametrize(
-    "judgement", [Judgement(False, (0.0, 0.0), ("", "")), Judgement(True, (1.0,), ("right",))], ids=["prompt", "number"]
+    "result",
+    [ScoringResult(False, (0.0, 0.0), ("", "")), ScoringResult(True, (1.0,), ("right",))],
+    ids=["prompt", "number"],
 )
-def test_parts_that_do_not_fit_make_no_group(judgement: Judgement) -> None:
+def test_parts_that_do_not_fit_make_no_group(result: ScoringResult) -> None:
     with pytest.raises(EngineError, match="restart"):
-        sampler.make_group(ORIGIN, *draw_and_prompt(), ANSWERS, (version(3),), judgement, 12.0)
+        sampler.make_group(ORIGIN, *draw_and_prompt(), ANSWERS, (version(3),), result, 12.0)
 
 
 def test_seeds_differ_between_makers_and_calls() -> None:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.environments.conversation import TurnRules, parts_of, runs_of
-from p2prl.environments.messages import JudgeItem, Judgement, TurnItem
+from p2prl.environments.messages import ScoringItem, ScoringResult, TurnItem
 from p2prl.errors import EngineError
 from p2prl.groups import admission
 from p2prl.groups.lottery import Numbers
@@ -45,8 +45,8 @@ class Echo:
         self.asked.append(list(items))
         return tuple((7, 7) if len(item.runs) // 2 < self.times else () for item in items)
 
-    async def judge_items(self, items: Sequence[JudgeItem]) -> tuple[Judgement, ...]:
-        return tuple(Judgement(True, (0.5,) * len(item.answers), ("",) * len(item.answers)) for item in items)
+    async def score_items(self, items: Sequence[ScoringItem]) -> tuple[ScoringResult, ...]:
+        return tuple(ScoringResult(True, (0.5,) * len(item.answers), ("",) * len(item.answers)) for item in items)
 
 
 class Engine:
@@ -201,7 +201,7 @@ class Play:
         going = [script for script in self.scripts if len(script) > self.number]
         return tuple(tuple(each[self.number][2]) if len(each) > self.number + 1 else () for each in going)
 
-    judge_items = Echo.judge_items
+    score_items = Echo.score_items
 
 
 @given(st.lists(TURNS, min_size=2, max_size=2))
@@ -215,7 +215,7 @@ def test_whatever_is_said_every_token_stays_and_the_record_is_admitted(scripts: 
         drawer = Sampler(play, play, conversing())  # pyright: ignore[reportArgumentType]
         return [batch async for batch in drawer.draw([0], choose, 2, seed=0)]
 
-    ((((group, judgement),), _),) = asyncio.run(drawn())
+    ((((group, result),), _),) = asyncio.run(drawn())
     for answer, script in zip(group.completions, scripts, strict=True):
         words, said = parts_of(answer.token_ids, runs_of(answer.segments))
         assert words == [(*each, END_ID) for each, _, _ in script]
@@ -223,6 +223,6 @@ def test_whatever_is_said_every_token_stays_and_the_record_is_admitted(scripts: 
         for ends in (len(play.prompt), *(len(play.prompt) + len(answer.token_ids) - len(last) for last in words[-1:])):
             assert (*play.prompt, *answer.token_ids)[:ends] in play.prompts_seen
     origin = Origin(MAKER, made.environment, "", made.tokenizer_hash, made.sampling, "scripted")
-    found = make_group(origin, group.draw, group.prompt, group.completions, group.versions, judgement, factories.NOW)
+    found = make_group(origin, group.draw, group.prompt, group.completions, group.versions, result, factories.NOW)
     rules = msgspec.structs.replace(factories.RULES, turns=TurnRules(4, 12))
     assert admission.examine(found, bytes(32), MAKER, rules, factories.knowledge()) == ""

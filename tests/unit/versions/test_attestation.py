@@ -96,7 +96,7 @@ def test_a_checkpoint_that_leader_and_standby_signed_stands_in_for_their_answers
         await (lengthen(signer, LENGTH) if "another" in second else until_it_follows(signer, leader))
         await until_it_follows(holder, leader)
         for node in nodes:
-            node.follower.manifests.chain_check.judges = lambda: {leader.context.me, signer.context.me}
+            node.follower.manifests.chain_check.validators = lambda: {leader.context.me, signer.context.me}
         for node in (leader, signer):
             await node.follower.manifests.chain_check.sign_when_due()
         await asyncio.sleep(1)

@@ -64,9 +64,9 @@ def test_what_a_failure_kept_from_the_database_is_settled_later(swarm: Swarm) ->
     swarm.grow(3)
     node, groups = swarm.learner, [manifest.group_ids[0] for _, _, manifest in swarm.manifests]
     node.versions.table.forget([swarm.manifests[2][0]])
-    assert not any(node.parts.groups.was_judged(group) for group in groups)
+    assert not any(node.parts.groups.has_verdict(group) for group in groups)
     node.versions.settle()
-    assert all(node.parts.groups.was_judged(group) for group in groups)
+    assert all(node.parts.groups.has_verdict(group) for group in groups)
     assert [manifest_id for manifest_id, _ in node.versions.table.all()] == [each[0] for each in swarm.manifests]
 
 

@@ -18,7 +18,7 @@ from p2prl.environments.data.prompts import Message, transcript
 from p2prl.environments.display import too_long_text
 from p2prl.environments.graders.revisions import THINK_OPEN
 from p2prl.environments.isolation.limits import Guard, Guarded, RanTooLong, RewardFailed
-from p2prl.environments.messages import JudgeItem, Judgement, Preview, RewardInput, TurnItem
+from p2prl.environments.messages import Preview, RewardInput, ScoringItem, ScoringResult, TurnItem
 from p2prl.environments.mixture import Mixture, period_of
 from p2prl.environments.protocol import SETS_FROM, Environment
 from p2prl.environments.spec import Spec
@@ -75,17 +75,17 @@ def group_s(num_answers: int) -> float:
     return MAX_SLOW_COMPLETIONS * COMPLETION_S + num_answers * MEAN_COMPLETION_S
 
 
-def worthless(num_answers: int, why: str, *, prompt_ok: bool = True, **flaw: Any) -> Judgement:
-    return Judgement(prompt_ok, (0.0,) * num_answers, (_clean(why)[:MAX_DETAIL_CHARACTERS],) * num_answers, **flaw)
+def zero_rewards(num_answers: int, why: str, *, prompt_ok: bool = True, **flaw: Any) -> ScoringResult:
+    return ScoringResult(prompt_ok, (0.0,) * num_answers, (_clean(why)[:MAX_DETAIL_CHARACTERS],) * num_answers, **flaw)
 
 
-def too_slow(num_answers: int) -> Judgement:
+def too_slow(num_answers: int) -> ScoringResult:
     """Refuse the group instead of giving 0: a machine's speed must not decide a reward."""
     why = f"not judged: its answers took longer than {group_s(num_answers):g} s together"
-    return worthless(num_answers, why, too_slow=True)
+    return zero_rewards(num_answers, why, too_slow=True)
 
 
-class Judge:
+class Scorer:
     def __init__(
         self,
         environment: Environment,
@@ -132,7 +132,7 @@ class Judge:
             too_long=tuple(warnings),
         )
 
-    def reward_input(self, item: JudgeItem) -> RewardInput:
+    def reward_input(self, item: ScoringItem) -> RewardInput:
         return RewardInput(
             messages=tuple(with_preamble(self._prompts.preamble, self._messages(item.index))),
             columns_json=json.dumps(self._environment.columns(item.index)),
@@ -162,10 +162,10 @@ class Judge:
             return ()  # scoring the completion fails in the same way, and says why
 
     def reward(self, index: int, token_ids: Sequence[int]) -> tuple[float, str]:
-        judged = self._judged(JudgeItem(index, (), (tuple(token_ids),)))
-        return judged.rewards[0], judged.details[0]
+        result = self._score_item(ScoringItem(index, (), (tuple(token_ids),)))
+        return result.rewards[0], result.details[0]
 
-    def check(self, item: JudgeItem) -> Judgement:
+    def check(self, item: ScoringItem) -> ScoringResult:
         """Check a group's prompt tokens for admission, and score its completions."""
         count = len(item.answers)
         try:
@@ -175,15 +175,15 @@ class Judge:
         if (
             wrong
         ):  # rewards for another prompt's completions mean nothing, and a peer must not make us spend time on them
-            return worthless(count, wrong, prompt_ok=False)
+            return zero_rewards(count, wrong, prompt_ok=False)
         if (place := self._bad_finish(item)) >= 0:
-            return worthless(count, "not judged: an answer doesn't end as it says", bad_finish=place)
+            return zero_rewards(count, "not judged: an answer doesn't end as it says", bad_finish=place)
         ends_at = self._clock() + group_s(count)
         with self._within(group_s(count)):
-            judged = self._judged(item)
-        return too_slow(count) if self._clock() >= ends_at else judged
+            result = self._score_item(item)
+        return too_slow(count) if self._clock() >= ends_at else result
 
-    def _judged(self, item: JudgeItem) -> Judgement:
+    def _score_item(self, item: ScoringItem) -> ScoringResult:
         names_member = self._names_member and not self._prompts.has_reward_code
         name = f"{self._environment.member(item.index).name}: " if names_member else ""
         rewards = []
@@ -202,12 +202,12 @@ class Judge:
                 detail = str(error)
                 num_slow += isinstance(error, RanTooLong)
             except TurnMismatch as error:
-                return worthless(len(item.answers), f"answer {place}: {error}", bad_turns=place)
+                return zero_rewards(len(item.answers), f"answer {place}: {error}", bad_turns=place)
             rewards.append(reward)
             details.append(_clean(name + detail)[:MAX_DETAIL_CHARACTERS])
-        return Judgement(True, tuple(rewards), tuple(details))
+        return ScoringResult(True, tuple(rewards), tuple(details))
 
-    def _score(self, item: JudgeItem, place: int, num_slow: int) -> tuple[float, str]:
+    def _score(self, item: ScoringItem, place: int, num_slow: int) -> tuple[float, str]:
         """Return reward and detail of one completion, after `num_slow` others that ran too long."""
         parts = parts_of(item.answers[place], item.runs[place] if item.runs else ())
         try:
@@ -227,7 +227,7 @@ class Judge:
             texts = [THINK_OPEN + texts[0]]
         return self._environment.reward(item.index, texts)
 
-    def _opens_reasoning(self, item: JudgeItem) -> bool:
+    def _opens_reasoning(self, item: ScoringItem) -> bool:
         """Whether the chat template has opened the reasoning, which a grader of revision 2 must know."""
         if getattr(self._environment.member(item.index), "revision", 1) == 1 or not self._prompts.keeps_special_tokens:
             return False
@@ -262,7 +262,7 @@ class Judge:
         num_before = sum(map(len, parts.given[: turn - 1]))
         return given if num_before + len(given) <= self._rules.max_given_tokens else ()
 
-    def _bad_finish(self, item: JudgeItem) -> int:
+    def _bad_finish(self, item: ScoringItem) -> int:
         """Return the first completion that goes on after a stop string, or wrongly claims to end with one; -1 if none."""
         if self._stops is None:
             return -1

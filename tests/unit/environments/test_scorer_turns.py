@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.isolation.limits import RanTooLong, RewardFailed
-from p2prl.environments.judge import CHARACTERS_A_TOKEN, COMPLETION_S, MAX_SLOW_COMPLETIONS, Judge, group_s
-from p2prl.environments.messages import JudgeItem, Request, Result, TurnItem
+from p2prl.environments.messages import Request, Result, ScoringItem, TurnItem
 from p2prl.environments.mixture import Mixture, converses
 from p2prl.environments.process import answer
+from p2prl.environments.scorer import CHARACTERS_A_TOKEN, COMPLETION_S, MAX_SLOW_COMPLETIONS, Scorer, group_s
 from p2prl.errors import ConfigError
 
 T = TypeVar("T")
@@ -73,11 +73,11 @@ def guard(work: Callable[[], T]) -> T:
         raise RewardFailed(f"raised {error!r}") from error
 
 
-def judge(max_turns: int = 3, max_given_tokens: int = 100) -> Judge:
-    return Judge(Counts(), CodePoints(), guard, rules=TurnRules(max_turns, max_given_tokens))
+def scorer(max_turns: int = 3, max_given_tokens: int = 100) -> Scorer:
+    return Scorer(Counts(), CodePoints(), guard, rules=TurnRules(max_turns, max_given_tokens))
 
 
-def played(made: Judge, index: int, *texts: str) -> tuple[tuple[int, ...], tuple[int, ...]]:
+def played(made: Scorer, index: int, *texts: str) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Return tokens and runs of a conversation with these answers, as far as it gets."""
     token_ids: tuple[int, ...] = ()
     runs: tuple[int, ...] = ()
@@ -90,13 +90,13 @@ def played(made: Judge, index: int, *texts: str) -> tuple[tuple[int, ...], tuple
     return token_ids, runs
 
 
-def item(index: int, *answers: tuple[tuple[int, ...], tuple[int, ...]], finish: str = "stop") -> JudgeItem:
+def item(index: int, *answers: tuple[tuple[int, ...], tuple[int, ...]], finish: str = "stop") -> ScoringItem:
     token_ids, runs = tuple(a for a, _ in answers), tuple(r for _, r in answers)
-    return JudgeItem(index, tuple(map(ord, f"p{index}")), token_ids, (finish,) * len(answers), runs)
+    return ScoringItem(index, tuple(map(ord, f"p{index}")), token_ids, (finish,) * len(answers), runs)
 
 
 def test_an_honest_conversation_is_judged() -> None:
-    made = judge()
+    made = scorer()
     token_ids, runs = played(made, 4, "a.", "b.", "stop.")
     assert "".join(map(chr, token_ids)) == "a.|4:1b.|4:2stop." and runs == (2, 4, 2, 4, 5)
     judged = made.check(item(4, (token_ids, runs)))
@@ -105,13 +105,13 @@ def test_an_honest_conversation_is_judged() -> None:
 
 @given(st.lists(st.sampled_from(["a.", "b.", "stop.", "raise.", "silence.", "percent."]), min_size=1, max_size=5))
 def test_every_honest_conversation_passes(texts: list[str]) -> None:
-    made = judge()
+    made = scorer()
     judged = made.check(item(7, played(made, 7, *texts, "stop.")))
     assert judged.bad_turns == -1
 
 
 def test_an_answer_without_an_end_token_is_given_its_end() -> None:
-    assert "".join(map(chr, played(judge(), 1, "a", "stop.")[0])) == "a.|1:1stop."
+    assert "".join(map(chr, played(scorer(), 1, "a", "stop.")[0])) == "a.|1:1stop."
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_an_answer_without_an_end_token_is_given_its_end() -> None:
     ],
 )
 def test_other_words_and_an_early_end_are_found(text: str, runs: tuple[int, ...], why: str) -> None:
-    made, whole = judge(), played(judge(), 4, "stop.")
+    made, whole = scorer(), played(scorer(), 4, "stop.")
     judged = made.check(item(4, whole, (tuple(map(ord, text)), runs)))
     assert judged.bad_turns == (1 if why else -1)
     if why:
@@ -134,7 +134,7 @@ def test_other_words_and_an_early_end_are_found(text: str, runs: tuple[int, ...]
 
 
 def test_a_fault_of_the_environment_ends_a_conversation_and_is_worth_0_with_a_reason() -> None:
-    made = judge()
+    made = scorer()
     faults = {"raise.": "broken", "silence.": "said nothing", "percent.": "can't read %"}
     judged = made.check(item(4, *(played(made, 4, "a.", text) for text in faults)))
     assert judged.rewards == (0.0,) * 3 and judged.bad_turns == -1
@@ -143,7 +143,7 @@ def test_a_fault_of_the_environment_ends_a_conversation_and_is_worth_0_with_a_re
 
 
 def test_slow_words_count_as_slow_answers() -> None:
-    made = judge()
+    made = scorer()
     slow = [played(made, 4, "slow.")] * MAX_SLOW_COMPLETIONS
     judged = made.check(item(4, *slow, played(made, 4, "stop.")))
     assert "not judged" in judged.details[-1] and judged.rewards == (0.0,) * (MAX_SLOW_COMPLETIONS + 1)
@@ -152,7 +152,7 @@ def test_slow_words_count_as_slow_answers() -> None:
 @pytest.mark.parametrize("fault", ["raise.", "slow.", "silence.", "percent."])
 def test_tokens_that_were_given_after_a_fault_are_refused(fault: str) -> None:
     """An honest maker is given nothing there, so these tokens are invented."""
-    made = judge()
+    made = scorer()
     for turns in ((fault,), ("a.", fault)):
         token_ids, runs = played(made, 4, *turns)
         lie = (*token_ids, *map(ord, "|4:9stop.")), (*runs, 4, 5)
@@ -162,7 +162,7 @@ def test_tokens_that_were_given_after_a_fault_are_refused(fault: str) -> None:
 
 
 def test_an_answer_that_is_not_judged_must_have_no_given_tokens() -> None:
-    made = judge()
+    made = scorer()
     slow, honest = [played(made, 4, "slow.")] * MAX_SLOW_COMPLETIONS, played(made, 4, "stop.")
     lie = tuple(map(ord, "a.|4:9stop.")), (2, 4, 5)
     assert made.check(item(4, *slow, honest)).bad_turns == -1
@@ -187,10 +187,10 @@ class Plays(Counts):
 
 
 def test_a_replaying_environment_is_asked_once_per_conversation() -> None:
-    rules, whole = TurnRules(9, 100), played(judge(9), 4, *"abcdef", "stop.")
+    rules, whole = TurnRules(9, 100), played(scorer(9), 4, *"abcdef", "stop.")
     mixed = Mixture([made := Plays()], [1.0])
     for environment, prompt in ((made, 4), (mixed, 4)):
-        playing = Judge(environment, CodePoints(), guard, rules=rules)
+        playing = Scorer(environment, CodePoints(), guard, rules=rules)
         made.asked.clear()
         judged = playing.check(item(prompt, whole))
         assert judged.rewards == (0.7,) and not judged.refused
@@ -228,16 +228,16 @@ class Hurry:
 
 
 def test_turns_share_their_answers_time_and_answers_their_groups() -> None:
-    turns = played(judge(9), 4, *"abcdef", "stop.")
+    turns = played(scorer(9), 4, *"abcdef", "stop.")
     hurry = Hurry(COMPLETION_S / 4)
-    slow = Judge(Counts(), CodePoints(), hurry, rules=TurnRules(9, 100), within=hurry.within)
+    slow = Scorer(Counts(), CodePoints(), hurry, rules=TurnRules(9, 100), within=hurry.within)
     judged = slow.check(item(4, *[turns] * 4))
     assert judged.bad_turns == 0 and "too slow" in judged.details[0] and hurry.now == COMPLETION_S + hurry.call_s
 
     count = 64
     hurry = Hurry(COMPLETION_S / 2)
-    slow = Judge(Silent(), CodePoints(), hurry, within=hurry.within)
-    one = JudgeItem(
+    slow = Scorer(Silent(), CodePoints(), hurry, within=hurry.within)
+    one = ScoringItem(
         4,
         tuple(map(ord, "s4")),
         tuple((97 + place, END) for place in range(count)),
@@ -251,37 +251,37 @@ def test_turns_share_their_answers_time_and_answers_their_groups() -> None:
 
 
 def test_a_conversation_ends_after_the_last_turn_or_too_many_given_tokens() -> None:
-    two = played(judge(max_turns=2), 4, "a.", "b.", "c.")
-    assert two[1] == (2, 4, 2) and judge(max_turns=2).check(item(4, two)).rewards == (0.2,)
-    little = played(judge(max_given_tokens=7), 4, "a.", "b.", "c.")
-    assert little[1] == (2, 4, 2) and judge(max_given_tokens=7).check(item(4, little)).bad_turns == -1
-    assert judge(max_given_tokens=8).check(item(4, little)).bad_turns == 0
+    two = played(scorer(max_turns=2), 4, "a.", "b.", "c.")
+    assert two[1] == (2, 4, 2) and scorer(max_turns=2).check(item(4, two)).rewards == (0.2,)
+    little = played(scorer(max_given_tokens=7), 4, "a.", "b.", "c.")
+    assert little[1] == (2, 4, 2) and scorer(max_given_tokens=7).check(item(4, little)).bad_turns == -1
+    assert scorer(max_given_tokens=8).check(item(4, little)).bad_turns == 0
 
 
 def test_far_too_many_words_are_never_encoded_and_a_turn_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    made = judge(max_turns=3, max_given_tokens=4)
+    made = scorer(max_turns=3, max_given_tokens=4)
     monkeypatch.setattr(Counts, "respond", lambda *_: "x" * (CHARACTERS_A_TOKEN * 4 + 1))
     monkeypatch.setattr(CodePoints, "encode_turn", None)
     assert played(made, 4, "a.", "b.")[1] == (2,)
     monkeypatch.undo()
-    whole, read = played(judge(), 4, "a.", "b.", "stop."), []
+    whole, read = played(scorer(), 4, "a.", "b.", "stop."), []
     monkeypatch.setattr(CodePoints, "decode", lambda self, ids: read.append(ids) or "".join(map(chr, ids))[:-1])
-    assert judge().check(item(4, whole)).rewards == (0.3,) and len(read) == 3
+    assert scorer().check(item(4, whole)).rewards == (0.3,) and len(read) == 3
 
 
 def test_an_answer_cut_at_its_length_is_over() -> None:
-    assert judge().check(item(4, (tuple(map(ord, "aa")), (2,)), finish="length")).bad_turns == -1
+    assert scorer().check(item(4, (tuple(map(ord, "aa")), (2,)), finish="length")).bad_turns == -1
 
 
 def test_with_one_turn_the_environment_is_not_asked_for_a_reply() -> None:
-    made = Judge(Counts(), CodePoints(), guard)
+    made = Scorer(Counts(), CodePoints(), guard)
     assert made.turn(TurnItem(4, (97, END), (2,))) == ()
     assert made.check(item(4, ((97, END), (2,)))).rewards == (0.1,)
 
 
 def test_members_of_a_mixture_may_differ() -> None:
     mixed = Mixture([Counts(), Silent()], [1.0, 1.0])
-    made = Judge(mixed, CodePoints(), guard, rules=TurnRules(3, 100))
+    made = Scorer(mixed, CodePoints(), guard, rules=TurnRules(3, 100))
     index = {mixed.member(number).name: number for number in range(20)}
     assert converses(mixed)
     assert made.turn(TurnItem(index["silent"], (97, END), (2,))) == ()
@@ -292,4 +292,4 @@ def test_members_of_a_mixture_may_differ() -> None:
 
 def test_the_process_answers_for_many_at_once() -> None:
     request = Request(5, turns=(TurnItem(4, (97, END), (2,)), TurnItem(4, tuple(map(ord, "stop.")), (5,))))
-    assert answer(judge(), request) == Result(5, given=(tuple(map(ord, "|4:1")), ()))
+    assert answer(scorer(), request) == Result(5, given=(tuple(map(ord, "|4:1")), ()))
