@@ -11,7 +11,7 @@ Each kind of state has one owner, which alone writes it, in memory and on disk. 
     leadership/state.py  Leadership  the leader, the standby, this node's votes
     groups/store.py      Groups      the state of every rollout group
 
-`core/context.py` has what all parts share (identity, clock, transport, log, config, recipe). `node/parts.py` creates the
+`core/context.py` has what all parts share (identity, clock, transport, log, config, recipe). `node/stores.py` creates the
 owners, and `node/loops.py` the loops that use them.
 
 From a prompt to a new version:

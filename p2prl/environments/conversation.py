@@ -21,7 +21,7 @@ class TurnRules(msgspec.Struct, frozen=True):
 ONE_TURN = TurnRules()
 
 
-class Parts(NamedTuple):
+class TurnTokens(NamedTuple):
     """Tokens that were sampled, turn by turn, and tokens that were given after each turn but the last."""
 
     drawn: list[tuple[int, ...]]
@@ -42,9 +42,9 @@ def runs_of(segments: Sequence[Segment]) -> tuple[int, ...]:
     return tuple(runs)
 
 
-def parts_of(token_ids: Sequence[int], runs: Sequence[int] = ()) -> Parts:
+def split_turns(token_ids: Sequence[int], runs: Sequence[int] = ()) -> TurnTokens:
     """Split tokens by `runs`. Without `runs`, all tokens were sampled in one turn."""
-    parts = Parts([], [])
+    parts = TurnTokens([], [])
     begin = 0
     for number, length in enumerate(runs or (len(token_ids),)):
         (parts.given if number % 2 else parts.drawn).append(tuple(token_ids[begin : begin + length]))

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from p2prl.environments.conversation import ONE_TURN, Parts, TurnRules, parts_of
+from p2prl.environments.conversation import ONE_TURN, TurnRules, TurnTokens, split_turns
 from p2prl.environments.data.prompts import Message, transcript
 from p2prl.environments.display import too_long_text
 from p2prl.environments.graders.revisions import THINK_OPEN
@@ -155,7 +155,7 @@ class Scorer:
 
     def turn(self, item: TurnItem) -> tuple[int, ...]:
         """Return the environment's tokens before the next turn; () if the conversation is over."""
-        parts = parts_of(item.token_ids, item.runs)
+        parts = split_turns(item.token_ids, item.runs)
         try:
             return self._next(item.index, parts, self._turn_texts(parts))
         except RewardFailed:
@@ -209,7 +209,7 @@ class Scorer:
 
     def _score(self, item: ScoringItem, place: int, num_slow: int) -> tuple[float, str]:
         """Return reward and detail of one completion, after `num_slow` others that ran too long."""
-        parts = parts_of(item.answers[place], item.runs[place] if item.runs else ())
+        parts = split_turns(item.answers[place], item.runs[place] if item.runs else ())
         try:
             if num_slow >= MAX_SLOW_COMPLETIONS:
                 raise RewardFailed(f"not judged: {num_slow} answers of this group ran too long")
@@ -233,23 +233,23 @@ class Scorer:
             return False
         return self._tokenizer.decode_with_tags(item.prompt_ids[-16:]).rstrip().endswith(THINK_OPEN)
 
-    def _turn_texts(self, parts: Parts) -> list[str]:
+    def _turn_texts(self, parts: TurnTokens) -> list[str]:
         return self._guard(lambda: list(map(self.text, parts.drawn)))
 
-    def _next(self, index: int, parts: Parts, texts: Sequence[str]) -> tuple[int, ...]:
+    def _next(self, index: int, parts: TurnTokens, texts: Sequence[str]) -> tuple[int, ...]:
         """Return what the environment gives after these turns; () if the conversation is over."""
         if len(texts) >= self._rules.max_turns:
             return ()
         return self._tokens(self._environment.respond(index, texts), parts, len(texts))
 
-    def _compare(self, index: int, parts: Parts, texts: Sequence[str]) -> None:
+    def _compare(self, index: int, parts: TurnTokens, texts: Sequence[str]) -> None:
         """Raises TurnMismatch if a completion holds other replies than the environment gives."""
         responses = self._environment.responses(index, texts[: len(parts.given)])
         for turn, given in enumerate(parts.given, 1):
             if turn >= self._rules.max_turns or self._tokens(next(responses), parts, turn) != given:
                 raise TurnMismatch(f"what it was given after turn {turn} is not what the environment says")
 
-    def _tokens(self, response: str | None, parts: Parts, turn: int) -> tuple[int, ...]:
+    def _tokens(self, response: str | None, parts: TurnTokens, turn: int) -> tuple[int, ...]:
         """Return the tokens of a response after `turn` turns; () if it ends the conversation or is too long."""
         if response is None or len(response) > CHARACTERS_A_TOKEN * self._rules.max_given_tokens:
             return ()
@@ -267,7 +267,7 @@ class Scorer:
         if self._stops is None:
             return -1
         for place, (token_ids, reason) in enumerate(zip(item.answers, item.finishes, strict=False)):
-            *before, last = parts_of(token_ids, item.runs[place] if item.runs else ()).drawn
+            *before, last = split_turns(token_ids, item.runs[place] if item.runs else ()).drawn
             ends = [*((turn, "stop") for turn in before), (last, reason)]
             if not all(self._stops.ends_as_said(turn, how) for turn, how in ends):
                 return place

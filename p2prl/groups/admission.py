@@ -15,7 +15,7 @@ from collections.abc import Callable
 import msgspec
 
 from p2prl.engines import WIDE, precision_of
-from p2prl.environments.conversation import ONE_TURN, TurnRules, parts_of, runs_of
+from p2prl.environments.conversation import ONE_TURN, TurnRules, runs_of, split_turns
 from p2prl.environments.messages import ScoringResult
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Sampling, Verdict, Version
@@ -248,7 +248,7 @@ def _wrong_turns(completion: Completion, runs: tuple[int, ...], rules: Admission
     if sum(runs[1::2]) > rules.turns.max_given_tokens:
         return "bad_turns"
     both = zip(completion.segments, completion.segments[1:], strict=False)
-    return "" if all(part.drawn or part.version == before.version for before, part in both) else "bad_segments"
+    return "" if all(segment.drawn or segment.version == before.version for before, segment in both) else "bad_segments"
 
 
 def _wrong_tokens(completion: Completion, runs: tuple[int, ...], rules: AdmissionRules) -> str:
@@ -256,7 +256,7 @@ def _wrong_tokens(completion: Completion, runs: tuple[int, ...], rules: Admissio
         return "bad_tokens"
     if len(runs) == 1:
         return _wrong_end(completion.token_ids, completion.finish_reason, rules)
-    *before, last = parts_of(completion.token_ids, runs).drawn
+    *before, last = split_turns(completion.token_ids, runs).drawn
     ends = [_wrong_end(turn, "stop", rules) for turn in before]
     return next(filter(None, [*ends, _wrong_end(last, completion.finish_reason, rules)]), "")
 

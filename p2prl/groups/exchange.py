@@ -27,7 +27,7 @@ from p2prl.groups.scoring import RewardExchange
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.state import Leadership
-from p2prl.network.limits import NEW_PARTS
+from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.peers.store import Peers
 from p2prl.records import Announcement, Count, GroupHeader, Hash, PeerId, Version, Wire
 from p2prl.runtime import codec
@@ -361,7 +361,7 @@ class GroupExchange:
                 self._peers.limit_key(pull.peer)
             )
             has_room = len(self._slow) < MAX_SLOW and num_of_owner < MAX_SLOW_EACH
-            if not has_room or (is_new and sum(self._slow.values()) >= MAX_SLOW // NEW_PARTS):
+            if not has_room or (is_new and sum(self._slow.values()) >= MAX_SLOW // NEWCOMER_ONE_IN):
                 return False
             self._slow[pull] = is_new
             self._groups.let_finish(header.id for header in pull.headers)

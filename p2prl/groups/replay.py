@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import msgspec
 from blake3 import blake3
 
-from p2prl.network.limits import NEW_PARTS
+from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.recipe import Recipe
 from p2prl.records import Group
 
@@ -108,7 +108,7 @@ def choose(
         batch += _fair(beside, rules.max_beside)
         if num_proven := sum(not entry.is_new for entry in batch):
             places = itertools.count()
-            batch = [entry for entry in batch if not entry.is_new or next(places) < num_proven // (NEW_PARTS - 1)]
+            batch = [entry for entry in batch if not entry.is_new or next(places) < num_proven // (NEWCOMER_ONE_IN - 1)]
     return Choice(tuple(entry.id for entry in batch), dropped, 0.0)
 
 
@@ -142,8 +142,8 @@ def _fair(ordered: list[Entry], limit: int) -> list[Entry]:
     """
     sources = {entry.source for entry in ordered}
     half = 2 if len(sources) >= CAPPED_FROM_WORKERS else 1
-    parts = dict.fromkeys(sources, half) | ({NEW: NEW_PARTS} if NEW in sources and len(sources) > 1 else {})
-    caps = {source: limit // part or (source != NEW) for source, part in parts.items()}
+    one_in = dict.fromkeys(sources, half) | ({NEW: NEWCOMER_ONE_IN} if NEW in sources and len(sources) > 1 else {})
+    caps = {source: limit // divisor or (source != NEW) for source, divisor in one_in.items()}
     taken: Counter[str] = Counter()
     batch: list[Entry] = []
     for entry in ordered:
@@ -151,17 +151,17 @@ def _fair(ordered: list[Entry], limit: int) -> list[Entry]:
             taken[entry.source] += 1
             batch.append(entry)
     # Where the others have less than their part of the batch, the last groups of a source wait for the next step.
-    while (surplus := _surplus(taken, parts)) is not None:
+    while (surplus := _surplus(taken, one_in)) is not None:
         last = max(number for number, entry in enumerate(batch) if entry.source == surplus)
         del batch[last]
         taken[surplus] -= 1
     return batch
 
 
-def _surplus(taken: Counter[str], parts: dict[str, int]) -> str | None:
-    """Return a source that has more than one part in `parts[source]` of all that is taken. One group of a worker may stay."""
+def _surplus(taken: Counter[str], one_in: dict[str, int]) -> str | None:
+    """Return a source that has more than one in `one_in[source]` of all that is taken. One group of a worker may stay."""
     total = sum(taken.values())
-    over = (source for source, num in taken.items() if num > (source != NEW) and num * parts[source] > total)
+    over = (source for source, num in taken.items() if num > (source != NEW) and num * one_in[source] > total)
     return next(over, None)
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple, Self
 
 import msgspec
 
-from p2prl.network.limits import NEW_PARTS
+from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Lease, Manifest
 
@@ -78,13 +78,13 @@ class Found(msgspec.Struct, frozen=True):
 def first(learner: LearnerSection, num_workers: int) -> Quota:
     """Return the quota of a swarm that has not trained yet."""
     each = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_workers)
-    return Quota(each * (learner.screening if num_workers > 1 else 1), each / NEW_PARTS)
+    return Quota(each * (learner.screening if num_workers > 1 else 1), each / NEWCOMER_ONE_IN)
 
 
 def with_floor(allowance: Quota, learner: LearnerSection, num_workers: int) -> Quota:
     """Leave each worker its share of one step: workers that ignore their quota must not talk that of all others down."""
     share = min(learner.max_in_flight, learner.groups_per_step / num_workers)
-    return Quota(max(allowance.proven, share), max(allowance.new, share / NEW_PARTS))
+    return Quota(max(allowance.proven, share), max(allowance.new, share / NEWCOMER_ONE_IN))
 
 
 def after_step(each: float, found: Found, max_age: int) -> float:
@@ -123,7 +123,7 @@ class Demand:
         """Take the numbers of groups that a step may use. Only the first call after a step counts, before any waiting."""
         if self._found is None:
             wanted = self._learner.groups_per_step
-            self._found = Quota(num_proven - wanted, num_new - wanted / NEW_PARTS)
+            self._found = Quota(num_proven - wanted, num_new - wanted / NEWCOMER_ONE_IN)
 
     def can_screen(self, num_challengers: float) -> None:
         """Take the number of groups that screening could use beside those of the step."""
@@ -170,7 +170,7 @@ class Demand:
         )
         self._expired = set()
         proven = after_step(before.proven, supply, learner.max_age)
-        new = after_step(before.new, Found(found.new, last.new, wanted / NEW_PARTS, age, waited), learner.max_age)
+        new = after_step(before.new, Found(found.new, last.new, wanted / NEWCOMER_ONE_IN, age, waited), learner.max_age)
         # Groups are missing because of the quota under which they were sampled: a rise since then is still on its way.
         self._told.appendleft(before)
         then = self._told[min(round(age), len(self._told) - 1)]

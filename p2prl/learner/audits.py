@@ -22,7 +22,7 @@ from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.state import Leadership
 from p2prl.learner.committee.member import CommitteeMember
-from p2prl.network.limits import NEW_PARTS
+from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Hash, PartReceipt, Wire
 from p2prl.runtime import codec
 from p2prl.step_records import Ratios, StepInput
@@ -56,7 +56,7 @@ class DelegatedAudits:
         self._turns = turns
         self._delegated: dict[str, dict[Hash, str]] = {}  # by auditor: groups with their workers
         self._delegated_at: dict[str, Hash] = {}  # heads
-        self._size = min(MAX_LOT, -(-context.recipe.learner.groups_per_step // NEW_PARTS))
+        self._size = min(MAX_LOT, -(-context.recipe.learner.groups_per_step // NEWCOMER_ONE_IN))
         self._asked_at = b""  # a head
         self.in_step: Collection[Hash] = ()  # groups that this node trains on now
         context.transport.serve(ASK, self._on_ask)

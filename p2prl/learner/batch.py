@@ -14,7 +14,7 @@ from p2prl.groups.table import StoredGroup
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.quota import Demand
 from p2prl.learner.screening import Screener, Selection
-from p2prl.network.limits import NEW_PARTS
+from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Group, Hash
 from p2prl.runtime import codec
 from p2prl.step_records import DeltaBase
@@ -67,7 +67,7 @@ class NextBatch:
             proven = (each for each in candidates if not each.is_new)
             self._demand.expired(each.id for each in proven if (each.age or 0) > self._rules.max_age)
             choice = replay.choose(candidates, waiting.now, self._rules, since=self.last_step_at, secret=self._secret)
-            is_owed = self._num_since_new >= NEW_PARTS - 1
+            is_owed = self._num_since_new >= NEWCOMER_ONE_IN - 1
             return replay.with_newcomer(choice, candidates, self._rules) if is_owed else choice
 
         return await asyncio.to_thread(choose)

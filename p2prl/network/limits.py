@@ -20,7 +20,7 @@ from p2prl.network.transport import Traffic
 
 MAX_PEERS = 1024
 REQUESTS_PER_S = 50.0
-NEW_PARTS = 4  # all new keys together have one of so many parts of a step, and of what a node serves
+NEWCOMER_ONE_IN = 4  # all new keys together get one in so many groups of a step, and that share of what a node serves
 BURST_S = 10.0  # an idle peer can save up requests for so many seconds
 MIN_WAIT_S = 1e-4  # event loops can't wait for less: the debt is added to the next wait
 MAX_WAIT_S = 5.0  # a request that would be delayed for longer is refused
@@ -127,8 +127,8 @@ class Slots:
         self._per_peer = per_peer
         self._max_held = per_peer + waiting
         self._total = asyncio.Semaphore(total)
-        self._new = asyncio.Semaphore(max(1, total // NEW_PARTS))
-        self._more = asyncio.Semaphore(max(1, total // NEW_PARTS // 2))
+        self._new = asyncio.Semaphore(max(1, total // NEWCOMER_ONE_IN))
+        self._more = asyncio.Semaphore(max(1, total // NEWCOMER_ONE_IN // 2))
         self._peers: dict[str, tuple[asyncio.Semaphore, int]] = {}
 
     @contextlib.asynccontextmanager
@@ -159,7 +159,7 @@ class LoopTime:
         self._now = now
         self._cpu = cpu
         self._peers = Recent(lambda: Bucket(LOOP_SHARE, LOOP_BURST_S))
-        self._new = Bucket(1 / NEW_PARTS, 1.0)
+        self._new = Bucket(1 / NEWCOMER_ONE_IN, 1.0)
         self._new_turn = asyncio.Lock()
 
     async def run(self, peer: str, is_new: bool, begin: Callable[[], Awaitable[T]]) -> T:

@@ -17,7 +17,7 @@ from functools import partial
 
 from p2prl.errors import PeerError
 from p2prl.network.addresses import LAN
-from p2prl.network.limits import NEW_PARTS, Bucket, LoopTime, Meter, PeerTraffic, Quota, Recent, Slots, Uplink
+from p2prl.network.limits import NEWCOMER_ONE_IN, Bucket, LoopTime, Meter, PeerTraffic, Quota, Recent, Slots, Uplink
 from p2prl.network.transport import (
     MAX_ITEM_BYTES,
     CallHandler,
@@ -187,7 +187,7 @@ class MeteredTransport:
                         began = self._now()
                         await self._take_up(part)
                         if self._up.rate and began - self._proven_at < IDLE_S:
-                            await asyncio.sleep(began + NEW_PARTS * part / self._up.rate - self._now())
+                            await asyncio.sleep(began + NEWCOMER_ONE_IN * part / self._up.rate - self._now())
                 else:
                     await self._take_up(part)
                     self._proven_at = self._now()

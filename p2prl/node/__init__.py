@@ -1,1 +1,1 @@
-"""The node: creates its parts, runs its loops, reports its state."""
+"""The node: creates its stores, runs its loops, reports its state."""

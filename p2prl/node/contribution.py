@@ -10,7 +10,7 @@ from p2prl.core.context import NodeContext
 from p2prl.groups.admission import REASONS
 from p2prl.groups.outcomes import PASSED_OVER, SCREENED_OUT, TRAINED
 from p2prl.leadership.state import NO_LEARNER, NONE_IS_ABLE
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.records import Hash
 from p2prl.runtime.text import quote
 
@@ -138,11 +138,11 @@ class Standstill:
 class Contribution:
     """Keeps the notices up to date."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
-        self._standstill = Standstill(parts.context)
-        self._head_id: Hash = parts.versions.head_id
-        self._rested_at = self._near_at = self._idle_at = self._moved_at = parts.context.now()
+    def __init__(self, stores: Stores) -> None:
+        self._stores = stores
+        self._standstill = Standstill(stores.context)
+        self._head_id: Hash = stores.versions.head_id
+        self._rested_at = self._near_at = self._idle_at = self._moved_at = stores.context.now()
 
     async def run(self) -> None:
         while True:
@@ -150,7 +150,7 @@ class Contribution:
             await asyncio.sleep(LOOK_S)
 
     def look(self) -> None:
-        context = self._parts.context
+        context = self._stores.context
         self._take_versions()
         is_explained = context.pause.reason or {NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys()
         if is_explained or not context.generates:
@@ -165,28 +165,28 @@ class Contribution:
                 context.log.clear(code)
 
     def _take_versions(self) -> None:
-        versions = self._parts.versions
+        versions = self._stores.versions
         new = takewhile(lambda each: each[0] != self._head_id, islice(versions.history(), MAX_READ))
         for _, manifest in reversed(list(new)):
             self._standstill.made(manifest.metrics, len(manifest.group_ids))
-            self._moved_at = self._parts.context.now()
+            self._moved_at = self._stores.context.now()
         self._head_id = versions.head_id
 
     def _facts(self) -> Facts:
-        parts = self._parts
-        now = parts.context.now()
-        outcomes = parts.groups.outcomes
-        if not parts.leadership.is_far_ahead():
+        stores = self._stores
+        now = stores.context.now()
+        outcomes = stores.groups.outcomes
+        if not stores.leadership.is_far_ahead():
             self._near_at = now
-        if not parts.groups.num_own_waiting():
+        if not stores.groups.num_own_waiting():
             self._idle_at = now
         trained_at = max(outcomes.used_at, self._rested_at)
         return Facts(
-            max_age=parts.context.recipe.learner.max_age,
+            max_age=stores.context.recipe.learner.max_age,
             patience_s=self._patience_s(),
-            behind=parts.leadership.newest.step - parts.versions.head.step,
+            behind=stores.leadership.newest.step - stores.versions.head.step,
             too_far_s=now - self._near_at,
-            is_quarantined=outcomes.quarantined_by == parts.leadership.leader != "",
+            is_quarantined=outcomes.quarantined_by == stores.leadership.leader != "",
             recent=outcomes.recent(),
             num_lost_in_a_row=outcomes.num_lost_in_a_row,
             untrained_s=now - trained_at,
@@ -196,8 +196,8 @@ class Contribution:
         )
 
     def _patience_s(self) -> float:
-        versions = self._parts.versions
+        versions = self._stores.versions
         if (head := versions.manifest(versions.head_id)) is None:
             return FIRST_VERSION_S
-        version_s = head.metrics.get("wall_s", 0.0) + self._parts.context.recipe.learner.longest_wait_s
+        version_s = head.metrics.get("wall_s", 0.0) + self._stores.context.recipe.learner.longest_wait_s
         return max(PATIENCE_S, PATIENCE_VERSIONS * version_s)

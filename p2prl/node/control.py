@@ -14,8 +14,8 @@ from p2prl.groups.samples import Answers
 from p2prl.node import status as snapshot
 from p2prl.node.credit import Credits
 from p2prl.node.curve import Curve
-from p2prl.node.parts import Parts
 from p2prl.node.stored_versions import Versions, versions_of
+from p2prl.node.stores import Stores
 from p2prl.node.usage import UsageMeter
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.logs import LogLine, Logs
@@ -29,16 +29,16 @@ ROWS_AT_ONCE = 128  # of the table of peers; other tasks run in between
 class Control:
     """Implements `web.app.Commands`."""
 
-    def __init__(self, parts: Parts, supervisor: Supervisor, stop: Callable[[float], None]) -> None:
-        self._parts = parts
-        self._context = parts.context
+    def __init__(self, stores: Stores, supervisor: Supervisor, stop: Callable[[float], None]) -> None:
+        self._stores = stores
+        self._context = stores.context
         self._supervisor = supervisor
         self.stop = stop
         self._series = figures.Series()
         self._credits = Credits(
-            parts.versions, parts.context.me, parts.context.home.own_manifests, self._earlier_swarms
+            stores.versions, stores.context.me, stores.context.home.own_manifests, self._earlier_swarms
         )
-        self._curve = Curve(parts.versions, parts.context.lineage, parts.evaluation.results)
+        self._curve = Curve(stores.versions, stores.context.lineage, stores.evaluation.results)
         self._heads = deque[tuple[float, int]](maxlen=MAX_HEADS)  # time, newest step
         self._usage = UsageMeter()
         self.logs_source: Logs | None = None
@@ -60,7 +60,7 @@ class Control:
     def record(self, current: status.Status) -> None:
         """Add a row to the time series."""
         self._series.record(self._context.unix(), figures.values(current))
-        step = self._parts.leadership.newest.step
+        step = self._stores.leadership.newest.step
         if not self._heads or self._heads[-1][1] != step:
             self._heads.append((self._context.now(), step))
 
@@ -78,15 +78,17 @@ class Control:
 
     async def peers(self) -> list[status.PeerRow]:
         rows = []
-        for number, row in enumerate(snapshot.peer_rows(self._parts, self._heads), 1):
+        for number, row in enumerate(snapshot.peer_rows(self._stores, self._heads), 1):
             rows.append(row)
             if number % ROWS_AT_ONCE == 0:
                 await asyncio.sleep(0)
         return rows
 
     def weights(self) -> status.WeightsReport:
-        report = snapshot.weights_report(self._parts)
-        best = snapshot.best_here(report.versions, self._parts.versions.base.step, find_best(self._context.home.states))
+        report = snapshot.weights_report(self._stores)
+        best = snapshot.best_here(
+            report.versions, self._stores.versions.base.step, find_best(self._context.home.states)
+        )
         return msgspec.structs.replace(report, best=best)
 
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]:
@@ -139,7 +141,7 @@ class Control:
         levels = {"warning": "warn", "error": "fail"}
         checks = [
             status.Check(level=levels[item.level], name=item.code, message=item.message, fix=item.fix)
-            for item in snapshot.find_problems(self._parts, self._supervisor)
+            for item in snapshot.find_problems(self._stores, self._supervisor)
         ]
         connected = len(await self._context.transport.peers())
         checks.append(status.Check(name="peers", message=f"connected to {connected} peer{'s' * (connected != 1)}"))

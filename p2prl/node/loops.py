@@ -1,4 +1,4 @@
-"""All loops of one node: created with the parts that they use, started and stopped.
+"""All loops of one node: created with the stores that they use, started and stopped.
 
 No process and no socket is created here, so that a simulation runs the same loops over its own ports.
 """
@@ -25,7 +25,7 @@ from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
 from p2prl.node.contribution import Contribution
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.node.succession import NUM_ASKED, Succession
 from p2prl.node.swarm_news import ask_for_heads, serve_news
 from p2prl.peers.card_exchange import CardExchange
@@ -45,7 +45,7 @@ class Loops:
 
     def __init__(
         self,
-        parts: Parts,
+        stores: Stores,
         ports: Ports,
         threads: int,
         vocab_size: int | None,
@@ -53,21 +53,21 @@ class Loops:
         on_fatal: Callable[[P2prlError], None],
         has_gpu: bool = False,
     ) -> None:
-        self._parts = parts
+        self._stores = stores
         self._ports = ports
         self._threads = threads
         self._vocab_size = vocab_size
-        context = parts.context
-        versions = parts.versions
+        context = stores.context
+        versions = stores.versions
         self._gpu_lock = GpuLock(has_gpu and context.generates and (context.offers_to_learn or context.offers_to_help))
         self.supervisor = Supervisor(context.clock, context.log)
-        records = RecordExchange(context, parts.peers, lambda: versions.head, probe, on_fatal)
-        self.peers = PeersLoop(context, parts.peers, records, on_fatal)
-        self.follower = Follower(context, parts.peers, versions)
-        self.follower.manifests.chain_check.validators = parts.leadership.validators
-        self.follower.committee = lambda: parts.leadership.members
-        self.verdicts = Verdicts(context, parts.peers, parts.leadership, parts.groups)
-        self.succession = Succession(parts)
+        records = RecordExchange(context, stores.peers, lambda: versions.head, probe, on_fatal)
+        self.peers = PeersLoop(context, stores.peers, records, on_fatal)
+        self.follower = Follower(context, stores.peers, versions)
+        self.follower.manifests.chain_check.validators = stores.leadership.validators
+        self.follower.committee = lambda: stores.leadership.members
+        self.verdicts = Verdicts(context, stores.peers, stores.leadership, stores.groups)
+        self.succession = Succession(stores)
         self.admission: AdmissionLoop | None = None
         self.exchange: GroupExchange | None = None
         self.answers: Answers | None = None
@@ -96,7 +96,7 @@ class Loops:
         supervisor.start("succession", self.succession.run)
         supervisor.start("membership", self.peers.run)
         supervisor.start("search", self.peers.search)
-        supervisor.start("contribution", Contribution(self._parts).run)
+        supervisor.start("contribution", Contribution(self._stores).run)
         supervisor.start("weights", self.follower.run)
         supervisor.start("receive", self.exchange.run)
         supervisor.start("admission", self.admission.run)
@@ -108,7 +108,7 @@ class Loops:
         if context.offers_to_learn or context.offers_to_help:
             self._start_learner(self.exchange)
         # A node without an engine needs it too, to take the scores of others.
-        evaluator = Evaluator(context, peers, versions, leadership, self._parts.evaluation)
+        evaluator = Evaluator(context, peers, versions, leadership, self._stores.evaluation)
         if context.generates:
             self.rollout = RolloutLoop(
                 context,
@@ -125,9 +125,9 @@ class Loops:
         serve_reach(context.transport)
         supervisor.start("reach", partial(watch_reach, context, peers))
         if context.rosters.founder:  # strangers may find this swarm, and others through it
-            serve_news(self._parts)
-            supervisor.start("heads", partial(ask_for_heads, self._parts))
-            supervisor.start("opinions", self._parts.opinions.run)
+            serve_news(self._stores)
+            supervisor.start("heads", partial(ask_for_heads, self._stores))
+            supervisor.start("opinions", self._stores.opinions.run)
             supervisor.start("cards", CardExchange(context, peers).run)
         supervisor.start("lag", self._watch_lag)
         supervisor.start("prune", self._prune)
@@ -141,7 +141,7 @@ class Loops:
                 [report.peer for report in self.peers.reports if report.peer][:NUM_ASKED]
             )
             await self.peers.check_network()
-            self._parts.context.log.clear("wrong_network")
+            self._stores.context.log.clear("wrong_network")
 
     def _start_learner(self, exchange: GroupExchange) -> None:
         context, peers, versions, leadership, groups = self._unpacked()
@@ -172,7 +172,7 @@ class Loops:
 
     async def _work(self, run: Callable[[], Awaitable[None]], process: ChildPort) -> None:
         """Keep a loop running while the node may work. A pause ends its process, which frees its memory."""
-        pause = self._parts.context.pause
+        pause = self._stores.context.pause
         while True:
             await pause.until(rests=False)
             working = asyncio.ensure_future(run())
@@ -189,8 +189,8 @@ class Loops:
             await process.stop(END_S)
 
     def _unpacked(self):
-        parts = self._parts
-        return parts.context, parts.peers, parts.versions, parts.leadership, parts.groups
+        stores = self._stores
+        return stores.context, stores.peers, stores.versions, stores.leadership, stores.groups
 
     @property
     def is_drained(self) -> bool:
@@ -205,16 +205,16 @@ class Loops:
     async def stop(self) -> None:
         """End the loops, then the processes behind the ports."""
         await self.supervisor.stop()
-        parts = (self._parts.leadership, self.exchange, self.admission, self.verdicts)
-        for part in filter(None, parts):
-            await part.stop()
+        services = (self._stores.leadership, self.exchange, self.admission, self.verdicts)
+        for service in filter(None, services):
+            await service.stop()
         ports = self._ports
         await asyncio.gather(ports.engine.stop(), ports.learner.stop(), ports.environment.stop())
 
     async def _watch_lag(self) -> None:
-        await self.supervisor.watch_lag(self._parts.leadership.lags)
+        await self.supervisor.watch_lag(self._stores.leadership.lags)
 
     async def _prune(self) -> None:
         while True:
             await asyncio.sleep(PRUNE_S)
-            await self._parts.groups.prune()
+            await self._stores.groups.prune()

@@ -1,4 +1,4 @@
-"""The daemon: opens the home, creates the parts of a node, runs and drains them.
+"""The daemon: opens the home, creates the stores of a node, runs and drains them.
 
 Order: lock, identity, database, web page (so that progress is seen), network, loops. The end is the reverse.
 """
@@ -38,11 +38,11 @@ from p2prl.node.base_model import prepare_base
 from p2prl.node.control import Control
 from p2prl.node.inheritance import inherit
 from p2prl.node.loops import Loops
-from p2prl.node.parts import Parts, open_parts
 from p2prl.node.peer_files import is_wanted, lacks_start, missing, serve_data, take_from_peers
 from p2prl.node.public_page import keep_page
 from p2prl.node.sensors import Sensors
 from p2prl.node.status_loop import StatusLoop
+from p2prl.node.stores import Stores, open_stores
 from p2prl.node.throttle import Throttle
 from p2prl.peers.loop import HELLO
 from p2prl.peers.store import saved_addresses
@@ -114,7 +114,7 @@ class Node:
 
     def __init__(
         self,
-        parts: Parts,
+        stores: Stores,
         vocab_size: int,
         database: Database,
         lock: FileLock,
@@ -123,8 +123,8 @@ class Node:
         plan: MachinePlan | None,
     ) -> None:
         """`plan`: None for a model of an unusual shape."""
-        self.parts = parts
-        self._context = parts.context
+        self.stores = stores
+        self._context = stores.context
         self._database = database
         self._lock = lock
         self._web_socket = web_socket
@@ -135,12 +135,12 @@ class Node:
         threads = child_threads(self._context.config)
         has_gpu = accelerator_bytes() > 0
         self.plan = plan
-        ports, children = make_children(parts.context, plan, child_log, self._on_death)
-        self._throttle = Throttle(parts.context.pause, children)
-        self.loops = Loops(parts, ports, threads, vocab_size, self._probe, self._on_fatal, has_gpu)
-        self._status = StatusLoop(parts, self.loops, plan)
-        self._sensors = Sensors(parts.context)
-        self.control = Control(parts, self.loops.supervisor, self.stop)
+        ports, children = make_children(stores.context, plan, child_log, self._on_death)
+        self._throttle = Throttle(stores.context.pause, children)
+        self.loops = Loops(stores, ports, threads, vocab_size, self._probe, self._on_fatal, has_gpu)
+        self._status = StatusLoop(stores, self.loops, plan)
+        self._sensors = Sensors(stores.context)
+        self.control = Control(stores, self.loops.supervisor, self.stop)
         self.control.child_pids = lambda: [child.pid for child in children if child.pid]
         self.control.find_answers = lambda: self.loops.answers
         self._server: Server | None = None
@@ -314,9 +314,9 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         if unused := trouble(probe(), hinted_vendor()):
             context.log.found("gpu_unused", *unused)
         start = context.home.start if recipe.start.step else model.weights
-        parts = open_parts(context, database, start)
+        stores = open_stores(context, database, start)
         web_socket = listen(config.web.host, config.web.port)
-        node = Node(parts, model.vocab_size, database, lock, web_socket, open_log(home), plan)
+        node = Node(stores, model.vocab_size, database, lock, web_socket, open_log(home), plan)
         serve_data(context.transport, recipe, home)
         named = {model.weights.parent: recipe.model.files, start.parent: recipe.parent.files or recipe.model.files}
         lists = [(folder, list_files(folder)) for folder, wanted in named.items() if wanted]

@@ -17,7 +17,7 @@ from p2prl.leadership.state import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node import contribution
 from p2prl.node.credit import Shares
 from p2prl.node.loops import Loops
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.peers.invites import Invite, invite_text
 from p2prl.peers.membership import Member
 from p2prl.records import Version
@@ -30,26 +30,26 @@ from p2prl.versions.chain.routes import Needs
 from p2prl.versions.disk_report import Awaited, Holding, holdings
 
 
-def why_waiting(parts: Parts, code: str) -> str:
+def why_waiting(stores: Stores, code: str) -> str:
     """Say why a node generates no rollouts, and what it does instead; "" while it generates."""
-    pause = parts.context.pause
+    pause = stores.context.pause
     if pause.rest and code == pause.rest.code:
         return pause.rest.why
     if pause.reason or code not in WHY:
         return WHY.get(code, "")
-    instead = _instead(parts, code)
+    instead = _instead(stores, code)
     return f"{WHY[code]}, so this node {instead}" if instead else WHY[code]
 
 
-def _instead(parts: Parts, code: str) -> str:
-    leadership = parts.leadership
+def _instead(stores: Stores, code: str) -> str:
+    leadership = stores.leadership
     if code == "catching_up":
         return "waits"
     if code == "evaluating":
         return "evaluates a version"
     if leadership.leads:
         return "trains the model"
-    if leadership.is_seated(parts.context.me):
+    if leadership.is_seated(stores.context.me):
         return "helps to train the model"
     return "checks rollouts and stands by to train" if leadership.stands_by() else ""
 
@@ -67,8 +67,8 @@ class Rates(msgspec.Struct, frozen=True):
     down_bytes_per_s: float = 0.0
 
 
-def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
-    context = parts.context
+def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
+    context = stores.context
     supervisor = loops.supervisor
     rollout = loops.rollout
     learner = loops.learner
@@ -77,73 +77,73 @@ def make_status(parts: Parts, loops: Loops, rates: Rates) -> status.Status:
     waiting = context.pause.reason or waiting
     last = learner.last if learner is not None else {}
     traffic = context.transport.traffic()
-    manifest = parts.versions.manifest(parts.versions.head_id)
+    manifest = stores.versions.manifest(stores.versions.head_id)
     metrics = finite(last or (manifest.metrics if manifest else {}))
-    health = find_problems(parts, supervisor)
-    now = _now(parts, health, loaded is not None)
+    health = find_problems(stores, supervisor)
+    now = _now(stores, health, loaded is not None)
     return status.Status(
         version=__version__,
         node=status.NodeStatus(
-            peer_id=parts.context.me,
-            name=parts.context.name,
-            role=parts.context.config.node.role,
-            boot_id=parts.peers.boot_id.hex(),
+            peer_id=stores.context.me,
+            name=stores.context.name,
+            role=stores.context.config.node.role,
+            boot_id=stores.peers.boot_id.hex(),
             started_at=rfc3339(rates.started_at),
         ),
-        swarm=_swarm(parts),
+        swarm=_swarm(stores),
         state=status.StateStatus(
             now=now,
-            is_idle=now == "working" and waiting in WHY and not _instead(parts, waiting),
+            is_idle=now == "working" and waiting in WHY and not _instead(stores, waiting),
             reasons=tuple(sorted({waiting, *(item.code for item in health)} - {""})),
-            why=why_waiting(parts, waiting),
+            why=why_waiting(stores, waiting),
             until=rfc3339(rest.until) if rest and rest.until else None,
             loops=msgspec.convert(supervisor.health, dict[str, status.LoopStatus], from_attributes=True),
         ),
         policy=status.PolicyStatus(
             version=str(loaded) if loaded else "",
             step=loaded.step if loaded else 0,
-            behind=max(0, parts.leadership.newest.step - loaded.step) if loaded else 0,
+            behind=max(0, stores.leadership.newest.step - loaded.step) if loaded else 0,
             staleness_p50=metrics.get("age_p50", metrics.get("age_mean", 0.0)),
             staleness_p95=metrics.get("age_p95", metrics.get("age_max", 0.0)),
         ),
-        rates=_rates(parts, rates),
+        rates=_rates(stores, rates),
         lag=_lag(sorted(supervisor.lags)),
-        given=_given(parts, rollout.num_tokens if rollout is not None else 0),
-        training=_training(parts, metrics),
+        given=_given(stores, rollout.num_tokens if rollout is not None else 0),
+        training=_training(stores, metrics),
         traffic=status.TrafficStatus(
             sent=figures.bytes_by_kind(figures.IN_STATUS, traffic.sent),
             received=figures.bytes_by_kind(figures.IN_STATUS, traffic.received),
         ),
         failover=status.FailoverStatus(
-            term_changed_at=tuple(status.TermChange(term=term, at=at) for term, at in parts.versions.term_changes)
+            term_changed_at=tuple(status.TermChange(term=term, at=at) for term, at in stores.versions.term_changes)
         ),
-        fetches=tuple(_fetches(parts)),
+        fetches=tuple(_fetches(stores)),
         health=health,
     )
 
 
-def _swarm(parts: Parts) -> status.SwarmStatus:
-    addresses = tuple(parts.context.transport.addresses())
+def _swarm(stores: Stores) -> status.SwarmStatus:
+    addresses = tuple(stores.context.transport.addresses())
     return status.SwarmStatus(
-        id=parts.context.swarm.hex(),
-        recipe=parts.context.recipe.name,
-        policy_version=str(parts.leadership.newest),
-        term=parts.leadership.term,
-        leader=parts.leadership.leader,
-        role="leader" if parts.leadership.leads else "follower",
-        peers_alive=len(parts.peers.live()) - 1,
-        reachability=parts.peers.reachability,
+        id=stores.context.swarm.hex(),
+        recipe=stores.context.recipe.name,
+        policy_version=str(stores.leadership.newest),
+        term=stores.leadership.term,
+        leader=stores.leadership.leader,
+        role="leader" if stores.leadership.leads else "follower",
+        peers_alive=len(stores.peers.live()) - 1,
+        reachability=stores.peers.reachability,
         addresses=addresses,
-        invite=invite_text(Invite(parts.context.swarm, addresses)) if addresses else "",
-        start_step=parts.versions.base.step,
-        generation=parts.context.recipe.parent.generation,
+        invite=invite_text(Invite(stores.context.swarm, addresses)) if addresses else "",
+        start_step=stores.versions.base.step,
+        generation=stores.context.recipe.parent.generation,
     )
 
 
-def _rates(parts: Parts, rates: Rates) -> status.RateStatus:
-    up_cap, down_cap = parts.context.transport.rates
+def _rates(stores: Stores, rates: Rates) -> status.RateStatus:
+    up_cap, down_cap = stores.context.transport.rates
     return status.RateStatus(
-        rollout_tokens_per_s=0.0 if parts.context.pause.rest else rates.tokens_per_s,
+        rollout_tokens_per_s=0.0 if stores.context.pause.rest else rates.tokens_per_s,
         up_bytes_per_s=rates.up_bytes_per_s,
         down_bytes_per_s=rates.down_bytes_per_s,
         up_cap_bytes_per_s=up_cap,
@@ -151,46 +151,46 @@ def _rates(parts: Parts, rates: Rates) -> status.RateStatus:
     )
 
 
-def _given(parts: Parts, num_tokens: int) -> status.GivenStatus:
+def _given(stores: Stores, num_tokens: int) -> status.GivenStatus:
     return status.GivenStatus(
-        groups=parts.groups.counts.groups,
-        admitted=parts.groups.counts.admitted,
-        trained=parts.groups.outcomes.num_trained,
-        refused=dict(parts.groups.counts.refused),
-        waiting=parts.groups.num_own_waiting(),
-        too_old=parts.groups.counts.too_old,
+        groups=stores.groups.counts.groups,
+        admitted=stores.groups.counts.admitted,
+        trained=stores.groups.outcomes.num_trained,
+        refused=dict(stores.groups.counts.refused),
+        waiting=stores.groups.num_own_waiting(),
+        too_old=stores.groups.counts.too_old,
         tokens=num_tokens,
-        sent_bytes=sum(parts.context.transport.traffic().sent.values()),
-        share=_shares(parts).of(parts.context.me),
-        screened_out=parts.groups.outcomes.num_screened_out,
-        use=_use(parts),
+        sent_bytes=sum(stores.context.transport.traffic().sent.values()),
+        share=_shares(stores).of(stores.context.me),
+        screened_out=stores.groups.outcomes.num_screened_out,
+        use=_use(stores),
     )
 
 
-def _shares(parts: Parts) -> Shares:
-    return Shares(manifest for _, manifest in parts.versions.history())
+def _shares(stores: Stores) -> Shares:
+    return Shares(manifest for _, manifest in stores.versions.history())
 
 
-def _use(parts: Parts) -> str:
-    context = parts.context
+def _use(stores: Stores) -> str:
+    context = stores.context
     if not context.generates or context.pause.reason:
         return ""
     if {*contribution.CODES, NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys():
         return "unused"
-    return "used" if parts.groups.outcomes.num_trained else "pending"
+    return "used" if stores.groups.outcomes.num_trained else "pending"
 
 
-def _training(parts: Parts, metrics: dict[str, float]) -> status.TrainingStatus:
-    first, last = parts.versions.tree.first_last_rewards(parts.versions.head_id) or (None, None)
-    evaluations = parts.evaluation.results
-    began_at = parts.context.measures.step_began_at
+def _training(stores: Stores, metrics: dict[str, float]) -> status.TrainingStatus:
+    first, last = stores.versions.tree.first_last_rewards(stores.versions.head_id) or (None, None)
+    evaluations = stores.evaluation.results
+    began_at = stores.context.measures.step_began_at
     evaluation = evaluations.newest
     base = evaluations.base
     unknown = [None] * evaluations.num_sets
     sets = zip(evaluation.score.sets if evaluation else unknown, base.sets if base else unknown, strict=True)
     return status.TrainingStatus(
-        step=parts.versions.head.step,
-        next_s=None if began_at is None else parts.context.now() - began_at,
+        step=stores.versions.head.step,
+        next_s=None if began_at is None else stores.context.now() - began_at,
         reward_mean=metrics.get("reward_mean"),
         reward_first=first,
         reward_last=last,
@@ -201,23 +201,23 @@ def _training(parts: Parts, metrics: dict[str, float]) -> status.TrainingStatus:
         eval_spread=evaluation.spread if evaluation else 0.0,
         eval_base=base.reward if base else None,
         eval_average=evaluations.average,
-        eval_sets={each.title: both for each, both in zip(parts.context.recipe.eval.sets, sets, strict=True)},
-        reward_functions={name: metrics.get(FUNCTION_REWARD + name) for name in parts.context.recipe.reward.functions},
-        num_groups=parts.versions.num_groups,
-        buffered=len(parts.groups.to_train()),
-        refused=dict(parts.groups.counts.refused_here),
+        eval_sets={each.title: both for each, both in zip(stores.context.recipe.eval.sets, sets, strict=True)},
+        reward_functions={name: metrics.get(FUNCTION_REWARD + name) for name in stores.context.recipe.reward.functions},
+        num_groups=stores.versions.num_groups,
+        buffered=len(stores.groups.to_train()),
+        refused=dict(stores.groups.counts.refused_here),
         last=metrics,
-        learners=learner_rows(parts.versions.history()),
+        learners=learner_rows(stores.versions.history()),
     )
 
 
-def find_problems(parts: Parts, supervisor: Supervisor) -> tuple[status.HealthItem, ...]:
+def find_problems(stores: Stores, supervisor: Supervisor) -> tuple[status.HealthItem, ...]:
     """Return the problems that loops reported, and the loops that failed and have not recovered."""
     items = [
         status.HealthItem(
             code=code, level=notice.level, message=notice.message, fix=notice.fix, since=rfc3339(notice.since)
         )
-        for code, notice in parts.context.log.notices.items()
+        for code, notice in stores.context.log.notices.items()
     ]
     items += [
         status.HealthItem(
@@ -233,16 +233,16 @@ def find_problems(parts: Parts, supervisor: Supervisor) -> tuple[status.HealthIt
     return tuple(sorted(items, key=lambda item: (item.code, item.message)))
 
 
-def _now(parts: Parts, health: tuple[status.HealthItem, ...], is_loaded: bool) -> str:
-    if parts.context.pause.draining:
+def _now(stores: Stores, health: tuple[status.HealthItem, ...], is_loaded: bool) -> str:
+    if stores.context.pause.draining:
         return "draining"
     if any(item.level == "error" for item in health):
         return "degraded"
-    if parts.context.pause.rest is not None:
+    if stores.context.pause.rest is not None:
         return "paused"
-    if parts.context.generates and not is_loaded:
-        return "starting" if parts.peers.joined else "joining"
-    if not parts.peers.joined and not parts.context.generates:
+    if stores.context.generates and not is_loaded:
+        return "starting" if stores.peers.joined else "joining"
+    if not stores.peers.joined and not stores.context.generates:
         return "joining"  # a node that generates goes on without peers, and has "no_peers" in `reasons`
     return "working"
 
@@ -255,10 +255,10 @@ def _lag(lags: list[float]) -> status.LagStatus:
     return status.LagStatus(p50_s=p50, p99_s=p99, max_s=lags[-1], num_samples=len(lags))
 
 
-def _fetches(parts: Parts) -> Iterator[status.FetchStatus]:
+def _fetches(stores: Stores) -> Iterator[status.FetchStatus]:
     """Yield our downloads, the oldest version first. A file of several versions counts for the newest."""
-    named = {content.content_hash: (m.version, content) for m in parts.versions.manifests() for content in m.contents}
-    running = [(*named[name], progress) for name, progress in parts.versions.transfers.items() if name in named]
+    named = {content.content_hash: (m.version, content) for m in stores.versions.manifests() for content in m.contents}
+    running = [(*named[name], progress) for name, progress in stores.versions.transfers.items() if name in named]
     for version, content, progress in sorted(running, key=lambda each: (each[0].step, each[1].kind)):
         yield status.FetchStatus(
             version=str(version),
@@ -270,27 +270,27 @@ def _fetches(parts: Parts) -> Iterator[status.FetchStatus]:
         )
 
 
-def peer_rows(parts: Parts, heads: Sequence[tuple[float, int]] = ()) -> Iterator[status.PeerRow]:
+def peer_rows(stores: Stores, heads: Sequence[tuple[float, int]] = ()) -> Iterator[status.PeerRow]:
     """Yield the members of the swarm, then other peers with faults.
 
     `heads` has the times at which this node first saw the last steps. In a large swarm a peer is asked for its version
     seldom, so that is compared with the newest step of that moment.
     """
-    members = {member.peer_id: member for member in parts.peers.members()}
+    members = {member.peer_id: member for member in stores.peers.members()}
     strangers = [
-        Member(peer, since=parts.context.now()) for peer in parts.context.log.faults.peers() if peer not in members
+        Member(peer, since=stores.context.now()) for peer in stores.context.log.faults.peers() if peer not in members
     ]
-    shares = _shares(parts)
-    return (_peer_row(parts, member, shares, heads) for member in (*members.values(), *strangers))
+    shares = _shares(stores)
+    return (_peer_row(stores, member, shares, heads) for member in (*members.values(), *strangers))
 
 
-def _peer_row(parts: Parts, member: Member, shares: Shares, heads: Sequence[tuple[float, int]]) -> status.PeerRow:
+def _peer_row(stores: Stores, member: Member, shares: Shares, heads: Sequence[tuple[float, int]]) -> status.PeerRow:
     info = member.info
     peer = member.peer_id
-    counts = parts.peers.verdicts(peer)
-    traffic = parts.context.transport.with_peer(peer)
+    counts = stores.peers.verdicts(peer)
+    traffic = stores.context.transport.with_peer(peer)
     num_before = bisect(heads, member.measured_at, key=lambda head: head[0])
-    newest_step = heads[num_before - 1][1] if num_before else parts.leadership.newest.step
+    newest_step = heads[num_before - 1][1] if num_before else stores.leadership.newest.step
     return status.PeerRow(
         peer_id=peer,
         name=info.name if info else "",
@@ -298,24 +298,24 @@ def _peer_row(parts: Parts, member: Member, shares: Shares, heads: Sequence[tupl
         rtt_s=member.rtt_s,
         version=str(info.held) if info else "",
         step=info.held.step if info else 0,
-        leader=peer == parts.leadership.leader,
+        leader=peer == stores.leadership.leader,
         groups=counts.admitted,
         refused=counts.refused,
-        faults=parts.context.log.faults.of(peer),
-        trust=round(parts.peers.score(peer), 3),
-        quarantined=parts.peers.is_quarantined(peer),
+        faults=stores.context.log.faults.of(peer),
+        trust=round(stores.peers.score(peer), 3),
+        quarantined=stores.peers.is_quarantined(peer),
         sent_bytes=traffic.sent_bytes,
         received_bytes=traffic.received_bytes,
         software=info.software if info else "",
-        seen_s=parts.context.now() - (member.heard_at if member.heard_at is not None else member.since),
+        seen_s=stores.context.now() - (member.heard_at if member.heard_at is not None else member.since),
         behind=max(0, newest_step - info.held.step) if info else None,
         share=shares.of(peer),
     )
 
 
-def weights_report(parts: Parts) -> status.WeightsReport:
-    context = parts.context
-    versions = parts.versions
+def weights_report(stores: Stores) -> status.WeightsReport:
+    context = stores.context
+    versions = stores.versions
     needs = Needs(
         context.recipe.learner.max_age,
         context.config.storage.cache,
@@ -329,9 +329,9 @@ def weights_report(parts: Parts) -> status.WeightsReport:
     arriving = dict(held.parts) | {name: progress.num_bytes for name, progress in versions.transfers.items()}
     files = msgspec.structs.replace(held, parts=arriving)
     found = holdings(chain, files, needs, versions.base, versions.beside())
-    peers = {peer: info.held for peer, info in parts.peers.infos().items()}
+    peers = {peer: info.held for peer, info in stores.peers.infos().items()}
     scores = scores_by_step(reversed(chain))  # later versions know the scores of more nodes
-    if newest := parts.evaluation.results.newest:
+    if newest := stores.evaluation.results.newest:
         scores[newest.step] = newest.score.reward
     shown = [each for number, each in enumerate(found.versions) if number < MAX_VERSIONS or each.kept]
     return status.WeightsReport(

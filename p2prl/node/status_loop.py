@@ -7,8 +7,8 @@ from p2prl.leadership.state import NONE_IS_ABLE
 from p2prl.node import disk
 from p2prl.node.control import Control
 from p2prl.node.loops import Loops
-from p2prl.node.parts import Parts
 from p2prl.node.status import Rates, make_status
+from p2prl.node.stores import Stores
 from p2prl.planning.machine import MachinePlan
 from p2prl.telemetry.measures import sizes_on_disk
 from p2prl.telemetry.status import Status, encode
@@ -21,19 +21,19 @@ MEETING_S = 60.0  # after the start, until this node knows its peers
 
 
 class StatusLoop:
-    def __init__(self, parts: Parts, loops: Loops, plan: MachinePlan | None = None) -> None:
-        self._parts = parts
+    def __init__(self, stores: Stores, loops: Loops, plan: MachinePlan | None = None) -> None:
+        self._stores = stores
         self._loops = loops
         self._plan = plan
-        parts.context.measures.learn_speed = plan.learn_speed if plan else 0  # until it is measured
-        self._look_from = parts.context.now() + (SCORER_S if parts.context.recipe.has_reward_code else MEETING_S)
-        self._rates = Rates(started_at=parts.context.unix())
+        stores.context.measures.learn_speed = plan.learn_speed if plan else 0  # until it is measured
+        self._look_from = stores.context.now() + (SCORER_S if stores.context.recipe.has_reward_code else MEETING_S)
+        self._rates = Rates(started_at=stores.context.unix())
 
     def status(self) -> Status:
-        return make_status(self._parts, self._loops, self._rates)
+        return make_status(self._stores, self._loops, self._rates)
 
     async def run(self, control: Control) -> None:
-        context = self._parts.context
+        context = self._stores.context
         before = (0, 0)
         alive = frozenset[str]()
         token_counts = [0]  # tokens by the end of each of the last RATE_S rounds
@@ -53,10 +53,10 @@ class StatusLoop:
             control.record(snapshot)
             capacity = context.recipe.learner.groups_per_step
             context.measures.refresh(snapshot, traffic, snapshot.training.buffered, capacity)
-            context.measures.machine(self._parts.leadership.lag_s, self._parts.peers.skew_s)
+            context.measures.machine(self._stores.leadership.lag_s, self._stores.peers.skew_s)
             context.log.events.publish("status", encode(snapshot))
             before_alive = alive
-            alive = frozenset(self._parts.peers.others())
+            alive = frozenset(self._stores.peers.others())
             for peer in sorted(alive ^ before_alive):
                 context.log.events.publish("peer", encode({"peer_id": peer, "alive": peer in alive}))
             self.look_for_learners()
@@ -66,11 +66,11 @@ class StatusLoop:
 
     def look_for_learners(self) -> None:
         """Say so where nobody in the swarm can train its model."""
-        context = self._parts.context
-        peers = self._parts.peers
+        context = self._stores.context
+        peers = self._stores.peers
         infos = peers.infos()
         live = peers.others()
-        leader = self._parts.leadership.leader
+        leader = self._stores.leadership.leader
         is_learner = context.can_learn if context.recipe.has_reward_code else context.offers_to_learn
         if is_learner or leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
             context.log.clear(NONE_IS_ABLE)
@@ -86,9 +86,9 @@ class StatusLoop:
             context.log.notice(NONE_IS_ABLE, "no machine in this swarm can train its model, so it stays as it is", fix)
 
     async def watch_disk(self) -> None:
-        context = self._parts.context
+        context = self._stores.context
         next_sizes = 0.0
-        version_bytes = self._parts.versions.state_path(self._parts.versions.base).stat().st_size
+        version_bytes = self._stores.versions.state_path(self._stores.versions.base).stat().st_size
         while True:
             room = disk.assess(disk.free_bytes(context.home), version_bytes, context.pause.disk_full)
             fix = f"free some space at {context.home.state} and {context.home.cache}; the node then goes on by itself"

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from p2prl.core.lineage import Link
 from p2prl.environments.rewards.consent import decision, may_score
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.peers.lineage_exchange import LineageExchange
 from p2prl.recipe import Recipe
 from p2prl.runtime.identity import friendly_name
@@ -78,16 +78,16 @@ def decide(
 class Succession:
     """`needs_consent` returns what a recipe takes beyond the one that the owner agreed to, or ""."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
-        self._context = parts.context
-        self.exchange = LineageExchange(parts.context, parts.peers)
+    def __init__(self, stores: Stores) -> None:
+        self._stores = stores
+        self._context = stores.context
+        self.exchange = LineageExchange(stores.context, stores.peers)
         self.on_switch: Callable[[], None] = lambda: None
         self.needs_consent: Callable[[Recipe, Recipe], str] = lambda agreed, recipe: ""
         self.failure: Failure | None = None
-        self._began = parts.context.now()
-        self._asked_at = parts.context.now()
-        self._searched_at = parts.context.now()
+        self._began = stores.context.now()
+        self._asked_at = stores.context.now()
+        self._searched_at = stores.context.now()
         self._demands: dict[bytes, str] = {}  # results of `needs_consent`, by swarm
 
     async def run(self) -> None:
@@ -108,8 +108,8 @@ class Succession:
         now = self._context.now()
         self._context.lineage.look()
         await self.exchange.ask_those_ahead()
-        leader = self._parts.leadership.leader
-        has_other_leader = leader != self._context.me and leader in self._parts.peers.live()
+        leader = self._stores.leadership.leader
+        has_other_leader = leader != self._context.me and leader in self._stores.peers.live()
         if now - self._asked_at >= ASK_S:
             self._asked_at = now
             await self.exchange.ask_some(1, only_outsiders=False)
@@ -170,11 +170,11 @@ class Succession:
     async def _linger(self, target: Recipe) -> None:
         """Stay while peers fetch the successor or its first version, or while this node does: a delta is cheaper now."""
         context = self._context
-        versions = self._parts.versions
+        versions = self._stores.versions
         began = context.now()
-        while context.now() - began < LINGER_S and self._parts.peers.others():
+        while context.now() - began < LINGER_S and self._stores.peers.others():
             await asyncio.sleep(QUIET_S)
             is_behind = versions.head.step < target.start.step and (versions.transfers or versions.is_applying)
-            is_needed = any(info.held.step < target.start.step for info in self._parts.peers.infos().values())
+            is_needed = any(info.held.step < target.start.step for info in self._stores.peers.infos().values())
             if not (is_behind or (is_needed and context.now() - versions.uploads.last_at < QUIET_S)):
                 return

@@ -23,7 +23,7 @@ from p2prl.records import Count, Lease, Manifest, Roster, Wire
 from p2prl.runtime import codec
 
 if TYPE_CHECKING:
-    from p2prl.node.parts import Parts
+    from p2prl.node.stores import Stores
 
 METHOD = "p2prl/news"
 PATIENCE_S = 1.8
@@ -62,38 +62,38 @@ class Found(msgspec.Struct, frozen=True):
         return not self.why
 
 
-def serve_news(parts: "Parts") -> None:
+def serve_news(stores: "Stores") -> None:
     """Answer strangers."""
-    context = parts.context
+    context = stores.context
 
     async def handle(peer: str, body: bytes) -> bytes:
         if body != context.swarm:
             return b""
-        manifest = parts.versions.sealed(parts.versions.head_id) or b""
+        manifest = stores.versions.sealed(stores.versions.head_id) or b""
         manifest = manifest if len(manifest) <= MAX_MANIFEST_BYTES else b""
-        return codec.encode(News(context.rosters.sealed, parts.leadership.lease, manifest, parts.peers.num_members()))
+        return codec.encode(News(context.rosters.sealed, stores.leadership.lease, manifest, stores.peers.num_members()))
 
     context.transport.serve(METHOD, handle)
 
 
-async def ask_for_heads(parts: "Parts") -> None:
+async def ask_for_heads(stores: "Stores") -> None:
     """Ask peers for the swarm's head while no leader is known, so that a newcomer need not wait for the next lease."""
-    context = parts.context
-    peers = parts.peers
+    context = stores.context
+    peers = stores.peers
     while True:
         others = peers.others() if context.rosters.newest else ()
-        if others and not parts.leadership.leader:
-            await _ask_for_head(parts, min(others, key=context.rosters.may_learn))  # learners are few: spare them
+        if others and not stores.leadership.leader:
+            await _ask_for_head(stores, min(others, key=context.rosters.may_learn))  # learners are few: spare them
         await asyncio.sleep(AGAIN_S if others else LOOK_S)
 
 
-async def _ask_for_head(parts: "Parts", peer: str) -> None:
-    context = parts.context
+async def _ask_for_head(stores: "Stores", peer: str) -> None:
+    context = stores.context
     try:
         news = codec.decode(await context.transport.call(peer, METHOD, context.swarm, timeout_s=PATIENCE_S), News)
         if news.lease:  # passed on, it says nothing of who leads now
             lease = codec.unseal(news.lease, Lease, context.swarm, owner=lambda lease: lease.leader).record
-            parts.versions.heard_of(lease.manifest_id, peer)
+            stores.versions.heard_of(lease.manifest_id, peer)
     except PeerError as error:
         context.log.debug("a peer does not name the swarm's head", peer=peer, why=str(error)[:200])
 

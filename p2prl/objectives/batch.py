@@ -1,7 +1,7 @@
 """The completions that an objective sees, as padded tensors.
 
 Invariants: a completion without a usable token (none sampled, a log-prob or reward that is not finite) is dropped before
-anything is counted; padding has no influence; losses and gradients of the parts that `split` returns sum to those of
+anything is counted; padding has no influence; losses and gradients of the micro-batches that `split` returns sum to those of
 the whole batch.
 """
 
@@ -88,7 +88,7 @@ class Batch:
         return replace(batch, **{name: value for name, value in computed.items() if getattr(self, name) is None})
 
     def split(self, rows: Tensor | Sequence[int]) -> "Batch":
-        """Return the part with these N rows; it keeps the statistics of the whole batch.
+        """Return the micro-batch with these N rows; it keeps the statistics of the whole batch.
 
         Raises BatchError for rows that cut a group where score norms are known: the minimum-variance baseline needs
         whole groups.
@@ -128,7 +128,7 @@ class Batch:
 
 
 def require_whole_groups(batch: Batch) -> None:
-    """Raise BatchError when a prepared part lacks live completions of one of its groups."""
+    """Raise BatchError when a prepared micro-batch lacks live completions of one of its groups."""
     live = batch.live
     number, index = group_index(batch.group)
     here = group_sum(live.long(), index, number)[index]

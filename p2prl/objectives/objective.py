@@ -3,8 +3,8 @@
 An `Objective` wraps a function `(batch, logp, *, option=...)`: it prepares the batch and checks the options.
 
 Invariants: an unknown option is refused with the nearest name; the function never sees padding or a log-prob that is
-not finite; its metrics are floats that add up over the parts of a batch: shares of its completions, or of its tokens where
-the name begins with `token_`.
+not finite; its metrics are floats that add up over the micro-batches of a batch: shares of its completions, or of its
+tokens where the name begins with `token_`.
 """
 
 import copy
@@ -148,7 +148,7 @@ def within_answer(batch: Batch, terms: Tensor) -> Tensor:
 
 
 def answer_share(batch: Batch, chosen: Tensor) -> float:
-    """Share of the whole batch's completions that are chosen (bool [B]) and in this part."""
+    """Share of the whole batch's completions that are chosen (bool [B]) and in this micro-batch."""
     return float((chosen & batch.live).sum()) / max(batch.num_answers, 1.0)
 
 

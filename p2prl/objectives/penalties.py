@@ -1,7 +1,8 @@
 """Penalties that a recipe can add to any objective: the distance from the base model, and entropy below a floor.
 
-Invariants: a term depends on its own token alone, so that parts of a batch add up. On fresh completions its expected gradient
-is that of the exact penalty over the whole vocabulary. Stale tokens weigh their importance ratio, at most MAX_RATIO.
+Invariants: a term depends on its own token alone, so that micro-batches of a batch add up. On fresh completions its
+expected gradient is that of the exact penalty over the whole vocabulary. Stale tokens weigh their importance ratio, at most
+MAX_RATIO.
 """
 
 import torch

@@ -58,7 +58,7 @@ def min_variance_advantage(
 ) -> Tensor:
     """R - b [B]. `omega` [B]; the score is s_i / T_i, or s_i without `length_norm`; `batch.score_norm` is ||s_i||.
 
-    Raises BatchError when the batch is a part that cuts a group.
+    Raises BatchError when the batch is a micro-batch that cuts a group.
     """
     assert batch.score_norm is not None
     require_whole_groups(batch)

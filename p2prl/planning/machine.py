@@ -20,8 +20,8 @@ from p2prl.planning.resources import DELTA_SHARE, child_threads, floor_bytes, to
 from p2prl.planning.trainer import (
     GRADIENT_BYTES,
     WEIGHT_BYTES,
-    Parts,
-    learner_parts,
+    MemoryUse,
+    learner_memory_use,
     long_enough,
     needs_norms,
     num_trained,
@@ -39,7 +39,7 @@ BUS_BYTES = 10e9  # a second between RAM and GPU
 PUBLISH_S = 4.0  # for each GB of a version: hashes and a delta, with two threads
 USUAL_LEARNER_BYTES = 24 * 10**9
 MIN_VERSION_S = 5.0
-Fitted = tuple[int, Parts, Parts, str]
+Fitted = tuple[int, MemoryUse, MemoryUse, str]
 
 
 class Speed(msgspec.Struct, frozen=True):
@@ -92,11 +92,11 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     no_learner: str
     engine: Plan
     engine_limit: int  # bytes that it must keep to, so that the learner has room beside it; 0: none
-    engine_memory: Parts
-    learner_memory: Parts
+    engine_memory: MemoryUse
+    learner_memory: MemoryUse
     pass_tokens: int
     pass_limit: int  # the same where memory is what bounds it; else 0
-    resting: Parts  # of the learner, in RAM while the engine has the GPU
+    resting: MemoryUse  # of the learner, in RAM while the engine has the GPU
     draw_s: float  # for all completions of a version, sampled here alone and of full length
     learn_s: float
     turn_s: float  # of learn_s, to move engine and learner out of the GPU and back
@@ -181,7 +181,9 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     )
     model = model_of(shape)
     engine, no_engine = _fit_engine(wish, model, hardware)
-    needed = learner_parts(shape, recipe.learner, _least_pass(recipe, shape), norms=needs_norms(recipe.objective)).total
+    needed = learner_memory_use(
+        shape, recipe.learner, _least_pass(recipe, shape), norms=needs_norms(recipe.objective)
+    ).total
     engine_limit = 0
     pass_tokens, learner_memory, resting, no_learner = _fit_learner(recipe, shape, hardware, engine)
     if no_learner and not no_engine and hardware.machine.device == "cpu":  # an engine with less memory is only slower
@@ -211,7 +213,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         no_learner=no_learner,
         engine=engine,
         engine_limit=engine_limit,
-        engine_memory=_engine_parts(engine, hardware),
+        engine_memory=_engine_memory(engine, hardware),
         learner_memory=learner_memory,
         pass_tokens=pass_tokens,
         pass_limit=pass_tokens if pass_tokens < _best_pass(recipe, shape, hardware) else 0,
@@ -242,9 +244,9 @@ def _fit_engine(wish: Wish, model: Model, hardware: Hardware) -> tuple[Plan, str
         return Plan(), str(error)
 
 
-def _engine_parts(engine: Plan, hardware: Hardware) -> Parts:
+def _engine_memory(engine: Plan, hardware: Hardware) -> MemoryUse:
     other = overhead(hardware) * bool(engine.engine)
-    return Parts(weights=engine.weights_bytes, cache=engine.cache_bytes, other=other)
+    return MemoryUse(weights=engine.weights_bytes, cache=engine.cache_bytes, other=other)
 
 
 def overhead(hardware: Hardware) -> int:
@@ -256,7 +258,7 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
     learner = recipe.learner
     device = hardware.machine.device
     other = overhead(hardware)
-    engine_bytes = _engine_parts(engine, hardware).total
+    engine_bytes = _engine_memory(engine, hardware).total
     takes_turns = device != "cpu" and engine_bytes > 0
     room = hardware.ram_bytes if device == "cpu" else hardware.machine.free_bytes
     if engine_bytes:
@@ -265,22 +267,22 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
     tokens = _best_pass(recipe, shape, hardware)
     num_gpus = hardware.num_gpus
     while True:
-        needed = learner_parts(
+        needed = learner_memory_use(
             shape, learner, tokens, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus
         )
-        parts = msgspec.structs.replace(needed, optimiser=0 if takes_turns else needed.optimiser, other=other)
-        if parts.total <= room or tokens == least:
+        use = msgspec.structs.replace(needed, optimiser=0 if takes_turns else needed.optimiser, other=other)
+        if use.total <= room or tokens == least:
             break
         tokens = max(least, tokens // 2)
-    alone = learner_parts(shape, learner, tokens, leads=leads)  # what all GPUs hold together
-    resting = Parts(weights=alone.weights, optimiser=alone.optimiser) if takes_turns else Parts()
+    alone = learner_memory_use(shape, learner, tokens, leads=leads)  # what all GPUs hold together
+    resting = MemoryUse(weights=alone.weights, optimiser=alone.optimiser) if takes_turns else MemoryUse()
     why = ""
-    if parts.total > room:
-        why = f"{parts.total / 1e9:.1f} GB are needed, and {max(0, room) / 1e9:.1f} GB are free for it"
+    if use.total > room:
+        why = f"{use.total / 1e9:.1f} GB are needed, and {max(0, room) / 1e9:.1f} GB are free for it"
     elif resting.total > hardware.ram_bytes:
         have = f"{hardware.ram_bytes / 1e9:.1f} GB"
         why = f"{resting.total / 1e9:.1f} GB of RAM are needed while the engine has the GPU, and {have} are free"
-    return tokens, parts, resting, why
+    return tokens, use, resting, why
 
 
 def _best_pass(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:

@@ -30,7 +30,7 @@ SCORE_BYTES = {"float32": (32, 16, 8, 12), "bfloat16": (28, 10, 5, 6)}  # inputs
 NORM_BYTES = 8  # less for norms that are not trained, and for queries and keys without any
 
 
-class Parts(msgspec.Struct, frozen=True, kw_only=True):
+class MemoryUse(msgspec.Struct, frozen=True, kw_only=True):
     """Bytes by what they hold. `other`: what a process needs apart from its model."""
 
     weights: int = 0
@@ -69,7 +69,7 @@ def needs_norms(objective: ObjectiveSection) -> bool:
     return objective.name == "vcpo" or (objective.name == "gepo_vcpo" and baseline == "min_variance")
 
 
-def learner_parts(
+def learner_memory_use(
     shape: Shape,
     learner: LearnerSection,
     num_tokens: int,
@@ -78,7 +78,7 @@ def learner_parts(
     leads: bool = True,
     norms: bool = False,
     num_gpus: int = 1,
-) -> Parts:
+) -> MemoryUse:
     """Return each GPU's memory in a step whose passes have `num_tokens` tokens, when it needs most: in its second pass.
 
     `num_drawn` of them are of completions; 0: nearly all. Only a learner that `leads` has the optimiser. `norms`: score
@@ -100,7 +100,7 @@ def learner_parts(
     activations = num_tokens * lasting + max(0, num_tokens * passing - logits)  # logits come before the layers' turn
     if num_gpus > 1 and not norms and may_share_prompts(learner, trained):
         activations = max(activations, GRADIENT_BYTES * trained - logits)  # the second gradient grows as they go
-    return Parts(
+    return MemoryUse(
         weights=weights,
         gradients=GRADIENT_BYTES * trained // num_gpus,
         optimiser=OPTIMISER_BYTES * trained * leads // num_gpus,

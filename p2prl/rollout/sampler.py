@@ -114,7 +114,7 @@ def make_group(
         raise EngineError(f"prompt {draw.prompt_index} is not what the environment makes of it; restart the node")
     if not len(completions) == len(result.rewards) == len(result.details):
         raise EngineError(f"{len(completions)} answers but {len(result.rewards)} rewards; restart the node")
-    used = sorted({part.version for each in completions for part in each.segments})
+    used = sorted({segment.version for each in completions for segment in each.segments})
     trajectories = trajectories_of([_renumbered(completion, used) for completion in completions], result)
     return Group(
         **msgspec.structs.asdict(origin),
@@ -129,7 +129,9 @@ def make_group(
 
 def _renumbered(completion: Completion, used: Sequence[int]) -> Completion:
     """Return the completion with segments that index the versions at the places `used`."""
-    segments = tuple(msgspec.structs.replace(part, version=used.index(part.version)) for part in completion.segments)
+    segments = tuple(
+        msgspec.structs.replace(segment, version=used.index(segment.version)) for segment in completion.segments
+    )
     return msgspec.structs.replace(completion, segments=segments)
 
 
@@ -166,7 +168,7 @@ class Answer:
         """The numbers of the next turn, if sampling is verifiable."""
         if self._numbers is None:
             return ()
-        num_drawn = sum(part.num_tokens for part in self.completion.segments if part.drawn)
+        num_drawn = sum(segment.num_tokens for segment in self.completion.segments if segment.drawn)
         return (msgspec.structs.replace(self._numbers, first=num_drawn),)
 
     def give(self, token_ids: Tokens) -> None:
@@ -178,7 +180,7 @@ class Answer:
         """Append a further turn, whose segments index `versions`."""
         self._versions += [version for version in versions if version not in self._versions]
         places = [self._versions.index(version) for version in versions]
-        segments = tuple(Segment(places[part.version], part.num_tokens) for part in turn.segments)
+        segments = tuple(Segment(places[segment.version], segment.num_tokens) for segment in turn.segments)
         self._append(msgspec.structs.replace(turn, segments=segments))
 
     def _append(self, more: Completion) -> None:
@@ -214,7 +216,7 @@ class Batch(NamedTuple):
     @property
     def num_tokens(self) -> int:
         """Number of tokens that the policy sampled."""
-        return sum(part.num_tokens for group, _ in self.groups for part in group.segments if part.drawn)
+        return sum(segment.num_tokens for group, _ in self.groups for segment in group.segments if segment.drawn)
 
 
 class Sampler:
@@ -269,7 +271,9 @@ class Sampler:
             wall_s = drawn.wall_s + await self._converse(
                 [each for group in groups for each in group.answers], version, seeds
             )
-            groups = [group for group in groups if 0 < len({part.version for part in group.segments}) <= MAX_VERSIONS]
+            groups = [
+                group for group in groups if 0 < len({segment.version for segment in group.segments}) <= MAX_VERSIONS
+            ]
             items = tuple(scoring_item(group.prompt, group.completions) for group in groups)
             results = await self._environment.score_items(items)
             yield Batch(list(zip(groups, results, strict=True)), wall_s)

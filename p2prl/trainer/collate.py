@@ -116,7 +116,7 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
     for row, (_, group, trajectory) in enumerate(rows):
         completion = trajectory.completion
         num = len(ages[row])
-        drawn = [part.drawn for part in completion.segments for _ in range(part.num_tokens)]
+        drawn = [segment.drawn for segment in completion.segments for _ in range(segment.num_tokens)]
         ids[row, : lengths[row]] = [*group.prompt_ids, *completion.token_ids]
         age[row, :num] = ages[row]
         mask[row, :num] = drawn
@@ -169,8 +169,8 @@ def micro_batches(length: Sequence[int], budget: int, size: Sequence[int] = ()) 
 def _token_ages(completion: Completion, versions: Sequence[int]) -> list[int] | None:
     """Return the staleness of each token; None for segments that don't fit the tokens."""
     segments = completion.segments
-    if sum(part.num_tokens for part in segments) != len(completion.token_ids):
+    if sum(segment.num_tokens for segment in segments) != len(completion.token_ids):
         return None
-    if any(part.version >= len(versions) for part in segments):
+    if any(segment.version >= len(versions) for segment in segments):
         return None
-    return [versions[part.version] for part in segments for _ in range(part.num_tokens)]
+    return [versions[segment.version] for segment in segments for _ in range(segment.num_tokens)]

@@ -126,16 +126,16 @@ class Optimiser:
 
     def usual_square(self) -> float:
         """Return the mean square of recent gradients, summed over all values."""
-        parts = (part for _, square in self._averages.values() for part in slices_of(square))
-        total = sum(part.sum(dtype=torch.float64).item() for part in parts)
+        chunks = (chunk for _, square in self._averages.values() for chunk in slices_of(square))
+        total = sum(chunk.sum(dtype=torch.float64).item() for chunk in chunks)
         return total / (1 - self._learner.betas[1] ** self.num_steps) if self.num_steps else 0.0
 
     @torch.no_grad()
     def preview(self, name: str, gradient: Tensor, rate: Rate) -> Tensor:
         """Return the parameter's bf16 value after a step, which is not made."""
         result = torch.empty(gradient.shape, dtype=torch.bfloat16, device=gradient.device)
-        for part, master, _, _ in self._advance(name, gradient, rate, copies=True):
-            result.view(-1)[part] = master
+        for chunk, master, _, _ in self._advance(name, gradient, rate, copies=True):
+            result.view(-1)[chunk] = master
         return result
 
     @torch.no_grad()
@@ -146,11 +146,11 @@ class Optimiser:
             rest = self._rest[name].view(-1)
             if name not in self._averages:
                 self._averages[name] = (self._zeros(name), self._zeros(name))
-            for part, master, *moved in self._advance(name, gradient, rate, copies=False):
-                value[part], rest[part] = _split(master)
+            for chunk, master, *moved in self._advance(name, gradient, rate, copies=False):
+                value[chunk], rest[chunk] = _split(master)
                 for average, new in zip(self._averages[name], moved, strict=True):
                     if average.device != new.device:
-                        average.view(-1)[part] = new
+                        average.view(-1)[chunk] = new
         self.num_steps += 1
 
     def _advance(
@@ -167,23 +167,23 @@ class Optimiser:
         gradient = gradient.contiguous().view(-1)
         size = _slice_size(gradient)
         for begin in range(0, len(value), size):
-            part = slice(begin, begin + size)
-            master = _join(value[part], rest[part].to(device))
+            chunk = slice(begin, begin + size)
+            master = _join(value[chunk], rest[chunk].to(device))
             if name in self._averages:
-                mean, square = (average.view(-1)[part].to(device, copy=copies) for average in self._averages[name])
+                mean, square = (average.view(-1)[chunk].to(device, copy=copies) for average in self._averages[name])
             else:
                 mean = torch.zeros_like(master)
                 square = torch.zeros_like(master)
             if self._is_schedule_free:
-                self._schedule_free(master, gradient[part], mean, square, rate)
+                self._schedule_free(master, gradient[chunk], mean, square, rate)
             else:
                 adamw(
-                    [master], [gradient[part]], [mean], [square], [], [torch.tensor(float(self.num_steps))],
+                    [master], [gradient[chunk]], [mean], [square], [], [torch.tensor(float(self.num_steps))],
                     foreach=False, fused=gradient.is_cpu,
                     amsgrad=False, beta1=learner.betas[0], beta2=learner.betas[1], lr=rate.learning_rate,
                     weight_decay=learner.weight_decay, eps=EPS, maximize=False,
                 )  # fmt: skip
-            yield part, master, mean, square
+            yield chunk, master, mean, square
 
     def _schedule_free(self, master: Tensor, gradient: Tensor, lead: Tensor, square: Tensor, rate: Rate) -> None:
         """Make a step of Schedule-Free AdamW (Defazio et al., arXiv 2405.15682), in place.

@@ -14,7 +14,7 @@ GARBAGE = "not needed"
 PULLED = "a peer takes it"  # these, and ANCHOR, are why a version is kept
 
 
-class Part(msgspec.Struct, frozen=True):
+class ContentFile(msgspec.Struct, frozen=True):
     """A content of a version. An anchor `is_held` when the state file is."""
 
     kind: str
@@ -29,7 +29,7 @@ class Holding(msgspec.Struct, frozen=True):
     version: Version
     published_at: float
     state_bytes: int
-    parts: tuple[Part, ...]
+    parts: tuple[ContentFile, ...]
     kept: str
 
     @property
@@ -121,7 +121,7 @@ def _holding(manifest: Manifest, head: Version, held: Held, garbage: Garbage, ne
     version = manifest.version
     state_bytes = held.states.get(manifest.version.hash, 0)
     parts = tuple(
-        Part(
+        ContentFile(
             content.kind,
             content.base.step if content.base else None,
             content.content_bytes,

@@ -72,7 +72,7 @@ class Siege:
     async def __aenter__(self) -> "Siege":
         for number in range(len(self.places)):
             self.start(number)
-        await self.until(lambda: all(life.parts.versions.head.step > 1 for life in self.lives), 60)
+        await self.until(lambda: all(life.stores.versions.head.step > 1 for life in self.lives), 60)
         return self
 
     async def __aexit__(self, *failure: object) -> None:
@@ -105,7 +105,7 @@ class Siege:
         next(place for place in self.places if place.life is life).end_life()
 
     def leader(self) -> Life | None:
-        return next((life for life in self.lives if life.parts.leadership.leads), None)
+        return next((life for life in self.lives if life.stores.leadership.leads), None)
 
     async def until(self, holds: Callable[[], object], within_s: float) -> float:
         """Wait until this holds, and return how long it took."""
@@ -117,7 +117,7 @@ class Siege:
 
     def are_on(self, manifest_id: Hash, lives: Collection[Life] | None = None) -> int:
         """How many nodes run this version or one made from it."""
-        versions = [life.parts.versions for life in (self.lives if lives is None else lives)]
+        versions = [life.stores.versions for life in (self.lives if lives is None else lives)]
         return sum(each.tree.is_on_chain(each.head_id, manifest_id) for each in versions)
 
     def sign(self, give_to: int = 0, **changes) -> bytes:
@@ -131,7 +131,7 @@ class Siege:
 
     def publish_alone(self, life: Life, *, num_groups: int = GROUPS_PER_STEP, term: int | None = None) -> Hash:
         """Publish other weights with the node's key, by its own vote, trained on groups that nobody made."""
-        versions, me = life.parts.versions, life.context.me
+        versions, me = life.stores.versions, life.context.me
         parent, home = versions.head, life.context.home
         evil = codec.content_hash(b"evil" + versions.head_id) * (WEIGHTS_BYTES // 32)
         stored = store_version(lambda path: write_version(path, evil), Folders(home.states, home.blobs), (), True)
@@ -149,7 +149,7 @@ class Siege:
 
     async def claim(self, life: Life, for_s: float = 5.0) -> None:
         """Gossip leases for the node's own head, whoever leads."""
-        versions = life.parts.versions
+        versions = life.stores.versions
         head, head_id, num_groups = versions.head, versions.head_id, versions.num_groups
         for number in range(int(for_s)):
             lease = Lease(head.term, life.context.me, 1000 + number, head, head_id, 900, num_groups)
@@ -181,8 +181,8 @@ class Siege:
 
 async def trains_on(siege: Siege, within_s: float = 30.0) -> None:
     """Wait until every node has a version that a learner made after now."""
-    head = max(life.parts.versions.head.step for life in siege.lives)
-    await siege.until(lambda: all(life.parts.versions.head.step > head for life in siege.lives), within_s)
+    head = max(life.stores.versions.head.step for life in siege.lives)
+    await siege.until(lambda: all(life.stores.versions.head.step > head for life in siege.lives), within_s)
 
 
 def besieged(**options) -> Callable[[Callable[[Siege], Awaitable[None]]], Callable[[Path], None]]:

@@ -84,8 +84,8 @@ async def agreeing(siege: Siege) -> Scores:
     found: list[Scores] = []
 
     def look() -> list[Scores]:
-        others = (life for life in siege.lives if life.context.can_learn and not life.parts.leadership.leads)
-        found.extend(life.parts.evaluation.scores for life in others)
+        others = (life for life in siege.lives if life.context.can_learn and not life.stores.leadership.leads)
+        found.extend(life.stores.evaluation.scores for life in others)
         found[:] = [scores for scores in found if scores.agreed and scores.agreed.head.version.step]
         return found
 
@@ -128,10 +128,10 @@ async def test_one_other_learner_stops_nobody_but_warns_all(siege: Siege) -> Non
     await asyncio.sleep(10)
     assert siege.are_on(evil) == len(siege.lives) and siege.life(2).context.rosters.may_learn(thief.context.me)
     await trains_on(siege)
-    good = siege.life(2).parts.evaluation.scores.preferred
-    assert good is not None and good.step < siege.life(2).parts.versions.tree.link(evil).version.step
+    good = siege.life(2).stores.evaluation.scores.preferred
+    assert good is not None and good.step < siege.life(2).stores.versions.tree.link(evil).version.step
     siege.places.append(Place(siege.world, len(siege.places)))
-    joiner = siege.start(len(siege.places) - 1).parts.versions
+    joiner = siege.start(len(siege.places) - 1).stores.versions
     await siege.until(lambda: joiner.head.step and joiner.has_state(good), 40)
     await trains_on(siege)
     assert joiner.has_state(good), "kept for export"
@@ -148,8 +148,8 @@ def test_31_false_scores_of_members_make_no_learner_doubtful(
         keys = [await siege.stranger(number) for number in range(5)]
         for _ in range(60):
             leader = siege.leader() or siege.life(0)
-            tree = leader.parts.versions.tree
-            chain = [tree.link(each).version for each in islice(tree.ancestors(leader.parts.versions.head_id), 2)]
+            tree = leader.stores.versions.tree
+            chain = [tree.link(each).version for each in islice(tree.ancestors(leader.stores.versions.head_id), 2)]
             for version in [each for each in chain if each.step % SCORED.every == 0]:
                 for _, transport in keys:
                     await transport.call(leader.context.me, "score", codec.encode(ScoreReport(version, (0.0,), 0.0)))
@@ -175,11 +175,11 @@ async def test_33_who_publishes_noise_and_hands_over_at_once_is_to_blame(siege: 
     await agreeing(siege)
     thief = siege.leader()
     assert thief is not None
-    await siege.until(lambda: thief.parts.versions.head.step % 5 == 1, 60)
+    await siege.until(lambda: thief.stores.versions.head.step % 5 == 1, 60)
     siege.publish_alone(thief)
     await siege.claim(thief, 1)
     await siege.kill(thief)
-    seen = [life.parts.evaluation.scores for life in siege.lives[:2]]  # one of them leads now, the other judges
+    seen = [life.stores.evaluation.scores for life in siege.lives[:2]]  # one of them leads now, the other judges
     await siege.until(lambda: any(len(scores.doubtful) >= DOUBTFUL for scores in seen), 120)
     assert {scores.doubtful[0].head.learner for scores in seen if scores.doubtful} == {thief.context.me}
     assert all(siege.lives[-1].context.rosters.may_learn(life.context.me) for life in siege.lives[:2])

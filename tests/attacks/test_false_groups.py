@@ -86,14 +86,14 @@ class Copied(Cheat):
 def trained(siege: Siege, number: int) -> set[Hash]:
     """Return the groups of this node on which a step trained."""
     own = {row[0] for row in siege.places[number].database.run("SELECT id FROM groups WHERE own = 1")}
-    versions = siege.life(0).parts.versions
+    versions = siege.life(0).stores.versions
     listed = {*map(short_id, versions.tree.trained(versions.head_id))}
     return {group_id for group_id in own if short_id(group_id) in listed}
 
 
 def shuts_out(siege: Siege, life: Life) -> bool:
     leader = siege.leader()
-    return leader is not None and leader.parts.peers.is_quarantined(life.context.me)
+    return leader is not None and leader.stores.peers.is_quarantined(life.context.me)
 
 
 @besieged(num_nodes=6, is_dictated=True, engines=dict(zip(CHEATS, (Typed, Picked, Copied), strict=True)))
@@ -106,25 +106,25 @@ async def test_20_to_22_and_26_who_types_picks_or_copies_answers_is_out_within_a
     leader = siege.leader()
     assert leader is not None
     for number in CHEATS:
-        assert leader.parts.peers.verdicts(siege.places[number].peer).refused
+        assert leader.stores.peers.verdicts(siege.places[number].peer).refused
     await trains_on(siege)
 
 
 @besieged(num_nodes=4, is_dictated=True)
 async def test_35_only_ten_audited_groups_earn_a_standing_at_all_nodes_and_for_good(siege: Siege) -> None:
     """Typed answers are admitted, as their rewards are right."""
-    peers, honest, cheat = siege.life(0).parts.peers, siege.places[HONEST].peer, identity_of(77, 0).peer_id
+    peers, honest, cheat = siege.life(0).stores.peers, siege.places[HONEST].peer, identity_of(77, 0).peer_id
     for number in range(2 * store.NEW_GROUPS):
         peers.record_verdict(cheat, Verdict(bytes([number]) * 32, True, ""))
     assert peers.is_new(cheat)
     await siege.until(lambda: not peers.is_new(honest), 120)
     assert len(trained(siege, HONEST)) >= store.NEW_GROUPS
-    await siege.until(lambda: not siege.life(3).parts.peers.is_new(honest), 30)
+    await siege.until(lambda: not siege.life(3).stores.peers.is_new(honest), 30)
     await siege.kill(siege.life(3))
-    assert not siege.start(3).parts.peers.is_new(honest)
+    assert not siege.start(3).stores.peers.is_new(honest)
     leader = siege.leader()
     assert leader is not None
-    versions = leader.parts.versions
+    versions = leader.stores.versions
     recent = itertools.islice(versions.history(), min(8, siege.recipe.learner.max_age))
     assert all(versions.has_state(manifest.version) for _, manifest in recent), "kept for audits"
 
@@ -134,16 +134,16 @@ async def test_37_and_38_a_group_counts_once_and_with_all_its_tokens(siege: Sieg
     judge, cheat, replace = siege.life(0), siege.life(2), msgspec.structs.replace
     assert judge.loops.admission is not None
     kept: list[Group] = []
-    cheat.parts.groups.made = lambda group: kept.append(group) if group.versions[0].step else None
-    await siege.until(lambda: len(kept) > 1 and judge.parts.versions.age_of(kept[1].versions[0]) is not None, 60)
+    cheat.stores.groups.made = lambda group: kept.append(group) if group.versions[0].step else None
+    await siege.until(lambda: len(kept) > 1 and judge.stores.versions.age_of(kept[1].versions[0]) is not None, 60)
     copies = [replace(kept[0], made_at=kept[0].made_at + number) for number in range(3)]
     first, *others = kept[1].trajectories
     parts = Segment(0, 1), Segment(len(kept[1].versions), len(first.completion.token_ids) - 1)
     hidden = replace(first, completion=replace(first.completion, segments=parts))
-    old = replace(kept[1], versions=(*kept[1].versions, judge.parts.versions.base), trajectories=(hidden, *others))
+    old = replace(kept[1], versions=(*kept[1].versions, judge.stores.versions.base), trajectories=(hidden, *others))
     for group in (*copies, old):
         await judge.loops.admission.take(cheat.context.me, cheat.context.seal(group))
-    await siege.until(lambda: judge.parts.groups.counts.refused_here == {"counter_reused": 2, "too_old": 1}, 5)
+    await siege.until(lambda: judge.stores.groups.counts.refused_here == {"counter_reused": 2, "too_old": 1}, 5)
 
 
 def forge_rewards(group: Group) -> Group:
@@ -187,13 +187,13 @@ def test_27_who_forges_rewards_or_prompts_is_out_within_a_few_groups(
 async def test_19_who_chooses_its_prompts_shares_the_corner_of_new_keys(siege: Siege) -> None:
     leader, (honest, cheat) = siege.leader(), (siege.life(2), siege.life(3))
     assert leader is not None
-    peers, verdicts = leader.parts.peers, leader.loops.verdicts
+    peers, verdicts = leader.stores.peers, leader.loops.verdicts
     for number in range(store.NEW_GROUPS):
         for life in (honest, cheat):
             peers.record_verdict(life.context.me, Verdict(bytes([number]) * 32, True, ""))
     assert not verdicts.is_new(cheat.context.me)
     counters = itertools.count(2**40, 5000)  # about so far apart are those that give one of 5,000 prompts
-    cheat.parts.groups.next_counters = lambda num: tuple(itertools.islice(counters, num))
+    cheat.stores.groups.next_counters = lambda num: tuple(itertools.islice(counters, num))
     await siege.until(lambda: verdicts.is_new(cheat.context.me), 30)
     assert not verdicts.is_new(honest.context.me)
 
@@ -214,10 +214,10 @@ def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
 
     @besieged(num_nodes=6, is_dictated=True)
     async def attack(siege: Siege) -> None:
-        await siege.until(lambda: siege.life(0).parts.versions.head.step > 15, 120)
+        await siege.until(lambda: siege.life(0).stores.versions.head.step > 15, 120)
         of_standby, of_leader = (scored[each] for each in sorted(scored, key=lambda each: each._num_steps))
         done = set(siege.places[0].database.run("SELECT maker, counter FROM groups WHERE trained = 1")) & of_standby
         assert done and bool(done - of_leader) == (lie is None)
-        assert {reason for life in siege.lives for reason in life.parts.groups.counts.refused_here} <= {"too_old"}
+        assert {reason for life in siege.lives for reason in life.stores.groups.counts.refused_here} <= {"too_old"}
 
     attack(memory_path)

@@ -19,7 +19,7 @@ from tests.sim.life import Life
 
 
 def other_learner(siege: Siege) -> Life:
-    return next(life for life in siege.lives[:2] if not life.parts.leadership.leads)
+    return next(life for life in siege.lives[:2] if not life.stores.leadership.leads)
 
 
 @besieged()
@@ -34,8 +34,8 @@ async def test_13_a_learner_that_gives_nobody_its_versions_does_not_lead_for_lon
     evil = siege.publish_alone(thief)
     await siege.claim(thief)
     honest = [life for life in siege.lives if life is not thief]
-    head = max(life.parts.versions.head.step for life in honest)
-    await siege.until(lambda: all(life.parts.versions.head.step > head + 3 for life in honest), STARVED_S + 30)
+    head = max(life.stores.versions.head.step for life in honest)
+    await siege.until(lambda: all(life.stores.versions.head.step > head + 3 for life in honest), STARVED_S + 30)
     assert siege.are_on(evil, honest) == 0
 
 
@@ -61,12 +61,12 @@ async def test_15_a_newcomer_that_meets_only_an_old_swarm_says_so(siege: Siege) 
     old = siege.life(3)
     await siege.kill(siege.life(4))
     siege.network.partition([old.context.me, siege.places[4].peer], [life.context.me for life in siege.lives[:3]])
-    stale = old.parts.versions.head_id
+    stale = old.stores.versions.head_id
     await asyncio.sleep(30)
     newcomer = siege.start(4)
     await siege.until(lambda: "no_learner" in newcomer.context.log.notices, 40)
-    assert newcomer.parts.groups.counts.groups <= siege.recipe.learner.max_in_flight
-    assert siege.are_on(stale, [newcomer]) and newcomer.parts.versions.head_id == stale
+    assert newcomer.stores.groups.counts.groups <= siege.recipe.learner.max_in_flight
+    assert siege.are_on(stale, [newcomer]) and newcomer.stores.versions.head_id == stale
     siege.network.heal()
     await trains_on(siege)
     await siege.until(lambda: "no_learner" not in newcomer.context.log.notices, 20)
@@ -76,9 +76,9 @@ async def test_15_a_newcomer_that_meets_only_an_old_swarm_says_so(siege: Siege) 
 @pytest.mark.slow
 async def test_28_forty_keys_that_flood_all_with_requests_slow_no_step(siege: Siege) -> None:
     async def steps(for_s: float) -> int:
-        before = siege.life(0).parts.versions.head.step
+        before = siege.life(0).stores.versions.head.step
         await asyncio.sleep(for_s)
-        return siege.life(0).parts.versions.head.step - before
+        return siege.life(0).stores.versions.head.step - before
 
     async def flood(number: int) -> None:
         _, transport = await siege.stranger(number)

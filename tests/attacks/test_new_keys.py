@@ -32,8 +32,8 @@ def test_16_all_new_keys_together_have_a_quarter_of_each_batch(
 
     async def attack() -> None:
         async with Siege(memory_path, num_nodes=6) as siege:
-            head = siege.life(0).parts.versions.head.step
-            await siege.until(lambda: siege.life(0).parts.versions.head.step > head + 5, 120)
+            head = siege.life(0).stores.versions.head.step
+            await siege.until(lambda: siege.life(0).stores.versions.head.step > head + 5, 120)
             learners = {siege.places[0].peer, siege.places[1].peer}
             own = "SELECT id FROM groups WHERE own = 1"
             trusted = {
@@ -41,7 +41,7 @@ def test_16_all_new_keys_together_have_a_quarter_of_each_batch(
             }
             shares = [
                 sum(short_id(group) not in trusted for group in manifest.group_ids)
-                for _, manifest in siege.life(0).parts.versions.history()
+                for _, manifest in siege.life(0).stores.versions.history()
             ]
             assert len(shares) > 5 and max(shares) == GROUPS_PER_STEP // 4
 
@@ -51,7 +51,7 @@ def test_16_all_new_keys_together_have_a_quarter_of_each_batch(
 def test_17_a_quarantined_peer_that_returns_with_a_new_key_is_new(memory_path: Path) -> None:
     async def attack() -> None:
         async with Siege(memory_path, num_nodes=3) as siege:
-            peers = siege.life(0).parts.peers
+            peers = siege.life(0).stores.peers
             liar = siege.places[2].peer
             for number in range(store.NEW_GROUPS):
                 peers.record_verdict(liar, Verdict(bytes([number]) * 32, True, ""))
@@ -75,10 +75,10 @@ def test_18_two_hundred_keys_of_one_network_have_eight_places_and_a_newcomer_fin
             await asyncio.sleep(10)
             learners = [siege.life(0), siege.life(1)]  # the others call a few neighbours only
             for life in siege.lives:
-                assert len(life.parts.peers.live() & set(flood)) <= 8
+                assert len(life.stores.peers.live() & set(flood)) <= 8
             siege.network.networks[siege.places[3].peer] = "198.51.100.0/24"
             newcomer = siege.start(3).context.me
-            await siege.until(lambda: all(newcomer in life.parts.peers.live() for life in learners), 10)
+            await siege.until(lambda: all(newcomer in life.stores.peers.live() for life in learners), 10)
 
     run(attack)
 
@@ -91,7 +91,7 @@ def test_34_keys_that_make_the_swarm_look_huge_stop_nobody_from_drawing(
 
     async def attack() -> None:
         async with Siege(memory_path, num_nodes=4) as siege:
-            assert siege.life(0).parts.peers.num_members() > 10**11
+            assert siege.life(0).stores.peers.num_members() > 10**11
             await trains_on(siege)
 
     run(attack)
@@ -161,8 +161,8 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_lie(
             await asyncio.sleep(20)
             siege.places[3].database.run("DELETE FROM groups")  # those of before the attack prove nothing
             newcomer = siege.start(3)
-            assert siege.life(0).parts.peers.is_new(newcomer.context.me)
-            taken = await siege.until(lambda: newcomer.parts.groups.counts.admitted, 120)
+            assert siege.life(0).stores.peers.is_new(newcomer.context.me)
+            taken = await siege.until(lambda: newcomer.stores.groups.counts.admitted, 120)
             own = "SELECT COUNT(*) FROM groups WHERE own = 1 AND trained = 1"
             taken += await siege.until(lambda: siege.places[3].database.run(own)[0][0], 120 - taken)
             print(f"trained on after {taken:.1f} s")
@@ -183,9 +183,9 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_floo
         async with Siege(memory_path, num_nodes=3, is_dictated=True, learning=learning) as siege:
             siege.places += [Place(siege.world, number) for number in range(3, 64)]
             for number in range(3, 63):
-                siege.start(number).parts.leadership.allowance = lambda: Quota(math.inf, math.inf)
+                siege.start(number).stores.leadership.allowance = lambda: Quota(math.inf, math.inf)
             await asyncio.sleep(20)
-            assert len(siege.life(0).parts.groups.to_train()) > 300
+            assert len(siege.life(0).stores.groups.to_train()) > 300
             siege.start(63)
             own = "SELECT COUNT(*) FROM groups WHERE own = 1 AND trained = 1"
             print(f"trained on after {await siege.until(lambda: siege.places[63].database.run(own)[0][0], 120):.1f} s")

@@ -164,14 +164,14 @@ def test_52_junk_of_throwaway_keys_costs_under_a_tenth_of_the_versions(num_versi
     async def program(swarm: Swarm) -> None:
         await swarm.until(lambda: len(swarm.chain()) > num_versions, 200)
         leader = swarm.lives[0]
-        (template,) = leader.parts.groups.load([swarm.chain()[-1].groups[0].id]).values()
+        (template,) = leader.stores.groups.load([swarm.chain()[-1].groups[0].id]).values()
         attack = asyncio.create_task(flood(swarm, template))
         during = await versions_per_s(swarm, for_s)
         await end_tasks([attack])
         print(
-            f"{num_versions} versions a group: {during * pace.step_s:.1%} of the versions; {leader.parts.groups.counts}"
+            f"{num_versions} versions a group: {during * pace.step_s:.1%} of the versions; {leader.stores.groups.counts}"
         )
-        assert leader.parts.groups.counts.refused_here.keys() & {"undrawn", "undrawn_maker"}
+        assert leader.stores.groups.counts.refused_here.keys() & {"undrawn", "undrawn_maker"}
         assert during > 0.9 / pace.step_s and not swarm.trained_by()[-1]
         assert "junk_groups" in leader.context.log.notices
 
@@ -228,9 +228,9 @@ def test_54_the_next_leader_knows_who_lied_and_a_new_roster_pardons() -> None:
         await swarm.suffer(Crash(0, LEADER, 20.0))
         leader = swarm.lives[swarm.leader()]
         assert swarm.chain()[-1].node == 1 and "false_gradients" in leader.context.log.notices
-        assert not leader.context.log.faults.of(liar) and not leader.parts.leadership.is_seated(liar)
+        assert not leader.context.log.faults.of(liar) and not leader.stores.leadership.is_seated(liar)
         leader.context.rosters.take(sign_twins(swarm)[0])
-        assert await swarm.until(lambda: leader.parts.leadership.is_seated(liar), 5, 0.1)
+        assert await swarm.until(lambda: leader.stores.leadership.is_seated(liar), 5, 0.1)
 
     pace = Pace(step_s=1.0, speeds=(4.0, 2.0, 1.0), liars=(2,))
     learning = Learning(groups_per_step=6, max_in_flight=6, committee=3)
@@ -250,7 +250,7 @@ def test_55_recorded_leases_hide_no_old_swarm() -> None:
         for data in tape[:7]:  # gossipsub names the signer as the publisher, whoever passes a message on
             await asyncio.sleep(5)
             newcomer.context.transport._hear(EVERYBODY, leader.peer_id, data)
-        assert newcomer.parts.leadership.leader == leader.peer_id
+        assert newcomer.stores.leadership.leader == leader.peer_id
         assert "replay" in newcomer.context.log.notices["no_learner"].message
 
     play(replace(FOUR, num_nodes=3, num_learners=1, pace=Pace(step_s=4.0), events=(Join(9000, 2),)), program)

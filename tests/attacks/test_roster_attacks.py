@@ -44,8 +44,8 @@ async def test_2_a_learner_whose_time_is_over_stops_and_is_refused(siege: Siege)
     assert leader is not None
     number, other = (0, 1) if leader is siege.life(0) else (1, 0)
     siege.sign(number, revoke=[leader.context.me])
-    await siege.until(lambda: siege.life(other).parts.leadership.leads, 20)
-    assert not leader.parts.leadership.leads
+    await siege.until(lambda: siege.life(other).stores.leadership.leads, 20)
+    assert not leader.stores.leadership.leads
     await trains_on(siege)
     evil = siege.publish_alone(leader)
     await siege.claim(leader)
@@ -63,7 +63,7 @@ def test_3_a_huge_term_is_refused_and_the_next_election_works(memory_path: Path,
             await liar.context.transport.publish("lease", liar.context.seal(lease))
             await asyncio.sleep(0.2)
         leader = siege.leader()
-        assert leader is not None and all(life.parts.leadership.term < 2**20 for life in siege.lives)
+        assert leader is not None and all(life.stores.leadership.term < 2**20 for life in siege.lives)
         await siege.kill(leader)
         assert await siege.until(siege.leader, 10) < 5
         await trains_on(siege)
@@ -86,7 +86,7 @@ async def test_5_sixty_keys_that_refuse_their_votes_delay_no_successor(siege: Si
         await siege.stranger(number)
     await asyncio.sleep(5)
     leader = siege.leader()
-    assert leader is not None and len(leader.parts.peers.live()) > 60
+    assert leader is not None and len(leader.stores.peers.live()) > 60
     await siege.kill(leader)
     assert await siege.until(siege.leader, 10) < 5
     await trains_on(siege)
@@ -97,13 +97,13 @@ async def test_6_two_hundred_keys_that_claim_to_lead_change_nothing(siege: Siege
     leader = siege.leader()
     for number in range(200):
         key, transport = await siege.stranger(number)
-        lease = Lease(9, key.peer_id, 1, siege.life(2).parts.versions.head, bytes(32), 900, 10**6)
+        lease = Lease(9, key.peer_id, 1, siege.life(2).stores.versions.head, bytes(32), 900, 10**6)
         await transport.publish(
             "news", packed(codec.seal(lease, key, swarm := siege.recipe.swarm_id), swarm, key.peer_id)
         )
         await transport.stop()
     assert siege.leader() is leader
-    assert {life.parts.leadership.leader for life in siege.lives} == {leader.context.me if leader else ""}
+    assert {life.stores.leadership.leader for life in siege.lives} == {leader.context.me if leader else ""}
     await trains_on(siege)
 
 
@@ -130,7 +130,7 @@ async def test_7_recorded_leases_of_a_dead_leader_hold_up_nobody(siege: Siege) -
     successor = siege.leader()
     assert successor is not None
     await siege.until(
-        lambda: newcomer.parts.leadership.leader == successor.context.me, REPEAT_S + 2
+        lambda: newcomer.stores.leadership.leader == successor.context.me, REPEAT_S + 2
     )  # the next lease for all
     replaying.cancel()
 
@@ -162,7 +162,7 @@ async def test_10_one_new_roster_undoes_what_a_stolen_key_did(siege: Siege) -> N
     """The thief's chain is longer, honest learners went on from it, and its key still votes."""
     leader = siege.leader()
     assert leader is not None
-    good = leader.parts.versions.head_id
+    good = leader.stores.versions.head_id
     thief = next(life for life in siege.lives[:2] if life is not leader)
     thief_number = 0 if thief is siege.life(0) else 1
     evil = siege.publish_alone(thief)
@@ -185,7 +185,7 @@ async def test_10_one_new_roster_undoes_what_a_stolen_key_did(siege: Siege) -> N
 
 async def trains_on_from(siege: Siege, start: bytes, lives: list) -> None:
     def has_successor(life) -> bool:
-        versions = life.parts.versions
+        versions = life.stores.versions
         return versions.tree.is_on_chain(versions.head_id, start) and versions.head_id != start
 
     await siege.until(lambda: all(map(has_successor, lives)), 60)

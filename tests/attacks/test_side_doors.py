@@ -41,18 +41,18 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
     @besieged(num_nodes=3, is_dictated=is_dictated)
     async def attack(siege: Siege) -> None:
         judge, cheat, kept = siege.life(0), siege.life(2), list[Group]()
-        versions, admission = judge.parts.versions, judge.loops.admission
+        versions, admission = judge.stores.versions, judge.loops.admission
         assert admission is not None
         await siege.until(lambda: versions.head.step > siege.recipe.learner.max_age, 300)
-        cheat.parts.groups.made = lambda group: kept.append(group)
+        cheat.stores.groups.made = lambda group: kept.append(group)
         await siege.until(lambda: kept and versions.age_of(kept[0].versions[0]) is not None, 60)
         first = replace(versions.base, term=term)
         won = replace(admission._known, lottery=lambda *ticket: kept[0].prompt_index)  # as after enough tries
         monkeypatch.setattr(admission, "_known", won)
         sealed = cheat.context.seal(begun_under(first, kept[0]))
         await admission.take(cheat.context.me, sealed)
-        await siege.until(lambda: judge.parts.groups.counts.refused_here.get(reason), 2)
-        assert judge.parts.groups.body(codec.sealed_id(sealed)) is None
+        await siege.until(lambda: judge.stores.groups.counts.refused_here.get(reason), 2)
+        assert judge.stores.groups.body(codec.sealed_id(sealed)) is None
 
     attack(memory_path)
 
@@ -61,19 +61,19 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
 async def test_42_keys_that_a_thief_named_as_makers_are_new_again_after_one_roster(siege: Siege) -> None:
     leader, member, friend = siege.leader(), siege.life(2), identity_of(77, 0).peer_id
     assert leader is not None
-    await siege.until(lambda: not leader.parts.peers.is_new(member.context.me), 120)
-    number, good, tag = siege.lives.index(leader), leader.parts.versions.head_id, manifest.tag_of(friend)
+    await siege.until(lambda: not leader.stores.peers.is_new(member.context.me), 120)
+    number, good, tag = siege.lives.index(leader), leader.stores.versions.head_id, manifest.tag_of(friend)
     thief = siege.life(1 - number)
     await siege.until(lambda: siege.are_on(good) == 3, 30)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(manifest, "tag_of", lambda maker: tag)
         evil = [siege.publish_alone(thief) for _ in range(3 * store.NEW_GROUPS // GROUPS_PER_STEP)]
     await siege.claim(thief, 2)
-    await siege.until(lambda: not leader.parts.peers.is_new(friend), 30)
+    await siege.until(lambda: not leader.stores.peers.is_new(friend), 30)
     siege.sign(number, revoke=[thief.context.me], go_on_from=good)
     await siege.until(lambda: not siege.are_on(evil[0], [leader, member]), 60)
-    assert leader.parts.peers.is_new(friend) and member.parts.peers.is_new(friend)
-    assert not leader.parts.peers.is_new(member.context.me)
+    assert leader.stores.peers.is_new(friend) and member.stores.peers.is_new(friend)
+    assert not leader.stores.peers.is_new(member.context.me)
 
 
 @besieged(num_nodes=2)
@@ -86,7 +86,7 @@ async def test_43_invented_cards_neither_displace_nor_hide_the_swarms_own(siege:
     invented = [codec.seal(card, identity_of(78, number), swarm) for number in range(2 * MAX_CARDS)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(life.context.transport, "serve", lambda *served: None)
-        card_exchange.CardExchange(life.context, life.parts.peers)._keep("a proven member", invented)
+        card_exchange.CardExchange(life.context, life.stores.peers)._keep("a proven member", invented)
     assert msgspec.msgpack.decode(await transport.call(life.context.me, card_exchange.METHOD, b""))[0] == true
     assert len(Cards(life.context.home.passed_cards).all(now)) == MAX_CARDS
 
@@ -102,6 +102,6 @@ async def test_44_only_learners_get_gradients_and_checkpoints(siege: Siege) -> N
         return [item async for item in items]
 
     assert await pull(1, GRADIENT, PartRequest(name)) == [b"part"]
-    for method, request in ((GRADIENT, PartRequest(name)), (OPTIMISER, siege.life(0).parts.versions.head)):
+    for method, request in ((GRADIENT, PartRequest(name)), (OPTIMISER, siege.life(0).stores.versions.head)):
         with pytest.raises(PeerError, match="only"):
             await pull(2, method, request)

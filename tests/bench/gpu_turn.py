@@ -23,7 +23,7 @@ from p2prl.models.lora_rule import lora_of
 from p2prl.models.shape import find_shape
 from p2prl.planning.engine import SHARE, Plan
 from p2prl.planning.machine import GPU_OVERHEAD, plan_node
-from p2prl.planning.trainer import PassSize, learner_parts
+from p2prl.planning.trainer import PassSize, learner_memory_use
 from p2prl.recipe import Recipe, find
 from p2prl.recipe.sections import ModelSection, SamplingSection
 from p2prl.records import Group, Trajectory, Version
@@ -131,7 +131,7 @@ class Turn:
         return plan.weights_bytes + int(filled * plan.cache_bytes) + overhead
 
     def _quarter_pass_bytes(self) -> int:
-        parts = learner_parts(self._shape, self._recipe.learner, PASS_TOKENS // 4)
+        parts = learner_memory_use(self._shape, self._recipe.learner, PASS_TOKENS // 4)
         return parts.total - parts.optimiser + GPU_OVERHEAD  # the optimiser waits in RAM
 
     async def _load(self, weights: Path, version: Version) -> None:

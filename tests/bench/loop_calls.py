@@ -24,8 +24,8 @@ from p2prl.groups.exchange import MAX_OFFERS, MAX_PREFIXES
 from p2prl.groups.store import KNOWN_S
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.control import ROWS_AT_ONCE
-from p2prl.node.parts import Parts
 from p2prl.node.status import peer_rows
+from p2prl.node.stores import Stores
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.record_exchange import RecordExchange
 from p2prl.peers.store import NEW_GROUPS
@@ -35,7 +35,7 @@ from p2prl.runtime import codec
 from p2prl.versions.sync.follower import upstream
 from tests import factories
 from tests.bench.report import median
-from tests.parts import database_of, make_parts, status_of
+from tests.stores import database_of, make_stores, status_of
 
 NUM = 10_000
 ROUNDS = 30
@@ -59,12 +59,12 @@ def main() -> None:
         print(f"among {swarm}:")
         with tempfile.TemporaryDirectory() as folder:
             database = database_of(Path(folder))
-            parts = make_parts(Path(folder), database, clock=Still(), recipe=founded() if has_founder else None)
+            stores = make_stores(Path(folder), database, clock=Still(), recipe=founded() if has_founder else None)
             if has_founder:
-                name_as_learner(parts)
-            fill(parts)
-            timed = peer_calls(parts) | group_calls(parts) | ({} if has_founder else large_calls(parts))
-            slow += [f"{name} ({swarm})" for name, call in timed.items() if report(name, call, parts) > MAX_MS]
+                name_as_learner(stores)
+            fill(stores)
+            timed = peer_calls(stores) | group_calls(stores) | ({} if has_founder else large_calls(stores))
+            slow += [f"{name} ({swarm})" for name, call in timed.items() if report(name, call, stores) > MAX_MS]
             database.close()
     sys.exit(f"over {MAX_MS:g} ms: {', '.join(slow)}" if slow else 0)
 
@@ -74,30 +74,30 @@ def founded() -> Recipe:
     return recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"founder": FOUNDER.peer_id})})
 
 
-def name_as_learner(parts: Parts, *others: str) -> None:
-    context = parts.context
+def name_as_learner(stores: Stores, *others: str) -> None:
+    context = stores.context
     roster = make_roster(None, context.unix(), until=context.unix() + 3600, add=[context.me, *others])
     write_roster(context.home.of(context.swarm).roster, codec.seal(roster, FOUNDER, context.swarm))
     context.rosters.look()
     assert context.rosters.may_learn(context.me)
 
 
-def fill(parts: Parts) -> None:
+def fill(stores: Stores) -> None:
     """Half of the groups are of new keys and wait to be fetched; the others, of proven keys, wait to be trained on."""
-    version = parts.versions.base
-    info = parts.peers.describe(version)
+    version = stores.versions.base
+    info = stores.peers.describe(version)
     for number in range(NUM):
         for _ in range(2 * NEW_GROUPS * (number >= NUM // 2)):
-            parts.peers.record_verdict(peer(number), Verdict(codec.ZERO_HASH, True, ""))
-        parts.peers.heard(peer(number))
-        parts.peers.record(msgspec.structs.replace(info, peer_id=peer(number)))
+            stores.peers.record_verdict(peer(number), Verdict(codec.ZERO_HASH, True, ""))
+        stores.peers.heard(peer(number))
+        stores.peers.record(msgspec.structs.replace(info, peer_id=peer(number)))
     for number in range(NUM // 2):
-        parts.groups.heard(announcement(parts, number, 1))
+        stores.groups.heard(announcement(stores, number, 1))
         group = msgspec.structs.replace(factories.group(counter=number), maker=peer(NUM // 2 + number))
-        parts.groups.admit(
+        stores.groups.admit(
             group,
             codec.content_hash(b"admitted %d" % number),
-            codec.seal(group, factories.identity(0), parts.context.swarm),
+            codec.seal(group, factories.identity(0), stores.context.swarm),
         )
 
 
@@ -105,20 +105,20 @@ def peer(number: int) -> str:
     return f"12D3KooW{number:044d}"
 
 
-def announcement(parts: Parts, number: int, num_groups: int) -> Announcement:
+def announcement(stores: Stores, number: int, num_groups: int) -> Announcement:
     ids = (codec.content_hash(b"%d %d" % (number, each)) for each in range(num_groups))
-    return Announcement(peer(number), tuple(GroupHeader(each, 4000, parts.versions.base, 8, 0.5) for each in ids))
+    return Announcement(peer(number), tuple(GroupHeader(each, 4000, stores.versions.base, 8, 0.5) for each in ids))
 
 
-def peer_calls(parts: Parts) -> dict[str, Callable[[], object]]:
-    context, peers, numbers = parts.context, parts.peers, itertools.count(NUM)
-    records = RecordExchange(context, peers, lambda: parts.versions.head, lambda _: asyncio.sleep(0), print)
+def peer_calls(stores: Stores) -> dict[str, Callable[[], object]]:
+    context, peers, numbers = stores.context, stores.peers, itertools.count(NUM)
+    records = RecordExchange(context, peers, lambda: stores.versions.head, lambda _: asyncio.sleep(0), print)
     loop, connected = PeersLoop(context, peers, records, print), frozenset(map(peer, range(NUM)))
     known = peers.infos()[peers.others()[0]]
 
     def rank_anew() -> None:
         peers.record(msgspec.structs.replace(known, sequence=next(numbers)))
-        parts.leadership._facts()
+        stores.leadership._facts()
 
     def count_anew() -> None:
         peers._members._counted_at = -math.inf  # as once a second
@@ -128,21 +128,21 @@ def peer_calls(parts: Parts) -> dict[str, Callable[[], object]]:
         "live peers": peers.live,
         "one more peer is heard": lambda: peers.heard(peer(next(numbers))),
         "peers to call": count_anew,
-        "facts for the election": parts.leadership._facts,
+        "facts for the election": stores.leadership._facts,
         "the same after a new record": rank_anew,
         "whom to ask for a version": lambda: upstream(codec.ZERO_HASH, peer(0), context.me, peers.probable(), NUM),
-        "the status": lambda: status_of(parts),
-        "rows of the table of peers": lambda: list(itertools.islice(peer_rows(parts), ROWS_AT_ONCE)),
+        "the status": lambda: status_of(stores),
+        "rows of the table of peers": lambda: list(itertools.islice(peer_rows(stores), ROWS_AT_ONCE)),
         "the peer table is swept": peers.expire,
         "addresses are saved": peers.save_addresses,
     }
 
 
-def group_calls(parts: Parts) -> dict[str, Callable[[], object]]:
-    peers, groups, numbers = parts.peers, parts.groups, itertools.count(NUM)
+def group_calls(stores: Stores) -> dict[str, Callable[[], object]]:
+    peers, groups, numbers = stores.peers, stores.groups, itertools.count(NUM)
     limits = itertools.count(64, 64)  # so that each call finds room for more
     digest = groups.digest(MAX_PREFIXES)
-    offers = [announcement(parts, next(numbers), MAX_OFFERS) for _ in range(ROUNDS)]
+    offers = [announcement(stores, next(numbers), MAX_OFFERS) for _ in range(ROUNDS)]
 
     def take_offers() -> None:
         offered = offers.pop()
@@ -155,14 +155,14 @@ def group_calls(parts: Parts) -> dict[str, Callable[[], object]]:
         "our own waiting groups": groups.waiting,
         "digest of the groups": lambda: groups.digest(MAX_PREFIXES),
         "a digest is answered": lambda: list(itertools.islice(groups.missing(digest), MAX_OFFERS)),
-        "eight more groups are heard of": lambda: groups.heard(announcement(parts, next(numbers), 8)),
+        "eight more groups are heard of": lambda: groups.heard(announcement(stores, next(numbers), 8)),
         "a digest's offers are taken": take_offers,
         "old groups are forgotten": groups.expire,
-        "the same when all are old": lambda: groups._queue.expire(parts.context.now(), KNOWN_S, min_step=1),
+        "the same when all are old": lambda: groups._queue.expire(stores.context.now(), KNOWN_S, min_step=1),
     }
 
 
-def large_calls(parts: Parts) -> dict[str, Callable[[], object]]:
+def large_calls(stores: Stores) -> dict[str, Callable[[], object]]:
     """Return the calls for one group of 16 answers with 4,096 tokens each. Other tasks run between them."""
     sampling = msgspec.structs.replace(factories.SAMPLING, max_new_tokens=4096)
     rules = msgspec.structs.replace(factories.RULES, sampling=sampling, group_size=16, vocab_size=151_936)
@@ -177,15 +177,15 @@ def large_calls(parts: Parts) -> dict[str, Callable[[], object]]:
         "a large group is packed": lambda: codec.encode(group),
         "a large group is unpacked": lambda: codec.decode(payload, Group),
         "a large group is examined": lambda: admission.examine(group, group_id, group.maker, rules, known),
-        "a large group is saved": lambda: parts.groups.admit(group, next(ids), data),
+        "a large group is saved": lambda: stores.groups.admit(group, next(ids), data),
     }
 
 
-def report(name: str, call: Callable[[], object], parts: Parts) -> float:
+def report(name: str, call: Callable[[], object], stores: Stores) -> float:
     """Print the milliseconds of a call, and return those of its worst round."""
     cpu_ms, wall_ms = [], []
     for _ in range(ROUNDS):
-        asyncio.run(parts.groups.make_room())  # as the loops do before they save a group
+        asyncio.run(stores.groups.make_room())  # as the loops do before they save a group
         began, began_cpu = time.perf_counter(), time.thread_time()
         call()
         cpu_ms.append(1000 * (time.thread_time() - began_cpu))

@@ -192,7 +192,7 @@ def look(now: float, places: Sequence[Place]) -> Look:
     parts, moved, calls, gossiped = {}, {}, {}, {}
     for place in places:
         if place.life is not None and (node := place.life.world.network.node(place.peer)):  # else it starts still
-            parts[place.number], calls[place.number] = place.life.parts, node.num_calls
+            parts[place.number], calls[place.number] = place.life.stores, node.num_calls
             gossiped[place.number] = node.num_gossiped
     for number, each in parts.items():
         traffic = each.context.transport.traffic()

@@ -113,7 +113,7 @@ def measure(scenario: Scenario, num_versions: int, say: Say) -> dict[str, float]
     """Return rates and shares of the learner's time. A version with a smaller batch counts as that share of a version."""
 
     async def reach(swarm: Swarm, step: int) -> dict[type, float]:
-        versions = swarm.lives[0].parts.versions
+        versions = swarm.lives[0].stores.versions
         while (before := versions.head.step) < step:
             await swarm.until(lambda: versions.head.step > before, LIMIT_S, 0.1)
             metrics = swarm.chain()[-1].manifest.metrics

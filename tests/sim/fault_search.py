@@ -220,7 +220,8 @@ class _Search:
         began = swarm.now
         if not await self._watch(lambda: self._have_one_head(began), HEAL_S + HEAL_VERSIONS * self._version_s):
             heads = {
-                n: (str(life.parts.versions.head), life.parts.leadership.leader[-4:]) for n, life in swarm.lives.items()
+                n: (str(life.stores.versions.head), life.stores.leadership.leader[-4:])
+                for n, life in swarm.lives.items()
             }
             moves = any(version.at > began for version in swarm.recorder.published.values())
             self._broke("one head" if moves else "progress", f"heads and leaders after healing: {heads}")
@@ -260,9 +261,9 @@ class _Search:
         """Whether all follow one leader, and versions of one chain that were made after `since`."""
         swarm = self._swarm
         best = swarm.best()
-        heads = [life.parts.versions.head_id for life in swarm.lives.values()]
+        heads = [life.stores.versions.head_id for life in swarm.lives.values()]
         are_new = all(head in swarm.recorder.published and swarm.recorder.published[head].at > since for head in heads)
-        leaders = {life.parts.leadership.leader for life in swarm.lives.values()}
+        leaders = {life.stores.leadership.leader for life in swarm.lives.values()}
         are_new &= all(life.context.swarm == swarm.swarm_id for life in swarm.lives.values())
         return (
             len(heads) == len(swarm.places)
@@ -274,7 +275,7 @@ class _Search:
     def _check_peers(self, number: int, life: Life) -> None:
         for place in self._swarm.places:
             charges = {
-                "quarantines": life.parts.peers.is_quarantined(place.peer),
+                "quarantines": life.stores.peers.is_quarantined(place.peer),
                 "counts faults of": life.context.log.faults.of(place.peer),
                 "suspects the prompts of": life.loops.verdicts._counters.are_chosen(place.peer),
             }
@@ -293,7 +294,7 @@ class _Search:
         """A node that says "health good" for long, and makes groups, has some of them in a version."""
         now = self._swarm.now
         before, since = self._healthy.get(number, (None, now))
-        if life.status().health or not life.parts.versions.head.step or before is not life:
+        if life.status().health or not life.stores.versions.head.step or before is not life:
             self._healthy[number] = life, now
             return
         if now - since < 2 * self._patience_s:
@@ -358,7 +359,7 @@ class _Search:
         waiting = {
             row.id
             for life in swarm.lives.values()
-            for row in life.parts.groups.to_train() + life.parts.groups.to_score()
+            for row in life.stores.groups.to_train() + life.stores.groups.to_score()
         }
         given_up = {each.group: each for each in recorder.given_up if recorder.made[each.group].node == each.node}
         for group, made in recorder.made.items():
@@ -405,10 +406,10 @@ class _Search:
             for name, size in table_sizes(life).items():
                 if size > HISTORY.get(name, MAX_ROWS) + num_returned:
                     self._broke("bounded tables", f"{name} of node {number} has {size} rows")
-            horizon = life.parts.versions.head.step - 2 * max_age - HEAL_VERSIONS
+            horizon = life.stores.versions.head.step - 2 * max_age - HEAL_VERSIONS
             if any(
-                row.version.step < horizon and (life.parts.groups.staleness(row) or 0) > max_age + HEAL_VERSIONS
-                for row in life.parts.groups.to_train()
+                row.version.step < horizon and (life.stores.groups.staleness(row) or 0) > max_age + HEAL_VERSIONS
+                for row in life.stores.groups.to_train()
             ):
                 self._broke("bounded tables", f"node {number} keeps groups that are too old")
         if (num_tasks := len(asyncio.all_tasks())) > MAX_TASKS * self._scenario.num_nodes:
@@ -419,7 +420,7 @@ def table_sizes(life: Life) -> Counter[str]:
     """Return the length of each container that the node's own objects hold."""
     sizes = Counter[str]()
     seen = set[int]()
-    objects: list[object] = [life.parts, life.loops]
+    objects: list[object] = [life.stores, life.loops]
     while objects:
         owner = objects.pop()
         for name, value in getattr(owner, "__dict__", {}).items():

@@ -19,8 +19,8 @@ from p2prl.core.lineage import continued
 from p2prl.core.ports import Ports
 from p2prl.errors import P2prlError, StoreError
 from p2prl.node.loops import Loops
-from p2prl.node.parts import Parts, open_parts
 from p2prl.node.status import Rates, make_status
+from p2prl.node.stores import Stores, open_stores
 from p2prl.recipe import Recipe
 from p2prl.records import Group, GroupHeader, Hash, Hello
 from p2prl.runtime.clock import Clock
@@ -101,7 +101,7 @@ class Place:
 
     def totals(self) -> "Totals":
         """Over all lives."""
-        return self.past if self.life is None else self.past.plus(self.life.parts)
+        return self.past if self.life is None else self.past.plus(self.life.stores)
 
     def spoil_disk(self, is_bad: bool) -> None:
         """Make all writes of the store, of weights and of the trainer fail, or work again."""
@@ -118,12 +118,12 @@ class Totals:
     refused: tuple[tuple[str, int], ...] = ()
     sent: tuple[tuple[str, int], ...] = ()
 
-    def plus(self, parts: Parts) -> "Totals":
-        counts = parts.groups.counts
+    def plus(self, stores: Stores) -> "Totals":
+        counts = stores.groups.counts
         return Totals(
             self.made + counts.groups,
             added(self.refused, counts.refused_here),
-            added(self.sent, parts.context.transport.traffic().sent),
+            added(self.sent, stores.context.transport.traffic().sent),
         )
 
 
@@ -154,7 +154,7 @@ class Life:
             events=Ring(RING_EVENTS),
             write=self._log,
         )
-        self.parts = open_parts(self.context, place.database, start, boot)
+        self.stores = open_stores(self.context, place.database, start, boot)
         self._observe()
         pace, gpu = place.pace or world.pace, Gpu()
         if pace.speeds:
@@ -162,29 +162,29 @@ class Life:
             pace = msgspec.structs.replace(pace, lot_group_s=pace.lot_group_s / speed)
             self.context.measures.learn_speed = int(100 * speed)
         self.engine = ScriptedChild("engine", lambda setup: EngineScript(setup, pace, gpu))
-        base = self.parts.versions.base
+        base = self.stores.versions.base
         self.learner = ScriptedChild(
             "learner", lambda setup: LearnerScript(setup, pace, base, gpu, place.number in pace.liars)
         )
         self.learner.is_disk_bad = lambda: place.is_disk_bad
         self.environment = ScriptedEnvironment(pace, has_reward_code=world.recipe.has_reward_code)
         ports = Ports(self.engine, self.learner, self.environment)
-        self.loops = Loops(self.parts, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu)
+        self.loops = Loops(self.stores, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu)
         self.fatal: P2prlError | None = None  # with which the daemon would end
         self._starting = asyncio.create_task(
             self._start(), name=f"start node {place.number}", context=context_of(place.peer)
         )
 
     def status(self) -> Status:
-        return make_status(self.parts, self.loops, Rates())
+        return make_status(self.stores, self.loops, Rates())
 
     def _observe(self) -> None:
         """Tell the recorder what really happens to groups and versions, and put the disk's faults into the weights' way."""
         recorder = self.world.recorder
         now = self.world.clock.monotonic
         number = self._place.number
-        groups = self.parts.groups
-        versions = self.parts.versions
+        groups = self.stores.groups
+        versions = self.stores.versions
         made, give_up, publish, add_state = groups.made, groups._give_up, versions.publish, versions.files.add_state
 
         def on_made(group: Group, sealed: bytes = b"") -> GroupHeader | None:

@@ -264,16 +264,16 @@ class Swarm:
         return not self._tasks
 
     def leader(self) -> int | None:
-        leaderships = ((life.parts.leadership, number) for number, life in self.lives.items())
+        leaderships = ((life.stores.leadership, number) for number, life in self.lives.items())
         return max(((each.term, number) for each, number in leaderships if each.leads), default=(0, None))[1]
 
     def best(self) -> Versions:
         """Return the versions of the node with the best head."""
 
         def rank(life: Life) -> tuple[bool, OrderKey]:
-            return life.context.swarm == self.swarm_id, life.parts.versions.tree.key(life.parts.versions.head_id)
+            return life.context.swarm == self.swarm_id, life.stores.versions.tree.key(life.stores.versions.head_id)
 
-        return max(self.lives.values(), key=rank).parts.versions
+        return max(self.lives.values(), key=rank).stores.versions
 
     def chain(self) -> list[Published]:
         """Return the versions of the best chain, the oldest first."""
@@ -336,7 +336,9 @@ class Swarm:
                 await self._crash([self._place(node).number], for_s)
             case scenarios.LearnersDown(_, for_s):
                 validators = {
-                    self._number_of[peer] for life in self.lives.values() for peer in life.parts.leadership.validators()
+                    self._number_of[peer]
+                    for life in self.lives.values()
+                    for peer in life.stores.leadership.validators()
                 }
                 among_friends = sorted({*range(self.scenario.num_bootstraps), *validators})
                 await self._crash(range(self.scenario.num_learners) or among_friends, for_s)
@@ -394,7 +396,7 @@ class Swarm:
             return [life for life in self.lives.values() if life.context.can_learn and not life.fatal]
 
         await self.until(learners, math.inf, 1.0)
-        context, versions = learners()[0].context, learners()[0].parts.versions
+        context, versions = learners()[0].context, learners()[0].stores.versions
         assert context.rosters.newest is not None
         shutil.copyfile(versions.state_path(versions.head), self.world.folder / versions.head.hash.hex())
         recipe = successor_of(context.recipe, versions.head, learner={"learning_rate": 1e-4})
@@ -453,10 +455,10 @@ class Swarm:
         return self.world.network.partition(side, {place.peer for place in self.places} - side, one_way=one_way)
 
     def _fell(self, place: Place, life: Life) -> None:
-        parts = life.parts
-        waiting = tuple(row.id.hex() for row in parts.groups.to_train())
-        term = max(parts.leadership.term, parts.versions.head.term)
-        self.recorder.falls.append(Fall(self.now, place.number, parts.leadership.leads, term, waiting))
+        stores = life.stores
+        waiting = tuple(row.id.hex() for row in stores.groups.to_train())
+        term = max(stores.leadership.term, stores.versions.head.term)
+        self.recorder.falls.append(Fall(self.now, place.number, stores.leadership.leads, term, waiting))
 
     def _ended(self, place: Place) -> None:
         self.recorder.gone(place.number)
@@ -478,7 +480,7 @@ class Swarm:
         for place in self.places:
             if place.life is None:
                 continue
-            versions, leadership, node = place.life.parts.versions, place.life.parts.leadership, place.number
+            versions, leadership, node = place.life.stores.versions, place.life.stores.leadership, place.number
             head = versions.head
             self._newest = max(self._newest, head.step)
             self.recorder.head(HeadMove(now, node, str(head), head.term, head.step, versions.num_groups))
@@ -519,7 +521,7 @@ class Swarm:
 
     def _steps(self) -> tuple[tuple[Step, ...], dict[bytes, int]]:
         """Every version known to a living node; how far each on the best chain is behind its head."""
-        living = [place.life.parts.versions for place in self.places if place.life is not None]
+        living = [place.life.stores.versions for place in self.places if place.life is not None]
         sealed = {id: data for versions in living for id, data in versions.table.all()}
         manifests = {id: codec.unseal(data, Manifest, self.world.recipe.swarm_id).record for id, data in sealed.items()}
         behind: dict[bytes, int] = {}
@@ -552,8 +554,8 @@ class Swarm:
     def _end(self, place: Place, behind: dict[bytes, int]) -> End:
         if place.life is None:
             return End(place.number, False, "", None, ())
-        versions = place.life.parts.versions
-        waiting = tuple(row.id.hex() for row in place.life.parts.groups.waiting())
+        versions = place.life.stores.versions
+        waiting = tuple(row.id.hex() for row in place.life.stores.groups.waiting())
         return End(place.number, True, str(versions.head), behind.get(versions.head_id), waiting)
 
     def _makers(self) -> dict[str, int]:

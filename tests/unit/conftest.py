@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.runtime.database import Database
-from tests.parts import database_of, make_parts
+from tests.stores import database_of, make_stores
 from tests.unit.version_nodes import Swarm
 
 Told = list[tuple[str, str, dict[str, object]]]
-MakeParts = Callable[..., Parts]
+MakeStores = Callable[..., Stores]
 
 
 @pytest.fixture
@@ -28,16 +28,16 @@ def told() -> Told:
 
 
 @pytest.fixture
-def open_node_parts(tmp_path: Path, told: Told) -> Iterator[MakeParts]:
+def open_node_stores(tmp_path: Path, told: Told) -> Iterator[MakeStores]:
     """Each call is another run of one node in the same home."""
     databases: list[Database] = []
 
-    def make(**options) -> Parts:
+    def make(**options) -> Stores:
         for database in databases:
             database.close()
         databases.append(database_of(tmp_path / "home"))
         write = lambda level, event, values: told.append((level, event, values))  # noqa: E731
-        return make_parts(tmp_path / "home", databases[-1], write=write, **options)
+        return make_stores(tmp_path / "home", databases[-1], write=write, **options)
 
     yield make
     for database in databases:
@@ -45,5 +45,5 @@ def open_node_parts(tmp_path: Path, told: Told) -> Iterator[MakeParts]:
 
 
 @pytest.fixture
-def parts(open_node_parts: MakeParts) -> Parts:
-    return open_node_parts()
+def stores(open_node_stores: MakeStores) -> Stores:
+    return open_node_stores()

@@ -11,7 +11,7 @@ import numpy as np
 from p2prl.config import NodeConfig
 from p2prl.core.context import NodeContext
 from p2prl.models.state import state_hash
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.recipe import find
 from p2prl.records import Content, Manifest, Version
 from p2prl.runtime import codec
@@ -24,9 +24,9 @@ from p2prl.versions.sync.follower import Follower
 from p2prl.versions.sync.weights import WeightsFetcher
 from p2prl.versions.weight_files import path_of
 from tests import factories
-from tests.parts import database_of, make_parts
 from tests.sim.memory_transport import Conditions, MemoryNetwork
 from tests.sim.scripted_ports import write_version
+from tests.stores import database_of, make_stores
 
 NUM_WORDS = 20_000
 Tell = Callable[[int, Version, Version, list[Content]], list[Content]]
@@ -43,16 +43,16 @@ def words(step: int) -> bytes:
 
 @dataclasses.dataclass
 class Node:
-    parts: Parts
+    stores: Stores
     follower: Follower
 
     @property
     def context(self) -> NodeContext:
-        return self.parts.context
+        return self.stores.context
 
     @property
     def versions(self) -> Versions:
-        return self.parts.versions
+        return self.stores.versions
 
     @property
     def fetcher(self) -> WeightsFetcher:
@@ -88,7 +88,7 @@ class Swarm:
         """Each call with a number is another run of that node."""
         home = self.folder / f"n{number}"
         self._databases.append(database_of(home, self._clock))
-        parts = make_parts(
+        stores = make_stores(
             home,
             self._databases[-1],
             number=number,
@@ -99,7 +99,7 @@ class Swarm:
             config=config,
             write=lambda level, event, values: None,
         )
-        return Node(parts, Follower(parts.context, parts.peers, parts.versions))
+        return Node(stores, Follower(stores.context, stores.peers, stores.versions))
 
     def grow(
         self, num: int, anchors: Sequence[int] = (), since: dict[int, int] | None = None, tell: Tell | None = None

@@ -78,7 +78,7 @@ def run(
     team = cluster.find()
     if team is not None and team.number:
         echo(f"this is GPU {team.gpu} of the learner on {team.host}", err=True)
-        raise click.exceptions.Exit(cluster.take_part(team))
+        raise click.exceptions.Exit(cluster.join_cluster(team))
     home = home_of(ctx)
     check_room(home)
     options = {"log.level": invocation(ctx).log_level, "node.role": role, "rollout.engine": engine}
@@ -207,7 +207,7 @@ class _Runner:
 
         home = self._home
         node = await open_node(home, setup.settings, setup.recipe)
-        context = node.parts.context
+        context = node.stores.context
         serve_recipe(context, setup.text)
         log = Logs(setup.settings.log.level, file=home.log_file, ring=context.log.events)
         node.control.logs_source = log
@@ -257,7 +257,7 @@ def _introduce(home: Home, node: "Node") -> None:
     from p2prl.cli.swarm.founder import describe
     from p2prl.cli.swarm.join import joined_recipe
 
-    context = node.parts.context
+    context = node.stores.context
     recipe = context.recipe
     is_guest = any(joined_recipe(home, swarm).exists() for swarm in (recipe.root_id, *context.lineage.links))
     echo(describe(recipe, context.rosters, is_guest=is_guest), err=True)

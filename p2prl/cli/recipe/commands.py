@@ -8,8 +8,8 @@ import click
 
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.recipe.env import check_environment, check_text, reply_of
+from p2prl.cli.recipe.inputs import check_prompts, check_source, task_section
 from p2prl.cli.recipe.new import new
-from p2prl.cli.recipe.parts import check_prompts, check_source, task_section
 from p2prl.cli.recipe.successor import continue_, follow
 from p2prl.cli.recipe.trial import try_
 from p2prl.cli.render import echo

@@ -18,8 +18,8 @@ import click
 
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.env import checked_params, parse_params
+from p2prl.cli.recipe.inputs import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, Task, check_free, check_source, make_task
 from p2prl.cli.recipe.model_checks import set_model, template_option
-from p2prl.cli.recipe.parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, Task, check_free, check_source, make_task
 from p2prl.cli.recipe.trial import (
     LORA_RATE,
     NUM_TASKS,

@@ -247,7 +247,7 @@ def _settings(home: Home) -> "NodeConfig":
 
 def _check_runs_here(home: Home, parent: "Recipe", draft: "Recipe", trust_code: bool | None) -> None:
     """Try all that changed: a successor that does not start would stop every member."""
-    from p2prl.cli.recipe.parts import check_prompts
+    from p2prl.cli.recipe.inputs import check_prompts
     from p2prl.environments.rewards.consent import decision
     from p2prl.node.base_model import try_objective
     from p2prl.node.node import try_reward_code

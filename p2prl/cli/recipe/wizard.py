@@ -13,7 +13,7 @@ import click
 
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.env import checked_params, parse_params
-from p2prl.cli.recipe.parts import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, Task, check_free, check_source, make_task
+from p2prl.cli.recipe.inputs import FOR_BUILTIN, FOR_HUB, LARGE, SMALL, Task, check_free, check_source, make_task
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, P2prlError
 

@@ -74,13 +74,13 @@ class Head:
     @torch.no_grad()
     def distributions(self, hidden: Tensor, tokens: Tokens) -> Iterator[tuple[slice, Tensor]]:
         """Yield slices of the tokens, with the log-probs [n, V] that each was sampled by."""
-        for part in _slices(len(tokens.ids), hidden.shape[1] if self.layer is None else len(self.layer.weight)):
-            states = hidden[part].float()
-            temperature = tokens.temperature[part]
+        for chunk in _slices(len(tokens.ids), hidden.shape[1] if self.layer is None else len(self.layer.weight)):
+            states = hidden[chunk].float()
+            temperature = tokens.temperature[chunk]
             if self.layer is None:
-                yield part, (states / temperature[:, None]).log_softmax(-1)
+                yield chunk, (states / temperature[:, None]).log_softmax(-1)
             else:
-                yield part, _all_logits(states, self.layer.weight, temperature).log_softmax(-1)
+                yield chunk, _all_logits(states, self.layer.weight, temperature).log_softmax(-1)
 
 
 @dataclass(frozen=True)
@@ -122,9 +122,9 @@ class HeadUse:
         tokens = self.tokens
         wide = self.weight.float()
         back = weights.to(gradient.dtype)[tokens.row]
-        for part in _slices(len(back), len(wide)):
-            given = [each[part] for each in (self.hidden, tokens.ids, tokens.temperature, self.total, back)]
-            gradient.addmm_(_change(wide, 0, *given).t(), self.hidden[part])
+        for chunk in _slices(len(back), len(wide)):
+            given = [each[chunk] for each in (self.hidden, tokens.ids, tokens.temperature, self.total, back)]
+            gradient.addmm_(_change(wide, 0, *given).t(), self.hidden[chunk])
 
     def _padded(self) -> tuple[Tensor, ...]:
         """Return hidden states [B, T, d], ids, temperatures, totals [B, T], and 1 where there is a token, else 0."""
@@ -145,16 +145,16 @@ class _Logprobs(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, hidden: Tensor, weight: Tensor, ids: Tensor, temperature: Tensor) -> tuple[Tensor, ...]:
         logp, entropy, total = (torch.empty(len(ids), device=hidden.device) for _ in range(3))
-        parts = _slices(len(ids), len(weight), num_buffers=1)
+        chunks = _slices(len(ids), len(weight), num_buffers=1)
         kept = None
-        for part in parts:
-            logits = _all_logits(hidden[part].float(), weight, temperature[part])
+        for chunk in chunks:
+            logits = _all_logits(hidden[chunk].float(), weight, temperature[chunk])
             for rows in _tiles(logits):
                 every = logits[rows].log_softmax(-1)
-                total[part][rows] = logits[rows].amax(-1) - every.amax(-1)
-                logp[part][rows] = every.gather(1, ids[part][rows, None]).squeeze(1)
-                entropy[part][rows] = _entropy(every)
-            kept = logits if len(parts) == 1 else None
+                total[chunk][rows] = logits[rows].amax(-1) - every.amax(-1)
+                logp[chunk][rows] = every.gather(1, ids[chunk][rows, None]).squeeze(1)
+                entropy[chunk][rows] = _entropy(every)
+            kept = logits if len(chunks) == 1 else None
             del logits
         ctx.save_for_backward(hidden, weight, ids, temperature, total, kept)
         ctx.mark_non_differentiable(entropy, total)
@@ -168,13 +168,15 @@ class _Logprobs(torch.autograd.Function):
         for_weight = torch.zeros_like(weight, dtype=torch.float32) if needs_weight(ctx, 1) else None
         for tile in _tiles(weight):
             wide = weight[tile].float()
-            for part in _slices(len(ids), len(wide)):
-                logits = _logits(states[part], wide, temperature[part]) if kept is None else kept[part, tile].clone()
-                change = _at_logits(logits, tile.start, ids[part], temperature[part], total[part], returned[0][part])
+            for chunk in _slices(len(ids), len(wide)):
+                logits = _logits(states[chunk], wide, temperature[chunk]) if kept is None else kept[chunk, tile].clone()
+                change = _at_logits(
+                    logits, tile.start, ids[chunk], temperature[chunk], total[chunk], returned[0][chunk]
+                )
                 if for_hidden is not None:
-                    for_hidden[part].addmm_(change, wide)
+                    for_hidden[chunk].addmm_(change, wide)
                 if for_weight is not None:
-                    for_weight[tile].addmm_(change.t(), states[part])
+                    for_weight[tile].addmm_(change.t(), states[chunk])
         return None if for_hidden is None else for_hidden.to(hidden.dtype), for_weight, None, None
 
 

@@ -108,7 +108,7 @@ def on_hangup(sock: socket.socket, act: Callable[[], None]) -> None:
     threading.Thread(target=wait, daemon=True).start()
 
 
-def take_part(cluster: Cluster) -> int:
+def join_cluster(cluster: Cluster) -> int:
     """Compute with the first process's learner, each time in a new process, until the node ends."""
     while True:
         with closing(cluster.knock()) as sock:

@@ -6,7 +6,7 @@ the passes end, since `head` uses them outside of the module. Vectors and adapte
 A gradient goes to its owners as soon as a pass has made it. FSDP's own reduction would round it to the weights' bf16, add it
 in another order than one process does, and miss what `score_norms` computes outside of a backward pass.
 
-Invariant: with one process nothing is divided, and the gradient has the parameters' shapes; else its parts are flat.
+Invariant: with one process nothing is divided, and the gradient has the parameters' shapes; else its shards are flat.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -61,7 +61,7 @@ class Shards:
         if self.ranks.count > 1 and value.grad is not None:
             if id(value) not in self._totals:
                 self._totals[id(value)] = value.grad.new_zeros(len(self.ranks.own(value.grad.contiguous())))
-            self.ranks.add_parts(value.grad, self._totals[id(value)])
+            self.ranks.add_shards(value.grad, self._totals[id(value)])
             value.grad = None
 
     def zero_gradient(self) -> None:

@@ -1,4 +1,4 @@
-"""The processes of a trainer on several GPUs: who runs which pass, and which part of a tensor each one keeps.
+"""The processes of a trainer on several GPUs: who runs which pass, and which shard of a tensor each one keeps.
 
 Every process runs whole completions, so score norms stay exact. Passes fetch their weights from all processes (`shards`),
 so all run equally many.
@@ -105,7 +105,7 @@ class Ranks:
 
     @contextmanager
     def in_step(self) -> Iterator[None]:
-        """End the process on a failure within that the others don't know of: they wait for its part."""
+        """End the process on a failure within that the others don't know of: they wait for its shard."""
         try:
             yield
         except Exception as error:
@@ -116,50 +116,50 @@ class Ranks:
             self._agreed = None
 
     def height(self, shape: Sequence[int]) -> int:
-        """Return the values in a process's part of a tensor: whole rows, as FSDP divides it."""
+        """Return the values in a process's shard of a tensor: whole rows, as FSDP divides it."""
         return -(-shape[0] // self.count) * math.prod(shape[1:]) if shape else 1
 
     def own(self, value: Tensor) -> Tensor:
-        """Return this process's part of a tensor, flat, without a copy. The last parts may be shorter, or empty."""
+        """Return this process's shard of a tensor, flat, without a copy. The last shards may be shorter, or empty."""
         flat = held(value).view(-1)
         height = self.height(value.shape)
         return flat if is_sharded(value) else flat[self.number * height :][:height]
 
     def begins(self, values: Sequence[Tensor]) -> list[int]:
-        """Return where this process's part of each tensor begins in one long row of them all, and the row's length."""
+        """Return where this process's shard of each tensor begins in one long row of them all, and the row's length."""
         *firsts, length = accumulate((value.numel() for value in values), initial=0)
         return [*(at + self.number * self.height(each.shape) for at, each in zip(firsts, values, strict=True)), length]
 
     def whole(self, own: Tensor, shape: Sequence[int]) -> Tensor:
-        """Return the tensor that has each process's `own` part."""
+        """Return the tensor that has each process's `own` shard."""
         if self.count == 1:
             return own.view(shape)
-        parts = own.new_empty(self.count, self.height(shape))
+        shards = own.new_empty(self.count, self.height(shape))
         mine = own.new_zeros(self.height(shape))
         mine[: len(own)] = own
-        dist.all_gather(list(parts), mine)
-        return parts.view(-1)[: math.prod(shape)].view(shape)
+        dist.all_gather(list(shards), mine)
+        return shards.view(-1)[: math.prod(shape)].view(shape)
 
     def at_first(self, whole: Tensor) -> Tensor:
         """Return a tensor to keep: one of several processes has it in RAM, and the others only its shape."""
         return whole.to("meta" if self.number else "cpu") if self.count > 1 else whole
 
-    def add_parts(self, value: Tensor, total: Tensor) -> None:
-        """Add this process's part of each one's `value` to `total`.
+    def add_shards(self, value: Tensor, total: Tensor) -> None:
+        """Add this process's shard of each one's `value` to `total`.
 
         It is a reduce-scatter that adds in the order of the passes, so that it rounds as a single process does.
         """
         flat = value.reshape(-1)
         size = self.count * self.height(value.shape)
         flat = flat if len(flat) == size else torch.nn.functional.pad(flat, (0, size - len(flat)))
-        parts = torch.empty_like(flat)
-        dist.all_to_all_single(parts, flat)
-        for part in parts.view(self.count, -1):
-            total += part[: len(total)]
+        shards = torch.empty_like(flat)
+        dist.all_to_all_single(shards, flat)
+        for shard in shards.view(self.count, -1):
+            total += shard[: len(total)]
 
 
 class _Own(Mapping[str, Tensor]):
-    """This process's parts of parameters, wherever these lie by now."""
+    """This process's shards of parameters, wherever these lie by now."""
 
     def __init__(self, ranks: Ranks, trained: Mapping[str, torch.nn.Parameter]) -> None:
         self._ranks = ranks
@@ -176,7 +176,7 @@ class _Own(Mapping[str, Tensor]):
 
 
 class SharedOptimiser(Optimiser):
-    """The optimiser of this process's parts. Gradients and previews are such parts; master weights and moments are whole.
+    """The optimiser of this process's shards. Gradients and previews are such shards; master weights and moments are whole.
 
     All processes must ask for those two, and only the first one gets `moments`.
     """

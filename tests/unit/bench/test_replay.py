@@ -12,7 +12,7 @@ from p2prl.step_records import StepInput, StepReport
 from tests.bench.cli import bench
 from tests.bench.sampler import Sampler
 from tests.unit.cli.homes import BASE, RECIPE, make_home
-from tests.unit.conftest import MakeParts
+from tests.unit.conftest import MakeStores
 from tests.unit.learner.test_archive import config, keep
 
 
@@ -21,7 +21,7 @@ def replay(home: Path, *args: str) -> Result:
     return CliRunner().invoke(bench, ["replay", *options, *args])
 
 
-async def test_each_objective_meets_the_archived_steps(open_node_parts: MakeParts, tmp_path: Path) -> None:
+async def test_each_objective_meets_the_archived_steps(open_node_stores: MakeStores, tmp_path: Path) -> None:
     make_home(tmp_path / "home")
     sampler, parent, steps = Sampler(RECIPE, tmp_path), BASE, []
     sampler.load(WEIGHTS, BASE)
@@ -32,7 +32,7 @@ async def test_each_objective_meets_the_archived_steps(open_node_parts: MakePart
         given = StepInput(groups, ids, ((number - 1,),) * 4, parent, 1, 0.0)
         steps.append((StepReport(version, "", (), 1.0, {}, 32, 128, 1.0, ()), given))
         parent = version
-    await keep(open_node_parts(config=config()), steps)
+    await keep(open_node_stores(config=config()), steps)
     result = replay(tmp_path / "home", "grpo", "--json", "--out", str(tmp_path / "out"))
     assert result.exit_code == 0, result.output
     found = json.loads(result.stdout)

@@ -16,7 +16,7 @@ from p2prl.runtime.paths import Home
 from p2prl.step_records import StepInput
 from tests import factories
 from tests.unit.cli.homes import add_versions, make_home
-from tests.unit.conftest import MakeParts
+from tests.unit.conftest import MakeStores
 from tests.unit.learner.test_archive import config, keep, step_of
 
 
@@ -38,12 +38,12 @@ def two_versions(given: StepInput) -> StepInput:
     return msgspec.structs.replace(given, groups=(drawn,), ages=((1, 0),))
 
 
-async def test_a_row_has_all_that_a_step_used(open_node_parts: MakeParts, tmp_path: Path) -> None:
-    parts = open_node_parts(config=config())
+async def test_a_row_has_all_that_a_step_used(open_node_stores: MakeStores, tmp_path: Path) -> None:
+    stores = open_node_stores(config=config())
     report, given = step_of(5)
     home = make_home(tmp_path / "home")
-    assert parts.context.home.archive == home.archive
-    await keep(parts, [step_of(4), (report, two_versions(given))])
+    assert stores.context.home.archive == home.archive
+    await keep(stores, [step_of(4), (report, two_versions(given))])
     result = export(home, tmp_path / "answers.parquet", "--json")
     assert result.exit_code == 0, result.output
     said = json.loads(result.stdout)
@@ -61,11 +61,11 @@ async def test_a_row_has_all_that_a_step_used(open_node_parts: MakeParts, tmp_pa
     }  # fmt: skip
 
 
-async def test_steps_that_other_nodes_led_are_named_as_missing(open_node_parts: MakeParts, tmp_path: Path) -> None:
+async def test_steps_that_other_nodes_led_are_named_as_missing(open_node_stores: MakeStores, tmp_path: Path) -> None:
     home = make_home(tmp_path / "home")
     report, given = step_of(2)
     report = msgspec.structs.replace(report, version=add_versions(home, 3, ())[1].version)
-    await keep(open_node_parts(config=config()), [(report, given)])
+    await keep(open_node_stores(config=config()), [(report, given)])
     assert "2 of the swarm's 3 steps are not in it" in export(home, tmp_path / "answers.parquet").stderr
 
 
@@ -78,10 +78,10 @@ def test_without_an_archive_it_says_how_to_get_one(tmp_path: Path) -> None:
 
 
 async def test_without_pyarrow_it_says_how_to_get_it(
-    open_node_parts: MakeParts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    open_node_stores: MakeStores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = make_home(tmp_path / "home")
-    await keep(open_node_parts(config=config()), [step_of(1)])
+    await keep(open_node_stores(config=config()), [step_of(1)])
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     result = export(home, tmp_path / "answers.parquet")
     assert result.exit_code == 2 and "--install data" in result.stderr

@@ -6,11 +6,11 @@ from p2prl.config.limits import Facts
 from p2prl.core.pause import Pause, read_limits
 from p2prl.errors import ConfigError
 from p2prl.node import disk
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 
 
-def test_a_full_disk_is_told_once_and_until_there_is_room(parts: Parts, told) -> None:
-    pause, notices = parts.context.pause, parts.context.log.notices
+def test_a_full_disk_is_told_once_and_until_there_is_room(stores: Stores, told) -> None:
+    pause, notices = stores.context.pause, stores.context.log.notices
     full, free = disk.assess(0, 0), disk.assess(2**40, 0)
     pause.disk(free.full, free.message, "free some space")
     assert pause.reason == "" and told == []
@@ -28,12 +28,12 @@ def test_a_full_disk_is_told_once_and_until_there_is_room(parts: Parts, told) ->
     assert pause.reason == "draining"
 
 
-def test_a_pause_and_limits_are_kept_over_a_restart_and_damaged_ones_stop_it(parts: Parts) -> None:
-    pause, file = parts.context.pause, parts.context.home.limits_file
+def test_a_pause_and_limits_are_kept_over_a_restart_and_damaged_ones_stop_it(stores: Stores) -> None:
+    pause, file = stores.context.pause, stores.context.home.limits_file
     pause.limit({"idle": "10m"})
     pause.pause("2h")
     assert pause.reason == "user" and pause.saves_traffic
-    again = Pause(parts.context.log, parts.context.clock, file)
+    again = Pause(stores.context.log, stores.context.clock, file)
     assert again.limits == pause.limits and again.reason == "user"
     with pytest.raises(ConfigError, match="no duration"):
         again.limit({"idle": "soon"})
@@ -43,4 +43,4 @@ def test_a_pause_and_limits_are_kept_over_a_restart_and_damaged_ones_stop_it(par
     assert again.reason == "in_use" and "doom" in again.report().rests
     file.write_text('{"idle": "so')
     with pytest.raises(ConfigError, match="Delete the file"):
-        Pause(parts.context.log, parts.context.clock, file)
+        Pause(stores.context.log, stores.context.clock, file)

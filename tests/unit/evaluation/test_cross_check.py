@@ -10,24 +10,24 @@ from p2prl.errors import BadRecord
 from p2prl.evaluation.cross_check import Opinion
 from p2prl.evaluation.scores import Head, Measurement
 from p2prl.leadership.make_roster import make_roster
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.records import Version
 from p2prl.runtime import codec
 from tests import factories
-from tests.parts import database_of, make_parts
+from tests.stores import database_of, make_stores
 from tests.unit.core.test_roster import FOUNDER, RECIPE, HandClock
 
 ACCUSED, *JUDGES = (factories.identity(number) for number in range(1, 5))
 
 
 @pytest.fixture
-def opened(tmp_path: Path) -> Iterator[list[Parts]]:
+def opened(tmp_path: Path) -> Iterator[list[Stores]]:
     databases = [database_of(tmp_path / str(number)) for number in range(7)]
     roster = make_roster(
         None, factories.NOW, until=factories.NOW + 1e6, add=[key.peer_id for key in (ACCUSED, *JUDGES)]
     )
     nodes = [
-        make_parts(tmp_path / str(number), database, recipe=RECIPE, clock=HandClock())
+        make_stores(tmp_path / str(number), database, recipe=RECIPE, clock=HandClock())
         for number, database in enumerate(databases)
     ]
     for node in nodes:
@@ -43,7 +43,7 @@ def opinion(judge: int, num_doubtful: int, step: int) -> tuple[str, bytes]:
     return key.peer_id, codec.seal(record, key, RECIPE.swarm_id)
 
 
-def test_the_order_of_opinions_does_not_matter(opened: list[Parts]) -> None:
+def test_the_order_of_opinions_does_not_matter(opened: list[Stores]) -> None:
     heard = [opinion(0, 3, 40), opinion(1, 4, 20), opinion(2, 3, 0)]
     for node, order in zip(opened, itertools.permutations(heard), strict=False):
         for each in order:
@@ -53,7 +53,7 @@ def test_the_order_of_opinions_does_not_matter(opened: list[Parts]) -> None:
         assert not node.context.rosters.may_learn(ACCUSED.peer_id)
 
 
-def test_going_back_to_an_early_version_makes_no_learner_doubtful(opened: list[Parts]) -> None:
+def test_going_back_to_an_early_version_makes_no_learner_doubtful(opened: list[Stores]) -> None:
     """Such a version scores less than half of what later ones did, which were given up."""
     node = opened[0]
     scores, newest = node.evaluation.scores, node.context.rosters.newest
@@ -66,14 +66,14 @@ def test_going_back_to_an_early_version_makes_no_learner_doubtful(opened: list[P
     assert scores.doubtful == ()
 
 
-def test_one_learner_that_is_sure_and_one_that_is_not_stop_nobody(opened: list[Parts]) -> None:
+def test_one_learner_that_is_sure_and_one_that_is_not_stop_nobody(opened: list[Stores]) -> None:
     node = opened[0]
     for each in (opinion(0, 9, 40), opinion(1, 2, 20), opinion(0, 9, 20)):
         node.opinions._on_opinion(*each)
     assert node.context.rosters.may_learn(ACCUSED.peer_id) and "doubtful_versions" in node.context.log.notices
 
 
-def test_only_learners_have_opinions_and_repeat_those_that_are_sure(opened: list[Parts]) -> None:
+def test_only_learners_have_opinions_and_repeat_those_that_are_sure(opened: list[Stores]) -> None:
     _, sealed = opinion(0, 2, 40)
     with pytest.raises(BadRecord, match="another learner"):
         opened[0].opinions._on_opinion(JUDGES[1].peer_id, sealed)

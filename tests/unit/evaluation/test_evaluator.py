@@ -11,7 +11,7 @@ from p2prl.evaluation.best import UNSCORED, BestKeeper, find_best, keep_if_best
 from p2prl.evaluation.evaluator import Evaluator, ScoreReport
 from p2prl.evaluation.results import scores_by_step
 from p2prl.evaluation.store import EvaluationStore
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.recipe.sections import EvalSection, MixMember
 from p2prl.runtime import codec
 from tests import factories
@@ -23,9 +23,9 @@ from tests.unit.groups.nodes import three_nodes
 def test_several_nodes_try_a_version(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         async with asyncio.timeout(20):  # the scores of the newest evaluated version may be on their way
-            while any(life.parts.evaluation.results.newest.num_nodes < 3 for life in lives):  # noqa: ASYNC110
+            while any(life.stores.evaluation.results.newest.num_nodes < 3 for life in lives):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
-        for evaluations in (life.parts.evaluation.results for life in lives):
+        for evaluations in (life.stores.evaluation.results for life in lives):
             assert evaluations.newest is not None
             assert evaluations.newest.num_nodes == 3 and evaluations.newest.step % 5 == 0
             assert None not in evaluations.newest.score.sets and evaluations.base is not None
@@ -35,24 +35,24 @@ def test_several_nodes_try_a_version(memory_path: Path) -> None:
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, rule)
 
 
-async def test_a_false_report_is_its_senders_fault(parts: Parts) -> None:
+async def test_a_false_report_is_its_senders_fault(stores: Stores) -> None:
     evaluator, peer = (
-        Evaluator(parts.context, parts.peers, parts.versions, parts.leadership, parts.evaluation),
+        Evaluator(stores.context, stores.peers, stores.versions, stores.leadership, stores.evaluation),
         factories.identity(1).peer_id,
     )
     for rewards in ((float("nan"),), (2.0,), ()):
         with pytest.raises(BadRecord):
-            await evaluator._on_score(peer, codec.encode(ScoreReport(parts.versions.base, rewards, 0.0)))
+            await evaluator._on_score(peer, codec.encode(ScoreReport(stores.versions.base, rewards, 0.0)))
     await evaluator._on_score(peer, codec.encode(ScoreReport(factories.version(3), (0.5,), 0.0)))
-    assert parts.evaluation.results.newest is None, "of a version that is not on the chain"
-    await evaluator._on_score(peer, codec.encode(ScoreReport(parts.versions.base, (0.5,), 0.0)))
-    assert parts.evaluation.results.newest is not None
+    assert stores.evaluation.results.newest is None, "of a version that is not on the chain"
+    await evaluator._on_score(peer, codec.encode(ScoreReport(stores.versions.base, (0.5,), 0.0)))
+    assert stores.evaluation.results.newest is not None
 
 
-async def test_in_a_large_swarm_few_nodes_try_a_version_though_each_knows_few_others(parts: Parts) -> None:
-    evaluator = Evaluator(parts.context, parts.peers, parts.versions, parts.leadership, parts.evaluation)
-    parts.peers.num_listed = 1000
-    wanted = parts.context.recipe.eval.nodes
+async def test_in_a_large_swarm_few_nodes_try_a_version_though_each_knows_few_others(stores: Stores) -> None:
+    evaluator = Evaluator(stores.context, stores.peers, stores.versions, stores.leadership, stores.evaluation)
+    stores.peers.num_listed = 1000
+    wanted = stores.context.recipe.eval.nodes
     num_chosen = sum(evaluator._is_chosen(factories.version(step)) for step in range(10_000))
     assert 0.5 * wanted < num_chosen / 10 < 2 * wanted
 
@@ -64,8 +64,8 @@ def test_a_leader_that_evaluates_nothing_keeps_the_best_and_resting_nodes_are_pa
     monkeypatch.setattr(Evaluator, "due", lambda self: None if self._leadership.leads else due(self))
 
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        resting, _, leader = sorted(lives, key=lambda life: life.parts.leadership.leads)
-        versions, scores = leader.parts.versions, dict[int, float]()
+        resting, _, leader = sorted(lives, key=lambda life: life.stores.leadership.leads)
+        versions, scores = leader.stores.versions, dict[int, float]()
         resting.context.pause.pause("")
         await asyncio.sleep(15)
         first = versions.head.step // 5 * 5 + 5
@@ -79,7 +79,7 @@ def test_a_leader_that_evaluates_nothing_keeps_the_best_and_resting_nodes_are_pa
         await leader.kill()
         place = lives.index(leader)
         lives[place] = Life(leader.world, places[place], ())
-        assert lives[place].parts.evaluation.results.newest is not None, "the score outlives a restart"
+        assert lives[place].stores.evaluation.results.newest is not None, "the score outlives a restart"
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, EvalSection(prompts=4, every=5, nodes=1))
 
@@ -104,7 +104,7 @@ def test_a_version_that_the_founder_took_back_is_not_the_best(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        context, versions = lives[0].context, lives[0].parts.versions
+        context, versions = lives[0].context, lives[0].stores.versions
         assert find_best(context.home.states) is not None
         monkeypatch.setattr(versions.tree, "counts", lambda manifest_id: False)
         BestKeeper(context, versions, EvaluationStore(context, versions)).moved(versions.head)

@@ -88,12 +88,12 @@ def test_a_maker_cannot_choose_the_size_of_its_group(wanted: int | None, size: i
 def test_all_nodes_follow_the_tables(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         for life in lives:
-            history = [manifest for _, manifest in life.parts.versions.history()]
+            history = [manifest for _, manifest in life.stores.versions.history()]
             assert len({manifest.difficulty for manifest in history}) > 3
             made = {pair for each in history for pair in zip(each.makers, each.group_answers, strict=True)}
             makers = Counter(size for _, size in made)
             assert makers.keys() == {2, 4} and min(makers.values()) > 1, "groups of both sizes passed admission"
-            assert life.parts.groups.counts.refused_here == {}
-            assert not life.parts.groups.knows_difficulty(factories.version(3))
+            assert life.stores.groups.counts.refused_here == {}
+            assert not life.stores.groups.knows_difficulty(factories.version(3))
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, sampling=SAMPLING, environment=mix(*[1] * 64))

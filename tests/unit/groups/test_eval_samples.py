@@ -30,11 +30,11 @@ def test_every_node_shows_what_the_leader_alone_evaluated(memory_path: Path) -> 
             assert near.groups == found.groups[2:] and "nearest" in near.note
             assert (await answers.compare(5, 6, "", 8)).groups == ()
 
-            told = [manifest.metrics for _, manifest in life.parts.versions.history()]
+            told = [manifest.metrics for _, manifest in life.stores.versions.history()]
             averaged = {each["eval_step"] for each in told if "eval_average" in each}
             assert {5, 10} <= averaged and 0 not in averaged
-            assert life.parts.groups.counts.refused_here == {}
-            assert all(life.parts.versions.age_of(row.version) is not None for row in life.parts.groups.to_train())
+            assert life.stores.groups.counts.refused_here == {}
+            assert all(life.stores.versions.age_of(row.version) is not None for row in life.stores.groups.to_train())
 
     rule = EvalSection(prompts=4, every=5, nodes=0, average=3)
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, rule)

@@ -10,7 +10,7 @@ from p2prl.errors import PeerError
 from p2prl.groups import exchange
 from p2prl.groups.exchange import DELIVER, SMALL_BYTES, Delivery
 from p2prl.groups.verdicts import VerdictBatch
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.records import Announcement, GroupHeader, Trajectory, Verdict
 from p2prl.runtime import codec
 from tests import factories
@@ -23,15 +23,15 @@ def three_nodes_that_wait(folder: Path, check: Check) -> None:
     """Three nodes of which each has made its two groups; the learner takes for ever."""
 
     async def waiting(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        assert [len(life.parts.groups.waiting()) for life in lives] == [2, 2, 2]
+        assert [len(life.stores.groups.waiting()) for life in lives] == [2, 2, 2]
         await check(places, lives, heard)
 
     three_nodes(folder, Pace(step_s=600.0), Learning(groups_per_step=2, max_in_flight=2), waiting)
 
 
-async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_database(parts: Parts) -> None:
+async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_database(stores: Stores) -> None:
     """SQLite would move its log at 4 MB, within a commit."""
-    groups, log = parts.groups, Path(f"{parts.context.home.database}-wal")
+    groups, log = stores.groups, Path(f"{stores.context.home.database}-wal")
     answer = Trajectory(factories.completion(*range(70_000, 74_095), factories.END_ID), 1.0)
     for counter in range(10):
         group = factories.group(counter=counter, trajectories=(answer,) * 16)
@@ -42,8 +42,8 @@ async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_databas
     assert log.stat().st_size < 3_500_000
 
 
-def test_own_groups_that_grow_too_old_are_counted_once(parts: Parts) -> None:
-    groups = parts.groups
+def test_own_groups_that_grow_too_old_are_counted_once(stores: Stores) -> None:
+    groups = stores.groups
     first, second = (groups.made(factories.group(counter=counter)) for counter in (0, 1))
     assert first is not None and second is not None
     groups.leader_refused(second.id, "too_old")
@@ -59,8 +59,8 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch, hindrance: str
 ) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        leader = next(life for life in lives if life.parts.leadership.leads)
-        maker = next(life for life in lives if life.context.me not in leader.parts.leadership.validators())
+        leader = next(life for life in lives if life.stores.leadership.leads)
+        maker = next(life for life in lives if life.context.me not in leader.stores.leadership.validators())
         match hindrance:
             case "upload cap":
                 maker.context.transport.set_rates(1e6, None)
@@ -75,9 +75,9 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
                 monkeypatch.setattr(exchange, "MAX_DELIVERED", 0)
         await asyncio.sleep(5)  # a maker finds out once that a judge wants no deliveries
         heard.clear()
-        before = maker.parts.groups.counts.admitted
+        before = maker.stores.groups.counts.admitted
         await asyncio.sleep(10)
-        assert maker.parts.groups.counts.admitted >= before + 4
+        assert maker.stores.groups.counts.admitted >= before + 4
         assert bool(heard[maker.context.me, exchange.DELIVER]) == (hindrance in ("none", "crowded out"))
         assert bool(heard[leader.context.me, "group"]) == (hindrance != "none")
 
@@ -86,12 +86,12 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
 
 def test_a_false_delivery_is_blamed_on_its_sender_and_admits_nothing(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        leader = next(life for life in lives if life.parts.leadership.leads)
+        leader = next(life for life in lives if life.stores.leadership.leads)
         liar, other = (life for life in lives if life is not leader)
-        waiting = {row.id for row in leader.parts.groups.to_train()}
+        waiting = {row.id for row in leader.stores.groups.to_train()}
 
         async def deliver(maker: Life, data: bytes) -> None:
-            header = GroupHeader(codec.content_hash(data), len(data), leader.parts.versions.head, 2, 0.5)
+            header = GroupHeader(codec.content_hash(data), len(data), leader.stores.versions.head, 2, 0.5)
             body = codec.encode(Delivery(Announcement(maker.context.me, (header,)), (data,)))
             await liar.context.transport.call(leader.context.me, DELIVER, body)
 
@@ -103,19 +103,19 @@ def test_a_false_delivery_is_blamed_on_its_sender_and_admits_nothing(memory_path
         await deliver(liar, b"no group")
         await asyncio.sleep(5)
         assert set(blamed) == {liar.context.me}
-        assert {row.id for row in leader.parts.groups.to_train()} == waiting
+        assert {row.id for row in leader.stores.groups.to_train()} == waiting
 
     three_nodes_that_wait(memory_path, check)
 
 
 def test_what_waits_is_announced_again(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        made = [life.parts.groups.counts.groups for life in lives]
+        made = [life.stores.groups.counts.groups for life in lives]
         heard.clear()
         await asyncio.sleep(130)
-        assert [life.parts.groups.counts.groups for life in lives] == made
+        assert [life.stores.groups.counts.groups for life in lives] == made
         for place, life in zip(places, lives, strict=True):
-            num_judges = len(life.parts.leadership.validators() - {place.peer})
+            num_judges = len(life.stores.leadership.validators() - {place.peer})
             assert num_judges >= 1
             # The leader and the standby hear it after pauses of about 30, 60 and 120 s.
             assert num_judges * 2 <= heard[place.peer, "announce"] <= num_judges * 4
@@ -125,10 +125,10 @@ def test_what_waits_is_announced_again(memory_path: Path) -> None:
 
 def test_an_announcement_that_was_lost_is_made_again_soon(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        leadership, network = lives[0].parts.leadership, lives[0].world.network
+        leadership, network = lives[0].stores.leadership, lives[0].world.network
         maker = next(life for life in lives if life.context.me not in leadership.validators())
         network.partition([maker.context.me], [place.peer for place in places if place.peer != maker.context.me])
-        maker.parts.groups.announce_at = 0.0
+        maker.stores.groups.announce_at = 0.0
         await asyncio.sleep(1)
         network.heal()
         heard.clear()
@@ -140,10 +140,10 @@ def test_an_announcement_that_was_lost_is_made_again_soon(memory_path: Path) -> 
 
 def test_only_the_leaders_refusal_makes_a_node_give_its_group_up(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        leader = lives[0].parts.leadership.leader
+        leader = lives[0].stores.leadership.leader
         led = next(life for life, place in zip(lives, places, strict=True) if place.peer == leader)
         maker, bystander = (life for life in lives if life is not led)
-        kept, refused = maker.parts.groups.waiting()
+        kept, refused = maker.stores.groups.waiting()
 
         async def tell(sender: Life, group_id: bytes, reason: str) -> None:
             batch = codec.encode(VerdictBatch((Verdict(group_id, False, reason),)))
@@ -151,25 +151,25 @@ def test_only_the_leaders_refusal_makes_a_node_give_its_group_up(memory_path: Pa
 
         await tell(bystander, kept.id, "wrong_reward")
         await tell(led, kept.id, "quarantined")
-        assert [row.id for row in maker.parts.groups.waiting()] == [kept.id, refused.id]
+        assert [row.id for row in maker.stores.groups.waiting()] == [kept.id, refused.id]
         await tell(led, refused.id, "unknown_version")
-        assert [row.id for row in maker.parts.groups.waiting()] == [kept.id]
-        made = maker.parts.groups.counts.groups
+        assert [row.id for row in maker.stores.groups.waiting()] == [kept.id]
+        made = maker.stores.groups.counts.groups
         await asyncio.sleep(5)
-        assert maker.parts.groups.counts.groups == made + 1, "the place that became free was not used"
+        assert maker.stores.groups.counts.groups == made + 1, "the place that became free was not used"
 
     three_nodes_that_wait(memory_path, check)
 
 
 def test_a_new_leader_knows_all_that_waits(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        leader = next(life for life in lives if life.parts.leadership.leads)
-        waiting = {row.id for life in lives for row in life.parts.groups.waiting()}
+        leader = next(life for life in lives if life.stores.leadership.leads)
+        waiting = {row.id for life in lives for row in life.stores.groups.waiting()}
         await leader.kill()
         followers = [life for life in lives if life is not leader]
         await asyncio.sleep(12)
-        new = next(life for life in followers if life.parts.leadership.leads)
-        known = set(new.parts.groups._queue._entries)
+        new = next(life for life in followers if life.stores.leadership.leads)
+        known = set(new.stores.groups._queue._entries)
         assert waiting <= known
 
     three_nodes_that_wait(memory_path, check)

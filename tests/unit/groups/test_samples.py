@@ -19,8 +19,8 @@ async def read(life: Life, order: str = "newest", step: int | None = None, peer:
 
 def test_every_node_shows_what_the_model_learned_from(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        leader = next(life for life in lives if life.parts.leadership.leads)
-        follower = next(life for life in lives if not life.parts.leadership.stands_by())
+        leader = next(life for life in lives if life.stores.leadership.leads)
+        follower = next(life for life in lives if not life.stores.leadership.stands_by())
         for life in (leader, follower):
             found = await read(life)
             assert (found.source, found.note, len(found.groups)) == (leader.context.me, "", 5)
@@ -56,12 +56,12 @@ def test_a_former_leader_shows_what_the_new_one_never_had(memory_path: Path, mon
     monkeypatch.setattr(Pause, "uploads", True)  # it asks the virtual clock, which threads can't read
 
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        former = next(life for life in lives if life.parts.leadership.leads)
+        former = next(life for life in lives if life.stores.leadership.leads)
         before = (await read(former, "worst", limit=SAMPLE)).groups
-        for life in [life for life in lives if life.parts.leadership.stands_by()]:  # the third has only its own groups
+        for life in [life for life in lives if life.stores.leadership.stands_by()]:  # the third has only its own groups
             life.context.pause.pause("")
         await asyncio.sleep(30)  # virtual seconds
-        leader = next(life for life in lives if life.parts.leadership.leads)
+        leader = next(life for life in lives if life.stores.leadership.leads)
         assert leader is not former
         old = next(group for group in before if group.maker != leader.context.me)
         assert old in (await read(former, step=old.step, limit=SAMPLE)).groups
@@ -75,7 +75,7 @@ def test_a_former_leader_shows_what_the_new_one_never_had(memory_path: Path, mon
 def test_filled_steps_make_versions_that_all_nodes_take(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         for life in lives:
-            history = [manifest for _, manifest in life.parts.versions.history()]
+            history = [manifest for _, manifest in life.stores.versions.history()]
             assert len(history) > 3
             assert max(len(manifest.group_ids) for manifest in history) > 4  # with groups that have no gradient
             assert all(sum(0 < mean < 1 for mean in manifest.group_rewards) <= 4 for manifest in history)

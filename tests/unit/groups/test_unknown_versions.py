@@ -7,7 +7,7 @@ import pytest
 
 from p2prl.errors import StoreError, Unreachable
 from p2prl.groups.admission_loop import ATTEMPTS, MAX_VERSIONS, UnknownVersions
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.records import Version
 
 
@@ -35,40 +35,40 @@ def virtual_time():
         yield runner
 
 
-def test_groups_of_one_version_are_asked_about_together(parts: Parts, virtual_time) -> None:
+def test_groups_of_one_version_are_asked_about_together(stores: Stores, virtual_time) -> None:
     async def program() -> None:
         asked = Asked()
-        unknown = UnknownVersions(parts.context, asked.learn)
+        unknown = UnknownVersions(stores.context, asked.learn)
         await asyncio.gather(*(unknown.learn([version(1)], (peer,)) for peer in ("one", "other")))
         assert asked.calls == [(("one",), version(1))]
 
     virtual_time.run(program())
 
 
-def test_the_newest_of_several_versions_goes_first(parts: Parts, virtual_time) -> None:
+def test_the_newest_of_several_versions_goes_first(stores: Stores, virtual_time) -> None:
     async def program() -> None:
         asked = Asked()
-        await UnknownVersions(parts.context, asked.learn).learn([version(1), version(3), version(2)], ("peer",))
+        await UnknownVersions(stores.context, asked.learn).learn([version(1), version(3), version(2)], ("peer",))
         assert [asked_for.step for _, asked_for in asked.calls] == [3, 2, 1]
 
     virtual_time.run(program())
 
 
-def test_a_peer_that_does_not_answer_is_asked_again_and_then_the_groups_go_on(parts: Parts, virtual_time) -> None:
+def test_a_peer_that_does_not_answer_is_asked_again_and_then_the_groups_go_on(stores: Stores, virtual_time) -> None:
     async def program() -> None:
         asked = Asked(failures=99)
-        await UnknownVersions(parts.context, asked.learn).learn([version(1)], ("peer",))
-        assert len(asked.calls) == ATTEMPTS and parts.context.log.faults.by_kind["unreachable"] == ATTEMPTS
+        await UnknownVersions(stores.context, asked.learn).learn([version(1)], ("peer",))
+        assert len(asked.calls) == ATTEMPTS and stores.context.log.faults.by_kind["unreachable"] == ATTEMPTS
 
     virtual_time.run(program())
 
 
-def test_a_full_disk_while_a_branch_is_learnt_costs_no_place(parts: Parts, told, virtual_time) -> None:
+def test_a_full_disk_while_a_branch_is_learnt_costs_no_place(stores: Stores, told, virtual_time) -> None:
     async def program() -> None:
         async def learn(peers: tuple[str, ...], version: Version) -> None:
             raise StoreError("the disk is full")
 
-        unknown = UnknownVersions(parts.context, learn)
+        unknown = UnknownVersions(stores.context, learn)
         await asyncio.wait_for(unknown.learn([version(1)], ("peer",)), 5)
         assert [event for _, event, _ in told] == [
             "can't fetch the versions that a group was drawn under"
@@ -77,10 +77,10 @@ def test_a_full_disk_while_a_branch_is_learnt_costs_no_place(parts: Parts, told,
     virtual_time.run(program())
 
 
-def test_made_up_versions_cost_little(parts: Parts, virtual_time) -> None:
+def test_made_up_versions_cost_little(stores: Stores, virtual_time) -> None:
     async def program() -> None:
         asked = Asked()
-        unknown = UnknownVersions(parts.context, asked.learn)
+        unknown = UnknownVersions(stores.context, asked.learn)
         await asyncio.gather(*(unknown.learn([version(number)], ("peer",)) for number in range(10 * MAX_VERSIONS)))
         assert len(asked.calls) == MAX_VERSIONS
         await unknown.stop()

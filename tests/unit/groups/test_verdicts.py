@@ -11,7 +11,7 @@ from p2prl.leadership.state import Leadership
 from p2prl.records import Verdict
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
-from tests.parts import database_of, make_parts
+from tests.stores import database_of, make_stores
 
 NUM_MAKERS = 100
 
@@ -25,10 +25,10 @@ def test_makers_of_admitted_groups_take_turns(tmp_path: Path, monkeypatch: pytes
         return b""
 
     async def program() -> None:
-        parts = make_parts(tmp_path, database, clock=LoopClock())
+        stores = make_stores(tmp_path, database, clock=LoopClock())
         monkeypatch.setattr(Leadership, "leads", True)
-        monkeypatch.setattr(parts.context.transport, "call", call)
-        verdicts = Verdicts(parts.context, parts.peers, parts.leadership, parts.groups)
+        monkeypatch.setattr(stores.context.transport, "call", call)
+        verdicts = Verdicts(stores.context, stores.peers, stores.leadership, stores.groups)
         for number in range(NUM_MAKERS):
             verdicts.record_verdict(f"maker {number}", admitted)
         verdicts.record_verdict("maker 99", refused)

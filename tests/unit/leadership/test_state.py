@@ -7,7 +7,7 @@ import async_solipsism
 import pytest
 
 from p2prl.errors import BadRecord
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.peers.loop import HELLO
 from p2prl.records import WIRE_SCHEMAS, Hello, Lease, VoteReply
 from p2prl.runtime import codec
@@ -21,23 +21,23 @@ from tests.sim.swarm import recipe_of
 from tests.sim.trace import Recorder
 
 
-def test_a_lease_that_another_peer_recorded_is_refused(parts: Parts) -> None:
+def test_a_lease_that_another_peer_recorded_is_refused(stores: Stores) -> None:
     key = factories.identity(3)
-    lease = codec.seal(Lease(1, key.peer_id, 0, parts.versions.base, bytes(32), 0, 0), key, parts.context.swarm)
+    lease = codec.seal(Lease(1, key.peer_id, 0, stores.versions.base, bytes(32), 0, 0), key, stores.context.swarm)
     with pytest.raises(BadRecord, match="a lease of another leader") as failure:
-        parts.leadership.on_lease(factories.identity(4).peer_id, lease)
-    assert failure.value.peer == factories.identity(4).peer_id and parts.leadership.leader == ""
-    parts.leadership.on_lease(key.peer_id, lease)
-    assert parts.leadership.leader == key.peer_id
+        stores.leadership.on_lease(factories.identity(4).peer_id, lease)
+    assert failure.value.peer == factories.identity(4).peer_id and stores.leadership.leader == ""
+    stores.leadership.on_lease(key.peer_id, lease)
+    assert stores.leadership.leader == key.peer_id
 
 
-def test_a_node_takes_the_size_of_the_swarm_from_its_leader(parts: Parts) -> None:
+def test_a_node_takes_the_size_of_the_swarm_from_its_leader(stores: Stores) -> None:
     """An ordinary node of a large swarm knows a dozen peers, and has read the directory when it joined."""
     key = factories.identity(3)
-    lease = Lease(1, key.peer_id, 0, parts.versions.base, bytes(32), 0, 0, num_nodes=3000)
-    assert parts.peers.num_members() == 1
-    parts.leadership.on_lease(key.peer_id, codec.seal(lease, key, parts.context.swarm))
-    assert parts.peers.num_members() == 3000
+    lease = Lease(1, key.peer_id, 0, stores.versions.base, bytes(32), 0, 0, num_nodes=3000)
+    assert stores.peers.num_members() == 1
+    stores.leadership.on_lease(key.peer_id, codec.seal(lease, key, stores.context.swarm))
+    assert stores.peers.num_members() == 3000
 
 
 async def join_and_refuse(world: World, number: int, address: str) -> None:
@@ -76,12 +76,12 @@ def test_twenty_peers_that_refuse_their_votes_stop_no_swarm_that_names_its_learn
         for number in range(20):
             await join_and_refuse(world, number, places[number % 2].address)
         await asyncio.sleep(15)
-        leader = next(life for life in lives if life.parts.leadership.leads)
+        leader = next(life for life in lives if life.stores.leadership.leads)
         (other,) = (life for life in lives if life is not leader)
-        assert len(other.parts.peers.live()) > 20
+        assert len(other.stores.peers.live()) > 20
         await leader.kill()
         await asyncio.sleep(10)
-        assert other.parts.leadership.leads
+        assert other.stores.leadership.leads
         await other.kill()
         for place in places:
             place.database.close()

@@ -8,11 +8,11 @@ import pytest
 from p2prl.config import NodeConfig
 from p2prl.errors import StoreError
 from p2prl.learner.archive import Archive, list_steps, read_steps
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.records import Version
 from p2prl.step_records import DeltaBase, StepInput, StepReport
 from tests import factories
-from tests.unit.conftest import MakeParts
+from tests.unit.conftest import MakeStores
 
 
 def config(archive: str = "1GB", keep: str = "all") -> NodeConfig:
@@ -29,20 +29,20 @@ def step_of(step: int, term: int = 1) -> tuple[StepReport, StepInput]:
     return StepReport(factories.version(step, term), path, (), 0.75, {}, 2, 6, 1.0, ((0.0, 0.0),)), given
 
 
-async def keep(parts: Parts, steps: Sequence[tuple[StepReport, StepInput]]) -> Path:
-    archive = Archive(parts.context)
+async def keep(stores: Stores, steps: Sequence[tuple[StepReport, StepInput]]) -> Path:
+    archive = Archive(stores.context)
     for report, step in steps:
         await archive.keep(report, step)
-    return parts.context.home.archive
+    return stores.context.home.archive
 
 
 def versions_in(folder: Path, chain: dict[int, Version] | None = None) -> list[Version]:
     return [version for version, _ in read_steps(folder, chain or {})]
 
 
-async def test_a_step_comes_back_with_its_groups(open_node_parts: MakeParts) -> None:
+async def test_a_step_comes_back_with_its_groups(open_node_stores: MakeStores) -> None:
     report, given = step_of(3)
-    folder = await keep(open_node_parts(config=config()), [(report, given)])
+    folder = await keep(open_node_stores(config=config()), [(report, given)])
     ((version, step),) = read_steps(folder, {})
     assert version == report.version
     assert (step.groups, step.group_ids, step.ages, step.parent) == (
@@ -54,37 +54,37 @@ async def test_a_step_comes_back_with_its_groups(open_node_parts: MakeParts) -> 
     assert (step.rho_on, step.bases, step.fresh) == (0.75, (), ())  # paths of this machine are nobody's business
 
 
-async def test_the_oldest_steps_go_when_the_space_is_used_up(open_node_parts: MakeParts) -> None:
+async def test_the_oldest_steps_go_when_the_space_is_used_up(open_node_stores: MakeStores) -> None:
     steps = [step_of(step) for step in range(1, 9)]
-    folder = await keep(open_node_parts(config=config()), steps[:4])
+    folder = await keep(open_node_stores(config=config()), steps[:4])
     size = max(path.stat().st_size for path in list_steps(folder))
-    await keep(open_node_parts(config=config(f"{3 * size + 20}B")), steps[4:])  # after a restart
+    await keep(open_node_stores(config=config(f"{3 * size + 20}B")), steps[4:])  # after a restart
     assert versions_in(folder) == [factories.version(step) for step in (6, 7, 8)]
 
 
-async def test_steps_of_a_branch_that_lost_are_left_out(open_node_parts: MakeParts) -> None:
-    folder = await keep(open_node_parts(config=config()), [step_of(1), step_of(2), step_of(2, term=2), step_of(3)])
+async def test_steps_of_a_branch_that_lost_are_left_out(open_node_stores: MakeStores) -> None:
+    folder = await keep(open_node_stores(config=config()), [step_of(1), step_of(2), step_of(2, term=2), step_of(3)])
     first, lost, won, last = (factories.version(*each) for each in ((1,), (2, 1), (2, 2), (3,)))
     assert versions_in(folder, {2: won, 3: last}) == [first, won, last]
     assert versions_in(folder, {2: lost}) == [first, lost, last]
 
 
-async def test_without_the_setting_nothing_is_written(parts: Parts) -> None:
-    assert not (await keep(parts, [step_of(1)])).exists()
+async def test_without_the_setting_nothing_is_written(stores: Stores) -> None:
+    assert not (await keep(stores, [step_of(1)])).exists()
 
 
-async def test_a_disk_that_refuses_is_a_notice_and_stops_nobody(open_node_parts: MakeParts) -> None:
-    parts = open_node_parts(config=config())
-    parts.context.home.archive.parent.write_text("a file where the folder should be")
-    await keep(parts, [step_of(1)])
-    assert "storage.archive" in parts.context.log.notices["archive"].fix
-    parts.context.home.archive.parent.unlink()
-    await keep(parts, [step_of(2)])
-    assert "archive" not in parts.context.log.notices
+async def test_a_disk_that_refuses_is_a_notice_and_stops_nobody(open_node_stores: MakeStores) -> None:
+    stores = open_node_stores(config=config())
+    stores.context.home.archive.parent.write_text("a file where the folder should be")
+    await keep(stores, [step_of(1)])
+    assert "storage.archive" in stores.context.log.notices["archive"].fix
+    stores.context.home.archive.parent.unlink()
+    await keep(stores, [step_of(2)])
+    assert "archive" not in stores.context.log.notices
 
 
-async def test_a_damaged_file_is_named(open_node_parts: MakeParts) -> None:
-    folder = await keep(open_node_parts(config=config()), [step_of(1), step_of(2)])
+async def test_a_damaged_file_is_named(open_node_stores: MakeStores) -> None:
+    folder = await keep(open_node_stores(config=config()), [step_of(1), step_of(2)])
     list_steps(folder)[0].write_bytes(b"nonsense")
     with pytest.raises(StoreError, match="000000001"):
         versions_in(folder)

@@ -12,10 +12,10 @@ from p2prl.leadership.quota import Demand
 from p2prl.learner.batch import RHO_ON_GROUPS, NextBatch
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.screening import Selection
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.records import Version
 from tests import factories
-from tests.unit.conftest import MakeParts
+from tests.unit.conftest import MakeStores
 from tests.unit.version_nodes import Swarm
 
 
@@ -32,15 +32,15 @@ class TwoClocks:
         return self.wall
 
 
-def loop_of(parts: Parts) -> LearnerLoop:
+def loop_of(stores: Stores) -> LearnerLoop:
     nothing: Any = None
     verdicts: Any = SimpleNamespace(is_new=lambda maker: False)
     return LearnerLoop(
-        parts.context,
-        parts.versions,
+        stores.context,
+        stores.versions,
         nothing,
-        parts.leadership,
-        parts.groups,
+        stores.leadership,
+        stores.groups,
         verdicts,
         nothing,
         nothing,
@@ -51,34 +51,34 @@ def loop_of(parts: Parts) -> LearnerLoop:
     )
 
 
-def next_batch_of(parts: Parts) -> NextBatch:
+def next_batch_of(stores: Stores) -> NextBatch:
     verdicts: Any = SimpleNamespace(is_new=lambda maker: False)
-    return NextBatch(parts.context, parts.versions, parts.groups, verdicts, Demand(parts.context.recipe.learner))
+    return NextBatch(stores.context, stores.versions, stores.groups, verdicts, Demand(stores.context.recipe.learner))
 
 
-def made(parts: Parts, counter: int, version: Version, made_at: float = factories.NOW) -> bytes:
-    header = parts.groups.made(factories.group(counter=counter, versions=(version,), made_at=made_at))
+def made(stores: Stores, counter: int, version: Version, made_at: float = factories.NOW) -> bytes:
+    header = stores.groups.made(factories.group(counter=counter, versions=(version,), made_at=made_at))
     assert header is not None
     return header.id
 
 
-async def test_waits_go_on_when_the_wall_clock_is_set_back(open_node_parts: MakeParts) -> None:
+async def test_waits_go_on_when_the_wall_clock_is_set_back(open_node_stores: MakeStores) -> None:
     clock = TwoClocks()
-    parts = open_node_parts(clock=clock)
-    made(parts, 0, parts.versions.base, factories.NOW - 5.0)
-    chooses = next_batch_of(parts)
+    stores = open_node_stores(clock=clock)
+    made(stores, 0, stores.versions.base, factories.NOW - 5.0)
+    chooses = next_batch_of(stores)
     (entry,) = chooses.candidates(await chooses.waiting())
     assert entry.admitted_at == 95.0
     clock.now, clock.wall = 130.0, factories.NOW - 3600.0
     assert chooses.candidates(await chooses.waiting()) == [entry]
-    other = next_batch_of(parts)
+    other = next_batch_of(stores)
     (fresh,) = other.candidates(await other.waiting())
     assert fresh.admitted_at == 130.0  # made "in the future": it waits since we saw it
 
 
-async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(parts: Parts) -> None:
-    made(parts, 0, parts.versions.base)
-    chooses = next_batch_of(parts)
+async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(stores: Stores) -> None:
+    made(stores, 0, stores.versions.base)
+    chooses = next_batch_of(stores)
     waiting = await chooses.waiting()
 
     def turns(*workers: str) -> list[int]:
@@ -88,25 +88,25 @@ async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(parts: Parts) -
     assert (turns("distant"), turns(), turns("near", "distant")) == ([0], [], [1, 0])
 
 
-def test_fresh_samples_are_the_fresh_groups_that_the_step_does_not_take(parts: Parts) -> None:
-    admitted = tuple(made(parts, counter, parts.versions.head) for counter in range(5))
-    assert made(parts, 99, Version(7, 3, bytes(32))) not in admitted
-    chooses = next_batch_of(parts)
+def test_fresh_samples_are_the_fresh_groups_that_the_step_does_not_take(stores: Stores) -> None:
+    admitted = tuple(made(stores, counter, stores.versions.head) for counter in range(5))
+    assert made(stores, 99, Version(7, 3, bytes(32))) not in admitted
+    chooses = next_batch_of(stores)
     assert [group.counter for group in chooses.fresh(admitted[:2])] == [2, 3, 4]
     assert chooses.fresh((bytes(32),) * RHO_ON_GROUPS) == ()
     assert len(chooses.fresh((bytes(32),) * (RHO_ON_GROUPS - 1))) == 1
 
 
-def test_unaudited_groups_of_new_keys_are_no_fresh_samples(parts: Parts) -> None:
+def test_unaudited_groups_of_new_keys_are_no_fresh_samples(stores: Stores) -> None:
     """False log-probs would set the size of all later steps."""
-    made(parts, 0, parts.versions.head)
-    chooses = next_batch_of(parts)
+    made(stores, 0, stores.versions.head)
+    chooses = next_batch_of(stores)
     chooses._verdicts.is_new = lambda maker: True
     assert chooses.fresh(()) == ()
 
 
 def test_a_version_is_sent_as_deltas_from_what_is_here(swarm: Swarm) -> None:
-    versions, loop = swarm.learner.versions, loop_of(swarm.learner.parts)
+    versions, loop = swarm.learner.versions, loop_of(swarm.learner.stores)
 
     def wanted() -> tuple[list[int], bool]:
         bases, anchor = loop._next.bases()
@@ -126,16 +126,16 @@ def test_a_version_is_sent_as_deltas_from_what_is_here(swarm: Swarm) -> None:
     assert wanted() == ([], True)
 
 
-async def test_a_step_that_fails_says_so_and_its_groups_stay(parts: Parts) -> None:
+async def test_a_step_that_fails_says_so_and_its_groups_stay(stores: Stores) -> None:
     class Broken:
         alive = True
 
         async def request(self, make, *, timeout_s: float):
             raise P2prlError("no such token")
 
-    group_id, loop = made(parts, 0, parts.versions.head), loop_of(parts)
+    group_id, loop = made(stores, 0, stores.versions.head), loop_of(stores)
     loop._learner = Broken()  # pyright: ignore
     for _ in range(2):
         with pytest.raises(P2prlError, match="no such token"):
-            await loop._step(parts.groups.load([group_id]), Selection((group_id,)))
-    assert [row.id for row in parts.groups.to_train()] == [group_id]
+            await loop._step(stores.groups.load([group_id]), Selection((group_id,)))
+    assert [row.id for row in stores.groups.to_train()] == [group_id]

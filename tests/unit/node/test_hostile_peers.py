@@ -62,8 +62,8 @@ def beside_an_attacker(folder: Path, check: Check, *, step_s: float = 0.5) -> No
         try:
             await asyncio.sleep(15)
             await attacker.join(places[0].address)
-            lives.sort(key=lambda life: not life.parts.leadership.leads)
-            assert lives[0].parts.leadership.leads and lives[1].parts.versions.head.step > 0
+            lives.sort(key=lambda life: not life.stores.leadership.leads)
+            assert lives[0].stores.leadership.leads and lives[1].stores.versions.head.step > 0
             await check(places, lives, attacker)
             assert world.recorder.faults == []
         finally:
@@ -87,7 +87,7 @@ async def drip(peer: str, body: bytes) -> AsyncIterator[bytes]:
 
 def test_heads_that_never_come_keep_nobody_from_the_leaders(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
-        follower = lives[1].parts.versions
+        follower = lives[1].stores.versions
         sealed: list[bytes] = []
 
         async def endless_manifests(peer: str, body: bytes) -> AsyncIterator[bytes]:
@@ -106,7 +106,7 @@ def test_heads_that_never_come_keep_nobody_from_the_leaders(memory_path: Path) -
             await attacker.gossip("lease", lease)
             await asyncio.sleep(0.2)
         assert follower.head.step > before + 20, "the follower did not follow its leader"
-        assert lives[0].parts.versions.head.step - follower.head.step < 40
+        assert lives[0].stores.versions.head.step - follower.head.step < 40
 
     beside_an_attacker(memory_path, check)
 
@@ -120,10 +120,10 @@ def test_a_drip_of_bodies_ends_and_so_do_its_tasks(memory_path: Path) -> None:
         await attacker.gossip("announce", Announcement(attacker.key.peer_id, (a_header(1, 1000),)))
         await asyncio.sleep(5)
         assert any(task.get_name().endswith(attacker.key.peer_id) for task in exchange._tasks)
-        before = lives[0].parts.versions.head.step
+        before = lives[0].stores.versions.head.step
         await asyncio.sleep(8 * (PULL_S + 40))  # all attempts
         assert not any(task.get_name().endswith(attacker.key.peer_id) for task in exchange._tasks)
-        assert lives[0].parts.versions.head.step > before
+        assert lives[0].stores.versions.head.step > before
 
     beside_an_attacker(memory_path, check, step_s=10.0)  # many minutes go by
 
@@ -160,7 +160,7 @@ def test_makers_that_answer_nothing_do_not_hold_up_the_receive_loop(memory_path:
         for peer in silent:
             peer.transport.serve("verdicts", silence)
             await peer.join(places[0].address)
-        asked, groups, now = [], lives[0].parts.groups, lives[0].context.now
+        asked, groups, now = [], lives[0].stores.groups, lives[0].context.now
         to_pull = groups.to_pull
         groups.to_pull = lambda *limits: asked.append(now()) or to_pull(*limits)  # pyright: ignore
         for peer in silent:
@@ -178,14 +178,14 @@ def test_a_chain_longer_than_one_stream_is_joined_by_its_milestones(
     monkeypatch.setattr(manifests, "MAX_MANIFESTS", 12)
 
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
-        leader = lives[0].parts.versions
+        leader = lives[0].stores.versions
         assert leader.head.step > 12
         late = Place(attacker.world, 7)
         life = Life(attacker.world, late, (places[0].address,))
         try:
             await asyncio.sleep(15)
-            assert life.parts.versions.head.step >= leader.head.step - 4
-            assert leader.tree.is_on_chain(leader.head_id, life.parts.versions.head_id)
+            assert life.stores.versions.head.step >= leader.head.step - 4
+            assert leader.tree.is_on_chain(leader.head_id, life.stores.versions.head_id)
         finally:
             await life.kill()
             late.database.close()
@@ -203,7 +203,7 @@ def test_files_of_old_versions_go_also_where_versions_were_skipped(memory_path: 
             network.heal()
             await asyncio.sleep(6)
         for life in lives:
-            versions, home = life.parts.versions, life.context.home
+            versions, home = life.stores.versions, life.context.home
             assert versions.head.step > 60
             states = [path for path in home.states.rglob("*") if path.is_file()]
             assert len(states) <= routes.KEEP_ANCHORS + 2  # the head, and one that was read or made just now
@@ -229,7 +229,7 @@ class Suspicious(LogprobCheck):
 @pytest.mark.slow
 def test_who_claims_what_nobody_draws_is_out_for_hours_and_hears_it(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
-        leader, maker = lives[0].parts, lives[1].parts
+        leader, maker = lives[0].stores, lives[1].stores
         lives[0].loops.verdicts.logprobs = Suspicious(maker.context.me)
         await asyncio.sleep(20)
         assert leader.peers.is_quarantined(maker.context.me)

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from p2prl.config.limits import Limits
-from p2prl.node.parts import Parts
 from p2prl.node.sensors import CpuTimes, Sensors, busy_on_gpu, input_ended_at, measure_cpu, others_share
+from p2prl.node.stores import Stores
 
 PMON = """# gpu         pid   type     sm    mem    enc    dec    jpg    ofa    command
 # Idx           #    C/G      %      %      %      %      %      %    name
@@ -34,32 +34,32 @@ def test_the_login_manager_tells_when_somebody_typed() -> None:
 
 
 def test_use_by_a_person_holds_until_the_machine_was_left_alone(
-    parts: Parts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said = tmp_path / "said"
     (tmp_path / "loginctl").write_text(f"#!/bin/sh\ncat {said}\n")
     (tmp_path / "loginctl").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    sensors, limits = Sensors(parts.context), Limits(idle="10m")
+    sensors, limits = Sensors(stores.context), Limits(idle="10m")
     said.write_text("IdleHint=no\nIdleSinceHint=0\n")
-    parts.context.pause.limit({"idle": "10m"})
-    parts.context.pause.learn(sensors.read(limits))
-    assert parts.context.pause.reason == "in_use" and "somebody uses" in parts.context.pause.report().rests
-    said.write_text(f"IdleHint=yes\nIdleSinceHint={int((parts.context.unix() - 700) * 1e6)}\n")
-    facts = Sensors(parts.context).read(limits)
+    stores.context.pause.limit({"idle": "10m"})
+    stores.context.pause.learn(sensors.read(limits))
+    assert stores.context.pause.reason == "in_use" and "somebody uses" in stores.context.pause.report().rests
+    said.write_text(f"IdleHint=yes\nIdleSinceHint={int((stores.context.unix() - 700) * 1e6)}\n")
+    facts = Sensors(stores.context).read(limits)
     assert facts.sees_input and 699 < (facts.unused_s or 0) < 760
     assert sensors.read(Limits()).unused_s is None, "without the limit, nobody is watched"
 
 
-def test_traffic_is_counted_by_day_and_kept(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    sensors, traffic = Sensors(parts.context), parts.context.transport.traffic()
+def test_traffic_is_counted_by_day_and_kept(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
+    sensors, traffic = Sensors(stores.context), stores.context.transport.traffic()
     traffic.sent["group"], traffic.received["weights"] = 700, 300
-    monkeypatch.setattr(parts.context.transport, "traffic", lambda: traffic)
+    monkeypatch.setattr(stores.context.transport, "traffic", lambda: traffic)
     assert sensors.read(Limits()).day_bytes == 1000
     assert sensors.read(Limits()).month_bytes == 1000, "counted once"
     sensors.save()
     traffic.sent["group"], traffic.received["weights"] = 0, 5  # a new run
-    again = Sensors(parts.context)
+    again = Sensors(stores.context)
     assert again.read(Limits()).day_bytes == 1005
 
 

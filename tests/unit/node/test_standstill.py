@@ -1,14 +1,14 @@
 """A node tells that nothing is learned."""
 
 from p2prl.node.contribution import STANDSTILL_S, Standstill
-from tests.unit.conftest import MakeParts
+from tests.unit.conftest import MakeStores
 from tests.unit.learner.test_loop import TwoClocks
 
 
-def test_an_hour_without_different_rewards_is_a_notice(open_node_parts: MakeParts) -> None:
+def test_an_hour_without_different_rewards_is_a_notice(open_node_stores: MakeStores) -> None:
     clock = TwoClocks()
-    parts = open_node_parts(clock=clock)
-    progress, notices = Standstill(parts.context), parts.context.log.notices
+    stores = open_node_stores(clock=clock)
+    progress, notices = Standstill(stores.context), stores.context.log.notices
     progress.made({"equal_reward_groups": 4.0, "solved_groups": 0.0}, 4)
     assert "standstill" not in notices
     clock.now += STANDSTILL_S

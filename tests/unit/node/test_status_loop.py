@@ -14,7 +14,7 @@ from p2prl.planning.machine import Hardware, make_plan
 from p2prl.recipe import find
 from p2prl.records import Version
 from tests import factories
-from tests.unit.conftest import MakeParts
+from tests.unit.conftest import MakeStores
 
 
 class Later:
@@ -29,13 +29,13 @@ class Later:
         return factories.NOW + self.ahead_s
 
 
-def test_a_swarm_without_a_learner_says_what_would_fit(open_node_parts: MakeParts) -> None:
+def test_a_swarm_without_a_learner_says_what_would_fit(open_node_stores: MakeStores) -> None:
     clock = Later()
     config = NodeConfig.model_validate({"node": {"role": "rollout"}})
-    parts = open_node_parts(clock=clock, config=config)
+    stores = open_node_stores(clock=clock, config=config)
     plan = make_plan(find("addition")[0], BUILTIN, Hardware(Machine("cpu", 10**9, frozenset()), 10**9))
     loops: Any = SimpleNamespace()
-    status, notices = StatusLoop(parts, loops, plan), parts.context.log.notices
+    status, notices = StatusLoop(stores, loops, plan), stores.context.log.notices
     status.look_for_learners()
     assert NONE_IS_ABLE not in notices, "peers are not known yet"
     clock.ahead_s = MEETING_S
@@ -43,8 +43,8 @@ def test_a_swarm_without_a_learner_says_what_would_fit(open_node_parts: MakePart
     assert 1e9 < plan.needed_bytes < 1.5e9 and "2 GB of free memory" in notices[NONE_IS_ABLE].fix, "1 GB is too little"
     other = factories.identity(1).peer_id
     held = Version(0, 0, bytes(32))
-    info = msgspec.structs.replace(parts.peers.describe(held), peer_id=other, boot_id=b"another1", can_learn=True)
-    parts.peers.record(info)
-    parts.peers.heard(other)
+    info = msgspec.structs.replace(stores.peers.describe(held), peer_id=other, boot_id=b"another1", can_learn=True)
+    stores.peers.record(info)
+    stores.peers.heard(other)
     status.look_for_learners()
     assert NONE_IS_ABLE not in notices

@@ -22,9 +22,9 @@ from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.database import MEMORY, Database
 from p2prl.runtime.paths import Home
 from tests import factories
-from tests.parts import make_parts
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.swarm import Inline
+from tests.stores import make_stores
 from tests.successors import sign, successor_of, text_of
 from tests.unit.version_nodes import Swarm
 from tests.unit.versions.long_chain import lengthen
@@ -46,7 +46,7 @@ class Member:
 
     def __init__(self, folder: Path, network: MemoryNetwork, number: int, recipe, config=None):
         self.database = Database(MEMORY)
-        self.parts = make_parts(
+        self.stores = make_stores(
             folder / str(number),
             self.database,
             number=number,
@@ -56,8 +56,8 @@ class Member:
             config=config,
             write=lambda level, event, values: None,
         )
-        self.context = self.parts.context
-        self.succession = Succession(self.parts)
+        self.context = self.stores.context
+        self.succession = Succession(self.stores)
         self.has_switched = False
         self.succession.on_switch = lambda: setattr(self, "has_switched", True)
 

@@ -11,7 +11,7 @@ from p2prl.config.limits import changed
 from p2prl.environments.messages import Reply
 from p2prl.node.throttle import Throttle
 from p2prl.runtime.children import Child
-from tests.unit.conftest import MakeParts
+from tests.unit.conftest import MakeStores
 
 BUSY = "while True: pass"
 DAEMON = """
@@ -37,8 +37,8 @@ async def until_it_is(process: psutil.Process, stopped: bool) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_busy_child_gets_its_share_and_goes_on_afterwards(open_node_parts: MakeParts) -> None:
-    pause = open_node_parts().context.pause
+async def test_a_busy_child_gets_its_share_and_goes_on_afterwards(open_node_stores: MakeStores) -> None:
+    pause = open_node_stores().context.pause
     child = Child("busy", (), Reply, environ={})
     child._process = await asyncio.create_subprocess_exec(sys.executable, "-c", BUSY, start_new_session=True)
     process = psutil.Process(child._process.pid)

@@ -10,7 +10,7 @@ from p2prl.node.status import best_here
 from p2prl.node.usage import UsageMeter, parse_gpus
 from p2prl.recipe import find
 from p2prl.telemetry.status import GpuUsage, VersionRow, WayRow
-from tests.parts import status_of
+from tests.stores import status_of
 
 
 def test_the_meter_sees_this_process():
@@ -27,12 +27,12 @@ def test_what_a_gpu_does_not_report_stays_unknown():
     )
 
 
-def test_the_status_says_whether_the_work_is_used(parts):
-    assert status_of(parts, {}).given.use == "pending"
-    parts.context.log.notice("groups_lost", "too old", "")
-    assert status_of(parts, {}).given.use == "unused"
-    parts.context.pause.pause("")
-    assert status_of(parts, {}).given.use == ""
+def test_the_status_says_whether_the_work_is_used(stores):
+    assert status_of(stores, {}).given.use == "pending"
+    stores.context.log.notice("groups_lost", "too old", "")
+    assert status_of(stores, {}).given.use == "unused"
+    stores.context.pause.pause("")
+    assert status_of(stores, {}).given.use == ""
 
 
 def test_the_best_version_is_one_that_can_be_rebuilt_here():

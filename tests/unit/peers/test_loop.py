@@ -13,7 +13,7 @@ import pytest
 from p2prl.config import NodeConfig, SwarmSection
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import P2prlError
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.peers.loop import WELL_KNOWN, PeersLoop
 from p2prl.peers.record_exchange import READ_S, RecordExchange
 from p2prl.recipe import find
@@ -22,21 +22,21 @@ from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.releases import Outdated
 from tests import factories
 from tests.bench.loop_calls import Still, founded, name_as_learner, peer
-from tests.parts import database_of, make_parts
 from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Pace, Scenario
 from tests.sim.scripted_ports import WEIGHTS_BYTES, write_version
 from tests.sim.swarm import recipe_of
 from tests.sim.trace import Recorder
-from tests.unit.conftest import MakeParts, Told
+from tests.stores import database_of, make_stores
+from tests.unit.conftest import MakeStores, Told
 
 DEAD = "/memory/gone/p2p/12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
 
 
-def loop_of(parts: Parts, on_fatal: Callable[[P2prlError], None] | None = None) -> PeersLoop:
-    records = RecordExchange(parts.context, parts.peers, lambda: parts.versions.head, nobody, fail)
-    return PeersLoop(parts.context, parts.peers, records, on_fatal or fail)
+def loop_of(stores: Stores, on_fatal: Callable[[P2prlError], None] | None = None) -> PeersLoop:
+    records = RecordExchange(stores.context, stores.peers, lambda: stores.versions.head, nobody, fail)
+    return PeersLoop(stores.context, stores.peers, records, on_fatal or fail)
 
 
 async def nobody(address: str) -> Hello | None:
@@ -47,38 +47,38 @@ def fail(failure: P2prlError) -> None:
     raise failure
 
 
-async def test_a_dead_address_is_told_once_with_what_to_check(open_node_parts: MakeParts, told: Told) -> None:
+async def test_a_dead_address_is_told_once_with_what_to_check(open_node_stores: MakeStores, told: Told) -> None:
     config = NodeConfig(swarm=SwarmSection(join=(DEAD, f"{DEAD}x", f"{DEAD}y")))
-    parts = open_node_parts(config=config)
-    loop = loop_of(parts)
+    stores = open_node_stores(config=config)
+    loop = loop_of(stores)
     for _ in range(3):
         await loop.dial()
     ((level, event, values),) = told
-    assert level == "warning" and not parts.peers.joined
+    assert level == "warning" and not stores.peers.joined
     assert event == f"no peer answers at {DEAD} (no answer from this address), nor at 2 more addresses"
     assert values["fix"] == (
         "p2prl keeps dialling; check that a node runs there, that the address is right, and the firewalls between"
     )
-    assert parts.context.log.notices["no_peers"].message == event
+    assert stores.context.log.notices["no_peers"].message == event
 
 
-async def test_the_way_into_a_swarm_is_remembered_for_this_swarm(open_node_parts: MakeParts) -> None:
+async def test_the_way_into_a_swarm_is_remembered_for_this_swarm(open_node_stores: MakeStores) -> None:
     """Even if nobody answered yet. A home that goes on with another swarm begins it alone."""
-    await loop_of(open_node_parts(config=NodeConfig(swarm=SwarmSection(join=(DEAD,))))).dial()
-    assert open_node_parts().peers.known_addresses() == (DEAD,)
+    await loop_of(open_node_stores(config=NodeConfig(swarm=SwarmSection(join=(DEAD,))))).dial()
+    assert open_node_stores().peers.known_addresses() == (DEAD,)
     recipe, _ = find("addition")
     other = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"max_age": 8})})
-    assert open_node_parts(recipe=other).peers.known_addresses() == ()
+    assert open_node_stores(recipe=other).peers.known_addresses() == ()
 
 
 @pytest.mark.parametrize("num_peers", [300, 10_000])
-def test_a_learner_that_knows_many_peers_calls_ten_in_a_round(open_node_parts: MakeParts, num_peers: int) -> None:
+def test_a_learner_that_knows_many_peers_calls_ten_in_a_round(open_node_stores: MakeStores, num_peers: int) -> None:
     """Half of the peers were heard, and the others are only connected. One of these is a learner, which it must meet."""
-    parts, peers = open_node_parts(recipe=founded(), clock=Still()), [peer(number) for number in range(num_peers)]
-    name_as_learner(parts, learner := factories.identity(3).peer_id)
-    loop = loop_of(parts)
+    stores, peers = open_node_stores(recipe=founded(), clock=Still()), [peer(number) for number in range(num_peers)]
+    name_as_learner(stores, learner := factories.identity(3).peer_id)
+    loop = loop_of(stores)
     for each in peers[: num_peers // 2]:
-        parts.peers.heard(each)
+        stores.peers.heard(each)
     loop._met = dict.fromkeys(peers[:WELL_KNOWN], True)
     called = loop._to_greet(frozenset({*peers, learner}))
     assert learner in called and 8 <= len(called) - 1 <= 10
@@ -98,11 +98,11 @@ def test_a_node_that_was_dialled_has_joined(memory_path: Path) -> None:
         first, second = Place(world, 0), Place(world, 1)
         lonely = Life(world, first, (DEAD,))
         await asyncio.sleep(10)
-        assert not lonely.parts.peers.joined and "no_peers" in lonely.context.log.notices
+        assert not lonely.stores.peers.joined and "no_peers" in lonely.context.log.notices
         caller = Life(world, second, (first.address,))
         await asyncio.sleep(10)
         try:
-            assert lonely.parts.peers.joined and "no_peers" not in lonely.context.log.notices
+            assert lonely.stores.peers.joined and "no_peers" not in lonely.context.log.notices
         finally:
             for life, place in ((lonely, first), (caller, second)):
                 await life.kill()
@@ -131,7 +131,7 @@ def test_the_directory_is_read_rarely_and_a_new_peer_is_asked_for_its_record(mem
         num_read = len(reads)
         other = Life(world, second, (first.address,))
         await asyncio.sleep(READ_S / 4)
-        assert life.parts.peers.infos().keys() == {second.peer} and len(reads) == num_read
+        assert life.stores.peers.infos().keys() == {second.peer} and len(reads) == num_read
         for each, place in ((life, first), (other, second)):
             await each.kill()
             place.database.close()
@@ -151,16 +151,16 @@ def test_a_release_without_a_common_wire_schema_is_left_out_until_one_is_updated
         with pytest.MonkeyPatch.context() as other_release:
             other = Life(world, second, (first.address,))
             for name in ("hello", "describe"):
-                state = partial(with_schemas, schemas, getattr(other.parts.peers, name))
-                other_release.setattr(other.parts.peers, name, state)
+                state = partial(with_schemas, schemas, getattr(other.stores.peers, name))
+                other_release.setattr(other.stores.peers, name, state)
             await asyncio.sleep(20)
             told = life.context.log.notices
-            assert life.parts.peers.others() == [] and [each for each in Outdated if each in told] == [code]
+            assert life.stores.peers.others() == [] and [each for each in Outdated if each in told] == [code]
             assert "update p2prl" in told[code].fix
         await other.kill()
         other = Life(world, second, (first.address,))
         await asyncio.sleep(20)
-        assert life.parts.peers.others() == [second.peer] and code not in told
+        assert life.stores.peers.others() == [second.peer] and code not in told
         for each, place in ((life, first), (other, second)):
             await each.kill()
             place.database.close()
@@ -185,15 +185,15 @@ def test_only_a_clock_that_never_was_right_ends_a_new_node(memory_path: Path, wa
         for number, clock in enumerate((LoopClock(), LoopClock(), LoopClock(), Moved())):
             home, config = memory_path / str(number), NodeConfig(swarm=SwarmSection(join=tuple(addresses)))
             databases.append(database_of(home, clock))
-            parts = make_parts(home, databases[-1], number=number, network=network, clock=clock, config=config)
-            await parts.context.transport.start()
-            addresses += parts.context.transport.addresses()
-            tasks.append(asyncio.create_task(loop_of(parts, fatal.append).run()))
+            stores = make_stores(home, databases[-1], number=number, network=network, clock=clock, config=config)
+            await stores.context.transport.start()
+            addresses += stores.context.transport.addresses()
+            tasks.append(asyncio.create_task(loop_of(stores, fatal.append).run()))
         await asyncio.sleep(25)
         await end_tasks(tasks)
         for database in databases:
             database.close()
-        assert "clock_skew" in parts.context.log.notices and bool(fatal) != was_right
+        assert "clock_skew" in stores.context.log.notices and bool(fatal) != was_right
 
     with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
         runner.run(program())

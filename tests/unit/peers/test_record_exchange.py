@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from p2prl.errors import P2prlError
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.peers.record_exchange import (
     MAX_LISTED,
     READ_BYTES_PER_S,
@@ -43,10 +43,10 @@ def fail(failure: P2prlError) -> None:
     raise failure
 
 
-async def test_a_record_that_nobody_took_is_put_again(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_record_that_nobody_took_is_put_again(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     context, records = (
-        parts.context,
-        RecordExchange(parts.context, parts.peers, lambda: parts.versions.head, nobody, fail),
+        stores.context,
+        RecordExchange(stores.context, stores.peers, lambda: stores.versions.head, nobody, fail),
     )
     answers, num_put = [False, True], 0
 
@@ -62,16 +62,16 @@ async def test_a_record_that_nobody_took_is_put_again(parts: Parts, monkeypatch:
     assert num_put == 2
 
 
-async def test_a_new_record_has_a_new_number_by_which_peers_notice_it(parts: Parts) -> None:
-    records = RecordExchange(parts.context, parts.peers, lambda: parts.versions.head, nobody, fail)
+async def test_a_new_record_has_a_new_number_by_which_peers_notice_it(stores: Stores) -> None:
+    records = RecordExchange(stores.context, stores.peers, lambda: stores.versions.head, nobody, fail)
     for speed, sequence in ((0, 1), (0, 1), (500, 2)):
-        parts.context.measures.learn_speed = speed
+        stores.context.measures.learn_speed = speed
         await records.look()
         assert records.sequence == sequence
-    info = parts.peers.describe(parts.versions.head, 1)
+    info = stores.peers.describe(stores.versions.head, 1)
     other = msgspec.structs.replace(info, peer_id=factories.identity(3).peer_id)
-    parts.peers.record(other)
-    assert not parts.peers.has_newer(other.peer_id, 1) and parts.peers.has_newer(other.peer_id, 2)
+    stores.peers.record(other)
+    assert not stores.peers.has_newer(other.peer_id, 1) and stores.peers.has_newer(other.peer_id, 2)
 
 
 @pytest.mark.parametrize("num_peers", [3, 300, 10_000])

@@ -18,7 +18,7 @@ from p2prl.peers.reputation import (
 )
 from p2prl.records import Verdict
 from tests.factories import NOW, identity
-from tests.unit.conftest import MakeParts
+from tests.unit.conftest import MakeStores
 
 GOOD = Verdict(bytes(32), True, "")
 FORGED = Verdict(bytes(32), False, "wrong_reward")
@@ -66,8 +66,8 @@ def test_a_score_is_always_a_share(verdicts: list[tuple[str, float]]) -> None:
         assert 0.0 < score(standing, now) < 1.0
 
 
-def test_a_forger_is_shut_out_once_also_after_a_restart(open_node_parts: MakeParts, told) -> None:
-    peers, forger = open_node_parts().peers, identity(3).peer_id
+def test_a_forger_is_shut_out_once_also_after_a_restart(open_node_stores: MakeStores, told) -> None:
+    peers, forger = open_node_stores().peers, identity(3).peer_id
     for _ in range(5):
         peers.record_verdict(forger, FORGED)
     assert [event for _, event, _ in told] == [
@@ -75,14 +75,14 @@ def test_a_forger_is_shut_out_once_also_after_a_restart(open_node_parts: MakePar
     ] and peers.is_quarantined(forger)
     assert not peers.is_quarantined("an unknown peer")
     peers.save_reputations()
-    assert open_node_parts().peers.is_quarantined(forger)
+    assert open_node_stores().peers.is_quarantined(forger)
 
 
-def test_a_node_never_judges_itself(open_node_parts: MakeParts) -> None:
-    parts = open_node_parts()
+def test_a_node_never_judges_itself(open_node_stores: MakeStores) -> None:
+    stores = open_node_stores()
     for _ in range(5):
-        parts.peers.record_verdict(parts.context.me, FORGED)
-    assert not parts.peers.is_quarantined(parts.context.me) and parts.peers.score(parts.context.me) == 0.8
+        stores.peers.record_verdict(stores.context.me, FORGED)
+    assert not stores.peers.is_quarantined(stores.context.me) and stores.peers.score(stores.context.me) == 0.8
 
 
 def test_being_refused_in_quarantine_does_not_prolong_it() -> None:

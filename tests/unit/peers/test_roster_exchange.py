@@ -6,12 +6,12 @@ import pytest
 
 from p2prl.errors import BadRecord
 from p2prl.leadership.make_roster import make_roster
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.peers.roster_exchange import RosterExchange
 from p2prl.records import Roster, RosterLearner
 from p2prl.runtime import codec
 from tests import factories
-from tests.parts import database_of, make_parts
+from tests.stores import database_of, make_stores
 from tests.unit.core.test_roster import FOUNDER, RECIPE, HandClock
 
 DAY_S = 86400.0
@@ -24,76 +24,76 @@ def clock() -> HandClock:
 
 
 @pytest.fixture
-def parts(tmp_path: Path, clock: HandClock):
+def stores(tmp_path: Path, clock: HandClock):
     database = database_of(tmp_path / "home", clock)
-    yield make_parts(tmp_path / "home", database, recipe=RECIPE, clock=clock, write=lambda *record: None)
+    yield make_stores(tmp_path / "home", database, recipe=RECIPE, clock=clock, write=lambda *record: None)
     database.close()
 
 
-def notice(parts: Parts) -> tuple[str, str]:
+def notice(stores: Stores) -> tuple[str, str]:
     """Return level and text of the notice on the learners' time."""
-    found = parts.context.log.notices.get("roster_ends")
+    found = stores.context.log.notices.get("roster_ends")
     return (found.level, found.message) if found else ("", "")
 
 
-def sign(parts: Parts, *peers: str, days: float, number: int = 1) -> None:
+def sign(stores: Stores, *peers: str, days: float, number: int = 1) -> None:
     now = factories.NOW
     made = make_roster(None, now, until=now + days * DAY_S, add=peers)
     data = codec.seal(Roster(number, made.learners), FOUNDER, RECIPE.swarm_id)
-    parts.context.rosters.take(data)
+    stores.context.rosters.take(data)
 
 
-def test_the_owner_hears_weeks_before_that_training_ends_and_when_it_has(parts: Parts, clock: HandClock) -> None:
-    exchange = RosterExchange(parts.context)
+def test_the_owner_hears_weeks_before_that_training_ends_and_when_it_has(stores: Stores, clock: HandClock) -> None:
+    exchange = RosterExchange(stores.context)
     exchange.look()
-    assert "has no roster" in parts.context.log.notices["no_roster"].message
-    sign(parts, ME, OTHER, days=30)
+    assert "has no roster" in stores.context.log.notices["no_roster"].message
+    sign(stores, ME, OTHER, days=30)
     exchange.look()
-    assert notice(parts) == ("", "") and "no_roster" not in parts.context.log.notices
+    assert notice(stores) == ("", "") and "no_roster" not in stores.context.log.notices
     clock.now += 10 * DAY_S
     exchange.look()
-    level, text = notice(parts)
+    level, text = notice(stores)
     assert level == "warning" and "the time of the last learner ends on 2026-10-21" in text
     clock.now += 21 * DAY_S
     exchange.look()
-    level, text = notice(parts)
+    level, text = notice(stores)
     assert level == "error" and text.startswith("no peer may train the model since 2026-10-21")
 
 
-def test_a_roster_signed_by_a_clock_that_is_hours_off_works(parts: Parts, clock: HandClock) -> None:
-    sign(parts, ME, days=90)
+def test_a_roster_signed_by_a_clock_that_is_hours_off_works(stores: Stores, clock: HandClock) -> None:
+    sign(stores, ME, days=90)
     clock.now -= 8 * 3600
-    assert parts.context.can_learn
+    assert stores.context.can_learn
     clock.now += 16 * 3600
-    assert parts.context.can_learn
+    assert stores.context.can_learn
 
 
-def test_a_learner_hears_that_its_own_time_ends(parts: Parts) -> None:
+def test_a_learner_hears_that_its_own_time_ends(stores: Stores) -> None:
     times = {ME: 9 * DAY_S, OTHER: 90 * DAY_S}
     learners = tuple(RosterLearner(peer, int(factories.NOW + for_s)) for peer, for_s in times.items())
-    parts.context.rosters.take(codec.seal(Roster(1, learners), FOUNDER, RECIPE.swarm_id))
-    RosterExchange(parts.context).look()
-    assert notice(parts) == ("warning", "this node's time as a learner ends on 2026-09-30")
+    stores.context.rosters.take(codec.seal(Roster(1, learners), FOUNDER, RECIPE.swarm_id))
+    RosterExchange(stores.context).look()
+    assert notice(stores) == ("warning", "this node's time as a learner ends on 2026-09-30")
 
 
-def test_two_rosters_with_one_number_are_told(parts: Parts) -> None:
-    exchange = RosterExchange(parts.context)
-    rosters = parts.context.rosters
+def test_two_rosters_with_one_number_are_told(stores: Stores) -> None:
+    exchange = RosterExchange(stores.context)
+    rosters = stores.context.rosters
     for peer in (ME, OTHER):
         made = make_roster(None, factories.NOW, until=factories.NOW + 90 * DAY_S, add=[peer])
         exchange._took(rosters.take(codec.seal(made, FOUNDER, RECIPE.swarm_id)))
-    assert "two different rosters with number 1" in parts.context.log.notices["roster_twice"].message
-    sign(parts, ME, days=90, number=2)
+    assert "two different rosters with number 1" in stores.context.log.notices["roster_twice"].message
+    sign(stores, ME, days=90, number=2)
     exchange.look()
     exchange._took(rosters.take(codec.seal(Roster(3, ()), FOUNDER, RECIPE.swarm_id)))
-    assert "roster_twice" not in parts.context.log.notices
+    assert "roster_twice" not in stores.context.log.notices
 
 
-async def test_a_peer_that_names_a_newer_roster_and_has_none_is_blamed(parts: Parts, monkeypatch) -> None:
+async def test_a_peer_that_names_a_newer_roster_and_has_none_is_blamed(stores: Stores, monkeypatch) -> None:
     async def answer(*call: object, **options: object) -> bytes:
         return b""
 
-    monkeypatch.setattr(parts.context.transport, "call", answer)
+    monkeypatch.setattr(stores.context.transport, "call", answer)
     with pytest.raises(BadRecord) as failure:
-        await RosterExchange(parts.context).compare(OTHER, b"\xff" * 40)
+        await RosterExchange(stores.context).compare(OTHER, b"\xff" * 40)
     assert failure.value.peer == OTHER

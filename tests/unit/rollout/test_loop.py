@@ -16,7 +16,7 @@ from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.lottery import numbers_of, prompt_index
 from p2prl.leadership import election
 from p2prl.leadership.quota import Quota
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.recipe import find
 from p2prl.recipe.sections import MixMember
 from p2prl.records import Group, GroupHeader, Version
@@ -27,10 +27,10 @@ from p2prl.runtime import codec
 from p2prl.runtime.children import ChildDied
 from p2prl.runtime.clock import LoopClock
 from p2prl.telemetry.node_log import Write, write_line
-from tests.parts import database_of, make_parts
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_engine import ScriptedEngine, stamped
 from tests.sim.scripted_ports import ScriptedEnvironment
+from tests.stores import database_of, make_stores
 
 PATIENCE_S = 60.0
 
@@ -110,25 +110,25 @@ async def make_loop(
     draws: str = "free",
     sets: tuple[str, ...] = (),
     groups_per_step: int = 32,
-) -> tuple[RolloutLoop, Parts]:
+) -> tuple[RolloutLoop, Stores]:
     recipe, _ = find("addition")
     learner = recipe.learner.model_copy(update={"max_in_flight": max_in_flight, "groups_per_step": groups_per_step})
     sampling = recipe.sampling.model_copy(update={"draws": draws})
     rule = recipe.eval.model_copy(update={"sets": tuple(MixMember(name=name) for name in sets)})
     recipe = recipe.model_copy(update={"learner": learner, "sampling": sampling, "eval": rule})
     clock = LoopClock()
-    parts = make_parts(tmp_path, database_of(tmp_path), recipe=recipe, clock=clock, write=write)
-    engine.adopted = parts.versions.adopted
+    stores = make_stores(tmp_path, database_of(tmp_path), recipe=recipe, clock=clock, write=write)
+    engine.adopted = stores.versions.adopted
     opened = open_environment(spec_of(recipe.environment, (), recipe.eval.sets))
     environment, swarm = ScriptedEnvironment(Pace(judge_s=0.0), opened), cast("GroupExchange", Swarm())
     ports = cast("ChildPort", engine), environment
-    evaluator = Evaluator(parts.context, parts.peers, parts.versions, parts.leadership, parts.evaluation)
+    evaluator = Evaluator(stores.context, stores.peers, stores.versions, stores.leadership, stores.evaluation)
     return RolloutLoop(
-        parts.context, parts.versions, parts.leadership, parts.groups, swarm, evaluator, *ports, 1, GpuLock()
-    ), parts
+        stores.context, stores.versions, stores.leadership, stores.groups, swarm, evaluator, *ports, 1, GpuLock()
+    ), stores
 
 
-async def _end(running: asyncio.Task, parts: Parts) -> None:
+async def _end(running: asyncio.Task, stores: Stores) -> None:
     running.cancel()
     await asyncio.wait([running])
 
@@ -150,7 +150,7 @@ async def _first_batch(engine: HeldEngine) -> None:
 
 async def test_short_batches_overlap_and_never_more_groups_wait_than_may(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=4 * GROUPS_PER_BATCH)
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=4 * GROUPS_PER_BATCH)
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 2)
@@ -159,43 +159,43 @@ async def test_short_batches_overlap_and_never_more_groups_wait_than_may(tmp_pat
     await engine.answer()
     await engine.answer()
     await _until(lambda: loop.waiting == "waiting_for_learner")
-    assert len(parts.groups.waiting()) == 4 * GROUPS_PER_BATCH
+    assert len(stores.groups.waiting()) == 4 * GROUPS_PER_BATCH
     assert engine.queue == []
-    await _end(running, parts)
+    await _end(running, stores)
 
 
 async def test_a_node_rests_while_the_learner_has_enough(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(
+    loop, stores = await make_loop(
         tmp_path, engine, max_in_flight=64, groups_per_step=1
     )  # a step's share is always allowed
-    parts.leadership.allow(Quota(proven=1.0, new=0.01))
+    stores.leadership.allow(Quota(proven=1.0, new=0.01))
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await _until(lambda: loop.waiting == "resting_until_more_groups_are_needed")
-    assert len(parts.groups.waiting()) == 1 and engine.queue == []
-    parts.leadership.allow(Quota(proven=2.0, new=0.01))
+    assert len(stores.groups.waiting()) == 1 and engine.queue == []
+    stores.leadership.allow(Quota(proven=2.0, new=0.01))
     await engine.until(lambda: len(engine.queue) == 1)
-    await _end(running, parts)
+    await _end(running, stores)
 
 
 async def test_long_batches_go_one_at_a_time(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=20.0)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=64)
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=64)
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 1)
-    await _end(running, parts)
+    await _end(running, stores)
 
 
-def _groups(parts: Parts) -> list[Group]:
-    return list(parts.groups.load(row.id for row in parts.groups.waiting()).values())
+def _groups(stores: Stores) -> list[Group]:
+    return list(stores.groups.load(row.id for row in stores.groups.waiting()).values())
 
 
 async def test_a_new_head_is_loaded_beside_the_batches_in_work(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=64)
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=64)
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 2)
@@ -203,31 +203,31 @@ async def test_a_new_head_is_loaded_beside_the_batches_in_work(tmp_path: Path) -
     engine.adopted.set()
     await engine.until(lambda: len(engine.loads) == 2)
     assert engine.loads == [0, 2]
-    await _until(lambda: loop._engine.version == parts.versions.head)
-    await _end(running, parts)
+    await _until(lambda: loop._engine.version == stores.versions.head)
+    await _end(running, stores)
 
 
 async def test_answers_over_a_change_of_version_make_groups_that_name_both(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH)
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH)
     running = asyncio.create_task(loop.run())
     await engine.until(lambda: len(engine.queue) == 1)
     later = Version(0, 1, bytes(32))
     engine.load(later)
     await engine.answer()
-    await _until(lambda: len(parts.groups.waiting()) == GROUPS_PER_BATCH)
-    groups = _groups(parts)
-    assert {group.versions for group in groups} == {(parts.versions.base, later)}
+    await _until(lambda: len(stores.groups.waiting()) == GROUPS_PER_BATCH)
+    groups = _groups(stores)
+    assert {group.versions for group in groups} == {(stores.versions.base, later)}
     for group in groups:
-        assert group.prompt_index == prompt_index(parts.context.me, parts.versions.base, group.counter)
+        assert group.prompt_index == prompt_index(stores.context.me, stores.versions.base, group.counter)
         for trajectory in group.trajectories:
             assert trajectory.completion.segments[0].version == 0
-    await _end(running, parts)
+    await _end(running, stores)
 
 
 async def test_what_the_engine_did_not_begin_is_drawn_again_under_its_counter(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH)
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH)
     engine.refuse = engine.lose_first = True
     running = asyncio.create_task(loop.run())
     await engine.until(lambda: len(engine.queue) == 1)
@@ -236,69 +236,69 @@ async def test_what_the_engine_did_not_begin_is_drawn_again_under_its_counter(tm
     assert [len(request.prompts) for request in engine.requests] == [GROUPS_PER_BATCH, 1]
     assert engine.requests[1].prompts == engine.requests[0].prompts[:1]
     await engine.answer()
-    await _until(lambda: len(parts.groups.waiting()) == GROUPS_PER_BATCH)
-    counters = [group.counter for group in _groups(parts)]
+    await _until(lambda: len(stores.groups.waiting()) == GROUPS_PER_BATCH)
+    counters = [group.counter for group in _groups(stores)]
     assert len(set(counters)) == max(counters) - min(counters) + 1 == GROUPS_PER_BATCH
-    await _end(running, parts)
+    await _end(running, stores)
 
 
 async def test_where_the_recipe_dictates_draws_each_group_is_drawn_by_its_own_numbers(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH, draws="dictated")
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH, draws="dictated")
     running = asyncio.create_task(loop.run())
     await engine.until(lambda: len(engine.queue) == 1)
     await engine.answer()
-    await _until(lambda: len(parts.groups.waiting()) == GROUPS_PER_BATCH)
-    expected = {numbers_of(parts.context.swarm, group, 0) for group in _groups(parts)}
+    await _until(lambda: len(stores.groups.waiting()) == GROUPS_PER_BATCH)
+    expected = {numbers_of(stores.context.swarm, group, 0) for group in _groups(stores)}
     assert set(engine.requests[0].numbers) == expected and len(expected) == GROUPS_PER_BATCH
-    await _end(running, parts)
+    await _end(running, stores)
 
 
 async def test_a_leader_evaluates_on_held_out_prompts_after_its_first_groups(tmp_path: Path) -> None:
     """One of its sets is gone: only this one has no score, and the status says why."""
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH, sets=("gone", "addition"))
-    leadership = parts.leadership
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH, sets=("gone", "addition"))
+    leadership = stores.leadership
     leadership._election = msgspec.structs.replace(leadership._election, role=election.Role.LEADER)
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 1)
     request = engine.requests[-1]
-    assert (len(request.prompts), request.num_answers) == (parts.context.recipe.eval.prompts, EVAL_COMPLETIONS)
+    assert (len(request.prompts), request.num_answers) == (stores.context.recipe.eval.prompts, EVAL_COMPLETIONS)
     await engine.answer()
     await engine.until(lambda: len(engine.queue) == 1)
     await engine.answer()  # to the second set
-    await _until(lambda: parts.evaluation.results.newest is not None)
-    evaluation = parts.evaluation.results.newest
+    await _until(lambda: stores.evaluation.results.newest is not None)
+    evaluation = stores.evaluation.results.newest
     assert evaluation is not None
     assert evaluation.step == 0 and 0.3 < evaluation.score.reward < 0.7 and evaluation.score.error > 0
     assert evaluation.score.sets[0] is None and evaluation.score.sets[1] is not None
-    assert "evaluation set 'gone'" in parts.context.log.notices["eval_set_1"].message
-    assert "eval_set_2" not in parts.context.log.notices
-    await _until(lambda: len(parts.groups.waiting()) == GROUPS_PER_BATCH)
-    await _end(running, parts)
+    assert "evaluation set 'gone'" in stores.context.log.notices["eval_set_1"].message
+    assert "eval_set_2" not in stores.context.log.notices
+    await _until(lambda: len(stores.groups.waiting()) == GROUPS_PER_BATCH)
+    await _end(running, stores)
 
 
 async def test_draining_waits_for_the_batches_in_work(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=64)
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=64)
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 2)
-    parts.context.pause.drain()
+    stores.context.pause.drain()
     await engine.answer()
     await asyncio.sleep(0.05)
     assert loop.waiting != "draining"
     assert len(engine.queue) == 1  # none was begun
     await engine.answer()
     await _until(lambda: loop.waiting == "draining")
-    assert len(parts.groups.waiting()) == 3 * GROUPS_PER_BATCH
-    await _end(running, parts)
+    assert len(stores.groups.waiting()) == 3 * GROUPS_PER_BATCH
+    await _end(running, stores)
 
 
 async def test_a_failed_batch_ends_the_loop_and_the_others(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=64)
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=64)
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 2)
@@ -307,7 +307,7 @@ async def test_a_failed_batch_ends_the_loop_and_the_others(tmp_path: Path) -> No
     with pytest.raises(ChildDied, match="out of memory"):
         await asyncio.wait_for(running, PATIENCE_S)
     assert second.cancelled()
-    await _end(running, parts)
+    await _end(running, stores)
 
 
 async def test_a_group_that_nobody_may_take_for_its_size_is_left_out(
@@ -316,13 +316,13 @@ async def test_a_group_that_nobody_may_take_for_its_size_is_left_out(
     limit_of = codec.limit_of
     monkeypatch.setattr(codec, "limit_of", lambda kind: 100 if kind is Group else limit_of(kind))
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH)
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH)
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 1)  # others, for those
-    assert len(parts.groups.waiting()) == 0 and parts.groups.counts.groups == 0
+    assert len(stores.groups.waiting()) == 0 and stores.groups.counts.groups == 0
     assert "run a recipe with smaller groups" in caplog.text
-    await _end(running, parts)
+    await _end(running, stores)
 
 
 @pytest.mark.parametrize("fault", ["bad_turns", "bad_finish"])
@@ -337,10 +337,10 @@ async def test_a_group_that_comes_out_otherwise_when_judged_is_left_out(
 
     monkeypatch.setattr(ScriptedEnvironment, "score_items", unsure)
     engine = HeldEngine(batch_s=0.005)
-    loop, parts = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH)
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH)
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 1)  # one more, for what was left out
-    assert len(parts.groups.waiting()) == GROUPS_PER_BATCH - 1
+    assert len(stores.groups.waiting()) == GROUPS_PER_BATCH - 1
     assert caplog.text.count("a group was left out") == 1 and "answer 0: other" in caplog.text
-    await _end(running, parts)
+    await _end(running, stores)

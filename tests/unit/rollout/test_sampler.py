@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.environments.conversation import TurnRules, parts_of, runs_of
+from p2prl.environments.conversation import TurnRules, runs_of, split_turns
 from p2prl.environments.messages import ScoringItem, ScoringResult, TurnItem
 from p2prl.errors import EngineError
 from p2prl.groups import admission
@@ -217,7 +217,7 @@ def test_whatever_is_said_every_token_stays_and_the_record_is_admitted(scripts: 
 
     ((((group, result),), _),) = asyncio.run(drawn())
     for answer, script in zip(group.completions, scripts, strict=True):
-        words, said = parts_of(answer.token_ids, runs_of(answer.segments))
+        words, said = split_turns(answer.token_ids, runs_of(answer.segments))
         assert words == [(*each, END_ID) for each, _, _ in script]
         assert said == [tuple(each) for _, _, each in script[:-1]]
         for ends in (len(play.prompt), *(len(play.prompt) + len(answer.token_ids) - len(last) for last in words[-1:])):

@@ -122,7 +122,7 @@ def test_its_groups_pass_their_audits_under_rebuilt_weights_and_are_trained_on(m
             await asyncio.sleep(LATE_S + 40 * VERSION_S)  # a new key has one place a step, and waits for its audits
             given, audits = worker.status().given, leader.learner._script.audits
             ages = [version.manifest.metrics["age_max"] for version in world.recorder.published.values()]
-            held = leader.parts.versions.files.held
+            held = leader.stores.versions.files.held
             print(given, f"greatest age {max(ages)}; {len(held.states)} states and {len(held.contents)} deltas held")
             assert given.trained == given.groups > 0 and max(ages) >= LATE_S / VERSION_S - 5
             assert sum(len(each.evidence) for each in audits) == given.groups and not any(

@@ -17,7 +17,7 @@ SMALL = Scenario(2, 1e4, 1, pace=PACE, learning=Learning(groups_per_step=4), num
 
 async def catches_up(swarm: Swarm, node: int, within_s: float) -> bool:
     step = swarm.best().head.step
-    return await swarm.until(lambda: swarm.lives[node].parts.versions.head.step >= step, within_s)
+    return await swarm.until(lambda: swarm.lives[node].stores.versions.head.step >= step, within_s)
 
 
 def has_barred(swarm: Swarm) -> bool:
@@ -30,8 +30,8 @@ def has_barred(swarm: Swarm) -> bool:
 def test_a_nodes_own_outage_is_not_its_leaders_fault(fault: Cut | BadDisk) -> None:
     async def program(swarm: Swarm) -> None:
         await asyncio.sleep(25)
-        parts = swarm.lives[1].parts
-        assert await swarm.until(lambda: parts.leadership.newest != parts.versions.head, 60, 0.01)
+        stores = swarm.lives[1].stores
+        assert await swarm.until(lambda: stores.leadership.newest != stores.versions.head, 60, 0.01)
         await swarm.suffer(fault)
         assert await catches_up(swarm, 1, 70 if isinstance(fault, BadDisk) else 20)
         assert not has_barred(swarm)
@@ -86,8 +86,8 @@ def test_a_standby_that_joins_a_thinned_chain_refuses_no_group(monkeypatch: pyte
         hear = node._hear
         node._hear = lambda *message: swarm.now - began > 6 and hear(*message)
         await asyncio.sleep(14)
-        assert swarm.lives[1].parts.versions.head.step > 50
-        assert swarm.lives[1].parts.groups.counts.refused_here == {}
+        assert swarm.lives[1].stores.versions.head.step > 50
+        assert swarm.lives[1].stores.groups.counts.refused_here == {}
 
     learning = Learning(groups_per_step=2, max_in_flight=4, max_age=8)
     pace = Pace(step_s=0.5, generate_s=0.1)
@@ -101,12 +101,12 @@ def test_groups_that_grew_too_old_leave_the_standbys_store() -> None:
         swarm.world.network.partition([swarm.places[2].peer], [leader.context.me], one_way=True)
         leader.loops.exchange._digests.due = list  # so that the worker's groups reach the standby alone
         assert await swarm.until(
-            lambda: any(not row.own and row.maker != leader.context.me for row in standby.parts.groups.to_train()), 60
+            lambda: any(not row.own and row.maker != leader.context.me for row in standby.stores.groups.to_train()), 60
         )
         await swarm.kill(2)
         step = swarm.best().head.step
         await swarm.until(lambda: swarm.best().head.step >= step + 12, 100)
-        assert swarm.places[2].peer not in {row.maker for row in standby.parts.groups.to_train()}
+        assert swarm.places[2].peer not in {row.maker for row in standby.stores.groups.to_train()}
 
     learning = Learning(groups_per_step=2, max_in_flight=4, max_age=4)
     play(replace(SMALL, num_nodes=3, num_learners=2, pace=Pace(step_s=1.0), learning=learning), program)

@@ -42,7 +42,7 @@ def test_a_surplus_buys_informative_batches_and_biases_no_reported_reward(monkey
         assert worker.given.screened_out > worker.given.trained > 0
         assert not (worker.given.refused or worker.given.too_old or worker.health)
         listed = {prefix for each in versions[:-2] for prefix in each.screened_out}
-        assert not any(row.id[:8] in listed for life in swarm.lives.values() for row in life.parts.groups.to_train())
+        assert not any(row.id[:8] in listed for life in swarm.lives.values() for row in life.stores.groups.to_train())
 
     play(replace(SWARM, learning=replace(LEARNING, scorers=scorers)), program)
 
@@ -76,8 +76,8 @@ def test_nothing_is_screened_out_without_a_standing_surplus_of_workers(num_nodes
 def test_the_quota_stops_growing_where_the_reward_code_does_not_keep_up():
     async def program(swarm: Swarm) -> None:
         await asyncio.sleep(120)
-        assert swarm.lives[0].parts.leadership.allowance().proven < learning.max_in_flight
-        assert len(swarm.lives[0].parts.groups.to_score()) < 24
+        assert swarm.lives[0].stores.leadership.allowance().proven < learning.max_in_flight
+        assert len(swarm.lives[0].stores.groups.to_score()) < 24
         assert fmean(version.manifest.metrics["wait_s"] for version in swarm.chain()[-10:]) < 0.2
 
     learning = replace(LEARNING, groups_per_step=2, max_in_flight=32, is_dictated=False, scorers=(0,))

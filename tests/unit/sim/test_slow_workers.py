@@ -44,7 +44,7 @@ def test_a_worker_that_is_1800_s_behind_is_trained_on_as_often_as_a_fresh_one(nu
         print(f"trained on: {shares}, {swarm.trained_by()}; {len(swarm.chain())} versions")
         assert shares == [1.0, 1.0]
         assert 175 <= max(version.manifest.metrics["age_max"] for version in swarm.chain()) <= MAX_AGE
-        assert len(swarm.lives[0].parts.versions.files.held.states) <= 12 + MAX_AUDITED_VERSIONS
+        assert len(swarm.lives[0].stores.versions.files.held.states) <= 12 + MAX_AUDITED_VERSIONS
         assert codes(swarm, 1) == []
 
     play(replace(TWO, paces={1: replace(PACE, generate_s=1800.0)}, cache_bytes=12 * STATE_BYTES), program)
@@ -53,7 +53,7 @@ def test_a_worker_that_is_1800_s_behind_is_trained_on_as_often_as_a_fresh_one(nu
 def test_old_weights_stay_within_reach_as_the_oldest_state_moves_on() -> None:
     async def program(swarm: Swarm) -> None:
         await swarm.until(lambda: swarm.best().head.step > 90, 1000, 5.0)
-        versions, weights = swarm.lives[0].parts.versions, swarm.lives[0].loops.follower.weights
+        versions, weights = swarm.lives[0].stores.versions, swarm.lives[0].loops.follower.weights
         assert len(versions.files.held.states) <= 3
         oldest = [manifest.version for _, manifest in versions.history()][learning.max_age]
         await weights.rebuild(oldest)
@@ -110,7 +110,7 @@ def test_a_worker_whose_line_is_slower_than_the_versions_skips_ahead(monkeypatch
         behind = list[int]()
         for _ in range(14):
             await asyncio.sleep(50)
-            behind.append(swarm.best().head.step - swarm.lives[1].parts.versions.head.step)
+            behind.append(swarm.best().head.step - swarm.lives[1].stores.versions.head.step)
             assert abs(swarm.lives[1].status().policy.behind - behind[-1]) <= 2
         assert 10 < max(behind) < 45
         assert not swarm.recorder.given_up and swarm.trained_by(swarm.now - 200)[1]
@@ -172,7 +172,7 @@ def test_a_worker_in_quarantine_is_told_so_even_after_a_restart() -> None:
         swarm.start(1)
         assert await swarm.until(lambda: codes(swarm, 1) == ["quarantined"], 60)
         life = swarm.lives[1]
-        report = await Control(life.parts, life.loops.supervisor, print).doctor()
+        report = await Control(life.stores, life.loops.supervisor, print).doctor()
         assert any(check.name == "quarantined" and check.level == "warn" and check.fix for check in report.checks)
 
     play(TWO, program)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from p2prl.core.supervisor import Supervisor
 from p2prl.network.transport import Traffic
 from p2prl.node.control import Control
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.telemetry import figures
 from p2prl.telemetry.events import Ring
 from p2prl.telemetry.figures import Figure, Series, bytes_by_kind
@@ -15,7 +15,7 @@ from p2prl.telemetry.measures import Measures
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.status import PolicyStatus, Status, TrainingStatus
 from p2prl.web.app import AccessSettings, make_app
-from tests.parts import status_of
+from tests.stores import status_of
 from tests.unit.web.nodes import TOKEN
 
 SERIES = """
@@ -26,12 +26,12 @@ weight_top_share
 ROWS = st.lists(st.dictionaries(st.sampled_from(["a", "b"]), st.floats(-1e6, 1e6)), max_size=60)
 
 
-async def test_a_new_row_is_all_that_a_new_curve_needs(parts: Parts, monkeypatch) -> None:
+async def test_a_new_row_is_all_that_a_new_curve_needs(stores: Stores, monkeypatch) -> None:
     added = Figure("novelty", "Novelty", "share", "How new the answers are.", "%", metric="train_novelty")
     monkeypatch.setattr(figures, "FIGURES", (*figures.FIGURES, added))
-    metrics, supervisor = Metrics(), Supervisor(parts.context.clock, parts.context.log)
-    control = Control(parts, supervisor, lambda timeout_s: None)
-    status = status_of(parts, {"novelty": 0.25})
+    metrics, supervisor = Metrics(), Supervisor(stores.context.clock, stores.context.log)
+    control = Control(stores, supervisor, lambda timeout_s: None)
+    status = status_of(stores, {"novelty": 0.25})
     control.record(status)
     Measures(metrics).refresh(status, Traffic({}, {}), 0, 0)
     app = make_app(lambda: status, control, Ring(), metrics, AccessSettings(TOKEN, 8420))

@@ -10,7 +10,7 @@ from transformers import LlamaConfig, LlamaForCausalLM, Qwen3Config, Qwen3ForCau
 
 from p2prl.models.shape import BUILTIN, Shape
 from p2prl.objectives.registry import BUILT_IN
-from p2prl.planning.trainer import learner_parts, needs_norms
+from p2prl.planning.trainer import learner_memory_use, needs_norms
 from p2prl.recipe import Recipe, find
 from p2prl.recipe.sections import ObjectiveSection
 from p2prl.records import Version
@@ -79,7 +79,7 @@ def planned_and_counted(
         num_rounds=1, max_s=1.0,
     )  # fmt: skip
     tokens = rows * (prompt + answer - 1)
-    planned = learner_parts(shape, recipe.learner, tokens, rows * answer, norms=norms, num_gpus=count).total
+    planned = learner_memory_use(shape, recipe.learner, tokens, rows * answer, norms=norms, num_gpus=count).total
     if (
         recipe.learner.training == "lora"
     ):  # bf16 copies of the adapted matrices, which a node maps from the model's file

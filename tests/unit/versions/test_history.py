@@ -145,7 +145,7 @@ def test_100_000_versions_take_under_50_mb_and_are_joined_at_once(memory_path: P
         await swarm.connect(newcomer)
         for until in range(1000, 100_001, 1000):
             await lengthen(node, until, 32, "another peer")
-            await node.parts.groups.prune()
+            await node.stores.groups.prune()
             num_bytes = sum(path.stat().st_size for path in node.context.home.state.glob("node.*"))
             print(f"{until} versions: {num_bytes / 1e6:.1f} MB, {len(node.versions.tree)} in the tree")
             assert num_bytes < 50e6

@@ -10,7 +10,7 @@ import pytest
 
 from p2prl.errors import BadRecord, TooLarge, Unreachable
 from p2prl.models.state import Payload, write_payloads
-from p2prl.node.parts import Parts
+from p2prl.node.stores import Stores
 from p2prl.recipe import Recipe, find
 from p2prl.records import Manifest, Version, Vote
 from p2prl.runtime import codec
@@ -22,12 +22,12 @@ from p2prl.versions.sync.manifests import ManifestExchange, ManifestsRequest
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from tests import factories
 from tests.sim.scripted_ports import write_version
-from tests.unit.conftest import MakeParts
+from tests.unit.conftest import MakeStores
 
 
-def grow(parts: Parts, num: int, *, parent: bytes = bytes(32), salt: str = "", anchors: range = range(0)):
+def grow(stores: Stores, num: int, *, parent: bytes = bytes(32), salt: str = "", anchors: range = range(0)):
     """A branch of the chain, in memory and on disk; the ids."""
-    versions, ids = parts.versions, []
+    versions, ids = stores.versions, []
     for _ in range(num):
         before = versions.tree.link(parent)
         step = before.version.step + 1
@@ -39,7 +39,7 @@ def grow(parts: Parts, num: int, *, parent: bytes = bytes(32), salt: str = "", a
         made = msgspec.structs.replace(
             plain, version=version, parent=before.version, parent_id=parent, contents=contents, num_groups=step
         )
-        sealed = parts.context.seal(made)
+        sealed = stores.context.seal(made)
         parent = codec.sealed_id(sealed)
         versions.tree.add(parent, made)
         versions.known[parent] = Known(made, sealed)
@@ -60,40 +60,40 @@ def recipe_with(**changes: object) -> Recipe:
 
 
 @pytest.fixture
-def parts(open_node_parts: MakeParts) -> Parts:
-    return open_node_parts(recipe=recipe_with())
+def stores(open_node_stores: MakeStores) -> Stores:
+    return open_node_stores(recipe=recipe_with())
 
 
-def test_the_newest_of_the_chain_are_in_memory_and_all_of_it_in_the_store(parts: Parts) -> None:
-    ids = grow(parts, 300, anchors=range(250, 300, 20))
-    parts.versions.head_id = ids[-1]
-    parts.versions.prune()
+def test_the_newest_of_the_chain_are_in_memory_and_all_of_it_in_the_store(stores: Stores) -> None:
+    ids = grow(stores, 300, anchors=range(250, 300, 20))
+    stores.versions.head_id = ids[-1]
+    stores.versions.prune()
     kept = 8 + SETTLED + 1
-    assert steps(parts.versions) == list(range(300 - kept + 1, 301))
-    assert len(parts.versions.table.all()) == 300
-    assert all(parts.versions.age_of(parts.versions.tree.link(ids[-1 - age]).version) == age for age in range(300))
-    assert [manifest.version.step for _, manifest in parts.versions.history()] == list(range(300, 300 - kept, -1))
-    assert parts.versions.sealed(ids[0]) is not None
-    parts.versions.prune()
-    assert len(parts.versions.known) == kept
+    assert steps(stores.versions) == list(range(300 - kept + 1, 301))
+    assert len(stores.versions.table.all()) == 300
+    assert all(stores.versions.age_of(stores.versions.tree.link(ids[-1 - age]).version) == age for age in range(300))
+    assert [manifest.version.step for _, manifest in stores.versions.history()] == list(range(300, 300 - kept, -1))
+    assert stores.versions.sealed(ids[0]) is not None
+    stores.versions.prune()
+    assert len(stores.versions.known) == kept
 
 
-def test_what_peers_take_stays_in_memory_with_all_since(parts: Parts) -> None:
+def test_what_peers_take_stays_in_memory_with_all_since(stores: Stores) -> None:
     """Otherwise its pieces could not be served, and the deltas since would be deleted."""
-    ids = grow(parts, 300, anchors=range(250, 300, 20))
-    parts.versions.head_id = ids[-1]
-    taken = parts.versions.known[ids[150]].manifest.contents[0].content_hash
-    parts.versions.uploads.sent(taken, parts.context.now())
-    parts.versions.prune()
-    assert steps(parts.versions) == list(range(151, 301))
-    parts.versions.uploads = RecentUploads()
-    parts.versions.prune()
-    assert len(parts.versions.known) == 8 + SETTLED + 1
+    ids = grow(stores, 300, anchors=range(250, 300, 20))
+    stores.versions.head_id = ids[-1]
+    taken = stores.versions.known[ids[150]].manifest.contents[0].content_hash
+    stores.versions.uploads.sent(taken, stores.context.now())
+    stores.versions.prune()
+    assert steps(stores.versions) == list(range(151, 301))
+    stores.versions.uploads = RecentUploads()
+    stores.versions.prune()
+    assert len(stores.versions.known) == 8 + SETTLED + 1
 
 
 @pytest.mark.parametrize("rank", [0, 4, 1024])
 def test_a_content_is_bounded_by_what_the_recipe_makes_of_the_base(
-    open_node_parts: MakeParts, tmp_path: Path, rank: int
+    open_node_stores: MakeStores, tmp_path: Path, rank: int
 ) -> None:
     """Adapters (rank 0: none) may be larger than the model, but never larger than their rank makes them."""
     payloads = [Payload(f"layers.0.{name}.weight", (64, 32), lambda: memoryview(bytes(4096))) for name in "qk"]
@@ -102,56 +102,58 @@ def test_a_content_is_bounded_by_what_the_recipe_makes_of_the_base(
     if rank:
         lora = recipe.learner.lora.model_copy(update={"rank": rank, "targets": ("q",)})
         recipe = recipe_with(training="lora", lora=lora)
-    parts = open_node_parts(recipe=recipe, base_path=tmp_path / "model")
+    stores = open_node_stores(recipe=recipe, base_path=tmp_path / "model")
     max_bytes = 2 * rank * (64 + 32) if rank else 2 * 4096
-    (made,) = grow(parts, 1)
+    (made,) = grow(stores, 1)
     for num_bytes, is_refused in ((max_bytes, False), (max_bytes + 2 * 2**13, True)):
         content = factories.content(b"of that size", num_bytes)
-        manifest = msgspec.structs.replace(parts.versions.known[made].manifest, contents=(content,))
+        manifest = msgspec.structs.replace(stores.versions.known[made].manifest, contents=(content,))
         why = "announces a content of" if is_refused else "no majority of votes"  # what is looked at next
         with pytest.raises(BadRecord, match=why):
-            parts.versions.keep(made, manifest, b"")
+            stores.versions.keep(made, manifest, b"")
 
 
-def test_memory_goes_back_to_the_anchors_but_never_without_bound(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    ids = grow(parts, 300, anchors=range(100, 300, 1000))
-    parts.versions.head_id = ids[-1]
-    sizes = [len(parts.versions.known[manifest_id].sealed) for manifest_id in reversed(ids)]
+def test_memory_goes_back_to_the_anchors_but_never_without_bound(
+    stores: Stores, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = grow(stores, 300, anchors=range(100, 300, 1000))
+    stores.versions.head_id = ids[-1]
+    sizes = [len(stores.versions.known[manifest_id].sealed) for manifest_id in reversed(ids)]
     monkeypatch.setattr(store, "MAX_CHAIN_BYTES", sum(sizes[:250]))
-    parts.versions.prune()
-    assert len(parts.versions.known) == 250
+    stores.versions.prune()
+    assert len(stores.versions.known) == 250
 
 
-def test_an_anchor_that_somebody_takes_slowly_stays_however_many_versions_come(parts: Parts) -> None:
+def test_an_anchor_that_somebody_takes_slowly_stays_however_many_versions_come(stores: Stores) -> None:
     """A joiner that took longer than 1024 versions lost what it had begun with."""
-    ids = grow(parts, 1300, anchors=range(50, 1300, 40))
-    parts.versions.head_id = ids[-1]
-    anchor = parts.versions.known[ids[49]].manifest.contents[-1].content_hash
-    parts.versions.uploads.sent(anchor, parts.context.now())
-    parts.versions.prune()
-    assert steps(parts.versions) == list(range(50, 1301))
+    ids = grow(stores, 1300, anchors=range(50, 1300, 40))
+    stores.versions.head_id = ids[-1]
+    anchor = stores.versions.known[ids[49]].manifest.contents[-1].content_hash
+    stores.versions.uploads.sent(anchor, stores.context.now())
+    stores.versions.prune()
+    assert steps(stores.versions) == list(range(50, 1301))
 
 
-def total(parts: Parts, ids: list[bytes]) -> int:
-    return sum(len(parts.versions.known[manifest_id].sealed) for manifest_id in ids)
+def total(stores: Stores, ids: list[bytes]) -> int:
+    return sum(len(stores.versions.known[manifest_id].sealed) for manifest_id in ids)
 
 
 @pytest.mark.parametrize("bound", ["bytes", "count"])
-def test_of_side_branches_the_least_are_forgotten(parts: Parts, monkeypatch: pytest.MonkeyPatch, bound: str) -> None:
-    ids = grow(parts, 20)
-    parts.versions.head_id = ids[9]
+def test_of_side_branches_the_least_are_forgotten(stores: Stores, monkeypatch: pytest.MonkeyPatch, bound: str) -> None:
+    ids = grow(stores, 20)
+    stores.versions.head_id = ids[9]
     ahead = ids[10:]
-    short, long = (grow(parts, num, parent=ids[9], salt=name) for num, name in ((5, "short"), (8, "long")))
+    short, long = (grow(stores, num, parent=ids[9], salt=name) for num, name in ((5, "short"), (8, "long")))
     if bound == "bytes":
-        monkeypatch.setattr(store, "MAX_BESIDE_BYTES", total(parts, [*ahead, *long[:3]]))
+        monkeypatch.setattr(store, "MAX_BESIDE_BYTES", total(stores, [*ahead, *long[:3]]))
     else:
         monkeypatch.setattr(store, "MAX_BESIDE", 13)
-    parts.versions.prune()
-    left = {*ids, *parts.versions.known} - {*ids}
-    assert set(ids) <= parts.versions.known.keys() and len(left) == 3
-    assert all(parts.versions.tree.link(other).parent_id in {ids[9], *left} for other in left), "they hang together"
+    stores.versions.prune()
+    left = {*ids, *stores.versions.known} - {*ids}
+    assert set(ids) <= stores.versions.known.keys() and len(left) == 3
+    assert all(stores.versions.tree.link(other).parent_id in {ids[9], *left} for other in left), "they hang together"
     gone = {*short, *long} - left
-    assert not any(other in parts.versions.tree or parts.versions.table.get(other) for other in gone)
+    assert not any(other in stores.versions.tree or stores.versions.table.get(other) for other in gone)
 
 
 class Giver:
@@ -168,10 +170,10 @@ class Giver:
             yield item
 
 
-def stranger(parts: Parts, num: int, salt: str = "", **over: object) -> list[bytes]:
+def stranger(stores: Stores, num: int, salt: str = "", **over: object) -> list[bytes]:
     """A branch from the base that another peer signed, oldest first; nothing of it is here."""
-    key, before, parent, made = factories.identity(2), parts.versions.base, bytes(32), []
-    vote = codec.seal(Vote(1, key.peer_id, key.peer_id, (key.peer_id,)), key, parts.context.swarm)
+    key, before, parent, made = factories.identity(2), stores.versions.base, bytes(32), []
+    vote = codec.seal(Vote(1, key.peer_id, key.peer_id, (key.peer_id,)), key, stores.context.swarm)
     for step in range(1, num + 1):
         digest = codec.content_hash(f"{salt} {step}".encode())
         manifest = factories.manifest(
@@ -179,45 +181,45 @@ def stranger(parts: Parts, num: int, salt: str = "", **over: object) -> list[byt
             contents=(factories.content(digest, 10, before),), group_ids=(digest,), group_rewards=(0.5,),
             group_answers=(2,), num_groups=step, votes=(vote,),
         )  # fmt: skip
-        made.append(codec.seal(msgspec.structs.replace(manifest, **over), key, parts.context.swarm))
+        made.append(codec.seal(msgspec.structs.replace(manifest, **over), key, stores.context.swarm))
         before, parent = manifest.version, codec.sealed_id(made[-1])
     return made
 
 
 async def test_what_the_recipe_forbids_is_refused_at_its_first_manifest(
-    open_node_parts: MakeParts, monkeypatch: pytest.MonkeyPatch
+    open_node_stores: MakeStores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Not when hundreds of megabytes of it have come."""
-    parts = open_node_parts(recipe=recipe_with(learners=(factories.identity(0).peer_id,)))
-    branch = stranger(parts, 200)
-    exchange = ManifestExchange(parts.context, parts.versions)
+    stores = open_node_stores(recipe=recipe_with(learners=(factories.identity(0).peer_id,)))
+    branch = stranger(stores, 200)
+    exchange = ManifestExchange(stores.context, stores.versions)
     giver = Giver(exchange, monkeypatch)
     giver.given = branch[::-1]
     with pytest.raises(BadRecord, match="does not let this peer learn"):
         await exchange.fetch(codec.sealed_id(branch[-1]), ("giver",))
-    assert (giver.num_given, len(parts.versions.known)) == (1, 0)
+    assert (giver.num_given, len(stores.versions.known)) == (1, 0)
 
 
 async def test_a_false_manifest_is_refused_before_the_next_one_comes(
-    parts: Parts, monkeypatch: pytest.MonkeyPatch
+    stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    exchange = ManifestExchange(parts.context, parts.versions)
+    exchange = ManifestExchange(stores.context, stores.versions)
     giver = Giver(exchange, monkeypatch)
-    giver.given = stranger(parts, 200)[::-1]
+    giver.given = stranger(stores, 200)[::-1]
     with pytest.raises(BadRecord, match="not requested"):
         await exchange.fetch(bytes([7]) * 32, ("giver",))
-    giver.given = stranger(parts, 5, contents=(factories.content(b"large", 2**41),))[::-1]
+    giver.given = stranger(stores, 5, contents=(factories.content(b"large", 2**41),))[::-1]
     with pytest.raises(BadRecord, match="announces a content of"):
         await exchange.fetch(codec.sealed_id(giver.given[0]), ("giver",))
-    giver.given = stranger(parts, 5, published_at=math.nan)[::-1]
+    giver.given = stranger(stores, 5, published_at=math.nan)[::-1]
     with pytest.raises(BadRecord, match="not a finite number"):
         await exchange.fetch(codec.sealed_id(giver.given[0]), ("giver",))
-    assert (giver.num_given, len(parts.versions.known)) == (3, 0)
+    assert (giver.num_given, len(stores.versions.known)) == (3, 0)
 
 
 @pytest.mark.parametrize("num_turns", range(4))
-async def test_waiting_requests_that_are_cancelled_twice_block_no_fetch(parts: Parts, num_turns: int) -> None:
-    exchange = ManifestExchange(parts.context, parts.versions)
+async def test_waiting_requests_that_are_cancelled_twice_block_no_fetch(stores: Stores, num_turns: int) -> None:
+    exchange = ManifestExchange(stores.context, stores.versions)
     request = codec.encode(ManifestsRequest(bytes([7]) * 32, ()))
     serving = [asyncio.ensure_future(anext(exchange._serve("peer", request))) for _ in range(3)]
     for turns in (5, num_turns):
@@ -227,47 +229,47 @@ async def test_waiting_requests_that_are_cancelled_twice_block_no_fetch(parts: P
             task.cancel()
     await asyncio.wait(serving)
     assert all(task.cancelled() for task in serving)
-    await exchange.fetch(parts.versions.head_id, ())
+    await exchange.fetch(stores.versions.head_id, ())
 
 
-async def test_what_is_followed_stays_until_another_head_is(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_is_followed_stays_until_another_head_is(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     """A newcomer's whole chain lies beside its head, and what else comes meanwhile must not cut it."""
     monkeypatch.setattr(store, "MAX_BESIDE", 10)
-    exchange = ManifestExchange(parts.context, parts.versions)
+    exchange = ManifestExchange(stores.context, stores.versions)
     giver = Giver(exchange, monkeypatch)
-    followed, other, next_one = (stranger(parts, 100, salt) for salt in ("followed", "other", "next"))
+    followed, other, next_one = (stranger(stores, 100, salt) for salt in ("followed", "other", "next"))
     giver.given = followed[::-1]
     await exchange.fetch(codec.sealed_id(followed[-1]), ("giver",))
-    assert len(parts.versions.known) == 100
+    assert len(stores.versions.known) == 100
     giver.given = other[::-1]
     await exchange.learn(("giver",), Version(1, 100, codec.content_hash(b"other 100")))
-    assert len(parts.versions.known) == 110 and codec.sealed_id(followed[-1]) in parts.versions.tree
+    assert len(stores.versions.known) == 110 and codec.sealed_id(followed[-1]) in stores.versions.tree
     giver.given = next_one[::-1]
     await exchange.fetch(codec.sealed_id(next_one[-1]), ("giver",))
-    assert len(parts.versions.known) == 110 and codec.sealed_id(next_one[-1]) in parts.versions.tree
-    assert codec.sealed_id(followed[-1]) not in parts.versions.tree
+    assert len(stores.versions.known) == 110 and codec.sealed_id(next_one[-1]) in stores.versions.tree
+    assert codec.sealed_id(followed[-1]) not in stores.versions.tree
     monkeypatch.setattr(store, "MAX_BRANCH_BYTES", sum(map(len, followed)) - 1)
     giver.given = followed[::-1]
     with pytest.raises(BadRecord, match="have more than"):
         await exchange.fetch(codec.sealed_id(followed[-1]), ("giver",))
-    assert len(parts.versions.known) <= 110
+    assert len(stores.versions.known) <= 110
 
 
-def test_side_branches_that_are_too_old_to_win_are_forgotten(parts: Parts) -> None:
-    ids = grow(parts, 100)
-    old = grow(parts, 20, parent=ids[4], salt="old")
-    young = grow(parts, 5, parent=ids[94], salt="young")
-    parts.versions.head_id = ids[-1]
-    ages = {other: parts.versions.age_of(parts.versions.tree.link(other).version) for other in young}
-    forgotten = [parts.versions.tree.link(other).version for other in old]
-    parts.versions.prune()
-    assert all(other not in parts.versions.tree and other not in parts.versions.known for other in old)
-    assert all(parts.versions.table.get(other) is None for other in old)
-    max_age = parts.context.recipe.learner.max_age
-    assert all((parts.versions.age_of(version) or 0) > max_age for version in forgotten)
-    assert {other: parts.versions.age_of(parts.versions.tree.link(other).version) for other in young} == ages
-    assert all(other in parts.versions.known for other in young)
-    assert parts.versions.tree.best((*young, *ids)) == ids[-1]
+def test_side_branches_that_are_too_old_to_win_are_forgotten(stores: Stores) -> None:
+    ids = grow(stores, 100)
+    old = grow(stores, 20, parent=ids[4], salt="old")
+    young = grow(stores, 5, parent=ids[94], salt="young")
+    stores.versions.head_id = ids[-1]
+    ages = {other: stores.versions.age_of(stores.versions.tree.link(other).version) for other in young}
+    forgotten = [stores.versions.tree.link(other).version for other in old]
+    stores.versions.prune()
+    assert all(other not in stores.versions.tree and other not in stores.versions.known for other in old)
+    assert all(stores.versions.table.get(other) is None for other in old)
+    max_age = stores.context.recipe.learner.max_age
+    assert all((stores.versions.age_of(version) or 0) > max_age for version in forgotten)
+    assert {other: stores.versions.age_of(stores.versions.tree.link(other).version) for other in young} == ages
+    assert all(other in stores.versions.known for other in young)
+    assert stores.versions.tree.best((*young, *ids)) == ids[-1]
 
 
 async def served(exchange: ManifestExchange, head: bytes, known: tuple[bytes, ...]) -> list[bytes]:
@@ -275,34 +277,34 @@ async def served(exchange: ManifestExchange, head: bytes, known: tuple[bytes, ..
     return [codec.sealed_id(item) async for item in exchange._serve("somebody", request)]
 
 
-async def test_a_late_joiner_gets_also_what_is_only_in_the_store(parts: Parts) -> None:
-    exchange = ManifestExchange(parts.context, parts.versions)
-    ids = grow(parts, 120, anchors=range(100, 120, 5))
-    parts.versions.head_id = ids[-1]
-    parts.versions.prune()
-    assert ids[0] not in parts.versions.known
+async def test_a_late_joiner_gets_also_what_is_only_in_the_store(stores: Stores) -> None:
+    exchange = ManifestExchange(stores.context, stores.versions)
+    ids = grow(stores, 120, anchors=range(100, 120, 5))
+    stores.versions.head_id = ids[-1]
+    stores.versions.prune()
+    assert ids[0] not in stores.versions.known
     assert await served(exchange, ids[-1], (bytes(32),)) == ids[::-1]
     assert await served(exchange, ids[-1], (ids[50],)) == ids[:50:-1]
     with pytest.raises(Unreachable, match="does not know that head"):
         await served(exchange, b"\x01" * 32, ())
-    parts.versions.table.forget([ids[3]])
+    stores.versions.table.forget([ids[3]])
     with pytest.raises(Unreachable, match="this node lost a manifest"):
         await served(exchange, ids[-1], ())
 
 
-async def test_a_short_question_is_answered_only_if_few_manifests_are_missing(parts: Parts) -> None:
-    exchange, ids = ManifestExchange(parts.context, parts.versions), grow(parts, 30)
+async def test_a_short_question_is_answered_only_if_few_manifests_are_missing(stores: Stores) -> None:
+    exchange, ids = ManifestExchange(stores.context, stores.versions), grow(stores, 30)
     for known, answer in ((ids[25], ids[:25:-1]), (ids[3], [])):
         request = ManifestsRequest(ids[-1], (known,), may_skip=True, may_pack=True, within=10)
         items = [unpacked(item) async for item in exchange._serve("peer", codec.encode(request))]
         assert [codec.sealed_id(item) for item in items] == answer
 
 
-async def test_a_manifest_is_sent_without_what_the_one_before_it_said(parts: Parts) -> None:
-    exchange, ids = ManifestExchange(parts.context, parts.versions), grow(parts, 2)
+async def test_a_manifest_is_sent_without_what_the_one_before_it_said(stores: Stores) -> None:
+    exchange, ids = ManifestExchange(stores.context, stores.versions), grow(stores, 2)
     requests = (ManifestsRequest(ids[-1], (), may_pack=True, may_refer=may_refer) for may_refer in (False, True))
     alone, together = [[item async for item in exchange._serve("peer", codec.encode(each))] for each in requests]
-    assert unpacked(together[1], unpacked(together[0])) == unpacked(alone[1]) == parts.versions.sealed(ids[0])
+    assert unpacked(together[1], unpacked(together[0])) == unpacked(alone[1]) == stores.versions.sealed(ids[0])
     assert len(together[1]) < len(alone[1]) - 100
     with pytest.raises(BadRecord, match="damaged"):
         unpacked(together[1], b"another manifest")
@@ -320,23 +322,23 @@ def test_a_compressed_manifest_has_the_size_limit_of_any_other(data: bytes) -> N
             codec.decode(unpacked(data), Manifest)
 
 
-async def test_a_branch_forgotten_while_it_is_served_ends_quietly(parts: Parts) -> None:
-    exchange = ManifestExchange(parts.context, parts.versions)
-    ids = grow(parts, 100)
-    side = grow(parts, 10, parent=ids[0], salt="side")
-    parts.versions.head_id = ids[-1]
+async def test_a_branch_forgotten_while_it_is_served_ends_quietly(stores: Stores) -> None:
+    exchange = ManifestExchange(stores.context, stores.versions)
+    ids = grow(stores, 100)
+    side = grow(stores, 10, parent=ids[0], salt="side")
+    stores.versions.head_id = ids[-1]
     items = exchange._serve("somebody", codec.encode(ManifestsRequest(side[-1], ())))
     assert codec.sealed_id(await anext(items)) == side[-1]
-    parts.versions.prune()
+    stores.versions.prune()
     with pytest.raises(Unreachable, match="this node lost a manifest"):
         await asyncio.wait_for(anext(items), 5)
 
 
-def test_lies_about_sizes_are_refused_before_anything_is_kept(open_node_parts: MakeParts, tmp_path: Path) -> None:
+def test_lies_about_sizes_are_refused_before_anything_is_kept(open_node_stores: MakeStores, tmp_path: Path) -> None:
     write_version(tmp_path / "model", bytes(1000))
-    parts = open_node_parts(base_path=tmp_path / "model")
-    (made,) = grow(parts, 1)
-    manifest = parts.versions.known[made].manifest
+    stores = open_node_stores(base_path=tmp_path / "model")
+    (made,) = grow(stores, 1)
+    manifest = stores.versions.known[made].manifest
     huge = msgspec.structs.replace(
         manifest.contents[0], content_bytes=2**40 - 1, pieces=tuple(bytes(32) for _ in range(4))
     )
@@ -344,37 +346,37 @@ def test_lies_about_sizes_are_refused_before_anything_is_kept(open_node_parts: M
     for content in (huge, fits):
         lying = msgspec.structs.replace(manifest, contents=(content,), version=Version(1, 1, b"\x07" * 32))
         with pytest.raises(BadRecord, match="announces a content of"):
-            parts.versions.keep(b"\x07" * 32, lying, b"")
-    assert len(parts.versions.tree) == 2
+            stores.versions.keep(b"\x07" * 32, lying, b"")
+    assert len(stores.versions.tree) == 2
 
 
-def test_nobody_ends_elections_by_a_manifest_of_the_last_term(parts: Parts) -> None:
+def test_nobody_ends_elections_by_a_manifest_of_the_last_term(stores: Stores) -> None:
     """One of term 2^41 left no term for an honest leader."""
-    (first,) = grow(parts, 1)
-    manifest = parts.versions.known[first].manifest
+    (first,) = grow(stores, 1)
+    manifest = stores.versions.known[first].manifest
     for term in (2**41, MAX_TERM, 1 + MAX_TERM_STEP + 1):
         version = Version(term, 2, bytes(32))
         far = msgspec.structs.replace(
             manifest, version=version, parent=manifest.version, parent_id=first, num_groups=2, group_ids=(bytes(32),)
         )
         with pytest.raises(BadRecord, match="has a term far beyond its parent's"):
-            parts.versions.tree.add(b"\x07" * 32, far)
+            stores.versions.tree.add(b"\x07" * 32, far)
 
 
-def test_a_manifest_trains_on_no_more_groups_than_the_recipe_says(parts: Parts) -> None:
-    num = parts.context.recipe.learner.groups_per_step + 1
+def test_a_manifest_trains_on_no_more_groups_than_the_recipe_says(stores: Stores) -> None:
+    num = stores.context.recipe.learner.groups_per_step + 1
     ids = tuple(bytes([number]) * 32 for number in range(num))
     manifest = factories.manifest(
-        parent=parts.versions.base, group_ids=ids, group_rewards=(0.5,) * num, group_answers=(2,) * num, num_groups=num
+        parent=stores.versions.base, group_ids=ids, group_rewards=(0.5,) * num, group_answers=(2,) * num, num_groups=num
     )
     with pytest.raises(BadRecord, match=f"lists {num} groups, not 1 to {num - 1}"):
-        parts.versions.tree.add(b"\x07" * 32, manifest)
+        stores.versions.tree.add(b"\x07" * 32, manifest)
 
 
 async def test_a_peer_that_is_asked_for_its_newest_version_can_only_add_true_ones(
-    parts: Parts, monkeypatch: pytest.MonkeyPatch
+    stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    exchange, branch = ManifestExchange(parts.context, parts.versions), stranger(parts, 6)
+    exchange, branch = ManifestExchange(stores.context, stores.versions), stranger(stores, 6)
     giver, ids = Giver(exchange, monkeypatch), [*map(codec.sealed_id, branch)]
     giver.given = branch[1::-1]
     await exchange.fetch(ids[1], ("giver",))
@@ -388,4 +390,4 @@ async def test_a_peer_that_is_asked_for_its_newest_version_can_only_add_true_one
         giver.given, peer = given, f"giver {giver.num_given} {len(given)}"
         assert await exchange.fetch_newest(peer) == ids[newest]
         assert (not exchange.reliable({peer})) == is_blamed
-    assert len(parts.versions.known) == 4
+    assert len(stores.versions.known) == 4

@@ -17,7 +17,7 @@ def test_the_chain_is_taken_up_at_its_head(swarm: Swarm) -> None:
     again = swarm.node(0)
     assert again.versions.head_id == swarm.manifests[-1][0]
     assert again.context.log.notices == {}
-    assert again.parts.leadership._election.silent_until == 0.0
+    assert again.stores.leadership._election.silent_until == 0.0
 
 
 @pytest.mark.parametrize("damage", ["flipped", "cut", "gone"])
@@ -56,7 +56,7 @@ def test_a_node_whose_database_rotted_keeps_its_chain_and_is_silent_for_a_while(
     assert again.versions.head_id == swarm.manifests[-1][0]
     notice = again.context.log.notices["store_corrupt"]
     assert notice.level == "warning" and "3 versions were restored from the journal." in notice.message
-    assert again.parts.leadership._election.silent_until >= before + SILENT_S
+    assert again.stores.leadership._election.silent_until >= before + SILENT_S
 
 
 def test_what_a_failure_kept_from_the_database_is_settled_later(swarm: Swarm) -> None:
@@ -64,9 +64,9 @@ def test_what_a_failure_kept_from_the_database_is_settled_later(swarm: Swarm) ->
     swarm.grow(3)
     node, groups = swarm.learner, [manifest.group_ids[0] for _, _, manifest in swarm.manifests]
     node.versions.table.forget([swarm.manifests[2][0]])
-    assert not any(node.parts.groups.has_verdict(group) for group in groups)
+    assert not any(node.stores.groups.has_verdict(group) for group in groups)
     node.versions.settle()
-    assert all(node.parts.groups.has_verdict(group) for group in groups)
+    assert all(node.stores.groups.has_verdict(group) for group in groups)
     assert [manifest_id for manifest_id, _ in node.versions.table.all()] == [each[0] for each in swarm.manifests]
 
 
@@ -87,7 +87,7 @@ def run_recipe(swarm: Swarm, learning_rate: float) -> Node:
 
 
 def voted_term(node: Node) -> int:
-    return node.parts.leadership._election.voted_term
+    return node.stores.leadership._election.voted_term
 
 
 def to_older_folders(home: Home) -> None:
@@ -100,17 +100,17 @@ def to_older_folders(home: Home) -> None:
 async def test_a_home_that_runs_another_recipe_keeps_what_the_first_one_trained(swarm: Swarm) -> None:
     swarm.grow(3, anchors=[3])
     rate, contents = swarm.recipe.learner.learning_rate, swarm.learner.contents()
-    swarm.learner.parts.leadership._save_voted_term(7)
-    header = swarm.learner.parts.groups.made(factories.group(0, 1, versions=(swarm.base,)))
+    swarm.learner.stores.leadership._save_voted_term(7)
+    header = swarm.learner.stores.groups.made(factories.group(0, 1, versions=(swarm.base,)))
     assert header is not None
     second = run_recipe(swarm, rate / 2)
     await start(second)
     assert (second.versions.head.step, second.versions.files.held.states, second.contents()) == (0, {}, set())
-    assert (second.parts.groups.waiting(), voted_term(second)) == ([], 0)
-    assert second.parts.groups._table.get(header.id) is None and "weights_unread" not in second.context.log.notices
+    assert (second.stores.groups.waiting(), voted_term(second)) == ([], 0)
+    assert second.stores.groups._table.get(header.id) is None and "weights_unread" not in second.context.log.notices
     again = run_recipe(swarm, rate)
     assert (again.versions.head.step, again.steps(), again.contents()) == (3, [1, 2, 3], contents)
-    assert [row.id for row in again.parts.groups.waiting()] == [header.id] and voted_term(again) == 7
+    assert [row.id for row in again.stores.groups.waiting()] == [header.id] and voted_term(again) == 7
 
 
 async def test_what_another_release_trained_is_kept_and_said(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -135,7 +135,7 @@ async def test_a_home_of_an_older_release_starts_and_says_what_it_can_not_read(
     """Weights in one folder for all recipes, manifests and groups of another schema."""
     swarm.grow(3, anchors=[3])
     home, rate = swarm.learner.context.home, swarm.recipe.learner.learning_rate
-    groups = swarm.learner.parts.groups
+    groups = swarm.learner.stores.groups
     for counter in (1, 2):
         header = groups.made(factories.group(0, counter, versions=(swarm.base,)))
         assert header is not None
@@ -145,7 +145,7 @@ async def test_a_home_of_an_older_release_starts_and_says_what_it_can_not_read(
     newer = run_recipe(swarm, rate)
     await start(newer)
     assert "weights_unread" in newer.context.log.notices and newer.versions.head.step == 0
-    assert newer.parts.groups.waiting() == newer.parts.groups.to_train() == []
+    assert newer.stores.groups.waiting() == newer.stores.groups.to_train() == []
     assert len(list(home.of(b"").states.glob("??/*"))) == 3
 
 

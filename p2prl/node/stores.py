@@ -16,7 +16,7 @@ from p2prl.versions.store import Versions
 
 
 @dataclass(frozen=True)
-class Parts:
+class Stores:
     context: NodeContext
     peers: Peers
     versions: Versions
@@ -26,7 +26,7 @@ class Parts:
     opinions: CrossCheck
 
 
-def open_parts(context: NodeContext, database: Database, base_path: Path, boot_id: bytes = b"") -> Parts:
+def open_stores(context: NodeContext, database: Database, base_path: Path, boot_id: bytes = b"") -> Stores:
     """Restore the state of earlier runs. Raises StoreError."""
     peers = Peers(context, database, boot_id or secrets.token_bytes(8))
     versions = Versions(context, database, base_path)
@@ -37,7 +37,7 @@ def open_parts(context: NodeContext, database: Database, base_path: Path, boot_i
     versions.subscribe(lambda move: peers.trained(move.workers, move.is_reset))
     if database.notice:
         context.log.found("store_corrupt", database.notice, "check the disk")
-    return Parts(
+    return Stores(
         context=context,
         peers=peers,
         versions=versions,

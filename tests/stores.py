@@ -1,4 +1,4 @@
-"""The parts of a node over a folder and the memory transport, without a process or a loop."""
+"""The stores of a node over a folder and the memory transport, without a process or a loop."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -7,8 +7,8 @@ from typing import Any
 from p2prl.config import NodeConfig
 from p2prl.core.context import make_context
 from p2prl.core.supervisor import Supervisor
-from p2prl.node.parts import Parts, open_parts
 from p2prl.node.status import Rates, make_status
+from p2prl.node.stores import Stores, open_stores
 from p2prl.recipe import Recipe, find
 from p2prl.runtime.clock import Clock, SystemClock
 from p2prl.runtime.database import Database, open_database
@@ -26,7 +26,7 @@ def database_of(folder: Path, clock: Clock | None = None) -> Database:
     return open_database(home.database, (clock or SystemClock()).unix())
 
 
-def make_parts(
+def make_stores(
     folder: Path,
     database: Database,
     *,
@@ -37,7 +37,7 @@ def make_parts(
     clock: Clock | None = None,
     config: NodeConfig | None = None,
     write: Write = write_line,
-) -> Parts:
+) -> Stores:
     """Open the home at `folder` as node `number` would."""
     key, network = factories.identity(number), network or MemoryNetwork(0)
     context = make_context(
@@ -49,12 +49,12 @@ def make_parts(
         lambda log, pause: network.transport(key.peer_id),
         write=write,
     )
-    return open_parts(context, database, base_path or folder / "base", b"bootboot")
+    return open_stores(context, database, base_path or folder / "base", b"bootboot")
 
 
-def status_of(parts: Parts, last: dict[str, float] | None = None) -> Status:
+def status_of(stores: Stores, last: dict[str, float] | None = None) -> Status:
     """The status of a node without loops; `last` are the metrics of its own last step."""
-    supervisor = Supervisor(parts.context.clock, parts.context.log)
+    supervisor = Supervisor(stores.context.clock, stores.context.log)
     learner = None if last is None else SimpleNamespace(last=last)
     loops: Any = SimpleNamespace(supervisor=supervisor, rollout=None, learner=learner)
-    return make_status(parts, loops, Rates())
+    return make_status(stores, loops, Rates())

@@ -1,4 +1,4 @@
-"""The parts of a new recipe, checked one by one: its file, the model's source, the task."""
+"""The inputs of a new recipe, checked one by one: its file, the model's source, the task."""
 
 import os
 import sys
