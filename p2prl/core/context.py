@@ -63,7 +63,7 @@ class NodeContext:
 
     @property
     def offers_to_help(self) -> bool:
-        """Whether this node computes gradients for a leader that gives it a seat in its committee."""
+        """Whether this node computes gradients for a leader that takes it into its committee."""
         return self._has_learner and self.recipe.learner.committee > 1
 
     @property

@@ -230,7 +230,7 @@ class Leadership:
         standby = election.standby(self._election, self.candidates())
         return frozenset(peer for peer in (self.leader, standby) if peer)
 
-    def is_seated(self, peer: str) -> bool:
+    def is_in_committee(self, peer: str) -> bool:
         """Whether the peer is a member of the leader's committee. Members stay while the next leader is elected."""
         return tag_of(peer) in self.members
 

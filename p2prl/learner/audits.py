@@ -26,7 +26,7 @@ from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Hash, PartReceipt, Wire
 from p2prl.runtime import codec
 from p2prl.step_records import Ratios, StepInput
-from p2prl.trainer.parallel.messages import MAX_LOT, Lot
+from p2prl.trainer.parallel.messages import MAX_UNIT_GROUPS, Lot
 from p2prl.trainer.protocol import Audited
 from p2prl.versions.store import Versions
 
@@ -38,7 +38,7 @@ MAX_SEARCHED = 1024  # waiting groups, in one call
 class Findings(Wire, frozen=True):
     """The log of the bet against each group that the sender scored under the group's own versions."""
 
-    bets: Annotated[tuple[tuple[Hash, float], ...], Meta(max_length=MAX_LOT)]
+    bets: Annotated[tuple[tuple[Hash, float], ...], Meta(max_length=MAX_UNIT_GROUPS)]
 
 
 class DelegatedAudits:
@@ -56,7 +56,7 @@ class DelegatedAudits:
         self._turns = turns
         self._delegated: dict[str, dict[Hash, str]] = {}  # by auditor: groups with their workers
         self._delegated_at: dict[str, Hash] = {}  # heads
-        self._size = min(MAX_LOT, -(-context.recipe.learner.groups_per_step // NEWCOMER_ONE_IN))
+        self._size = min(MAX_UNIT_GROUPS, -(-context.recipe.learner.groups_per_step // NEWCOMER_ONE_IN))
         self._asked_at = b""  # a head
         self.in_step: Collection[Hash] = ()  # groups that this node trains on now
         context.transport.serve(ASK, self._on_ask)
@@ -69,9 +69,9 @@ class DelegatedAudits:
         leader = self._leadership.leader
         head = self._versions.head
         is_wanted = context.rosters.founder and context.recipe.sampling.is_dictated and context.can_learn
-        must_draw = self._turns.shared and self._leadership.is_seated(
+        must_draw = self._turns.shared and self._leadership.is_in_committee(
             context.me
-        )  # or the leader would have a lot for it
+        )  # or the leader would have a work unit for it
         if not is_wanted or must_draw or leader in ("", context.me) or self._asked_at == versions.head_id:
             return
         self._asked_at = versions.head_id
@@ -146,15 +146,17 @@ class WorkerSuspicion:
         self._suspect = set()
         self._scored = {}
 
-    def is_to_score(self, lot: StepInput, told: Ratios) -> bool:
+    def is_to_score(self, unit: StepInput, told: Ratios) -> bool:
         """Take the log ratios that a part tells, and return whether the leader must have its own."""
-        for group, group_id, ratios in zip(lot.groups, lot.group_ids, told, strict=False):
+        for group, group_id, ratios in zip(unit.groups, unit.group_ids, told, strict=False):
             if self._told.is_implausible(group.maker, ratios):
                 self._suspect.add(group_id)
-        return not self._suspect.isdisjoint(lot.group_ids) or any(group.maker in self._watched for group in lot.groups)
+        return not self._suspect.isdisjoint(unit.group_ids) or any(
+            group.maker in self._watched for group in unit.groups
+        )
 
-    def scored(self, lot: StepInput, ratios: Ratios) -> None:
-        self._scored.update(zip(lot.group_ids, ratios, strict=True))
+    def scored(self, unit: StepInput, ratios: Ratios) -> None:
+        self._scored.update(zip(unit.group_ids, ratios, strict=True))
 
     def assess(self, step: StepInput, receipts: Sequence[PartReceipt], reported: Ratios) -> None:
         """Test the workers of a step that was made. Without receipts, the leader computed all of it."""

@@ -138,7 +138,7 @@ class LearnerLoop:
         self._versions.settle()
         self._holds = None  # after a failure the state of the learner is unknown
         while context.pause.rest is None or leadership.leads:
-            helps = context.offers_to_help and leadership.is_seated(context.me)
+            helps = context.offers_to_help and leadership.is_in_committee(context.me)
             if not (helps or leadership.stands_by()):
                 # Every candidate must be able to lead: it starts its learner when it wins.
                 leadership.stand(context.can_learn)
@@ -357,16 +357,16 @@ class LearnerLoop:
             parts = self._committee.refuse(parts, reply.found)
         return step, (), None
 
-    async def _check(self, lot: StepInput) -> protocol.Reply:
+    async def _check(self, unit: StepInput) -> protocol.Reply:
         before = self._next.state_before()
         with self._versions.reading(*([before.version] if before else [])):
-            return await self._request(lambda number: protocol.Check(number, lot, lot.parts[0].path, before))
+            return await self._request(lambda number: protocol.Check(number, unit, unit.parts[0].path, before))
 
-    async def _compute(self, lot: StepInput, path: Path) -> bool:
-        """Write the part of a lot; return False when its groups can't be trained on."""
-        reply = await self._request(lambda number: protocol.Compute(number, lot, str(path)))
+    async def _compute(self, unit: StepInput, path: Path) -> bool:
+        """Write the part of a work unit; return False when its groups can't be trained on."""
+        reply = await self._request(lambda number: protocol.Compute(number, unit, str(path)))
         if isinstance(reply, protocol.Untrainable) and self._leadership.leads:
-            self._give_up(reply, lot.group_ids)
+            self._give_up(reply, unit.group_ids)
         return isinstance(reply, protocol.Computed)
 
     def _give_up(self, reply: protocol.Untrainable, ids: tuple[Hash, ...]) -> None:

@@ -49,7 +49,7 @@ def _instead(stores: Stores, code: str) -> str:
         return "evaluates a version"
     if leadership.leads:
         return "trains the model"
-    if leadership.is_seated(stores.context.me):
+    if leadership.is_in_committee(stores.context.me):
         return "helps to train the model"
     return "checks rollouts and stands by to train" if leadership.stands_by() else ""
 

@@ -44,7 +44,7 @@ class Part:
     faults: tuple[str, ...] = ()  # why the step must be skipped
     log_ratios: tuple[tuple[int, float], ...] = ()  # (group's place in the step, log ratio)
     lowest: tuple[tuple[float, float], ...] = ()  # (a group's lowest reward, its prompt's chance)
-    share: float = 1.0  # of the entries of each lot's gradient that were kept
+    share: float = 1.0  # of the entries of each work unit's gradient that were kept
 
 
 def merge(parts: Sequence[Part]) -> Part:

@@ -63,7 +63,7 @@ class Compute(msgspec.Struct, frozen=True, tag=True):
     """Write the part of a work unit, some groups of a step on the loaded version, to `path`."""
 
     id: int
-    lot: StepInput
+    unit: StepInput
     path: str
 
 
@@ -74,7 +74,7 @@ class Check(msgspec.Struct, frozen=True, tag=True):
     """
 
     id: int
-    lot: StepInput
+    unit: StepInput
     path: str
     before: DeltaBase | None = None
 

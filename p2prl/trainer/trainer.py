@@ -76,11 +76,11 @@ class Learner:
                 return protocol.Followed(id, version, tuple(self._follow(Path(path), version)))
             case protocol.Train(id, step):
                 return self._train(id, step)
-            case protocol.Compute(id, lot, path):
-                self._compute(lot, Path(path))
+            case protocol.Compute(id, unit, path):
+                self._compute(unit, Path(path))
                 return protocol.Computed(id)
-            case protocol.Check(id, lot, path, before):
-                return self._check(id, lot, Path(path), before)
+            case protocol.Check(id, unit, path, before):
+                return self._check(id, unit, Path(path), before)
             case protocol.Audit(id, step, states):
                 return self._audit(id, step, OldWeights(self._policy, states))
             case protocol.Checkpoint(id):
@@ -150,40 +150,40 @@ class Learner:
         self._check_parent(step)
         return collate(step, self._recipe.learner.max_age, self._policy.vocab_size)
 
-    def _compute(self, lot: StepInput, path: Path) -> None:
+    def _compute(self, unit: StepInput, path: Path) -> None:
         """Write the part of a work unit."""
-        rows = self._rows(lot)
+        rows = self._rows(unit)
         with self._policy.at_work():
             part = self._whole_gradient(rows)
-            sample = partials.weights_sample(self._policy, lot)
+            sample = partials.weights_sample(self._policy, unit)
             if self.ranks.number == 0:
-                partials.write(path, part, lot, self._recipe.learner, sample)
+                partials.write(path, part, unit, self._recipe.learner, sample)
 
-    def _check(self, number: int, lot: StepInput, path: Path, before: DeltaBase | None) -> protocol.Reply:
+    def _check(self, number: int, unit: StepInput, path: Path, before: DeltaBase | None) -> protocol.Reply:
         """Compare another learner's part of a work unit with ours. Raises BadParts."""
-        rows = self._rows(lot)
-        size = len(lot.groups)
+        rows = self._rows(unit)
+        size = len(unit.groups)
         with self._policy.at_work():
             if partials.is_wide(self._recipe.learner):
                 older = ()
                 part = self._whole_gradient(rows)
             else:
-                older = self._probe(lot, before) if before else ()
-                part = self._as_rounded(rows, partials.claimed_ratios(path, lot, rows))
+                older = self._probe(unit, before) if before else ()
+                part = self._as_rounded(rows, partials.claimed_ratios(path, unit, rows))
             if self.ranks.number:
                 return protocol.Checked(number, ())
-            theirs = by_group(partials.check(self._policy, path, part, lot, self._recipe.learner), size)
+            theirs = by_group(partials.check(self._policy, path, part, unit, self._recipe.learner), size)
         return protocol.Checked(number, by_group(part, size), partials.looks_old(theirs, by_group(part, size), older))
 
     def _as_rounded(self, rows: Rows, theirs: Ratios) -> Part:
         moved, mine = self._in_memory(lambda recipe: partials.as_rounded(self._policy, rows, theirs, recipe.learner))
         return with_log_ratios(self._whole_gradient(moved), mine)
 
-    def _probe(self, lot: StepInput, before: DeltaBase) -> Ratios:
+    def _probe(self, unit: StepInput, before: DeltaBase) -> Ratios:
         old = OldWeights(self._policy, [before])
         with contextlib.closing(old.visit([old.nearest(before.version)])) as visit:
             next(visit)
-            return self._in_memory(lambda recipe: partials.probe(self._policy, lot, recipe.learner))
+            return self._in_memory(lambda recipe: partials.probe(self._policy, unit, recipe.learner))
 
     def _train(self, number: int, step: StepInput) -> protocol.Trained:
         policy = self._policy

@@ -20,7 +20,7 @@ from p2prl.groups.lottery import prompt_index
 from p2prl.groups.store import header_of
 from p2prl.leadership.make_roster import make_roster
 from p2prl.leadership.state import EVERYBODY, OLD_LEASE_S
-from p2prl.learner.committee.leader import BARRED_AT, FORGIVEN, Seats
+from p2prl.learner.committee.leader import BARRED_AT, FORGIVEN, CommitteeMembers
 from p2prl.records import Announcement, Completion, Group, Segment, Trajectory, Version
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
@@ -205,7 +205,7 @@ def test_53_weights_that_answer_the_public_held_out_prompts_alone_are_stopped(mo
 def test_54_a_member_that_lies_whenever_a_check_is_not_certain_is_barred_whatever_its_patience(patience: int) -> None:
     used = list[int]()
     for seed in range(100):
-        source, seats, owed = random.Random(seed), Seats(2), 2  # checks that it is honest for
+        source, seats, owed = random.Random(seed), CommitteeMembers(2), 2  # checks that it is honest for
         used.append(0)
         while not seats.barred:
             is_checked = seats.is_to_check("member", False, source.random())
@@ -228,9 +228,9 @@ def test_54_the_next_leader_knows_who_lied_and_a_new_roster_pardons() -> None:
         await swarm.suffer(Crash(0, LEADER, 20.0))
         leader = swarm.lives[swarm.leader()]
         assert swarm.chain()[-1].node == 1 and "false_gradients" in leader.context.log.notices
-        assert not leader.context.log.faults.of(liar) and not leader.stores.leadership.is_seated(liar)
+        assert not leader.context.log.faults.of(liar) and not leader.stores.leadership.is_in_committee(liar)
         leader.context.rosters.take(sign_twins(swarm)[0])
-        assert await swarm.until(lambda: leader.stores.leadership.is_seated(liar), 5, 0.1)
+        assert await swarm.until(lambda: leader.stores.leadership.is_in_committee(liar), 5, 0.1)
 
     pace = Pace(step_s=1.0, speeds=(4.0, 2.0, 1.0), liars=(2,))
     learning = Learning(groups_per_step=6, max_in_flight=6, committee=3)

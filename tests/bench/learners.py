@@ -4,9 +4,9 @@ In: models, lines. Out: a table for docs/benchmarks.md.
 
 Learners have 1, .46, .22 and .1 of the fastest one's speed, and so on again. Each receives with 100 Mbit/s.
 
-Modelled: only `Lots` runs. A member starts when the leader has sent the version twice, and uploads one part at a time; the
-leader checks its share of the parts. Simulated: whole nodes run in virtual time, with their transfers under caps, the
-standby's downloads and a second for the optimiser. Files and lines are smaller by the same factor.
+Modelled: only `WorkScheduler` runs. A member starts when the leader has sent the version twice, and uploads one part at a
+time; the leader checks its share of the parts. Simulated: whole nodes run in virtual time, with their transfers under caps,
+the standby's downloads and a second for the optimiser. Files and lines are smaller by the same factor.
 """
 
 import heapq
@@ -18,7 +18,7 @@ import click
 import msgspec
 
 from p2prl.learner.committee.leader import CHECKED_SHARE, SILENT_S
-from p2prl.learner.committee.scheduler import Lots
+from p2prl.learner.committee.scheduler import WorkScheduler
 from p2prl.planning.resources import DELTA_SHARE
 from tests.sim import swarm
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -58,31 +58,35 @@ class Lines(msgspec.Struct, frozen=True):
 
 
 def race(
-    lots: Lots, speeds: Mapping[str, float], now: float, lines: Lines = Lines(), dead: Mapping[str, float] | None = None
+    scheduler: WorkScheduler,
+    speeds: Mapping[str, float],
+    now: float,
+    lines: Lines = Lines(),
+    dead: Mapping[str, float] | None = None,
 ) -> float:
     """Run a round with learners of these speeds (tokens/s), and return its end. `dead`: when some of them die."""
-    lots.begin(GROUPS, {}, now)
+    scheduler.begin(GROUPS, {}, now)
     dead, line_at, leader_at = dead or {}, dict.fromkeys(speeds, now), now
     todo: list[tuple[float, str, str, tuple[bytes, ...]]] = sorted(
         [(now + lines.joins_s * (peer != LEADER), "idle", peer, ()) for peer in speeds]
         + [(at + SILENT_S, "missed", peer, ()) for peer, at in dead.items()]
     )
-    while not lots.is_over:
-        now, event, peer, lot = heapq.heappop(todo)
+    while not scheduler.is_over:
+        now, event, peer, unit = heapq.heappop(todo)
         if event == "missed":
-            lots.drop(peer)
+            scheduler.drop(peer)
         elif dead.get(peer, now) < now:
             continue
         elif event == "arrived":
-            lots.arrive(peer, lot, now)
+            scheduler.arrive(peer, unit, now)
         elif event == "computed":
-            if lots.offer(peer, lot, now) and peer != LEADER:
+            if scheduler.offer(peer, unit, now) and peer != LEADER:
                 line_at[LEADER] = max(now, line_at[LEADER]) + lines.down_s
                 line_at[peer] = max(max(now, line_at[peer]) + lines.up_s, line_at[LEADER])
-            heapq.heappush(todo, (now if peer == LEADER else max(now, line_at[peer]), "arrived", peer, lot))
+            heapq.heappush(todo, (now if peer == LEADER else max(now, line_at[peer]), "arrived", peer, unit))
             heapq.heappush(todo, (now, "idle", peer, ()))
-        elif lot := lots.ask(peer, now):
-            heapq.heappush(todo, (at := now + len(lot) * GROUP_TOKENS / speeds[peer], "computed", peer, lot))
+        elif unit := scheduler.ask(peer, now):
+            heapq.heappush(todo, (at := now + len(unit) * GROUP_TOKENS / speeds[peer], "computed", peer, unit))
             leader_at = at if peer == LEADER else leader_at
         else:
             heapq.heappush(todo, (now + AGAIN_S, "idle", peer, ()))
@@ -94,10 +98,10 @@ def modelled(model: Model, shares: tuple[float, ...], mbit: int, num_versions: i
     up = mbit * 1e6 / 8
     lines = Lines(model.part_bytes / up, model.part_bytes / DOWN, 2 * model.version_bytes / up)
     speeds = {f"{number:02}": model.speed * share for number, share in enumerate(shares)}
-    lots, ends = Lots(LEADER), [0.0]
+    scheduler, ends = WorkScheduler(LEADER), [0.0]
     for _ in range(WARM_UP + num_versions):
-        over = race(lots, speeds, ends[-1], lines)
-        checked = CHECKED_SHARE * sum(work.num_tokens for work in lots.lots.values() if work.done_by != LEADER)
+        over = race(scheduler, speeds, ends[-1], lines)
+        checked = CHECKED_SHARE * sum(work.num_tokens for work in scheduler.units.values() if work.done_by != LEADER)
         ends.append(over + checked / model.speed)
     return 3600 * num_versions / (ends[-1] - ends[WARM_UP])
 

@@ -63,8 +63,8 @@ def lies(part: Part, half: Part, old: Part, other: Part) -> Iterator[tuple[str, 
     yield "false log ratios", replace(part, log_ratios=tuple((n, x + 2.0 * (n == 0)) for n, x in part.log_ratios))
 
 
-def step_of(policy: Policy, lot: list[Group]) -> StepInput:
-    return StepInput(tuple(lot), (), ((1,),) * len(lot), policy.version, 1, 1.0)
+def step_of(policy: Policy, unit: list[Group]) -> StepInput:
+    return StepInput(tuple(unit), (), ((1,),) * len(unit), policy.version, 1, 1.0)
 
 
 def old_looks(wide: Ratios, narrow: Ratios, old_wide: Ratios, old_narrow: Ratios) -> Iterator[tuple[str, bool]]:
@@ -74,10 +74,10 @@ def old_looks(wide: Ratios, narrow: Ratios, old_wide: Ratios, old_narrow: Ratios
     yield "tiny step", looks_old(wide, narrow, [[one - before + now for one, before, now in each] for each in groups])
 
 
-def fails(leader: Policy, lot: list[Group], recipe: Recipe, theirs: Part) -> bool:
+def fails(leader: Policy, unit: list[Group], recipe: Recipe, theirs: Part) -> bool:
     """Whether a part fails the check of a recipe in bfloat16."""
-    rows = collate(step_of(leader, lot), recipe.learner.max_age)
-    moved, ratios = as_rounded(leader, rows, by_group(theirs, len(lot)), recipe.learner)
+    rows = collate(step_of(leader, unit), recipe.learner.max_age)
+    moved, ratios = as_rounded(leader, rows, by_group(theirs, len(unit)), recipe.learner)
     mine = with_log_ratios(compute_part(leader, moved, recipe), ratios)
     thin(mine.gradient, recipe.learner.part_share, recipe.learner.part_bits)
     return bool(difference(theirs, mine))
@@ -90,8 +90,8 @@ def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[s
     small = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"micro_batch_tokens": 96})})
     leader, old, member, liar = (Policy.load(each, models) for each in (recipe, recipe, narrow, narrow))
 
-    def part_of(policy: Policy, lot: list[Group], recipe: Recipe = recipe) -> Part:
-        part = gradient(policy, step_of(policy, lot), recipe)
+    def part_of(policy: Policy, unit: list[Group], recipe: Recipe = recipe) -> Part:
+        part = gradient(policy, step_of(policy, unit), recipe)
         thin(part.gradient, recipe.learner.part_share, recipe.learner.part_bits)
         return part
 
@@ -99,20 +99,20 @@ def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[s
     member.module.load_state_dict(leader.module.state_dict())
     failed = defaultdict(list)
     for number, (size, end) in enumerate(zip(sizes, itertools.accumulate(sizes), strict=True)):
-        mine = part_of(leader, lot := groups[end - size : end])
+        mine = part_of(leader, unit := groups[end - size : end])
         if any(value.any() for value in mine.gradient):
-            failed["honest"].append(fails(leader, lot, recipe, theirs := part_of(member, lot)))
+            failed["honest"].append(fails(leader, unit, recipe, theirs := part_of(member, unit)))
             failed["honest, without as_rounded"].append(bool(difference(theirs, mine)))
-            older = (probe(each, step_of(each, lot), recipe.learner) for each in (old, liar))
+            older = (probe(each, step_of(each, unit), recipe.learner) for each in (old, liar))
             for name, is_old in old_looks(by_group(mine, size), by_group(theirs, size), *older):
                 failed[f"{name} looks old"].append(is_old)
-            step = msgspec.structs.replace(step_of(leader, lot), group_ids=(number.to_bytes(32),))
+            step = msgspec.structs.replace(step_of(leader, unit), group_ids=(number.to_bytes(32),))
             for name, policy in (("honest", member), ("old parent", liar)):
                 failed[f"{name}, sample"].append(weights_sample(policy, step) != weights_sample(leader, step))
-            failed["honest, float32"].append(bool(difference(part_of(leader, lot, small), mine, True)))
+            failed["honest, float32"].append(bool(difference(part_of(leader, unit, small), mine, True)))
             if number % LIES_EVERY == 1:
-                for name, lie in lies(mine, part_of(leader, lot[: max(1, size // 2)]), part_of(old, lot), last):
-                    failed[name].append(fails(leader, lot, recipe, lie))
+                for name, lie in lies(mine, part_of(leader, unit[: max(1, size // 2)]), part_of(old, unit), last):
+                    failed[name].append(fails(leader, unit, recipe, lie))
                     failed[f"{name}, float32"].append(bool(difference(lie, mine, True)))
             last = mine
     return failed

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import torch
 
-from p2prl.learner.committee.leader import lot_of
+from p2prl.learner.committee.leader import unit_of
 from p2prl.models.load import prepare
 from p2prl.recipe import Recipe
 from p2prl.records import Version
@@ -84,20 +84,20 @@ def _next_leader(dead: Policy, steps: list[StepInput], recipe: Recipe, models: P
     return policy
 
 
-def gradient(policy: Policy, lot: StepInput, recipe: Recipe) -> Part:
-    return compute_part(policy, collate(lot, recipe.learner.max_age), recipe)
+def gradient(policy: Policy, unit: StepInput, recipe: Recipe) -> Part:
+    return compute_part(policy, collate(unit, recipe.learner.max_age), recipe)
 
 
 def _with_parts(policy: Policy, step: StepInput, recipe: Recipe, folder: Path) -> StepInput:
     size, files = len(step.groups) // NUM_LOTS, []
     for first in range(0, len(step.groups), size):
-        lot = lot_of(step, step.group_ids[first : first + size])
+        unit = unit_of(step, step.group_ids[first : first + size])
         partials.write(
             path := folder / f"{step.parent.step % KILL_EVERY}-{first}",
-            gradient(policy, lot, recipe),
-            lot,
+            gradient(policy, unit, recipe),
+            unit,
             recipe.learner,
-            weights_sample(policy, lot),
+            weights_sample(policy, unit),
         )
-        files.append(PartFile(str(path), len(lot.groups)))
+        files.append(PartFile(str(path), len(unit.groups)))
     return msgspec.structs.replace(step, parts=tuple(files))

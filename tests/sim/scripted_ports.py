@@ -193,7 +193,7 @@ class LearnerScript:
 
     def takes_s(self, request: learning.Request) -> float:
         if isinstance(request, learning.Compute | learning.Check):
-            size, probes = len(request.lot.group_ids), isinstance(request, learning.Check) and bool(request.before)
+            size, probes = len(request.unit.group_ids), isinstance(request, learning.Check) and bool(request.before)
             forward = probes * min(size, 2) / 3  # of two groups under the version before, as in bfloat16
             return self._pace.lot_group_s * (size + forward)
         if isinstance(request, learning.Audit):
@@ -238,17 +238,17 @@ class LearnerScript:
                 report = self._train(step)
                 self._held = report.version
                 return learning.Trained(id, report)
-            case learning.Compute(id, lot, path):
-                self._check_parent(lot)
+            case learning.Compute(id, unit, path):
+                self._check_parent(unit)
                 begun = asyncio.get_running_loop().time() - self.takes_s(request)
-                part = _PART.pack(_digest(() if self._lies else lot.group_ids), begun)
-                head = PartHead(lot.parent, (), log_ratios(lot, self._lies), (0.0, 1.0, 1.0, 1), {})
+                part = _PART.pack(_digest(() if self._lies else unit.group_ids), begun)
+                head = PartHead(unit.parent, (), log_ratios(unit, self._lies), (0.0, 1.0, 1.0, 1), {})
                 Path(path).write_bytes((head_bytes(head) + part).ljust(self._pace.part_bytes))
                 return learning.Computed(id)
-            case learning.Check(id, lot, path):
-                if _read_part(path)[0] != _digest(lot.group_ids):
+            case learning.Check(id, unit, path):
+                if _read_part(path)[0] != _digest(unit.group_ids):
                     return learning.BadParts(id, {0: "it is of other groups"})
-                return learning.Checked(id, log_ratios(lot))
+                return learning.Checked(id, log_ratios(unit))
             case learning.Audit(id, step, states):
                 here = {self._held.hash, *(each.version.hash for each in states if Path(each.path).is_file())}
                 missing = {each: None for group in step.groups for each in group.versions if each.hash not in here}

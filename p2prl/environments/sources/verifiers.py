@@ -174,11 +174,13 @@ def _env_needs(name: str, env: Any, shared: Sequence[Any]) -> str:
     from verifiers.v1.env import Env
     from verifiers.v1.utils import loaders
 
-    seats = agent_config_fields(env.config)
+    agent_configs = agent_config_fields(env.config)
     needs = {
-        f"has {len(seats)} agents": len(seats) != 1,
+        f"has {len(agent_configs)} agents": len(agent_configs) != 1,
         "brings a harness of its own": loaders.default_harness_id(name) != "bash"
-        or any(seat.harness is not None and seat.harness.id not in ("null", "bash") for seat in seats.values()),
+        or any(
+            agent.harness is not None and agent.harness.id not in ("null", "bash") for agent in agent_configs.values()
+        ),
         "starts and stops something around its rollouts": type(env).start is not Env.start,
         "has tool servers elsewhere": any(map(_is_remote, shared)),
     }

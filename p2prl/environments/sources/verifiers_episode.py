@@ -53,11 +53,11 @@ class Over(Exception):
 
 async def played(env: Any, task: Any, answers: Sequence[str]) -> tuple["Play", bool]:
     """Return the conversation, and whether the model is asked for another completion."""
-    seats: list[AgentStub] = []
+    stubs: list[AgentStub] = []
 
     def make(name: str, config: Any) -> Any:
-        seats.append(AgentStub(name, config, answers, env.taskset.toolsets(env.taskset.config)))
-        return seats[-1]
+        stubs.append(AgentStub(name, config, answers, env.taskset.toolsets(env.taskset.config)))
+        return stubs[-1]
 
     agents = Agents(env.config, make)
     asked = False
@@ -70,7 +70,7 @@ async def played(env: Any, task: Any, answers: Sequence[str]) -> tuple["Play", b
         if group.subgroup(Asked) is None:
             raise
         asked = True
-    if (play := seats[0].played) is None:
+    if (play := stubs[0].played) is None:
         raise ValueError("the environment ran no agent")
     return play, asked
 

@@ -1,7 +1,8 @@
 """Share one version's gradient among learners: the leader assigns work units, collects partial gradients and checks some.
 
-`Seats` and `Lots` take the decisions. Partial gradients ("parts") are files, and no file is read or written on the event
-loop. The leader downloads no more than a part can have, and chooses which parts to compute again only when it has them.
+`CommitteeMembers` and `WorkScheduler` take the decisions. Partial gradients are files, and no file is read or written on
+the event loop. The leader downloads no more than a part can have, and chooses which parts to compute again only when it has
+them.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ from p2prl.leadership.state import Leadership
 from p2prl.learner.audits import WorkerSuspicion
 from p2prl.learner.committee.exchange import download, told_ratios
 from p2prl.learner.committee.member import CommitteeMember, Compute
-from p2prl.learner.committee.scheduler import Lots
+from p2prl.learner.committee.scheduler import WorkScheduler
 from p2prl.peers.store import Peers
 from p2prl.records import MAX_STRIKES, Group, Hash, PartReceipt
 from p2prl.runtime import codec
@@ -32,9 +33,9 @@ from p2prl.trainer import protocol
 from p2prl.trainer.parallel.messages import (
     BUSY,
     HELD,
-    LOT,
     PART,
     WAIT_S,
+    WORK_UNIT,
     GroupIds,
     HeldLots,
     Lot,
@@ -60,19 +61,19 @@ BARRED_AT = 3  # strikes
 NOTICE = "false_gradients"
 
 
-class Seats:
+class CommitteeMembers:
     """Chooses the members of the committee, which of them train instead of sampling, and which parts to check. No I/O.
 
-    A member keeps its seat until the next review, since starting a trainer takes long. A peer that announces a high speed and
+    A member stays until the next review, since starting a trainer takes long. A peer that announces a high speed and
     delivers nothing gives way to all others. One false part may be chance: another machine's rounding can put a completion on
     the other side of a clip. But strikes never expire, so patience gains a liar nothing: it is checked more often after the
     first, and barred at the third.
     """
 
-    def __init__(self, num_seats: int) -> None:
+    def __init__(self, max_members: int) -> None:
         self.members: tuple[str, ...] = ()
         self.strikes: Counter[str] = Counter()
-        self._num_seats = self._num_learning = num_seats
+        self._max_members = self._num_learning = max_members
         self.num_parts: Counter[str] = Counter()
         self._since_false: dict[str, int] = {}  # checks
         self._doubts: Counter[str] = Counter()
@@ -83,20 +84,20 @@ class Seats:
     def barred(self) -> set[str]:
         return {peer for peer, num in self.strikes.items() if num >= BARRED_AT}
 
-    def fill(self, ranked: Sequence[str], seated: Collection[str], now: float) -> None:
-        """Seat the first of the peers, and between two reviews those that are `seated`, by this leader or the last."""
+    def fill(self, ranked: Sequence[str], incumbents: Collection[str], now: float) -> None:
+        """Choose the first of the peers, and between two reviews the `incumbents` of this leader or the last."""
         if self._review_at is None:
             self._review_at = now + REVIEW_S
         elif now >= self._review_at:
             self._review_at = now + REVIEW_S
-            seated = ()
+            incumbents = ()
         able = [peer for peer in ranked if peer not in self.barred]
-        able.sort(key=lambda peer: (peer not in seated, self._idle_s.get(peer, 0.0) // IDLE_S))
-        self.members = tuple(able[: self._num_seats])
+        able.sort(key=lambda peer: (peer not in incumbents, self._idle_s.get(peer, 0.0) // IDLE_S))
+        self.members = tuple(able[: self._max_members])
 
-    def gets_lots(self, peer: str, stops_drawing: bool) -> bool:
-        """Whether a peer is to learn now. `stops_drawing`: its engine would have to leave the GPU."""
-        return peer not in self.barred and peer in self.members[: self._num_learning if stops_drawing else None]
+    def gets_work(self, peer: str, stops_sampling: bool) -> bool:
+        """Whether a peer is to learn now. `stops_sampling`: its engine would have to leave the GPU."""
+        return peer not in self.barred and peer in self.members[: self._num_learning if stops_sampling else None]
 
     def is_to_check(self, peer: str, is_stranger: bool, chance: float) -> bool:
         """Count a part that is here, and return whether to compute it again. `chance` is a random number from 0 to 1."""
@@ -129,11 +130,11 @@ class Seats:
         if waited_s > STARVED * step_s:
             self._num_learning = max(0, min(self._num_learning, len(self.members)) - 1)
         elif waited_s <= FED * step_s:
-            self._num_learning = min(self._num_seats, self._num_learning + 1)
+            self._num_learning = min(self._max_members, self._num_learning + 1)
 
 
 TICK_S = 0.2
-SEAT_S = 1.0
+FILL_EVERY_S = 1.0
 SILENT_S = 4.0  # without a call of a member, until its work units go to others
 HELD_S = 1.0  # that a new leader waits to hear which work units the members have
 Check = Callable[[StepInput], Awaitable[protocol.Reply]]  # compute the work unit of a part again
@@ -163,8 +164,8 @@ class Committee:
         self._versions = versions
         self._leadership = leadership
         self._helper = helper
-        self._lots = Lots(context.me)
-        self._seats = Seats(context.recipe.learner.committee - 1)
+        self._scheduler = WorkScheduler(context.me)
+        self._membership = CommitteeMembers(context.recipe.learner.committee - 1)
         self._step: StepInput | None = None  # while its round is open
         self._parent_id = b""
         self._term = 0  # of the last round
@@ -177,26 +178,26 @@ class Committee:
         )  # no peer can foresee it
         self._changed = asyncio.Event()
         self._pulls: list[asyncio.Task] = []
-        for method, handler in ((LOT, self._on_lot), (PART, self._on_part), (BUSY, self._on_busy)):
+        for method, handler in ((WORK_UNIT, self._on_work_request), (PART, self._on_part), (BUSY, self._on_busy)):
             context.transport.serve(method, handler)
 
     # -- the leader -------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Keep the seats filled while this node leads."""
+        """Keep the committee filled while this node leads."""
         leadership = self._leadership
         while True:
             self._follow_strikes()
             if leadership.leads:
                 ranked = self._eligible()
-                self._seats.fill(ranked, {*filter(leadership.is_seated, ranked)}, self._context.now())
-                leadership.members = tuple(map(tag_of, self._seats.members))
-            await asyncio.sleep(SEAT_S)
+                self._membership.fill(ranked, {*filter(leadership.is_in_committee, ranked)}, self._context.now())
+                leadership.members = tuple(map(tag_of, self._membership.members))
+            await asyncio.sleep(FILL_EVERY_S)
 
     def strikes(self) -> tuple[str, ...]:
         """Return `Manifest.strikes`, by which they outlive this leader in a swarm with a founder. Learners come first."""
         rosters = self._context.rosters
-        struck = sorted(self._seats.strikes.elements(), key=lambda peer: (not rosters.may_learn(peer), peer))
+        struck = sorted(self._membership.strikes.elements(), key=lambda peer: (not rosters.may_learn(peer), peer))
         return tuple(struck[:MAX_STRIKES]) if rosters.founder else ()
 
     def _follow_strikes(self) -> None:
@@ -204,12 +205,14 @@ class Committee:
         context = self._context
         if self._roster != context.rosters.number:
             self._roster = context.rosters.number
-            self._seats.strikes.clear()
+            self._membership.strikes.clear()
         head = self._versions.manifest(self._versions.head_id)
         if head is not None and head.roster == self._roster:
             told = Counter(head.strikes)
-            self._seats.strikes = self._seats.strikes | told if self._leadership.leads or not self._roster else told
-        if not (barred := self._seats.barred):
+            self._membership.strikes = (
+                self._membership.strikes | told if self._leadership.leads or not self._roster else told
+            )
+        if not (barred := self._membership.barred):
             context.log.clear(NOTICE)
             return
         names = " and ".join(map(friendly_name, sorted(barred)[:3]))
@@ -219,11 +222,11 @@ class Committee:
         )
 
     def _eligible(self) -> list[str]:
-        """Return the peers that may have a seat: the roster, proven peers, new ones; each by speed and uplink."""
+        """Return the peers that may be members: the roster, proven peers, new ones; each by speed and uplink."""
         context = self._context
         learner = self._context.recipe.learner
         live = self._peers.live()
-        speeds = self._lots.speeds()
+        speeds = self._scheduler.speeds()
         infos = {
             peer: msgspec.structs.replace(info, can_learn=True, learn_speed=speeds.get(peer, info.learn_speed))
             for peer, info in self._peers.infos().items()
@@ -247,19 +250,21 @@ class Committee:
         self._inherited = {}
         self._follow_strikes()
         rows = learner_rows(self._versions.history())
-        self._seats.num_parts |= Counter({peer: row.parts for peer, row in rows.items()})
-        peers = [peer for peer in self._eligible() if leadership.is_seated(peer) and context.rosters.may_learn(peer)]
+        self._membership.num_parts |= Counter({peer: row.parts for peer, row in rows.items()})
+        peers = [
+            peer for peer in self._eligible() if leadership.is_in_committee(peer) and context.rosters.may_learn(peer)
+        ]
         held = [self._helper.held(self._versions.head_id), *await asyncio.gather(*map(self._held_by, peers))]
         free = {*waiting()}
         taken = list[Hash]()
-        for peer, lots in zip((context.me, *peers), held, strict=True):
-            self._lots.expect(peer, rows.get(peer, LearnerRow()).tokens_per_s)
-            for lot in lots:
-                if 0 < len(lot) == len(free & {*lot}) <= context.recipe.learner.max_groups - len(taken):
-                    self._inherited[lot] = peer
+        for peer, units in zip((context.me, *peers), held, strict=True):
+            self._scheduler.expect(peer, rows.get(peer, LearnerRow()).tokens_per_s)
+            for unit in units:
+                if 0 < len(unit) == len(free & {*unit}) <= context.recipe.learner.max_groups - len(taken):
+                    self._inherited[unit] = peer
                     self._heard[peer] = context.now()
-                    free = free - {*lot}
-                    taken = [*taken, *lot]
+                    free = free - {*unit}
+                    taken = [*taken, *unit]
         return tuple(dict.fromkeys((*taken, *batch)))[: max(len(batch), len(taken))]
 
     async def _held_by(self, peer: str) -> tuple[GroupIds, ...]:
@@ -273,7 +278,7 @@ class Committee:
     async def gather(self, step: StepInput, compute: Compute, check: Check) -> tuple[Gathered, ...]:
         """Return the parts of a step: of all groups but those of liars; () when the round came to nothing."""
         sizes = dict(zip(step.group_ids, map(_num_tokens, step.groups), strict=True))
-        self._lots.begin(sizes, self._inherited, self._context.now())
+        self._scheduler.begin(sizes, self._inherited, self._context.now())
         self._step, self._parent_id = step, self._versions.head_id
         self._inherited = {}
         self._files = {}
@@ -284,10 +289,12 @@ class Committee:
         finally:
             self._step = None
             await end_tasks(self._pulls)
-        if num := sum(work.is_inherited for work in self._lots.lots.values()):
+        if num := sum(work.is_inherited for work in self._scheduler.units.values()):
             self._context.log.info("took over lots of the last leader", lots=num)
         self.suspicion.begin()
-        parts = [await self._gathered(lot_of(step, lot), work.done_by) for lot, work in self._lots.lots.items()]
+        parts = [
+            await self._gathered(unit_of(step, unit), work.done_by) for unit, work in self._scheduler.units.items()
+        ]
         faults = {n: await self._fault(step, part, check) for n, part in enumerate(parts) if part.receipt.checked}
         return self.refuse(parts, {number: why for number, why in faults.items() if why})
 
@@ -295,34 +302,36 @@ class Committee:
         """Compute work units until all parts are here; return False if the step can't be made."""
         me = self._context.me
         self._wake()
-        while not self._lots.is_over:
+        while not self._scheduler.is_over:
             if self._versions.head_id != self._parent_id or not self._leadership.leads:
                 return False
-            if not (lot := self._next_lot(me)):
+            if not (unit := self._next_unit(me)):
                 await self._wait()
-            elif path := await self._helper.part(self._parent_id, lot_of(step, lot), compute):
-                self._lots.offer(me, lot, self._context.now())
-                self._arrived(me, lot, path)
+            elif path := await self._helper.part(self._parent_id, unit_of(step, unit), compute):
+                self._scheduler.offer(me, unit, self._context.now())
+                self._arrived(me, unit, path)
             else:
                 return False
         return True
 
-    async def _gathered(self, lot: StepInput, peer: str) -> Gathered:
-        path = self._files[lot.group_ids]
-        size = len(lot.groups)
+    async def _gathered(self, unit: StepInput, peer: str) -> Gathered:
+        path = self._files[unit.group_ids]
+        size = len(unit.groups)
         is_stranger = not self._context.rosters.may_learn(peer)
-        is_suspect = self.suspicion.is_to_score(lot, await asyncio.to_thread(told_ratios, path))
+        is_suspect = self.suspicion.is_to_score(unit, await asyncio.to_thread(told_ratios, path))
         chance = 0.0 if is_suspect else self._random.random()
-        checked = peer != self._context.me and self._seats.is_to_check(peer, is_stranger, chance)
-        receipt = PartReceipt(peer, bytes.fromhex(path.name), size, self._lots.speeds().get(peer, 0), checked)
-        return Gathered(receipt, lot.group_ids, PartFile(str(path), size))
+        checked = peer != self._context.me and self._membership.is_to_check(peer, is_stranger, chance)
+        receipt = PartReceipt(peer, bytes.fromhex(path.name), size, self._scheduler.speeds().get(peer, 0), checked)
+        return Gathered(receipt, unit.group_ids, PartFile(str(path), size))
 
     async def _fault(self, step: StepInput, part: Gathered, check: Check) -> str:
         """Compute a part again, and return what is wrong with it."""
-        match await check(lot := with_parts(step, [part])):
+        match await check(unit := with_parts(step, [part])):
             case protocol.Checked(_, log_ratios, looks_old):
-                self.suspicion.scored(lot, log_ratios)
-                return "it is of the version before" if self._seats.is_behind(part.receipt.member, looks_old) else ""
+                self.suspicion.scored(unit, log_ratios)
+                return (
+                    "it is of the version before" if self._membership.is_behind(part.receipt.member, looks_old) else ""
+                )
             case protocol.BadParts(_, found):
                 return found[0]
             case protocol.Untrainable(_, message):  # an honest member would have found so too
@@ -335,13 +344,13 @@ class Committee:
         liars = {parts[number].receipt.member: why for number, why in faults.items()}
         for peer, why in liars.items():
             if peer != self._context.me:
-                self._seats.sent_false_part(peer)
+                self._membership.sent_false_part(peer)
                 self._context.log.blame(BadRecord(f"sent a part that can't be used: {why}", peer=peer))
         return tuple(part for part in parts if part.receipt.member not in liars)
 
     def published(self, parts: Sequence[PartReceipt], step_s: float, waited_s: float) -> None:
         """Note a new version, and send the waiting members to fetch it."""
-        self._seats.after_step({part.member for part in parts}, step_s, waited_s)
+        self._membership.after_step({part.member for part in parts}, step_s, waited_s)
         self._wake()
 
     def _wake(self) -> None:
@@ -354,16 +363,16 @@ class Committee:
             async with asyncio.timeout(TICK_S):
                 await self._changed.wait()
 
-    def _next_lot(self, peer: str) -> GroupIds:
+    def _next_unit(self, peer: str) -> GroupIds:
         now = self._heard[peer] = self._context.now()
-        for other in sorted(self._lots.busy()):
+        for other in sorted(self._scheduler.busy()):
             if now - self._heard.get(other, -math.inf) > SILENT_S + self._leadership.lag_s:
-                self._lots.drop(other)
-        return self._lots.ask(peer, now)
+                self._scheduler.drop(other)
+        return self._scheduler.ask(peer, now)
 
-    def _arrived(self, peer: str, lot: GroupIds, path: Path) -> None:
-        if self._lots.arrive(peer, lot, self._context.now()):
-            self._files[lot] = path
+    def _arrived(self, peer: str, unit: GroupIds, path: Path) -> None:
+        if self._scheduler.arrive(peer, unit, self._context.now()):
+            self._files[unit] = path
             self._wake()
 
     # -- calls of members -------------------------------------------------------------------------------------------
@@ -374,18 +383,20 @@ class Committee:
             self._heard[peer] = self._context.now()
         return b""
 
-    async def _on_lot(self, peer: str, body: bytes) -> bytes:
+    async def _on_work_request(self, peer: str, body: bytes) -> bytes:
         """Answer with work, or after WAIT_S without."""
         request = codec.decode(body, LotRequest)
         ends_at = self._context.now() + WAIT_S
         await self._on_busy(peer)
-        if self._seats.gets_lots(peer, request.stops_drawing):
-            self._lots.expect(peer)
-            self._lots.wants_work(peer)
-        while self._leadership.leads and peer in self._seats.members and request.parent_id == self._versions.head_id:
+        if self._membership.gets_work(peer, request.stops_drawing):
+            self._scheduler.expect(peer)
+            self._scheduler.wants_work(peer)
+        while (
+            self._leadership.leads and peer in self._membership.members and request.parent_id == self._versions.head_id
+        ):
             step = self._step if request.parent_id == self._parent_id else None
-            if step and self._seats.gets_lots(peer, request.stops_drawing) and (lot := self._next_lot(peer)):
-                return codec.encode(Lot(_number(lot), lot, lot_of(step, lot).ages, step.reward_range))
+            if step and self._membership.gets_work(peer, request.stops_drawing) and (unit := self._next_unit(peer)):
+                return codec.encode(Lot(_number(unit), unit, unit_of(step, unit).ages, step.reward_range))
             if self._context.now() >= ends_at:
                 break
             await self._wait()
@@ -394,31 +405,31 @@ class Committee:
     async def _on_part(self, peer: str, body: bytes) -> bytes:
         offer = codec.decode(body, PartOffer)
         await self._on_busy(peer)
-        if self._step is None or offer.parent_id != self._parent_id or peer not in self._lots.busy():
+        if self._step is None or offer.parent_id != self._parent_id or peer not in self._scheduler.busy():
             return b""  # too late
-        lot = next((lot for lot in self._lots.lots if _number(lot) == offer.number), ())
+        unit = next((unit for unit in self._scheduler.units if _number(unit) == offer.number), ())
         if not offer.num_bytes:
-            self._lots.drop(peer)
-        elif self._lots.offer(peer, lot, self._context.now()):
-            pull = self._pull(peer, lot, offer.part_hash)
+            self._scheduler.drop(peer)
+        elif self._scheduler.offer(peer, unit, self._context.now()):
+            pull = self._pull(peer, unit, offer.part_hash)
             self._pulls.append(asyncio.create_task(pull, name=f"pull a part from {peer}"))
         return b""
 
-    async def _pull(self, peer: str, lot: GroupIds, name: Hash) -> None:
+    async def _pull(self, peer: str, unit: GroupIds, name: Hash) -> None:
         try:
-            self._arrived(peer, lot, await download(self._context, self._versions, [peer], self._parent_id, name))
+            self._arrived(peer, unit, await download(self._context, self._versions, [peer], self._parent_id, name))
         except PeerError as error:
             self._context.log.blame(error, peer)
-            self._lots.drop(peer)
+            self._scheduler.drop(peer)
 
 
 def with_parts(step: StepInput, parts: Sequence[Gathered]) -> StepInput:
     """Return the step of these parts, with its groups in their order."""
     picked = [group_id for part in parts for group_id in part.group_ids]
-    return msgspec.structs.replace(lot_of(step, picked), parts=tuple(part.file for part in parts))
+    return msgspec.structs.replace(unit_of(step, picked), parts=tuple(part.file for part in parts))
 
 
-def lot_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
+def unit_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
     """Return a step with some of its groups."""
     places = {group_id: place for place, group_id in enumerate(step.group_ids)}
     picked = [places[group_id] for group_id in group_ids]
@@ -430,9 +441,9 @@ def lot_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
     )
 
 
-def _number(lot: GroupIds) -> int:
+def _number(unit: GroupIds) -> int:
     """Return the number of a work unit, which is the same under every leader."""
-    return int.from_bytes(codec.content_hash(b"".join(lot))[:6])
+    return int.from_bytes(codec.content_hash(b"".join(unit))[:6])
 
 
 def _num_tokens(group: Group) -> int:

@@ -1,6 +1,6 @@
-"""Compute work units ("lots") for the leader, as a member of its committee, and offer the partial gradients ("parts").
+"""Compute work units for the leader, as a member of its committee, and offer the partial gradients.
 
-A part belongs to a version, not to a leader. A lot is computed once, however many leaders give it.
+A part belongs to a version, not to a leader. A work unit is computed once, however many leaders give it.
 """
 
 import asyncio
@@ -25,8 +25,10 @@ from p2prl.trainer.protocol import hash_of
 
 BUSY_S = 1.0  # between two signs of life
 GROUPS_AT_ONCE = 64
-Totals = tuple[float, ...]  # the rewards of a lot, which another leader may have scored otherwise
-Compute = Callable[[StepInput, Path], Awaitable[bool]]  # write the part of a lot; False where its groups can't be used
+Totals = tuple[float, ...]  # the rewards of a work unit, which another leader may have scored otherwise
+Compute = Callable[
+    [StepInput, Path], Awaitable[bool]
+]  # write the part of a work unit; False where its groups can't be used
 
 
 class CommitteeMember:
@@ -39,18 +41,18 @@ class CommitteeMember:
         self._exchange = exchange
         self._turns = turns
         self._parent_id = b""
-        self._parts: dict[tuple[Lot, Totals], Path | None] = {}  # on that version; None until the lot is computed
+        self._parts: dict[tuple[Lot, Totals], Path | None] = {}  # on that version; None until the work unit is computed
         self._telling: asyncio.Task[bytes] | None = None
         context.transport.serve(wire.HELD, self._on_held)
 
     async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
-        """Ask the leader for a lot, compute it, and offer the part. Return whether there was one."""
-        reply = await self._call(wire.LOT, LotRequest(parent_id, self._turns.shared), wire.WAIT_S + 3)
+        """Ask the leader for a work unit, compute it, and offer the part. Return whether there was one."""
+        reply = await self._call(wire.WORK_UNIT, LotRequest(parent_id, self._turns.shared), wire.WAIT_S + 3)
         leader = self._leadership.leader
         signs = asyncio.create_task(self._say_busy(), name="signs of life")
         try:
-            if reply and (lot := codec.decode(reply, Lot)).group_ids:
-                await self._deliver(lot, parent_id, parent, compute)
+            if reply and (unit := codec.decode(reply, Lot)).group_ids:
+                await self._deliver(unit, parent_id, parent, compute)
                 return True
         except PeerError as error:
             self._context.log.blame(error, leader)
@@ -61,20 +63,20 @@ class CommitteeMember:
     def say_late(self, parent_id: Hash) -> None:
         """Tell the leader that our trainer is ready but behind, without waiting: it may then keep work for us."""
         if self._telling is None or self._telling.done():
-            call = self._call(wire.LOT, LotRequest(parent_id, self._turns.shared))
+            call = self._call(wire.WORK_UNIT, LotRequest(parent_id, self._turns.shared))
             self._telling = asyncio.create_task(call, name="tell the leader that we are late")
 
-    async def _deliver(self, lot: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
-        groups = await self.fetch(self._leadership.leader, lot.group_ids)
-        if [len(group.versions) for group in groups] != [len(ages) for ages in lot.ages]:
+    async def _deliver(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
+        groups = await self.fetch(self._leadership.leader, unit.group_ids)
+        if [len(group.versions) for group in groups] != [len(ages) for ages in unit.ages]:
             raise BadRecord("sent ages that don't fit the groups of a lot")
         step = StepInput(
-            groups, lot.group_ids, lot.ages, parent, term=0, rho_on=1.0, reward_range=usable(lot.reward_range)
+            groups, unit.group_ids, unit.ages, parent, term=0, rho_on=1.0, reward_range=usable(unit.reward_range)
         )
         async with self._turns.learn():
             path = await self.part(parent_id, step, compute)
         file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)
-        await self._call(wire.PART, PartOffer(parent_id, lot.number, *file))
+        await self._call(wire.PART, PartOffer(parent_id, unit.number, *file))
 
     async def _say_busy(self) -> None:
         while True:
@@ -92,23 +94,27 @@ class CommitteeMember:
             context.log.blame(error, leader)
         return b""
 
-    async def part(self, parent_id: Hash, lot: StepInput, compute: Compute) -> Path | None:
-        """Return the file with the part of a lot; None where its groups can't be used."""
+    async def part(self, parent_id: Hash, unit: StepInput, compute: Compute) -> Path | None:
+        """Return the file with the part of a work unit; None where its groups can't be used."""
         if parent_id != self._parent_id:
             self._parent_id = parent_id
             self._parts = {}
-        totals = tuple(trajectory.reward for group in lot.groups for trajectory in group.trajectories)
-        key = (Lot(0, lot.group_ids, lot.ages, lot.reward_range), totals)
+        totals = tuple(trajectory.reward for group in unit.groups for trajectory in group.trajectories)
+        key = (Lot(0, unit.group_ids, unit.ages, unit.reward_range), totals)
         if (path := self._parts.setdefault(key, None)) is None or not path.is_file():
             path = await asyncio.to_thread(folder_for, self._context.home.parts, parent_id) / "staged"
-            if not await compute(lot, path):
+            if not await compute(unit, path):
                 return None
             path = self._parts[key] = path.rename(path.with_name(await asyncio.to_thread(hash_of, path)))
         return path
 
     def held(self, parent_id: Hash) -> tuple[GroupIds, ...]:
-        """Return the lots on this version that are computed here, or were."""
-        return tuple(lot.group_ids for lot, _ in self._parts)[: wire.MAX_LOTS] if parent_id == self._parent_id else ()
+        """Return the work units on this version that are computed here, or were."""
+        return (
+            tuple(unit.group_ids for unit, _ in self._parts)[: wire.MAX_HELD_UNITS]
+            if parent_id == self._parent_id
+            else ()
+        )
 
     async def _on_held(self, peer: str, body: bytes) -> bytes:
         self._context.rosters.check(peer, "asks for lots")

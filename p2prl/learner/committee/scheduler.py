@@ -1,14 +1,15 @@
 """Divide the work of one version among learners that are not equally fast. No I/O, no clock.
 
-A learner gets a work unit ("lot") of as many groups as let all partial gradients ("parts") arrive at the same time, by how
-long each took to join, compute and send before. When no group is left, an idle learner gets a copy of a late lot; the first
-part that arrives counts.
+A learner gets a work unit of as many groups as let all partial gradients arrive at the same time, by how
+long each took to join, compute and send before. When no group is left, an idle learner gets a copy of a late work unit; the
+first part that arrives counts.
 
-A member that needs longer to reach a version than the others need for its whole round would never get a lot, and never be
-measured. So now and then a round keeps a group for such members, and waits for their parts.
+A member that needs longer to reach a version than the others need for its whole round would never get a work unit, and
+never be measured. So now and then a round keeps a group for such members, and waits for their parts.
 
-A group is free or in one lot, a lot has at most one part that counts, and the round is over when each lot has one. The
-leader's own lots are never copied: it can't go on before they are done. No speed is taken from a member's word.
+A group is free or in one work unit, a work unit has at most one part that counts, and the round is over when each work unit
+has one. The leader's own work units are never copied: it can't go on before they are done. No speed is taken from a
+member's word.
 """
 
 import heapq
@@ -18,17 +19,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from p2prl.records import Hash
-from p2prl.trainer.parallel.messages import MAX_LOT, GroupIds
+from p2prl.trainer.parallel.messages import MAX_UNIT_GROUPS, GroupIds
 
-MAX_HELD = 2  # lots of one learner that are not done: it computes one while the part of the other is on its way
-LOT_S = 20.0  # of work in a lot, at most, on fast lines
-LOT_SENDS = (
-    12  # on slow ones it may take so many times as long as sending a part, whose size does not depend on the lot
+MAX_HELD = 2  # work units of one learner that are not done: it computes one while the part of the other is on its way
+UNIT_S = 20.0  # of work in a work unit, at most, on fast lines
+UNIT_SENDS = (
+    12  # on slow ones it may take so many times as long as sending a part, whose size does not depend on the work unit
 )
 LATE = 4  # a learner that computes for longer than expected is taken to need so many times its delay more
-GRACE = (
-    0.1  # of a lot's time, is no delay: estimates are hopeful, and the round waits for a copy that the leader begins
-)
+GRACE = 0.1  # of a work unit's time, is no delay: estimates are hopeful, and the round waits for a copy that the leader begins
 HOPE = 0.95  # shortens the times of a learner that was too slow for a round, so that it is tried again
 SOON_S = 2.0  # after a round's start: shorter times are mostly chance, so all that deliver by then get equal shares
 MISSED = 4  # rounds in a row without a part of a ready member, before one waits for it
@@ -48,7 +47,7 @@ class Pace:
 
 @dataclass
 class Work:
-    """A lot. `begun` and `offered` say when each learner got it and when it had computed it."""
+    """A work unit. `begun` and `offered` say when each learner got it and when it had computed it."""
 
     num_tokens: int
     begun: dict[str, float]
@@ -57,11 +56,11 @@ class Work:
     is_inherited: bool = False  # from an earlier leader: its times say nothing
 
 
-class Lots:
+class WorkScheduler:
     """The round of one version after the other. Paces are kept."""
 
     def __init__(self, leader: str) -> None:
-        self.lots: dict[GroupIds, Work] = {}
+        self.units: dict[GroupIds, Work] = {}
         self._leader = leader
         self._began = 0.0
         self._sizes: Mapping[Hash, int] = {}
@@ -79,7 +78,7 @@ class Lots:
 
     @property
     def is_over(self) -> bool:
-        return not self._free and all(work.done_by for work in self.lots.values())
+        return not self._free and all(work.done_by for work in self.units.values())
 
     def speeds(self) -> dict[str, int]:
         """Return the tokens a second of the learners that were measured."""
@@ -95,10 +94,10 @@ class Lots:
         self._ready.add(peer)
 
     def begin(self, sizes: Mapping[Hash, int], inherited: Mapping[GroupIds, str], now: float) -> None:
-        """Open a round for groups with so many tokens. `inherited`: lots that learners have from an earlier leader."""
-        sends = (self._paces[work.done_by].send_s for work in self.lots.values() if work.done_by)
+        """Open a round for groups with so many tokens. `inherited`: work units that learners have from an earlier leader."""
+        sends = (self._paces[work.done_by].send_s for work in self.units.values() if work.done_by)
         fastest_s = min((each for each in sends if each > MIN_S), default=0.0)
-        for peer in (self._coming | self._asked.keys()) - {peer for work in self.lots.values() for peer in work.begun}:
+        for peer in (self._coming | self._asked.keys()) - {peer for work in self.units.values() for peer in work.begun}:
             pace = self._paces[peer]
             pace.token_s *= HOPE
             pace.send_s = max(pace.send_s * HOPE**4, min(pace.send_s, fastest_s)) or fastest_s
@@ -107,15 +106,15 @@ class Lots:
         self._asked = {}
         self._coming = set()
         self._out = set()
-        self._sizes, self._free, self.lots, self._began = sizes, list(sizes), {}, now
-        for lot, peer in inherited.items():
-            if {*lot} <= {*self._free}:
+        self._sizes, self._free, self.units, self._began = sizes, list(sizes), {}, now
+        for unit, peer in inherited.items():
+            if {*unit} <= {*self._free}:
                 self._paces.setdefault(peer, Pace())
-                self._give(peer, lot, now).is_inherited = True
+                self._give(peer, unit, now).is_inherited = True
 
     def _choose_awaited(self, now: float) -> None:
         self._missed.update(sorted({*self._missed, *self._ready}))
-        for work in self.lots.values():
+        for work in self.units.values():
             self._missed.pop(work.done_by, None)
         is_due = any(self._missed[peer] > MISSED and self._may_wait_for(peer, now) for peer in self._ready)
         self._charged_from = max(self._may_wait_at, now)
@@ -131,28 +130,31 @@ class Lots:
         return self._awaited - self._out if now < self._began + WAIT_S else set()
 
     def ask(self, peer: str, now: float) -> GroupIds:
-        """Return a lot for an idle learner, or (). It gets a lot again until it offers the part: replies can be lost."""
+        """Return a work unit for an idle learner, or ().
+
+        It gets a work unit again until it offers the part: replies can be lost.
+        """
         pace = self._paces.setdefault(peer, Pace())
         held = dict(self._held(peer))
         if peer not in self._asked:
             pace.join_s = _estimate(pace.join_s, now - self._began)
         self._asked[peer] = now
-        if again := next((lot for lot, work in held.items() if peer not in work.offered), ()):
+        if again := next((unit for unit, work in held.items() if peer not in work.offered), ()):
             return again
         if peer in self._out or len(held) >= MAX_HELD:
             return ()
         if not self._free:
             return self._copy(peer, now) if now > self._began + SOON_S else ()
-        size = self._lot_size(peer, now)
-        unserved = self._waiting_for(now) - {each for work in self.lots.values() for each in work.begun}
+        size = self._unit_size(peer, now)
+        unserved = self._waiting_for(now) - {each for work in self.units.values() for each in work.begun}
         size = max(size, 1) if peer in unserved else max(0, min(size, len(self._free) - len(unserved)))
-        if lot := tuple(self._free[:size]):
-            self._give(peer, lot, now)
-        return lot
+        if unit := tuple(self._free[:size]):
+            self._give(peer, unit, now)
+        return unit
 
-    def offer(self, peer: str, lot: GroupIds, now: float) -> bool:
-        """Note that a learner has computed a lot; return whether its part is wanted."""
-        work = self.lots.get(lot)
+    def offer(self, peer: str, unit: GroupIds, now: float) -> bool:
+        """Note that a learner has computed a work unit; return whether its part is wanted."""
+        work = self.units.get(unit)
         if work is None or work.done_by or peer not in work.begun or peer in work.offered:
             return False
         work.offered[peer] = now
@@ -161,9 +163,9 @@ class Lots:
             pace.token_s = _estimate(pace.token_s, max(now - work.begun[peer], MIN_S) / work.num_tokens)
         return True
 
-    def arrive(self, peer: str, lot: GroupIds, now: float) -> bool:
+    def arrive(self, peer: str, unit: GroupIds, now: float) -> bool:
         """Note that an offered part is here; return whether it counts. Learners that it overtook count as slower."""
-        work = self.lots.get(lot)
+        work = self.units.get(unit)
         if work is None or work.done_by or peer not in work.begun:
             return False
         work.done_by = peer
@@ -182,27 +184,27 @@ class Lots:
 
     def busy(self) -> set[str]:
         """Return the other learners whose parts are awaited."""
-        return {peer for work in self.lots.values() if not work.done_by for peer in work.begun} - {self._leader}
+        return {peer for work in self.units.values() if not work.done_by for peer in work.begun} - {self._leader}
 
     def drop(self, peer: str) -> None:
         """Go on without a learner for this round. Groups that it alone had are free again."""
         self._out.add(peer)
-        for lot, work in list(self._held(peer)):
+        for unit, work in list(self._held(peer)):
             del work.begun[peer]
             if not work.begun:
-                del self.lots[lot]
-                self._free += lot
+                del self.units[unit]
+                self._free += unit
 
     def _held(self, peer: str) -> Iterator[tuple[GroupIds, Work]]:
-        return ((lot, work) for lot, work in self.lots.items() if peer in work.begun and not work.done_by)
+        return ((unit, work) for unit, work in self.units.items() if peer in work.begun and not work.done_by)
 
-    def _give(self, peer: str, lot: GroupIds, now: float) -> Work:
-        taken = {*lot}
+    def _give(self, peer: str, unit: GroupIds, now: float) -> Work:
+        taken = {*unit}
         self._free = [group for group in self._free if group not in taken]
-        work = self.lots[lot] = Work(sum(self._sizes[group] for group in lot), {peer: now})
+        work = self.units[unit] = Work(sum(self._sizes[group] for group in unit), {peer: now})
         return work
 
-    def _lot_size(self, peer: str, now: float) -> int:
+    def _unit_size(self, peer: str, now: float) -> int:
         """Deal out the free groups, each to the learner that would deliver it first, and return the peer's next ones."""
         if not self._paces[peer].token_s:
             return 1
@@ -215,18 +217,18 @@ class Lots:
             end_s = max(first_s[each] + num * group_s[each], self._began + SOON_S - now)
             return end_s, had[each] + num, each != peer, each
 
-        had = Counter(each for lot, work in self.lots.items() for each in work.begun for _ in lot)
+        had = Counter(each for unit, work in self.units.items() for each in work.begun for _ in unit)
         queue = sorted(place(each, 0) for each in group_s)
         shares = Counter[str]()
         for _ in self._free[:: 1 if len(group_s) == len(paces) else 2]:  # half of them wait until all are measured
             shares[each := queue[0][-1]] += 1
             heapq.heapreplace(queue, place(each, shares[each]))
         share = shares[peer]
-        longest_s = max(LOT_S, LOT_SENDS * max(pace.send_s for pace in paces.values()))
-        return min(MAX_LOT, math.ceil(share / max(1, math.ceil(share * group_s[peer] / longest_s))))
+        longest_s = max(UNIT_S, UNIT_SENDS * max(pace.send_s for pace in paces.values()))
+        return min(MAX_UNIT_GROUPS, math.ceil(share / max(1, math.ceil(share * group_s[peer] / longest_s))))
 
     def _first_s(self, peer: str, work_s: float, now: float) -> float:
-        """Estimate how long it takes until the part of one more lot of a learner is here."""
+        """Estimate how long it takes until the part of one more work unit of a learner is here."""
         pace = self._paces[peer]
         held = [work for _, work in self._held(peer)]
         sent_s = max((self._remaining_s(peer, work, now) for work in held), default=0.0)
@@ -246,17 +248,17 @@ class Lots:
         return max(left_s, 0.0, -LATE * (left_s + GRACE * work_s)) + pace.send_s
 
     def _copy(self, peer: str, now: float) -> GroupIds:
-        """Give the lot that would be done last of those that the peer can deliver sooner."""
+        """Give the work unit that would be done last of those that the peer can deliver sooner."""
         token_s = self._paces[peer].token_s
         late = dict[GroupIds, float]()
-        for lot, work in self.lots.items():
+        for unit, work in self.units.items():
             if not (work.done_by or work.begun.keys() & {peer, self._leader, *self._waiting_for(now)}):
                 wait_s = min(self._remaining_s(other, work, now) for other in work.begun)
-                if wait_s > (self._first_s(peer, token_s * work.num_tokens, now) if token_s else LOT_S):
-                    late[lot] = wait_s
-        if lot := max(late, key=late.__getitem__, default=()):
-            self.lots[lot].begun[peer] = now
-        return lot
+                if wait_s > (self._first_s(peer, token_s * work.num_tokens, now) if token_s else UNIT_S):
+                    late[unit] = wait_s
+        if unit := max(late, key=late.__getitem__, default=()):
+            self.units[unit].begun[peer] = now
+        return unit
 
 
 def _estimate(known: float, measured: float) -> float:

@@ -17,7 +17,7 @@ from p2prl.runtime import codec
 from p2prl.step_records import UNIT_RANGE
 from p2prl.trainer.protocol import HEADER_BYTES
 
-LOT = "lot"
+WORK_UNIT = "lot"
 BUSY = "busy"
 PART = "part"
 HELD = "held"
@@ -25,11 +25,11 @@ CHECKPOINT = "checkpoint"
 GRADIENT = "gradient"
 OPTIMISER = "optimiser"
 WAIT_S = 2.0  # that the leader keeps an idle learner waiting for work
-MAX_LOT = 256  # groups
-MAX_LOTS = 64  # that a member brings to a new leader
+MAX_UNIT_GROUPS = 256  # groups
+MAX_HELD_UNITS = 64  # that a member brings to a new leader
 _LENGTH = struct.Struct("<I")
 MAX_HEAD_BYTES = _LENGTH.size + HEADER_BYTES
-GroupIds = Annotated[tuple[Hash, ...], Meta(max_length=MAX_LOT)]
+GroupIds = Annotated[tuple[Hash, ...], Meta(max_length=MAX_UNIT_GROUPS)]
 
 
 class LotRequest(Wire, frozen=True):
@@ -42,7 +42,7 @@ class LotRequest(Wire, frozen=True):
 class HeldLots(Wire, frozen=True):
     """The work units on the requested version that a member has computed, or is computing."""
 
-    lots: Annotated[tuple[GroupIds, ...], Meta(max_length=MAX_LOTS)]
+    lots: Annotated[tuple[GroupIds, ...], Meta(max_length=MAX_HELD_UNITS)]
 
 
 class Lot(Wire, frozen=True):
@@ -50,7 +50,9 @@ class Lot(Wire, frozen=True):
 
     number: Count = 0
     group_ids: GroupIds = ()
-    ages: Annotated[tuple[Annotated[tuple[Count, ...], Meta(max_length=64)], ...], Meta(max_length=MAX_LOT)] = ()
+    ages: Annotated[
+        tuple[Annotated[tuple[Count, ...], Meta(max_length=64)], ...], Meta(max_length=MAX_UNIT_GROUPS)
+    ] = ()
     reward_range: tuple[Reward, Reward] = UNIT_RANGE
 
 
@@ -77,7 +79,9 @@ class PartHead(Wire, frozen=True):
 
     parent: Version
     group_ids: GroupIds
-    log_ratios: Annotated[tuple[Annotated[tuple[float, ...], Meta(max_length=256)], ...], Meta(max_length=MAX_LOT)]
+    log_ratios: Annotated[
+        tuple[Annotated[tuple[float, ...], Meta(max_length=256)], ...], Meta(max_length=MAX_UNIT_GROUPS)
+    ]
     ess_weights: tuple[float, float, float, Count]
     sums: Annotated[dict[Name, float], Meta(max_length=48)]
     weights_sample: Hash = bytes(32)

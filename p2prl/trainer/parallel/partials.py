@@ -53,15 +53,15 @@ def is_wide(learner: LearnerSection) -> bool:
     return learner.compute == "float32" and learner.training == "full"
 
 
-def weights_sample(policy: Policy, lot: StepInput) -> bytes:
+def weights_sample(policy: Policy, unit: StepInput) -> bytes:
     """Return a hash over a work unit and some of the trained weights. No manifest or other part gives it away.
 
     Every process of a learner must call it.
     """
-    if policy.adapters and not lot.parent.step:  # no file has these adapters: each machine samples and rounds its own
+    if policy.adapters and not unit.parent.step:  # no file has these adapters: each machine samples and rounds its own
         return bytes(32)
     ranks = policy.ranks
-    digest = blake3(b"p2prl weights sample 1\0" + b"".join(lot.group_ids))
+    digest = blake3(b"p2prl weights sample 1\0" + b"".join(unit.group_ids))
     *begins, length = ranks.begins(policy.trained)
     stride = length // SAMPLED | 1
     first = int.from_bytes(digest.digest(8))
@@ -72,10 +72,10 @@ def weights_sample(policy: Policy, lot: StepInput) -> bytes:
     return digest.update(b"".join(map(b"".join, zip(*ranks.tell(picked), strict=True)))).digest()
 
 
-def probe(policy: Policy, lot: StepInput, learner: LearnerSection) -> Ratios:
+def probe(policy: Policy, unit: StepInput, learner: LearnerSection) -> Ratios:
     """Return the log ratios of a work unit's first groups under the weights that the policy has now."""
-    first = {name: getattr(lot, name)[:PROBED] for name in ("groups", "group_ids", "ages")}
-    rows = collate(msgspec.structs.replace(lot, **first), learner.max_age)
+    first = {name: getattr(unit, name)[:PROBED] for name in ("groups", "group_ids", "ages")}
+    rows = collate(msgspec.structs.replace(unit, **first), learner.max_age)
     batch = rows.batch
     ratios = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens))
     return [ratios[batch.group[batch.live] == group].tolist() for group in range(len(first["groups"]))]
@@ -84,8 +84,8 @@ def probe(policy: Policy, lot: StepInput, learner: LearnerSection) -> Ratios:
 def as_rounded(policy: Policy, rows: Rows, theirs: Ratios, learner: LearnerSection) -> tuple[Rows, Ratios]:
     """Return rows whose weights are rounded as another learner's were, and the true log ratios.
 
-    A clip is a jump: without this, an honest completion just across its edge would change the whole gradient of a small lot.
-    A part names no rows, so the completions of a group are matched by the order of their log ratios.
+    A clip is a jump: without this, an honest completion just across its edge would change the whole gradient of a small
+    work unit. A part names no rows, so the completions of a group are matched by the order of their log ratios.
     """
     batch = rows.batch
     mine = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens))
@@ -149,14 +149,14 @@ class BadParts(LearnerError):
         self.found = found
 
 
-def write(path: Path, part: Part, lot: StepInput, learner: LearnerSection, sample: bytes) -> None:
+def write(path: Path, part: Part, unit: StepInput, learner: LearnerSection, sample: bytes) -> None:
     """Write the part of a work unit, with its `weights_sample`. Raises LearnerError for one that would spoil a step."""
     if part.faults:
         raise LearnerError(part.faults[0])
     head = PartHead(
-        parent=lot.parent,
-        group_ids=lot.group_ids,
-        log_ratios=by_group(part, len(lot.groups)),
+        parent=unit.parent,
+        group_ids=unit.group_ids,
+        log_ratios=by_group(part, len(unit.groups)),
         ess_weights=msgspec.structs.astuple(part.ess_weights),
         sums=part.sums,
         weights_sample=sample,
@@ -177,13 +177,13 @@ def merge_files(policy: Policy, step: StepInput, learner: LearnerSection, *, is_
     first = 0
     for number, file in enumerate(step.parts):
         groups = slice(first, first + file.num_groups)
-        lot = msgspec.structs.replace(
+        unit = msgspec.structs.replace(
             step, groups=step.groups[groups], group_ids=step.group_ids[groups], ages=step.ages[groups]
         )
         try:
-            rows = collate(lot, learner.max_age, policy.vocab_size)
-            sample = b"" if is_repeated else weights_sample(policy, lot)
-            part = _read(Path(file.path), lot, rows, gradient, learner, begins, sample)
+            rows = collate(unit, learner.max_age, policy.vocab_size)
+            sample = b"" if is_repeated else weights_sample(policy, unit)
+            part = _read(Path(file.path), unit, rows, gradient, learner, begins, sample)
             parts.append(replace(part, log_ratios=tuple((first + group, value) for group, value in part.log_ratios)))
         except BadRecord as error:
             bad[number] = str(error)
@@ -194,15 +194,15 @@ def merge_files(policy: Policy, step: StepInput, learner: LearnerSection, *, is_
     return replace(merged, gradient=gradient if merged.num_answers else [], share=learner.part_share)
 
 
-def claimed_ratios(path: Path, lot: StepInput, rows: Rows) -> Ratios:
+def claimed_ratios(path: Path, unit: StepInput, rows: Rows) -> Ratios:
     """Return the log ratios in a part's file. Raises BadParts, as number 0."""
     try:
-        return _open(path, lot, rows)[0].log_ratios
+        return _open(path, unit, rows)[0].log_ratios
     except BadRecord as error:
         raise BadParts({0: str(error)}) from None
 
 
-def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: LearnerSection) -> Part:
+def check(policy: Policy, path: Path, mine: Part, unit: StepInput, learner: LearnerSection) -> Part:
     """Return a part without its gradient, if it is like the one that was computed here. Raises BadParts, as number 0."""
     if mine.faults:
         raise LearnerError(mine.faults[0])
@@ -210,7 +210,7 @@ def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: Learn
     if mine.gradient:
         compression.thin(mine.gradient, learner.part_share, learner.part_bits)
     try:
-        theirs = _read(path, lot, collate(lot, learner.max_age, policy.vocab_size), gradient, learner)
+        theirs = _read(path, unit, collate(unit, learner.max_age, policy.vocab_size), gradient, learner)
     except BadRecord as error:
         raise BadParts({0: str(error)}) from None
     if wrong := difference(replace(theirs, gradient=gradient), mine, is_wide(learner)):
@@ -220,7 +220,7 @@ def check(policy: Policy, path: Path, mine: Part, lot: StepInput, learner: Learn
 
 def _read(
     path: Path,
-    lot: StepInput,
+    unit: StepInput,
     rows: Rows,
     gradient: list[Tensor],
     learner: LearnerSection,
@@ -228,7 +228,7 @@ def _read(
     sample: bytes = b"",
 ) -> Part:
     """Return a part without its gradient, which is added to `gradient`."""
-    head, part, data = _open(path, lot, rows, sample)
+    head, part, data = _open(path, unit, rows, sample)
     if part.num_answers:
         compression.add(data, gradient, learner.part_share, learner.part_bits, begins)
     return replace(
@@ -239,10 +239,10 @@ def _read(
     )
 
 
-def _open(path: Path, lot: StepInput, rows: Rows, sample: bytes = b"") -> tuple[PartHead, Part, memoryview]:
+def _open(path: Path, unit: StepInput, rows: Rows, sample: bytes = b"") -> tuple[PartHead, Part, memoryview]:
     """Return a file's checked head, what is known of its part without the file, and the bytes of its gradient."""
     head, data = split_part(memoryview(path.read_bytes()))
-    if head.parent != lot.parent or head.group_ids != lot.group_ids:
+    if head.parent != unit.parent or head.group_ids != unit.group_ids:
         raise BadRecord("it is of another version or of other groups")
     if sample and head.weights_sample != sample:
         raise BadRecord("it was computed with other weights than the version's")

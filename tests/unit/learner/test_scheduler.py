@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2prl.learner.committee.leader import IDLE_S, REVIEW_S, Seats
-from p2prl.learner.committee.scheduler import LOT_S, MAX_HELD, Lots
+from p2prl.learner.committee.leader import IDLE_S, REVIEW_S, CommitteeMembers
+from p2prl.learner.committee.scheduler import MAX_HELD, UNIT_S, WorkScheduler
 from tests.bench.learners import GROUPS, LEADER, MODELS, SPEEDS, Lines, modelled, race
 
 PEERS = st.sampled_from("bcdefgh")
@@ -21,10 +21,10 @@ PEERS = st.sampled_from("bcdefgh")
 def test_each_group_is_in_one_lot_and_each_lot_is_done(
     speeds: dict[str, float], dead: dict[str, float], mine: float
 ) -> None:
-    lots = Lots(LEADER)
-    race(lots, speeds | {LEADER: mine}, 0.0, dead=dead)
-    assert sorted(group for lot in lots.lots for group in lot) == list(GROUPS)
-    assert all(work.done_by in work.begun for work in lots.lots.values())
+    scheduler = WorkScheduler(LEADER)
+    race(scheduler, speeds | {LEADER: mine}, 0.0, dead=dead)
+    assert sorted(group for unit in scheduler.units for group in unit) == list(GROUPS)
+    assert all(work.done_by in work.begun for work in scheduler.units.values())
 
 
 @pytest.mark.parametrize(
@@ -50,42 +50,42 @@ def test_no_added_member_makes_it_slower(mbit: int) -> None:
 
 
 def test_no_groups_are_kept_for_a_learner_that_came_too_late_the_last_time() -> None:
-    lots, speeds = Lots(LEADER), {LEADER: 6400.0, "b": 6400.0}  # a second for each of the 32 groups
-    now = race(lots, speeds, race(lots, speeds, 0.0))
-    now = race(lots, speeds, now, Lines(joins_s=31.5))
-    lots.begin(GROUPS, {}, now)
-    first = lots.ask(LEADER, now)
+    scheduler, speeds = WorkScheduler(LEADER), {LEADER: 6400.0, "b": 6400.0}  # a second for each of the 32 groups
+    now = race(scheduler, speeds, race(scheduler, speeds, 0.0))
+    now = race(scheduler, speeds, now, Lines(joins_s=31.5))
+    scheduler.begin(GROUPS, {}, now)
+    first = scheduler.ask(LEADER, now)
     assert 2 * len(first) == len(GROUPS), "the first of two lots, which have all groups"
 
 
 @pytest.mark.parametrize("after_s", [1.0, 20.0, 45.0])
 def test_a_learner_that_dies_costs_its_lot(after_s: float) -> None:
-    lots, speeds = Lots(LEADER), dict[str, float].fromkeys((LEADER, *"bcd"), 1000.0)
-    first = race(lots, speeds, 0.0)
-    second = race(lots, speeds, first)
-    assert race(lots, speeds, second, dead={"d": second + after_s}) - second <= second - first + LOT_S + 5
+    scheduler, speeds = WorkScheduler(LEADER), dict[str, float].fromkeys((LEADER, *"bcd"), 1000.0)
+    first = race(scheduler, speeds, 0.0)
+    second = race(scheduler, speeds, first)
+    assert race(scheduler, speeds, second, dead={"d": second + after_s}) - second <= second - first + UNIT_S + 5
 
 
 def test_the_lot_of_a_learner_that_answers_and_never_delivers_is_given_twice() -> None:
-    lots = Lots(LEADER)
-    began = race(lots, {LEADER: 1000.0, "b": 1000.0}, 0.0)
-    assert race(lots, {LEADER: 1000.0, "b": 1e-3}, began) - began <= sum(GROUPS.values()) / 1000 + 5
+    scheduler = WorkScheduler(LEADER)
+    began = race(scheduler, {LEADER: 1000.0, "b": 1000.0}, 0.0)
+    assert race(scheduler, {LEADER: 1000.0, "b": 1e-3}, began) - began <= sum(GROUPS.values()) / 1000 + 5
 
 
 def test_a_learner_cannot_hoard_lots_or_offer_those_of_others() -> None:
-    lots = Lots(LEADER)
-    lots.begin(GROUPS, {}, 0.0)
+    scheduler = WorkScheduler(LEADER)
+    scheduler.begin(GROUPS, {}, 0.0)
     for number in range(MAX_HELD):
-        lot = lots.ask("b", 10.0 * number)
-        assert lots.ask("b", 10.0 * number) == lot and not lots.offer("c", lot, 1.0)
-        assert lots.offer("b", lot, 10.0 * number + 10) and not lots.offer("b", lot, 50.0)
-    assert lots.ask("b", 50.0) == ()
-    lots.drop("b")
-    assert lots.ask("b", 50.0) == () and not lots.lots
+        unit = scheduler.ask("b", 10.0 * number)
+        assert scheduler.ask("b", 10.0 * number) == unit and not scheduler.offer("c", unit, 1.0)
+        assert scheduler.offer("b", unit, 10.0 * number + 10) and not scheduler.offer("b", unit, 50.0)
+    assert scheduler.ask("b", 50.0) == ()
+    scheduler.drop("b")
+    assert scheduler.ask("b", 50.0) == () and not scheduler.units
 
 
 def test_seats_go_to_the_ablest_peers_that_deliver() -> None:
-    seats = Seats(2)
+    seats = CommitteeMembers(2)
 
     def members(ranked: str, now: float) -> str:
         seats.fill(ranked, seats.members, now)
@@ -100,7 +100,7 @@ def test_seats_go_to_the_ablest_peers_that_deliver() -> None:
 @pytest.mark.parametrize(("fails", "least", "most"), [(0.9, 2, 40), (0.002, 10_000, 10**9)], ids=["liar", "honest"])
 def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most: int) -> None:
     """`fails` of its checks do, as docs/benchmarks.md has measured it."""
-    seats, source, num_parts = Seats(1), random.Random(0), 50_000
+    seats, source, num_parts = CommitteeMembers(1), random.Random(0), 50_000
     for _ in range(num_parts):
         seats.num_parts[peer := str(len(seats.barred))] = 100
         if seats.is_to_check(peer, True, source.random()) and source.random() < fails:
@@ -113,7 +113,7 @@ def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most:
 )
 def test_parts_until_an_old_parent_is_found_in_bfloat16(looks_old: float, least: int, most: int) -> None:
     """`looks_old` of its checks do, as docs/benchmarks.md has measured it; the honest member's worst case."""
-    seats, source, num_parts, num_found = Seats(1), random.Random(0), 100_000, 0
+    seats, source, num_parts, num_found = CommitteeMembers(1), random.Random(0), 100_000, 0
     for _ in range(num_parts):
         seats.num_parts[peer := str(num_found)] = 100
         if seats.is_to_check(peer, False, source.random()):
@@ -122,10 +122,10 @@ def test_parts_until_an_old_parent_is_found_in_bfloat16(looks_old: float, least:
 
 
 def test_members_draw_while_the_leader_starves_and_learn_while_groups_wait() -> None:
-    seats, learning = Seats(2), []
+    seats, learning = CommitteeMembers(2), []
     seats.fill("ab", (), 0.0)
     for waited_s in (5.0, 5.0, 5.0, 0.0, 1.0, 0.0):
         seats.after_step("ab", 10.0, waited_s)
-        learning.append(sum(seats.gets_lots(peer, stops_drawing=True) for peer in "ab"))
-        assert seats.gets_lots("b", stops_drawing=False) and not seats.gets_lots("c", stops_drawing=False)
+        learning.append(sum(seats.gets_work(peer, stops_sampling=True) for peer in "ab"))
+        assert seats.gets_work("b", stops_sampling=False) and not seats.gets_work("c", stops_sampling=False)
     assert learning == [1, 0, 0, 1, 1, 2]

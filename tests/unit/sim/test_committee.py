@@ -89,16 +89,16 @@ def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytes
     false: list[bytes] = []
     honest = scripted_ports.log_ratios
 
-    def log_ratios(lot: StepInput, lies: bool = False) -> tuple[tuple[float, ...], ...]:
+    def log_ratios(unit: StepInput, lies: bool = False) -> tuple[tuple[float, ...], ...]:
         return tuple(
-            (30.0, 0.0) if name in false else each for name, each in zip(lot.group_ids, honest(lot), strict=True)
+            (30.0, 0.0) if name in false else each for name, each in zip(unit.group_ids, honest(unit), strict=True)
         )
 
-    async def deliver(helper: CommitteeMember, lot: Lot, *more: Any) -> None:
-        groups = await helper.fetch(helper._leadership.leader, lot.group_ids)
+    async def deliver(helper: CommitteeMember, unit: Lot, *more: Any) -> None:
+        groups = await helper.fetch(helper._leadership.leader, unit.group_ids)
         if not false and groups[0].maker != helper._leadership.leader:
-            false.append(lot.group_ids[0])
-        await delivers(helper, lot, *more)
+            false.append(unit.group_ids[0])
+        await delivers(helper, unit, *more)
 
     delivers = CommitteeMember._deliver
     monkeypatch.setattr(CommitteeMember, "_deliver", deliver)

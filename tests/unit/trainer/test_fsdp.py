@@ -76,17 +76,17 @@ def other_requests(ranks: Ranks, folder: Path) -> dict[str, Any]:
     """Work in a committee, follow, come back from a checkpoint, and score under older weights."""
     learner, policy = learner_of(ranks, folder, {}, {})
     first = train(learner, step_for(policy))
-    lot, path = step_for(policy), folder / "part"
-    learner.handle(protocol.Compute(0, lot, str(path)))
+    unit, path = step_for(policy), folder / "part"
+    learner.handle(protocol.Compute(0, unit, str(path)))
     ranks.tell(None)
-    learner.handle(protocol.Check(0, lot, str(path)))
-    second = train(learner, msgspec.structs.replace(lot, parts=(PartFile(str(path), 5),)))
+    learner.handle(protocol.Check(0, unit, str(path)))
+    second = train(learner, msgspec.structs.replace(unit, parts=(PartFile(str(path), 5),)))
     learner.handle(protocol.Checkpoint(0))
     ranks.tell(None)
     learner.handle(protocol.Follow(0, first.path, first.version))
     followed = step_for(policy).groups
     learner.handle(protocol.Follow(0, second.path, second.version))
-    old = msgspec.structs.replace(lot, parent=second.version)
+    old = msgspec.structs.replace(unit, parent=second.version)
     audited = learner.handle(protocol.Audit(0, old, (DeltaBase(first.version, first.path),)))
     policy.module._apply(torch.clone)  # as on the way to a GPU and back
     third = train(learner, step_for(policy))
@@ -96,11 +96,11 @@ def other_requests(ranks: Ranks, folder: Path) -> dict[str, Any]:
 def checked_part(ranks: Ranks, folder: Path) -> Any:
     """Check a part in bfloat16, where all processes follow the rounding of its log ratios."""
     learner, policy = learner_of(ranks, folder, {}, {"compute": "bfloat16"})
-    lot, path = step_for(policy), str(folder / "part")
+    unit, path = step_for(policy), str(folder / "part")
     folder.mkdir(parents=True, exist_ok=True)
-    learner.handle(protocol.Compute(0, lot, path))
+    learner.handle(protocol.Compute(0, unit, path))
     ranks.tell(None)
-    reply = learner.handle(protocol.Check(0, lot, path))
+    reply = learner.handle(protocol.Check(0, unit, path))
     assert isinstance(reply, protocol.Checked)
     return ranks.tell(reply.log_ratios)[0]
 

@@ -33,7 +33,7 @@ NUM_GROUPS = 16
 SPLITS = st.lists(st.integers(0, 15), min_size=NUM_GROUPS, max_size=NUM_GROUPS)  # the member that computes each group
 
 
-def lot_of(step: StepInput, picked: list[int]) -> StepInput:
+def unit_of(step: StepInput, picked: list[int]) -> StepInput:
     chosen = {name: tuple(getattr(step, name)[number] for number in picked) for name in ("groups", "group_ids", "ages")}
     return msgspec.structs.replace(step, **chosen)
 
@@ -69,8 +69,8 @@ def test_any_split_gives_the_gradient_of_one_learner(tools, tmp_path, name: str,
             value.add_(0.01 * torch.randn(value.shape, generator=torch.Generator().manual_seed(3)).bfloat16())
     policy.merge_adapters()
 
-    def compute(lot: StepInput) -> Part:
-        return compute_part(policy, collate(lot, recipe.learner.max_age), recipe)
+    def compute(unit: StepInput) -> Part:
+        return compute_part(policy, collate(unit, recipe.learner.max_age), recipe)
 
     whole = compute(step)
     assert 0.2 < whole.ess.rho < 0.99
@@ -79,7 +79,7 @@ def test_any_split_gives_the_gradient_of_one_learner(tools, tmp_path, name: str,
     @given(SPLITS)
     def check(members: list[int]) -> None:
         lots = [[group for group in range(NUM_GROUPS) if members[group] == member] for member in sorted({*members})]
-        merged = merge([compute(lot_of(step, lot)) for lot in lots])
+        merged = merge([compute(unit_of(step, unit)) for unit in lots])
         assert relative_error(merged.gradient, whole.gradient) < 1e-5
         assert merged.ess.rho == pytest.approx(whole.ess.rho, rel=1e-5)  # other trees round differently
         assert merged.ess_weights.rho == pytest.approx(whole.ess_weights.rho, rel=1e-5)
@@ -104,7 +104,7 @@ def with_parts(learner: Learner, step: StepInput, folder: Path) -> StepInput:
     files = []
     for number, picked in enumerate(([0], [1, 2, 3])):
         path = str(folder / f"part{number}")
-        assert reply_to(learner, protocol.Compute(7, lot_of(step, picked), path)) == protocol.Computed(7)
+        assert reply_to(learner, protocol.Compute(7, unit_of(step, picked), path)) == protocol.Computed(7)
         files.append(PartFile(path, len(picked)))
     return msgspec.structs.replace(step, parts=tuple(files))
 
@@ -205,11 +205,11 @@ LIES: dict[str, Callable[[Part, Part], Part]] = {
 def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, tools, tmp_path, compute: str) -> None:
     recipe = recipe_with(recipe, learner={"committee": 3, "compute": compute})
     learner = Learner(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
-    lot, path = tools.make_step(policy, 6, 1), tmp_path / "part"
+    unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
 
     def passes(part: Part) -> bool:
-        partials.write(path, part, lot, recipe.learner, weights_sample(policy, lot))
-        reply = reply_to(learner, protocol.Check(5, lot, str(path)))
+        partials.write(path, part, unit, recipe.learner, weights_sample(policy, unit))
+        reply = reply_to(learner, protocol.Check(5, unit, str(path)))
         if isinstance(reply, protocol.BadParts):
             return False
         assert isinstance(reply, protocol.Checked) and not reply.looks_old
@@ -217,10 +217,10 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
             assert sorted(found) == pytest.approx(sorted(true), abs=1e-5)
         return True
 
-    honest, half = (compute_part(policy, collate(each, 8), recipe) for each in (lot, lot_of(lot, [0, 1, 2])))
+    honest, half = (compute_part(policy, collate(each, 8), recipe) for each in (unit, unit_of(unit, [0, 1, 2])))
     assert passes(honest)
     low = Policy.load(recipe_with(recipe, learner={"compute": "bfloat16"}), tmp_path / "models")
-    assert compute == "float32" or passes(compute_part(low, collate(lot, 8), recipe))
+    assert compute == "float32" or passes(compute_part(low, collate(unit, 8), recipe))
     moved = changed(honest, log_ratios=tuple((group, value + 0.02) for group, value in honest.log_ratios))
     assert passes(moved) == (compute == "bfloat16"), "as under the version before"
     assert {name for name, lie in LIES.items() if passes(lie(honest, half))} == set()
@@ -235,13 +235,13 @@ def test_a_part_passes_where_rounding_put_its_answers_across_the_clip(
     keys = {"clip": 0.03 if rounding > MAX_ROUNDING else 0.002, "options": {"near": 0.2}}
     recipe = recipe_with(recipe, learner={"compute": "bfloat16"}, objective=keys)
     learner = Learner(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
-    lot, path = tools.make_step(policy, 6, 1), tmp_path / "part"
-    rows = collate(lot, 8)
+    unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
+    rows = collate(unit, 8)
     rounded = dataclasses.replace(rows.batch, behavior_logp=rows.batch.behavior_logp - rounding)
     mine, theirs = (compute_part(policy, each, recipe) for each in (rows, dataclasses.replace(rows, batch=rounded)))
     assert difference(theirs, mine)
-    partials.write(path, theirs, lot, recipe.learner, weights_sample(policy, lot))
-    reply = reply_to(learner, protocol.Check(5, lot, str(path)))
+    partials.write(path, theirs, unit, recipe.learner, weights_sample(policy, unit))
+    reply = reply_to(learner, protocol.Check(5, unit, str(path)))
     assert isinstance(reply, protocol.Checked if passes else protocol.BadParts)
     for found, true in zip(reply.log_ratios, by_group(mine, 6), strict=True) if passes else ():
         assert sorted(found) == pytest.approx(sorted(true), abs=1e-4), "the leader's own count against a maker"
@@ -255,16 +255,16 @@ def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(to
     policy = Policy.load(recipe, tmp_path / "models")
     learner = Learner(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
     first = reply_to(learner, protocol.Train(1, tools.make_step(policy, 4, 1)))
-    lot = tools.make_step(policy, 3, 2)
-    old = compute_part(policy, collate(lot, 8), recipe)
+    unit = tools.make_step(policy, 3, 2)
+    old = compute_part(policy, collate(unit, 8), recipe)
     assert isinstance(first, protocol.Trained) and isinstance(
-        reply_to(learner, protocol.Train(2, lot)), protocol.Trained
+        reply_to(learner, protocol.Train(2, unit)), protocol.Trained
     )
-    lot, masters = msgspec.structs.replace(lot, parent=policy.version), policy.masters
+    unit, masters = msgspec.structs.replace(unit, parent=policy.version), policy.masters
     before = DeltaBase(first.report.version, first.report.path)
-    for part, is_old in ((old, True), (compute_part(policy, collate(lot, 8), recipe), False)):
-        partials.write(tmp_path / "part", part, lot, recipe.learner, weights_sample(policy, lot))
-        reply = reply_to(learner, protocol.Check(3, lot, str(tmp_path / "part"), before))
+    for part, is_old in ((old, True), (compute_part(policy, collate(unit, 8), recipe), False)):
+        partials.write(tmp_path / "part", part, unit, recipe.learner, weights_sample(policy, unit))
+        reply = reply_to(learner, protocol.Check(3, unit, str(tmp_path / "part"), before))
         assert isinstance(reply, protocol.Checked) and reply.looks_old == is_old
     assert all(torch.equal(master, masters[key]) for key, master in policy.masters.items())
 
@@ -276,26 +276,26 @@ def test_a_member_without_the_version_is_found_by_its_first_part_however_small_t
     leader, member = (Learner(recipe, each, Folders(tmp_path, tmp_path), tmp_path / "kept") for each in (policy, old))
     first = reply_to(leader, protocol.Train(1, tools.make_step(policy, 4, 1)))
     assert isinstance(first, protocol.Trained)
-    lot, path = tools.make_step(policy, 3, 2), str(tmp_path / "part")
-    step = msgspec.structs.replace(lot, parts=(PartFile(path, 3),))
+    unit, path = tools.make_step(policy, 3, 2), str(tmp_path / "part")
+    step = msgspec.structs.replace(unit, parts=(PartFile(path, 3),))
     before, old.version = old.version, policy.version
-    reply_to(member, protocol.Compute(2, lot, path))
-    assert isinstance(reply_to(leader, protocol.Check(3, lot, path)), protocol.Checked), "within rounding"
+    reply_to(member, protocol.Compute(2, unit, path))
+    assert isinstance(reply_to(leader, protocol.Check(3, unit, path)), protocol.Checked), "within rounding"
     wrong = {0: "it was computed with other weights than the version's"}
     assert reply_to(leader, protocol.Train(4, step)) == protocol.BadParts(4, wrong)
     old.version = before
     reply_to(member, protocol.Follow(5, first.report.path, policy.version))
-    reply_to(member, protocol.Compute(6, lot, path))
+    reply_to(member, protocol.Compute(6, unit, path))
     assert isinstance(reply_to(leader, protocol.Train(7, step)), protocol.Trained)
 
 
 def test_adapters_of_version_0_may_be_rounded_differently(tools, tmp_path) -> None:
     """A CPU without AVX2 draws a few of their values one unit apart."""
     policy = Policy.load(find("addition-lora")[0], tmp_path / "models")
-    lot = tools.make_step(policy, 2, 1)
-    before = weights_sample(policy, lot)
+    unit = tools.make_step(policy, 2, 1)
+    before = weights_sample(policy, unit)
     policy.trained[0].detach().mul_(1.01)
-    assert weights_sample(policy, lot) == before
+    assert weights_sample(policy, unit) == before
 
 
 def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learner, recipe, tools, tmp_path) -> None:
