@@ -124,7 +124,7 @@ class DelegatedAudits:
 
 # Decides which log ratios of a step count against a worker: only those that the leader has computed itself. No I/O.
 #
-# What members tell goes through the log-prob test too, but only raises a suspicion. Then the leader computes the part
+# What members tell goes through the log-prob test too, but only raises a suspicion. Then the leader computes the partial gradient
 # with that group again, and those with the worker's next groups.
 #
 # Invariant: a member can't frame a worker, not even with true ratios. It can choose the group that raises the suspicion, and
@@ -147,7 +147,7 @@ class WorkerSuspicion:
         self._scored = {}
 
     def is_to_score(self, unit: StepInput, told: Ratios) -> bool:
-        """Take the log ratios that a part tells, and return whether the leader must have its own."""
+        """Take the log ratios that a partial gradient tells, and return whether the leader must have its own."""
         for group, group_id, ratios in zip(unit.groups, unit.group_ids, told, strict=False):
             if self._told.is_implausible(group.maker, ratios):
                 self._suspect.add(group_id)

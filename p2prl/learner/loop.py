@@ -29,7 +29,7 @@ from p2prl.learner.archive import Archive
 from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.audits import DelegatedAudits
 from p2prl.learner.batch import NextBatch
-from p2prl.learner.committee.leader import Committee, with_parts
+from p2prl.learner.committee.leader import Committee, with_partials
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.engine_check import EngineCheck
 from p2prl.learner.screening import Selection
@@ -345,16 +345,16 @@ class LearnerLoop:
         )
 
     async def _train(self, step: StepInput):
-        """Return the step as it was made, with receipts for its parts, and the learner's reply: None for a lost round."""
+        """Return the step as it was made, with receipts for its partial gradients, and the learner's reply: None for a lost round."""
         if self._context.recipe.learner.committee == 1:
             return step, (), await self._request(lambda number: protocol.Train(number, step))
-        parts = await self._committee.gather(step, self._compute, self._check)
-        while parts:
-            shared = with_parts(step, parts)
+        partial_grads = await self._committee.gather(step, self._compute, self._check)
+        while partial_grads:
+            shared = with_partials(step, partial_grads)
             reply = await self._request(lambda number, shared=shared: protocol.Train(number, shared))
-            if not isinstance(reply, protocol.BadParts):
-                return shared, tuple(part.receipt for part in parts), reply
-            parts = self._committee.refuse(parts, reply.found)
+            if not isinstance(reply, protocol.BadPartials):
+                return shared, tuple(partial_grad.receipt for partial_grad in partial_grads), reply
+            partial_grads = self._committee.refuse(partial_grads, reply.found)
         return step, (), None
 
     async def _check(self, unit: StepInput) -> protocol.Reply:
@@ -363,7 +363,7 @@ class LearnerLoop:
             return await self._request(lambda number: protocol.Check(number, unit, unit.parts[0].path, before))
 
     async def _compute(self, unit: StepInput, path: Path) -> bool:
-        """Write the part of a work unit; return False when its groups can't be trained on."""
+        """Write the partial gradient of a work unit; return False when its groups can't be trained on."""
         reply = await self._request(lambda number: protocol.Compute(number, unit, str(path)))
         if isinstance(reply, protocol.Untrainable) and self._leadership.leads:
             self._give_up(reply, unit.group_ids)
@@ -385,7 +385,7 @@ class LearnerLoop:
         self,
         report: StepReport,
         step: StepInput,
-        parts: tuple[PartReceipt, ...],
+        partial_grads: tuple[PartReceipt, ...],
         selection: Selection,
         sample: list[Group],
     ) -> None:
@@ -405,7 +405,7 @@ class LearnerLoop:
         report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
         ages = [of_group[0] for of_group in step.ages]
         context.measures.trained(report, ages, context.unix())
-        if not parts:  # of a gradient that this node computed alone
+        if not partial_grads:  # of a gradient that this node computed alone
             context.measures.learned(report.num_tokens, report.wall_s)
         self._weights.register(report)
         scaled = [rewards.normalised(group, step.reward_range) for group in sample]
@@ -414,12 +414,12 @@ class LearnerLoop:
         self._leadership.allow(self._demand.after_step(self._leadership.allowance(), ages, waited))
         report.metrics.update(self._leadership.allowance().in_metrics())
         self._versions.publish(
-            report, trained, self._leadership.votes, parts, difficulty, self._committee.strikes(), screened_out
+            report, trained, self._leadership.votes, partial_grads, difficulty, self._committee.strikes(), screened_out
         )
         self._next.screener.published(selection)
         self._holds = self._versions.head_id
         self._leadership.renew()
-        self._committee.published(parts, report.wall_s, waited_s)
+        self._committee.published(partial_grads, report.wall_s, waited_s)
 
     def _note(self, notes: tuple[str, ...]) -> None:
         for note in notes:

@@ -4,7 +4,8 @@ A single learner has no partial gradients to repeat its steps with. Its standby 
 and its learner takes the newest when it has to make a step.
 
 Only the standby gets a checkpoint, and only over a line that carries it in COPY_S. Without one its optimiser
-approaches the leader's with each step. Parts come from the members that computed them, which spares the leader's uplink.
+approaches the leader's with each step. Partial gradients come from the members that computed them, which spares the
+leader's uplink.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from p2prl.errors import PeerError, Unreachable
 from p2prl.groups import rewards
 from p2prl.groups.store import Groups
 from p2prl.leadership.state import Leadership
-from p2prl.learner.committee.exchange import KEPT_STEPS, download, receive, send, serve_part
+from p2prl.learner.committee.exchange import KEPT_STEPS, download, receive, send, serve_partial
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime import codec
@@ -33,7 +34,7 @@ COPY_S = 600.0
 ASK_S = 1.0
 COPY_SHARE = 0.05  # of the time, at most, for copies of a single learner's checkpoints
 COPY_AFTER = 4  # versions between two such copies
-YIELD_S = 1.0  # between the items of a part for the standby, while other uploads are more urgent
+YIELD_S = 1.0  # between the items of a partial gradient for the standby, while other uploads are more urgent
 MAX_YIELD_S = 30.0
 SIZE = 6  # of a checkpoint, in versions: a master and two moments of 4 bytes for each value of 2
 
@@ -53,18 +54,21 @@ class Standby:
         self._is_asked = False
         self._is_alone = context.recipe.learner.committee == 1
         self._newest: Version | None = None  # of the checkpoints that were copied
-        self._urgent_at = -math.inf  # when bytes of a part went to the leader last
+        self._urgent_at = -math.inf  # when bytes of a partial gradient went to the leader last
         context.transport.serve(CHECKPOINT, self._on_checkpoint)
         context.transport.serve_stream(OPTIMISER, self._serve)
-        context.transport.serve_stream(GRADIENT, self._serve_part)
+        context.transport.serve_stream(GRADIENT, self._serve_partial)
 
-    async def _serve_part(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
-        """Send a part. Versions and parts for the leader go before the standby's copies: a round waits for them."""
+    async def _serve_partial(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
+        """Send a partial gradient.
+
+        Versions and partial gradients for the leader go before the standby's copies: a round waits for them.
+        """
         if not self._context.rosters.may_learn(peer):
             raise Unreachable("only learners get parts")
         spare_s = MAX_YIELD_S
         is_first = True
-        async for item in serve_part(self._context, body):
+        async for item in serve_partial(self._context, body):
             is_busy = self._context.now() < max(self._urgent_at, self._versions.uploads.last_at) + YIELD_S / 2
             if peer == self._leadership.leader:
                 self._urgent_at = self._context.now()
@@ -96,17 +100,22 @@ class Standby:
         versions = self._versions
         groups = await self._helper.fetch(manifest.learner, manifest.group_ids)
 
-        async def parts_of(member: str) -> dict[Hash, str]:
+        async def partials_of(member: str) -> dict[Hash, str]:
             holders = [*dict.fromkeys((member, manifest.learner))]
-            names = [part.part_hash for part in manifest.parts if part.member == member]
+            names = [partial_grad.part_hash for partial_grad in manifest.parts if partial_grad.member == member]
             return {name: str(await download(context, versions, holders, manifest.parent_id, name)) for name in names}
 
-        pulls = [asyncio.create_task(parts_of(member)) for member in sorted({part.member for part in manifest.parts})]
+        pulls = [
+            asyncio.create_task(partials_of(member))
+            for member in sorted({partial_grad.member for partial_grad in manifest.parts})
+        ]
         try:
             paths = {name: path for found in await asyncio.gather(*pulls) for name, path in found.items()}
         finally:
             await end_tasks(pulls)
-        files = tuple(PartFile(paths[part.part_hash], part.num_groups) for part in manifest.parts)
+        files = tuple(
+            PartFile(paths[partial_grad.part_hash], partial_grad.num_groups) for partial_grad in manifest.parts
+        )
         ages = tuple(tuple(versions.tree.age(manifest.parent_id, each) or 0 for each in one.versions) for one in groups)
         ids = manifest.group_ids
         term = manifest.version.term

@@ -17,7 +17,7 @@ from p2prl.records import FreshEss, Group
 from p2prl.step_records import StepInput
 from p2prl.trainer.collate import collate, is_in_vocabulary
 from p2prl.trainer.logprobs import token_logprobs
-from p2prl.trainer.metrics import Part, driving_ess, with_ess
+from p2prl.trainer.metrics import PartialGradient, driving_ess, with_ess
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.objective_options import recipe_objective
 
@@ -51,7 +51,7 @@ def _by_precision(groups: Iterable[Aged]) -> dict[str, list[Aged]]:
 
 
 def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Recipe) -> EssState:
-    part = Part()
+    partial_grad = PartialGradient()
     objective = recipe_objective(recipe)
     chosen = msgspec.structs.replace(
         step, groups=tuple(group for group, _ in groups), group_ids=(), ages=tuple(ages for _, ages in groups)
@@ -59,5 +59,5 @@ def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Re
     rows = collate(chosen, recipe.learner.max_age)
     for picked in policy.micro_batches(rows, recipe.learner.micro_batch_tokens):
         batch = rows.batch.split(picked).to(policy.device)
-        part = with_ess(part, batch, token_logprobs(policy, rows, batch, picked).logp, objective)
-    return driving_ess(part, recipe)
+        partial_grad = with_ess(partial_grad, batch, token_logprobs(policy, rows, batch, picked).logp, objective)
+    return driving_ess(partial_grad, recipe)

@@ -1,4 +1,4 @@
-"""A step's metrics: sums while micro-batches run, means once all parts are merged.
+"""A step's metrics: sums while micro-batches run, means once all partial gradients are merged.
 
 Invariants: a mean is over all completions or tokens of the step, whichever learner computed them; `clip_fraction_fresh` is a
 share of the fresh completions (or tokens) alone: GEPO's weights clip some even when nothing is stale.
@@ -21,17 +21,17 @@ from p2prl.recipe import Recipe
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.logprobs import TokenLogprobs
 
-# Merge the parts of one step, computed by one or several learners. No model, no I/O.
+# Merge the partial gradients of one step, computed by one or several learners. No model, no I/O.
 #
-# Invariant: every field is a sum, or merges like one, so the order and the number of parts don't matter; means are
-# computed from the merged part.
+# Invariant: every field is a sum, or merges like one, so the order and the number of partial gradients don't matter; means are
+# computed from the merged partial gradient.
 
 NO_ANSWERS = EssState()
 
 
 @dataclass(frozen=True)
-class Part:
-    """`gradient` is the sum over the part's completions (or tokens), not yet divided by their number; may be []."""
+class PartialGradient:
+    """`gradient` is the sum over the partial gradient's completions (or tokens), not yet divided by their number; may be []."""
 
     gradient: list[Tensor] = field(default_factory=list)
     ess: EssState = NO_ANSWERS  # of the importance ratios
@@ -47,41 +47,41 @@ class Part:
     share: float = 1.0  # of the entries of each work unit's gradient that were kept
 
 
-def merge(parts: Sequence[Part]) -> Part:
-    gradients = [part.gradient for part in parts if part.gradient]
+def merge(partial_grads: Sequence[PartialGradient]) -> PartialGradient:
+    gradients = [partial_grad.gradient for partial_grad in partial_grads if partial_grad.gradient]
     sums: Counter[str] = Counter()
-    for part in parts:
-        sums.update(part.sums)
-    return Part(
+    for partial_grad in partial_grads:
+        sums.update(partial_grad.sums)
+    return PartialGradient(
         gradient=[reduce(torch.add, values) for values in zip(*gradients, strict=True)],
-        ess=reduce(EssState.merge, [part.ess for part in parts], NO_ANSWERS),
-        ess_weights=reduce(EssState.merge, [part.ess_weights for part in parts], NO_ANSWERS),
-        num_answers=sum(part.num_answers for part in parts),
-        num_tokens=sum(part.num_tokens for part in parts),
-        num_groups=sum(part.num_groups for part in parts),
+        ess=reduce(EssState.merge, [partial_grad.ess for partial_grad in partial_grads], NO_ANSWERS),
+        ess_weights=reduce(EssState.merge, [partial_grad.ess_weights for partial_grad in partial_grads], NO_ANSWERS),
+        num_answers=sum(partial_grad.num_answers for partial_grad in partial_grads),
+        num_tokens=sum(partial_grad.num_tokens for partial_grad in partial_grads),
+        num_groups=sum(partial_grad.num_groups for partial_grad in partial_grads),
         sums=dict(sums),
         maxima={
-            name: max(each.maxima.get(name, value) for each in parts)
-            for part in parts
-            for name, value in part.maxima.items()
+            name: max(each.maxima.get(name, value) for each in partial_grads)
+            for partial_grad in partial_grads
+            for name, value in partial_grad.maxima.items()
         },
-        faults=tuple(fault for part in parts for fault in part.faults),
-        log_ratios=tuple(pair for part in parts for pair in part.log_ratios),
-        lowest=tuple(pair for part in parts for pair in part.lowest),
+        faults=tuple(fault for partial_grad in partial_grads for fault in partial_grad.faults),
+        log_ratios=tuple(pair for partial_grad in partial_grads for pair in partial_grad.log_ratios),
+        lowest=tuple(pair for partial_grad in partial_grads for pair in partial_grad.lowest),
     )
 
 
-def with_log_ratios(part: Part, log_ratios: Sequence[Sequence[float]]) -> Part:
-    """Return the part with these log ratios for each group."""
+def with_log_ratios(partial_grad: PartialGradient, log_ratios: Sequence[Sequence[float]]) -> PartialGradient:
+    """Return the partial gradient with these log ratios for each group."""
     return replace(
-        part, log_ratios=tuple((group, value) for group, values in enumerate(log_ratios) for value in values)
+        partial_grad, log_ratios=tuple((group, value) for group, values in enumerate(log_ratios) for value in values)
     )
 
 
-def by_group(part: Part, num_groups: int) -> tuple[tuple[float, ...], ...]:
-    """Return the part's log ratios for each group; () for a group without a usable completion."""
+def by_group(partial_grad: PartialGradient, num_groups: int) -> tuple[tuple[float, ...], ...]:
+    """Return the partial gradient's log ratios for each group; () for a group without a usable completion."""
     found: list[list[float]] = [[] for _ in range(num_groups)]
-    for group, value in part.log_ratios:
+    for group, value in partial_grad.log_ratios:
         found[group].append(value)
     return tuple(map(tuple, found))
 
@@ -92,7 +92,7 @@ _PER_TOKEN = ("kl", "entropy", "age_mean")
 _CLIPS = ("clip_fraction", "clip_fraction_positive", "clip_fraction_negative", "clip_fraction_fresh")
 
 
-def summary(rows: Rows) -> Part:
+def summary(rows: Rows) -> PartialGradient:
     """Return what is known before the forward pass."""
     batch = rows.batch
     live = batch.live
@@ -109,7 +109,7 @@ def summary(rows: Rows) -> Part:
         "fresh_fraction": float((live & (fresh == batch.mask).all(1)).sum()),
         "fresh_tokens": float(fresh.sum()),
     }
-    return Part(
+    return PartialGradient(
         num_answers=int(live.sum()),
         num_tokens=int(batch.mask.sum()),
         num_groups=len(groups),
@@ -120,7 +120,9 @@ def summary(rows: Rows) -> Part:
 
 
 @torch.no_grad()
-def with_sums(part: Part, batch: Batch, tokens: TokenLogprobs, loss: Loss, objective: Objective) -> Part:
+def with_sums(
+    partial_grad: PartialGradient, batch: Batch, tokens: TokenLogprobs, loss: Loss, objective: Objective
+) -> PartialGradient:
     """Add a micro-batch's metrics. The loss is a sum; the objective's metrics are shares of the whole batch."""
     ratios = log_ratio(batch, tokens.logp)
     sums = {name: value * _count(name, batch.num_answers, batch.num_tokens) for name, value in loss[1].items()} | {
@@ -130,47 +132,47 @@ def with_sums(part: Part, batch: Batch, tokens: TokenLogprobs, loss: Loss, objec
         "log_ratio_mean": ratios.sum().item(),
     }
     return replace(
-        with_ess(part, batch, tokens.logp, objective),
-        sums=part.sums | {name: part.sums.get(name, 0.0) + value for name, value in sums.items()},
-        log_ratios=(*part.log_ratios, *zip(batch.group[batch.live].tolist(), ratios.tolist(), strict=True)),
+        with_ess(partial_grad, batch, tokens.logp, objective),
+        sums=partial_grad.sums | {name: partial_grad.sums.get(name, 0.0) + value for name, value in sums.items()},
+        log_ratios=(*partial_grad.log_ratios, *zip(batch.group[batch.live].tolist(), ratios.tolist(), strict=True)),
     )
 
 
 @torch.no_grad()
-def with_ess(part: Part, batch: Batch, logp: Tensor, objective: Objective) -> Part:
+def with_ess(partial_grad: PartialGradient, batch: Batch, logp: Tensor, objective: Objective) -> PartialGradient:
     """Add a micro-batch to both effective sample sizes."""
     return replace(
-        part,
-        ess=part.ess.merge(EssState.of(log_ratio(batch, logp))),
-        ess_weights=part.ess_weights.merge(EssState.of(objective.log_weights(batch, logp))),
+        partial_grad,
+        ess=partial_grad.ess.merge(EssState.of(log_ratio(batch, logp))),
+        ess_weights=partial_grad.ess_weights.merge(EssState.of(objective.log_weights(batch, logp))),
     )
 
 
-def driving_ess(part: Part, recipe: Recipe) -> EssState:
+def driving_ess(partial_grad: PartialGradient, recipe: Recipe) -> EssState:
     """Return the effective sample size that the recipe scales the step by."""
-    return part.ess_weights if recipe.objective.step_size in ("weights", "segments") else part.ess
+    return partial_grad.ess_weights if recipe.objective.step_size in ("weights", "segments") else partial_grad.ess
 
 
-def step_metrics(part: Part, per: Per) -> dict[str, float]:
+def step_metrics(partial_grad: PartialGradient, per: Per) -> dict[str, float]:
     """Divide the sums by the step's completions or tokens. `per`: what the loss is a mean over."""
     always = ("loss", "kl", "entropy", "log_ratio_mean", "fresh_fraction", "fresh_tokens")
-    sums = dict.fromkeys(always, 0.0) | part.sums
+    sums = dict.fromkeys(always, 0.0) | partial_grad.sums
     fresh = sums["fresh_fraction"], sums.pop("fresh_tokens")
     metrics = {}
     for name, value in sums.items():
-        whole = fresh if name.endswith("_fresh") else (part.num_answers, part.num_tokens)
+        whole = fresh if name.endswith("_fresh") else (partial_grad.num_answers, partial_grad.num_tokens)
         divisor = whole[per == "token"] if name == "loss" else _count(name, *whole)
         metrics[name] = value if name in _COUNTS else value / max(divisor, 1)
     for name in _CLIPS:
         if f"token_{name}" in metrics:
             metrics.setdefault(name, metrics[f"token_{name}"])
     return metrics | {
-        "age_max": part.maxima.get("age_max", 0.0),
-        "tokens": float(part.num_tokens),
-        "answers": float(part.num_answers),
-        "ess_ratio": _finite(part.ess.rho),
-        "ess_ratio_weights": _finite(part.ess_weights.rho),
-        "weight_top_share": _finite(part.ess.top_share),
+        "age_max": partial_grad.maxima.get("age_max", 0.0),
+        "tokens": float(partial_grad.num_tokens),
+        "answers": float(partial_grad.num_answers),
+        "ess_ratio": _finite(partial_grad.ess.rho),
+        "ess_ratio_weights": _finite(partial_grad.ess_weights.rho),
+        "weight_top_share": _finite(partial_grad.ess.top_share),
     }
 
 

@@ -60,7 +60,7 @@ class Train(msgspec.Struct, frozen=True, tag=True):
 
 
 class Compute(msgspec.Struct, frozen=True, tag=True):
-    """Write the part of a work unit, some groups of a step on the loaded version, to `path`."""
+    """Write the partial gradient of a work unit, some groups of a step on the loaded version, to `path`."""
 
     id: int
     unit: StepInput
@@ -68,7 +68,7 @@ class Compute(msgspec.Struct, frozen=True, tag=True):
 
 
 class Check(msgspec.Struct, frozen=True, tag=True):
-    """Compute the part of a work unit again. The reply is `Checked` if it is like the one at `path`, else `BadParts`.
+    """Compute the partial gradient of a work unit again. The reply is `Checked` if it is like the one at `path`, else `BadPartials`.
 
     `before`: the version before the work unit's parent.
     """
@@ -143,15 +143,21 @@ class Computed(msgspec.Struct, frozen=True, tag=True):
 
 
 class Checked(msgspec.Struct, frozen=True, tag=True):
-    """`log_ratios` were computed here, as in a `StepReport`. `looks_old`: the part's are more like those of `before`."""
+    """`log_ratios` were computed here, as in a `StepReport`.
+
+    `looks_old`: the partial gradient's are more like those of `before`.
+    """
 
     id: int
     log_ratios: tuple[tuple[float, ...], ...]
     looks_old: bool = False
 
 
-class BadParts(msgspec.Struct, frozen=True, tag=True):
-    """Some of the step's parts can't be used, and nothing was trained. `found`: their numbers, each with the reason."""
+class BadPartials(msgspec.Struct, frozen=True, tag=True):
+    """Some of the step's partial gradients can't be used, and nothing was trained.
+
+    `found`: their numbers, each with the reason.
+    """
 
     id: int
     found: dict[int, str]
@@ -170,12 +176,12 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 
 
 Request = Setup | Follow | Train | Compute | Check | Audit | Checkpoint | Stop
-Reply = Ready | Followed | Trained | Untrainable | Computed | Checked | BadParts | Audited | Checkpointed | Failed
+Reply = Ready | Followed | Trained | Untrainable | Computed | Checked | BadPartials | Audited | Checkpointed | Failed
 
 
 # How much of a gradient a learner sends, and how many bytes that takes at most. No torch: the daemon limits transfers.
 
-HEADER_BYTES = 2 * 2**20  # for all that a part says beside its gradient
+HEADER_BYTES = 2 * 2**20  # for all that a partial gradient says beside its gradient
 _SLACK = 1.1  # for tables, steps and what the code of gaps lacks to the ideal
 
 
@@ -184,8 +190,8 @@ def num_sent(num_values: int, share: float) -> int:
     return max(1, math.floor(share * num_values))
 
 
-def max_part_bytes(num_values: int, share: float, bits: int) -> int:
-    """Return the limit for the bytes of a part."""
+def max_partial_bytes(num_values: int, share: float, bits: int) -> int:
+    """Return the limit for the bytes of a partial gradient."""
     return HEADER_BYTES + gradient_bytes(num_values, share, bits)
 
 

@@ -24,7 +24,7 @@ from p2prl.recipe.sections import ObjectiveSection
 from p2prl.records import FreshEss
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.logprobs import TokenLogprobs, interpolate_prox, recompute_prox, token_logprobs, with_base
-from p2prl.trainer.metrics import Part, driving_ess, merge, step_metrics, summary, with_sums
+from p2prl.trainer.metrics import PartialGradient, driving_ess, merge, step_metrics, summary, with_sums
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import recipe_objective
@@ -45,16 +45,16 @@ class Step:
     fresh_ess: dict[str, FreshEss] = field(default_factory=dict)
 
 
-def compute_part(policy: Policy, rows: Rows, recipe: Recipe) -> Part:
+def compute_gradient(policy: Policy, rows: Rows, recipe: Recipe) -> PartialGradient:
     """Run the forward and backward passes of all micro-batches; the weights stay as they are.
 
-    Several processes share the passes. Each gets its part of the gradient, and all else whole.
+    Several processes share the passes. Each gets its shard of the gradient, and all else whole.
     """
     objective = recipe_objective(recipe)
     budget = recipe.learner.micro_batch_tokens
-    part = summary(rows)
-    if not part.num_answers:
-        return part
+    partial_grad = summary(rows)
+    if not partial_grad.num_answers:
+        return partial_grad
     if recipe.objective.prox == "recompute":
         rows = recompute_prox(policy, rows, budget)
     if recipe.objective.kl_base:
@@ -62,13 +62,15 @@ def compute_part(policy: Policy, rows: Rows, recipe: Recipe) -> Part:
     loss_of = partial(_summed_loss, objective, recipe.objective)
     try:
         if _skips_equal(objective, recipe):
-            part, rows = _measure_equal(policy, part, rows, recipe, loss_of)
-        return _with_gradient(policy, part, rows, recipe, loss_of)
+            partial_grad, rows = _measure_equal(policy, partial_grad, rows, recipe, loss_of)
+        return _with_gradient(policy, partial_grad, rows, recipe, loss_of)
     except BatchError as error:  # log-probs that are not finite
-        return replace(part, faults=(str(error),))
+        return replace(partial_grad, faults=(str(error),))
 
 
-def _with_gradient(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_of: LossOf) -> Part:
+def _with_gradient(
+    policy: Policy, partial_grad: PartialGradient, rows: Rows, recipe: Recipe, loss_of: LossOf
+) -> PartialGradient:
     objective = recipe_objective(recipe)
     budget = recipe.learner.micro_batch_tokens
     norms = ScoreNorms(policy.module, policy.head, policy.shards) if objective.needs_score_norms else None
@@ -97,19 +99,19 @@ def _with_gradient(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_
                 tokens, loss, own = scored_step(norms, run, batch, [len(piece) for piece in pieces], loss_of, counts)
                 left += chain(*policy.ranks.tell([(picked[chosen], back) for chosen, back in own]))
             with policy.ranks.agreeing():
-                found = with_sums(Part(), batch, tokens, loss, objective)
-            part = merge([part, *policy.ranks.tell(found if counts else Part())])
+                found = with_sums(PartialGradient(), batch, tokens, loss, objective)
+            partial_grad = merge([partial_grad, *policy.ranks.tell(found if counts else PartialGradient())])
         for (picked, back), counts in policy.ranks.deal(left):
             logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp
             logp.backward(back.to(policy.device) * counts)
-        return replace(part, gradient=policy.take_gradient())
+        return replace(partial_grad, gradient=policy.take_gradient())
     finally:
         policy.shares_prompts = shares_prompts
         policy.zero_gradient()
 
 
 def _summed_loss(objective: Objective, section: ObjectiveSection, batch: Batch, logp: Tensor) -> Loss:
-    """Return the loss with the recipe's penalties as a sum: its divisor is known when all parts are merged."""
+    """Return the loss with the recipe's penalties as a sum: its divisor is known when all partial gradients are merged."""
     if section.prox == "a3po":
         batch = interpolate_prox(batch, logp)
     loss, metrics = objective(batch, logp)
@@ -134,7 +136,9 @@ def _skips_equal(objective: Objective, recipe: Recipe) -> bool:
 
 
 @torch.no_grad()
-def _measure_equal(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_of: LossOf) -> tuple[Part, Rows]:
+def _measure_equal(
+    policy: Policy, partial_grad: PartialGradient, rows: Rows, recipe: Recipe, loss_of: LossOf
+) -> tuple[PartialGradient, Rows]:
     """Measure the groups whose rewards are all equal, and return the rows of the others, which have a gradient."""
     equal = rows.batch.group_spread == 0
     objective = recipe_objective(recipe)
@@ -143,62 +147,62 @@ def _measure_equal(policy: Policy, part: Part, rows: Rows, recipe: Recipe, loss_
         batch = rows.batch.split(picked).to(policy.device)
         tokens = token_logprobs(policy, rows, batch, picked)
         with policy.ranks.agreeing():
-            found = with_sums(Part(), batch, tokens, loss_of(batch, tokens.logp), objective)
-        part = merge([part, *policy.ranks.tell(found if counts else Part())])
-    return part, rows.only(~equal)
+            found = with_sums(PartialGradient(), batch, tokens, loss_of(batch, tokens.logp), objective)
+        partial_grad = merge([partial_grad, *policy.ranks.tell(found if counts else PartialGradient())])
+    return partial_grad, rows.only(~equal)
 
 
-def apply_part(policy: Policy, part: Part, recipe: Recipe, rho_on: float) -> Step:
-    """Make one optimiser step of the merged part, whose gradient is scaled in place.
+def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe, rho_on: float) -> Step:
+    """Make one optimiser step of the merged partial gradient, whose gradient is scaled in place.
 
     `rho_on` is the rho of fresh completions; with 0.0 this batch is taken to be fresh, and its own rho becomes rho_on.
     """
     section = recipe.objective
     learner = recipe.learner
     per = recipe_objective(recipe).per
-    rho = driving_ess(part, recipe).rho
-    if part.num_answers:
+    rho = driving_ess(partial_grad, recipe).rho
+    if partial_grad.num_answers:
         rho_on = usable_rho_on(rho_on or rho)
     multiplier = lr_multiplier(rho, rho_on, section.step_power)
     if section.step_size == "none" and multiplier > 0:
         multiplier = 1.0
-    divisor = max(part.num_answers if per == "answer" else part.num_tokens, 1)
-    slices = chain.from_iterable(map(slices_of, part.gradient))
+    divisor = max(partial_grad.num_answers if per == "answer" else partial_grad.num_tokens, 1)
+    slices = chain.from_iterable(map(slices_of, partial_grad.gradient))
     norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in slices]
     norm = math.hypot(*policy.ranks.tell(math.hypot(*norms))) / divisor
-    solved_from = section.solved_from(part.maxima.get("reward_max", 0.0))
-    unsolved = unsolved_share(part.lowest, solved_from) if section.step_unsolved else 1.0
+    solved_from = section.solved_from(partial_grad.maxima.get("reward_max", 0.0))
+    unsolved = unsolved_share(partial_grad.lowest, solved_from) if section.step_unsolved else 1.0
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
     if learner.training == "full":  # sparsified adapters learn at the same rate, and lose their reward at a higher one
-        rate *= sparsity_factor(part.share)
+        rate *= sparsity_factor(partial_grad.share)
     rate *= policy.optimiser.warm_share
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
-    skipped = _reason_to_skip(part, rho, norm)
+    skipped = _reason_to_skip(partial_grad, rho, norm)
     if skipped:
         rate = 0.0
     else:
-        policy.apply([value.mul_(factor / divisor) for value in part.gradient], rate)
+        policy.apply([value.mul_(factor / divisor) for value in partial_grad.gradient], rate)
     used = {
         "lr": rate,
         "lr_multiplier": multiplier,
         "unsolved_multiplier": unsolved,
-        "solved_groups": float(sum(reward >= solved_from for reward, _ in part.lowest)),
+        "solved_groups": float(sum(reward >= solved_from for reward, _ in partial_grad.lowest)),
         "grad_norm": norm,
         "grad_multiplier": factor,
         "rho_on": rho_on,
         "skipped": float(bool(skipped)),
     }
-    return Step(step_metrics(part, per) | used, rho_on, skipped)
+    return Step(step_metrics(partial_grad, per) | used, rho_on, skipped)
 
 
-def _reason_to_skip(part: Part, rho: float, norm: float) -> str:
-    if part.faults:
-        return f"step skipped: {part.faults[0]}"
-    if not part.num_answers:
+def _reason_to_skip(partial_grad: PartialGradient, rho: float, norm: float) -> str:
+    if partial_grad.faults:
+        return f"step skipped: {partial_grad.faults[0]}"
+    if not partial_grad.num_answers:
         return "step skipped: none of its groups has an answer with a usable token"
     if not math.isfinite(rho):
-        return f"step skipped: the effective sample size of its {part.num_answers} answers is not finite"
+        return f"step skipped: the effective sample size of its {partial_grad.num_answers} answers is not finite"
     if not math.isfinite(norm):
-        return f"step skipped: the gradient of its {part.num_answers} answers is not finite"
+        return f"step skipped: the gradient of its {partial_grad.num_answers} answers is not finite"
     return ""

@@ -27,13 +27,13 @@ from p2prl.trainer.audits import check_draws
 from p2prl.trainer.changes import ChangeFinder
 from p2prl.trainer.collate import BadGroups, Rows, collate
 from p2prl.trainer.fresh_ess import measure_rho_on
-from p2prl.trainer.metrics import Part, by_group, with_log_ratios
+from p2prl.trainer.metrics import PartialGradient, by_group, with_log_ratios
 from p2prl.trainer.model.policy import HalfStep, Policy
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.old_weights import OldWeights
 from p2prl.trainer.parallel import partials
 from p2prl.trainer.protocol import has_after
-from p2prl.trainer.step import Step, apply_part, compute_part
+from p2prl.trainer.step import Step, apply_gradient, compute_gradient
 from p2prl.trainer.version_files import Folders, StoredVersion, store_version
 
 T = TypeVar("T")
@@ -121,11 +121,11 @@ class Learner:
             with policy.at_work():
                 for step in steps if steps and steps[0].parent == policy.version else ():
                     policy.version = step.parent
-                    part = partials.merge_files(policy, step, recipe.learner, is_repeated=True)
-                    apply_part(policy, part, recipe, step.rho_on)
+                    partial_grad = partials.merge_files(policy, step, recipe.learner, is_repeated=True)
+                    apply_gradient(policy, partial_grad, recipe, step.rho_on)
                     reached = step.parent.step + 1
-                    del part  # its gradient, before the next one is made
-        except (partials.BadParts, BadGroups, OSError) as error:
+                    del partial_grad  # its gradient, before the next one is made
+        except (partials.BadPartials, BadGroups, OSError) as error:
             notes.append(f"the step from {policy.version} can't be repeated: {error}")
         finally:
             policy.follow(path, version, keeps_optimiser=True)
@@ -151,31 +151,33 @@ class Learner:
         return collate(step, self._recipe.learner.max_age, self._policy.vocab_size)
 
     def _compute(self, unit: StepInput, path: Path) -> None:
-        """Write the part of a work unit."""
+        """Write the partial gradient of a work unit."""
         rows = self._rows(unit)
         with self._policy.at_work():
-            part = self._whole_gradient(rows)
+            partial_grad = self._whole_gradient(rows)
             sample = partials.weights_sample(self._policy, unit)
             if self.ranks.number == 0:
-                partials.write(path, part, unit, self._recipe.learner, sample)
+                partials.write(path, partial_grad, unit, self._recipe.learner, sample)
 
     def _check(self, number: int, unit: StepInput, path: Path, before: DeltaBase | None) -> protocol.Reply:
-        """Compare another learner's part of a work unit with ours. Raises BadParts."""
+        """Compare another learner's partial gradient of a work unit with ours. Raises BadPartials."""
         rows = self._rows(unit)
         size = len(unit.groups)
         with self._policy.at_work():
             if partials.is_wide(self._recipe.learner):
                 older = ()
-                part = self._whole_gradient(rows)
+                partial_grad = self._whole_gradient(rows)
             else:
                 older = self._probe(unit, before) if before else ()
-                part = self._as_rounded(rows, partials.claimed_ratios(path, unit, rows))
+                partial_grad = self._as_rounded(rows, partials.claimed_ratios(path, unit, rows))
             if self.ranks.number:
                 return protocol.Checked(number, ())
-            theirs = by_group(partials.check(self._policy, path, part, unit, self._recipe.learner), size)
-        return protocol.Checked(number, by_group(part, size), partials.looks_old(theirs, by_group(part, size), older))
+            theirs = by_group(partials.check(self._policy, path, partial_grad, unit, self._recipe.learner), size)
+        return protocol.Checked(
+            number, by_group(partial_grad, size), partials.looks_old(theirs, by_group(partial_grad, size), older)
+        )
 
-    def _as_rounded(self, rows: Rows, theirs: Ratios) -> Part:
+    def _as_rounded(self, rows: Rows, theirs: Ratios) -> PartialGradient:
         moved, mine = self._in_memory(lambda recipe: partials.as_rounded(self._policy, rows, theirs, recipe.learner))
         return with_log_ratios(self._whole_gradient(moved), mine)
 
@@ -192,7 +194,7 @@ class Learner:
         restored = [] if policy.optimiser.num_steps else self._restore_moments()  # a copy from the last leader
         marks.append(time.perf_counter())
         with policy.at_work():
-            part, done, stored = self._step(rows, step, marks)
+            partial_grad, done, stored = self._step(rows, step, marks)
         policy.version = Version(step.term, step.parent.step + 1, stored.hash)
         marks.append(time.perf_counter())
         stages = zip(("batch_s", "gradient_s", "optim_s", "publish_s"), itertools.pairwise(marks), strict=True)
@@ -202,31 +204,34 @@ class Learner:
             contents=stored.contents,
             rho_on=done.rho_on,
             metrics=done.metrics | {name: until - since for name, (since, until) in stages} | stored.metrics,
-            num_answers=part.num_answers,
-            num_tokens=part.num_tokens,
+            num_answers=partial_grad.num_answers,
+            num_tokens=partial_grad.num_tokens,
             wall_s=marks[-1] - marks[0],
-            log_ratios=by_group(part, len(step.groups)),
+            log_ratios=by_group(partial_grad, len(step.groups)),
             fresh_ess=done.fresh_ess,
         )
         notes = (*restored, done.skipped, self._clip_note(done.metrics, policy.version.step), *stored.notes)
         return protocol.Trained(number, report, tuple(note for note in notes if note))
 
-    def _step(self, rows: Rows, step: StepInput, marks: list[float]) -> tuple[Part, Step, StoredVersion]:
-        """Compute a gradient, publish what it leads to, then take the step. Return the part without its gradient."""
+    def _step(self, rows: Rows, step: StepInput, marks: list[float]) -> tuple[PartialGradient, Step, StoredVersion]:
+        """Compute a gradient, publish what it leads to, then take the step.
+
+        Return the partial gradient without its gradient.
+        """
         if step.parts:
-            part = partials.merge_files(self._policy, step, self._recipe.learner)
+            partial_grad = partials.merge_files(self._policy, step, self._recipe.learner)
         else:
-            part = self._in_memory(partial(compute_part, self._policy, rows))
+            partial_grad = self._in_memory(partial(compute_gradient, self._policy, rows))
         measure = partial(measure_rho_on, self._policy, step)
         known = (step.rho_on, step.fresh_ess) if step.rho_on else self._in_memory(measure)
         rho_on, fresh_ess = self.ranks.of_first(known)  # GPUs may round differently, and all must make the same step
         marks.append(time.perf_counter())
         trim_heap()  # of activations, before the files of two versions are mapped
         with self._policy.all_or_nothing():
-            done = apply_part(self._policy, part, self._recipe, rho_on)
+            done = apply_gradient(self._policy, partial_grad, self._recipe, rho_on)
             marks.append(time.perf_counter())
             stored = self._store(step)
-        return replace(part, gradient=[]), replace(done, fresh_ess=fresh_ess), stored
+        return replace(partial_grad, gradient=[]), replace(done, fresh_ess=fresh_ess), stored
 
     def _store(self, step: StepInput) -> StoredVersion:
         """Write the version's files; of several processes the first does it, with values from all."""
@@ -253,11 +258,13 @@ class Learner:
         assert stored is not None
         return stored
 
-    def _whole_gradient(self, rows: Rows) -> Part:
-        """Return the part of some rows; of several processes only the first gets its gradient."""
-        part = self._in_memory(partial(compute_part, self._policy, rows))
-        parts = zip(part.gradient, self._policy.shapes.values(), strict=False)
-        return replace(part, gradient=[self.ranks.at_first(self.ranks.whole(own, shape)) for own, shape in parts])
+    def _whole_gradient(self, rows: Rows) -> PartialGradient:
+        """Return the partial gradient of some rows; of several processes only the first gets its gradient."""
+        partial_grad = self._in_memory(partial(compute_gradient, self._policy, rows))
+        shards = zip(partial_grad.gradient, self._policy.shapes.values(), strict=False)
+        return replace(
+            partial_grad, gradient=[self.ranks.at_first(self.ranks.whole(own, shape)) for own, shape in shards]
+        )
 
     def _in_memory(self, run: Callable[[Recipe], T]) -> T:
         """Run passes with a recipe whose `micro_batch_tokens` fit into memory.
@@ -298,8 +305,8 @@ def reply_to(learner: Learner, request: protocol.Request) -> protocol.Reply:
         return learner.handle(request)
     except BadGroups as error:
         return protocol.Untrainable(number, str(error), error.ids)
-    except partials.BadParts as error:
-        return protocol.BadParts(number, error.found)
+    except partials.BadPartials as error:
+        return protocol.BadPartials(number, error.found)
     except (torch.AcceleratorError, HalfStep):
         raise  # the GPU, or the policy, is unusable until this process ends; the daemon starts another
     except Exception as error:  # noqa: BLE001  # any failure is a reply: a batch must not end the process

@@ -211,7 +211,7 @@ def test_54_a_member_that_lies_whenever_a_check_is_not_certain_is_barred_whateve
             is_checked = seats.is_to_check("member", False, source.random())
             used[-1] += not owed and not is_checked
             if is_checked and not owed:
-                seats.sent_false_part("member")
+                seats.sent_false_partial("member")
                 owed = patience
             elif is_checked:
                 owed -= 1

@@ -29,11 +29,11 @@ from p2prl.records import Group
 from p2prl.runtime.paths import Home
 from p2prl.step_records import Ratios, StepInput
 from p2prl.trainer.collate import collate
-from p2prl.trainer.metrics import Part, by_group, with_log_ratios
+from p2prl.trainer.metrics import PartialGradient, by_group, with_log_ratios
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.parallel.compression import thin
+from p2prl.trainer.parallel.compression import sparsify
 from p2prl.trainer.parallel.partials import as_rounded, difference, looks_old, probe, weights_sample
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from tests.bench.draw_engines import engine_of
 from tests.bench.thinning_run import gradient
 
@@ -51,7 +51,9 @@ def draw(recipe: Recipe, engine: str, num: int) -> list[Group]:
     return found
 
 
-def lies(part: Part, half: Part, old: Part, other: Part) -> Iterator[tuple[str, Part]]:
+def lies(
+    part: PartialGradient, half: PartialGradient, old: PartialGradient, other: PartialGradient
+) -> Iterator[tuple[str, PartialGradient]]:
     yield "zeros", replace(part, gradient=[0 * value for value in part.gradient])
     yield "noise", replace(part, gradient=[value * torch.randn_like(value) for value in part.gradient])
     yield "flipped sign", replace(part, gradient=[-value for value in part.gradient])
@@ -74,12 +76,12 @@ def old_looks(wide: Ratios, narrow: Ratios, old_wide: Ratios, old_narrow: Ratios
     yield "tiny step", looks_old(wide, narrow, [[one - before + now for one, before, now in each] for each in groups])
 
 
-def fails(leader: Policy, unit: list[Group], recipe: Recipe, theirs: Part) -> bool:
+def fails(leader: Policy, unit: list[Group], recipe: Recipe, theirs: PartialGradient) -> bool:
     """Whether a part fails the check of a recipe in bfloat16."""
     rows = collate(step_of(leader, unit), recipe.learner.max_age)
     moved, ratios = as_rounded(leader, rows, by_group(theirs, len(unit)), recipe.learner)
-    mine = with_log_ratios(compute_part(leader, moved, recipe), ratios)
-    thin(mine.gradient, recipe.learner.part_share, recipe.learner.part_bits)
+    mine = with_log_ratios(compute_gradient(leader, moved, recipe), ratios)
+    sparsify(mine.gradient, recipe.learner.part_share, recipe.learner.part_bits)
     return bool(difference(theirs, mine))
 
 
@@ -90,12 +92,12 @@ def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[s
     small = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"micro_batch_tokens": 96})})
     leader, old, member, liar = (Policy.load(each, models) for each in (recipe, recipe, narrow, narrow))
 
-    def part_of(policy: Policy, unit: list[Group], recipe: Recipe = recipe) -> Part:
+    def part_of(policy: Policy, unit: list[Group], recipe: Recipe = recipe) -> PartialGradient:
         part = gradient(policy, step_of(policy, unit), recipe)
-        thin(part.gradient, recipe.learner.part_share, recipe.learner.part_bits)
+        sparsify(part.gradient, recipe.learner.part_share, recipe.learner.part_bits)
         return part
 
-    apply_part(leader, last := part_of(leader, groups[-most:]), recipe, 1.0)
+    apply_gradient(leader, last := part_of(leader, groups[-most:]), recipe, 1.0)
     member.module.load_state_dict(leader.module.state_dict())
     failed = defaultdict(list)
     for number, (size, end) in enumerate(zip(sizes, itertools.accumulate(sizes), strict=True)):

@@ -32,10 +32,10 @@ from p2prl.records import Group, Version
 from p2prl.runtime import codec
 from p2prl.step_records import StepInput
 from p2prl.trainer.collate import collate
-from p2prl.trainer.metrics import Part, merge
+from p2prl.trainer.metrics import PartialGradient, merge
 from p2prl.trainer.model.lm_head import Tokens
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.step import Step, apply_part, compute_part
+from p2prl.trainer.step import Step, apply_gradient, compute_gradient
 from p2prl.versions.chain.tree import BASE_ID, VersionTree
 from tests import factories
 from tests.bench import delay_distributions
@@ -91,7 +91,7 @@ class _Study:
             for (later, _), arrival in zip(chunk, arrivals, strict=True):
                 self._coming.setdefault(later, []).append(arrival)
 
-    def _step(self, tick: int) -> tuple[Step, Part] | None:
+    def _step(self, tick: int) -> tuple[Step, PartialGradient] | None:
         self._buffer.receive(self._coming.pop(tick, []), float(tick))
         step = self._buffer.next_step(self._learner.version, float(tick + 1), self._learner.rho_on)
         if step is None:
@@ -141,7 +141,7 @@ def right_answer_probability(policy: Policy, right: Sequence[tuple[tuple[int, ..
     return torch.zeros(len(right)).index_add(0, row, logprobs).exp().mean().item()
 
 
-def note(trace: Trace, made: tuple[Step, Part] | None) -> None:
+def note(trace: Trace, made: tuple[Step, PartialGradient] | None) -> None:
     """Add a tick to the trace."""
     figures = {} if made is None else made[0].metrics | {"log_ratio_max": made[1].ess.max}
     for name in TRACED:
@@ -162,9 +162,9 @@ class Learner:
     def version(self) -> Version:
         return self.policy.version
 
-    def train(self, step: StepInput) -> tuple[Step, Part]:
-        part = merge([compute_part(self.policy, collate(step, self.recipe.learner.max_age), self.recipe)])
-        made = apply_part(self.policy, part, self.recipe, step.rho_on)
+    def train(self, step: StepInput) -> tuple[Step, PartialGradient]:
+        part = merge([compute_gradient(self.policy, collate(step, self.recipe.learner.max_age), self.recipe)])
+        made = apply_gradient(self.policy, part, self.recipe, step.rho_on)
         self.rho_on = made.rho_on
         self.num_skipped += bool(made.skipped)
         return made, part

@@ -28,9 +28,9 @@ from p2prl.records import Completion, Segment, Trajectory
 from p2prl.step_records import StepInput
 from p2prl.trainer.collate import Rows, collate
 from p2prl.trainer.logprobs import token_logprobs
-from p2prl.trainer.metrics import Part, merge, summary, with_ess
+from p2prl.trainer.metrics import PartialGradient, merge, summary, with_ess
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from tests import factories
 from tests.bench.measuring import read_plan, run, say
 from tests.bench.step import VARIANTS, Measured, Plan
@@ -90,8 +90,8 @@ def timed(policy: Policy, step: StepInput, variant: str, recipe: Recipe) -> tupl
     wait(policy)
     started, before = time.perf_counter(), time.process_time()
     rows = collate(step, chosen.learner.max_age)
-    part = naive_part(policy, rows, chosen) if variant == "naive" else compute_part(policy, rows, chosen)
-    done = apply_part(policy, merge([part]), chosen, 1.0)
+    part = naive_part(policy, rows, chosen) if variant == "naive" else compute_gradient(policy, rows, chosen)
+    done = apply_gradient(policy, merge([part]), chosen, 1.0)
     wait(policy)
     if done.skipped:
         raise RuntimeError(f"{variant}: {done.skipped}")
@@ -104,7 +104,7 @@ def variant_recipe(recipe: Recipe, variant: str) -> Recipe:
     return recipe.model_copy(update={"objective": section, "learner": learner})
 
 
-def naive_part(policy: Policy, rows: Rows, recipe: Recipe) -> Part:
+def naive_part(policy: Policy, rows: Rows, recipe: Recipe) -> PartialGradient:
     """VCPO as its authors compute it: two passes an answer, two gradients kept for each group."""
     part, batch = summary(rows), rows.batch
     vcpo = find_objective("vcpo")

@@ -21,11 +21,11 @@ from p2prl.runtime import codec
 from p2prl.step_records import PartFile, StepInput
 from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.collate import collate
-from p2prl.trainer.metrics import Part
+from p2prl.trainer.metrics import PartialGradient
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import partials
 from p2prl.trainer.parallel.partials import weights_sample
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from p2prl.trainer.trainer import Learner
 from p2prl.trainer.version_files import Folders
 from tests.bench.sampler import Sampler
@@ -60,7 +60,7 @@ def run(recipe: Recipe, arm: str, seed: int, num_versions: int, num_prompts: int
             part_bytes = max(part_bytes, *(Path(each.path).stat().st_size for each in step.parts))
         if arm.endswith("same rate"):
             part = replace(part, share=1.0)
-        rho_on = apply_part(policy, part, recipe, rho_on).rho_on
+        rho_on = apply_gradient(policy, part, recipe, rho_on).rho_on
         policy.version = Version(1, number + 1, policy.write_weights(weights))
         rewards.append(round(statistics.fmean(each.reward for group in groups for each in group.trajectories), 3))
         if "killed" in arm and number % KILL_EVERY == KILL_EVERY - 1:
@@ -84,8 +84,8 @@ def _next_leader(dead: Policy, steps: list[StepInput], recipe: Recipe, models: P
     return policy
 
 
-def gradient(policy: Policy, unit: StepInput, recipe: Recipe) -> Part:
-    return compute_part(policy, collate(unit, recipe.learner.max_age), recipe)
+def gradient(policy: Policy, unit: StepInput, recipe: Recipe) -> PartialGradient:
+    return compute_gradient(policy, collate(unit, recipe.learner.max_age), recipe)
 
 
 def _with_parts(policy: Policy, step: StepInput, recipe: Recipe, folder: Path) -> StepInput:

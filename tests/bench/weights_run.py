@@ -20,7 +20,7 @@ from p2prl.step_records import StepInput
 from p2prl.trainer.collate import collate
 from p2prl.trainer.metrics import merge
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from tests.bench import deltas
 from tests.bench.measuring import read_plan, run, say
 from tests.bench.sampler import Sampler
@@ -72,7 +72,9 @@ class Training:
             ids = tuple(number.to_bytes(32, "little") for number in range(len(groups)))
             batch = StepInput(groups, ids, ((0,),) * len(groups), version, 1, 1.0)
             rows = collate(batch, self._recipe.learner.max_age)
-            made = apply_part(self._policy, merge([compute_part(self._policy, rows, self._recipe)]), self._recipe, 1.0)
+            made = apply_gradient(
+                self._policy, merge([compute_gradient(self._policy, rows, self._recipe)]), self._recipe, 1.0
+            )
             if made.skipped:
                 raise RuntimeError(made.skipped)
             version = self._policy.version = Version(1, step, self._policy.write_weights(current))

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from p2prl.errors import BadRecord, LearnerError
 from p2prl.trainer.parallel import compression
-from p2prl.trainer.protocol import HEADER_BYTES, max_part_bytes, num_sent
+from p2prl.trainer.protocol import HEADER_BYTES, max_partial_bytes, num_sent
 
 shares, widths = st.sampled_from([0.001, 0.01, 0.3, 1.0]), st.integers(3, 8)
 
@@ -36,12 +36,12 @@ def sent(gradient: list[Tensor], share: float, bits: int) -> tuple[Tensor, bytes
 def test_the_largest_entries_arrive(gradient: list[Tensor], share: float, bits: int) -> None:
     found, data = sent(gradient, share, bits)
     whole = torch.cat(gradient)
-    compression.thin(gradient, share, bits)
+    compression.sparsify(gradient, share, bits)
     assert torch.equal(torch.cat(gradient), found)
     num = num_sent(len(whole), share)
     largest, places = whole.abs().sort(descending=True, stable=True)
     assert int((found != 0).sum()) <= num
-    assert len(data) <= max_part_bytes(len(whole), share, bits)
+    assert len(data) <= max_partial_bytes(len(whole), share, bits)
     assert bool(((found == 0) | (found.sign() == whole.sign())).all())
     top = 2 ** (bits - 1) - 1
     clear = places[:num][largest[:num] > 1.01 * largest[min(num, len(whole) - 1)]]  # others may be equal for the code
@@ -54,7 +54,7 @@ def test_a_part_is_small_beside_its_model() -> None:
     gradient = [torch.randn(num, generator=torch.Generator().manual_seed(1))]
     data = sent(gradient, 0.01, 4)[1]
     assert len(data) < 0.008 * 2 * num
-    assert len(data) < max_part_bytes(num, 0.01, 4) - HEADER_BYTES
+    assert len(data) < max_partial_bytes(num, 0.01, 4) - HEADER_BYTES
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])

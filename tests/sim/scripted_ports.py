@@ -25,7 +25,7 @@ from p2prl.environments.scorer import PromptRules, Scorer
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import P2prlError
 from p2prl.groups.lottery import numbers_of
-from p2prl.learner.committee.exchange import told_ratios
+from p2prl.learner.committee.exchange import reported_ratios
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
 from p2prl.models.state import Payload, open_state, write_payloads
 from p2prl.planning.engine import Plan
@@ -36,7 +36,7 @@ from p2prl.runtime.children import ChildDied
 from p2prl.step_records import StepInput, StepReport
 from p2prl.trainer import protocol
 from p2prl.trainer import protocol as learning
-from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_part
+from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
 from p2prl.trainer.version_files import Folders, store_version
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stamped
@@ -247,7 +247,7 @@ class LearnerScript:
                 return learning.Computed(id)
             case learning.Check(id, unit, path):
                 if _read_part(path)[0] != _digest(unit.group_ids):
-                    return learning.BadParts(id, {0: "it is of other groups"})
+                    return learning.BadPartials(id, {0: "it is of other groups"})
                 return learning.Checked(id, log_ratios(unit))
             case learning.Audit(id, step, states):
                 here = {self._held.hash, *(each.version.hash for each in states if Path(each.path).is_file())}
@@ -319,7 +319,8 @@ class LearnerScript:
             num_answers=len(rewards),
             num_tokens=sum(len(t.completion.token_ids) for group in step.groups for t in group.trajectories),
             wall_s=self._step_s(step),
-            log_ratios=tuple(each for part in step.parts for each in told_ratios(Path(part.path))) or log_ratios(step),
+            log_ratios=tuple(each for part in step.parts for each in reported_ratios(Path(part.path)))
+            or log_ratios(step),
             fresh_ess={"": (0.0, 1.0, 1.0, 1)},
         )
 
@@ -338,7 +339,7 @@ def _digest(group_ids: Sequence[Hash]) -> bytes:
 
 
 def _read_part(path: str) -> tuple[bytes, float]:
-    return _PART.unpack_from(split_part(memoryview(Path(path).read_bytes()))[1])
+    return _PART.unpack_from(split_partial(memoryview(Path(path).read_bytes()))[1])
 
 
 def _check_parts(step: StepInput) -> None:

@@ -1,4 +1,4 @@
-"""Keeps the parts of the last steps on disk, serves them, and downloads those of other learners.
+"""Keeps the partial gradients of the last steps on disk, serves them, and downloads those of other learners.
 
 No file is read or written on the event loop. Of a download only the size and the hash are checked here.
 """
@@ -13,50 +13,50 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.records import Hash
 from p2prl.runtime import codec
-from p2prl.trainer.parallel.messages import GRADIENT, MAX_HEAD_BYTES, PartRequest, split_part
-from p2prl.trainer.protocol import hash_of, max_part_bytes
+from p2prl.trainer.parallel.messages import GRADIENT, MAX_HEAD_BYTES, PartRequest, split_partial
+from p2prl.trainer.protocol import hash_of, max_partial_bytes
 from p2prl.versions.store import Versions
 
-KEPT_STEPS = 8  # whose parts stay, so that a standby can catch up
+KEPT_STEPS = 8  # whose partial gradients stay, so that a standby can catch up
 _folders = threading.Lock()
 
 
-def folder_for(parts: Path, parent_id: Hash) -> Path:
-    """Return the folder for the parts of one step, and remove those of old steps."""
-    folder = parts / parent_id.hex()
+def folder_for(root: Path, parent_id: Hash) -> Path:
+    """Return the folder for the partial gradients of one step, and remove those of old steps."""
+    folder = root / parent_id.hex()
     with _folders:
         if not folder.is_dir():
-            for old in sorted(parts.iterdir(), key=lambda path: path.stat().st_mtime_ns)[:-KEPT_STEPS]:
+            for old in sorted(root.iterdir(), key=lambda path: path.stat().st_mtime_ns)[:-KEPT_STEPS]:
                 shutil.rmtree(old, ignore_errors=True)
             folder.mkdir()
     return folder
 
 
-def told_ratios(path: Path) -> tuple[tuple[float, ...], ...]:
-    """Return the log ratios that a part tells; () if it is malformed, which the learner finds when it merges."""
+def reported_ratios(path: Path) -> tuple[tuple[float, ...], ...]:
+    """Return the log ratios that a partial gradient tells; () if it is malformed, which the learner finds when it merges."""
     try:
         with path.open("rb") as file:
-            return split_part(memoryview(file.read(MAX_HEAD_BYTES)))[0].log_ratios
+            return split_partial(memoryview(file.read(MAX_HEAD_BYTES)))[0].log_ratios
     except BadRecord:
         return ()
 
 
-def serve_part(context: NodeContext, body: bytes) -> AsyncIterator[bytes]:
+def serve_partial(context: NodeContext, body: bytes) -> AsyncIterator[bytes]:
     name = codec.decode(body, PartRequest).part_hash.hex()
-    parts = context.home.parts
-    return send(context, next(parts.glob(f"*/{name}"), parts / name))
+    root = context.home.parts
+    return send(context, next(root.glob(f"*/{name}"), root / name))
 
 
 async def download(
     context: NodeContext, versions: Versions, holders: Sequence[str], parent_id: Hash, name: Hash
 ) -> Path:
-    """Return a part's file, from this disk or from the first holder that sends it. Raises PeerError."""
+    """Return a partial gradient's file, from this disk or from the first holder that sends it. Raises PeerError."""
     path = await asyncio.to_thread(folder_for, context.home.parts, parent_id) / name.hex()
     if path.is_file():
         return path
     learner = context.recipe.learner
     (peer, *others) = holders
-    max_bytes = max_part_bytes(versions.max_bytes // 2, learner.part_share, learner.part_bits)
+    max_bytes = max_partial_bytes(versions.max_bytes // 2, learner.part_share, learner.part_bits)
     try:
         items = context.transport.stream(peer, GRADIENT, codec.encode(PartRequest(name)), max_bytes=max_bytes)
         await receive(items, peer, path.name, path)

@@ -1,8 +1,8 @@
 """Share one version's gradient among learners: the leader assigns work units, collects partial gradients and checks some.
 
 `CommitteeMembers` and `WorkScheduler` take the decisions. Partial gradients are files, and no file is read or written on
-the event loop. The leader downloads no more than a part can have, and chooses which parts to compute again only when it has
-them.
+the event loop. The leader downloads no more than a partial gradient can have, and chooses which partial gradients to
+compute again only when it has them.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from p2prl.errors import BadRecord, LearnerError, PeerError
 from p2prl.leadership.rank import rank
 from p2prl.leadership.state import Leadership
 from p2prl.learner.audits import WorkerSuspicion
-from p2prl.learner.committee.exchange import download, told_ratios
+from p2prl.learner.committee.exchange import download, reported_ratios
 from p2prl.learner.committee.member import CommitteeMember, Compute
 from p2prl.learner.committee.scheduler import WorkScheduler
 from p2prl.peers.store import Peers
@@ -33,7 +33,7 @@ from p2prl.trainer import protocol
 from p2prl.trainer.parallel.messages import (
     BUSY,
     HELD,
-    PART,
+    PARTIAL,
     WAIT_S,
     WORK_UNIT,
     GroupIds,
@@ -47,34 +47,34 @@ from p2prl.versions.chain.credit import learner_rows, tag_of
 from p2prl.versions.store import Versions
 
 REVIEW_S = 300.0
-IDLE_S = 900.0  # of rounds without a part of a member
+IDLE_S = 900.0  # of rounds without a partial gradient of a member
 STARVED = 0.25
 FED = 0.05  # time that the leader waited for groups, in steps
-FIRST_PARTS = 2
-PROBATION = 10  # parts that are all checked: the roster's first; a stranger's, or after a false one
-CHECKED_SHARE = 1 / 32  # of the other parts
+FIRST_PARTIALS = 2
+PROBATION = 10  # partial gradients that are all checked: the roster's first; a stranger's, or after a false one
+CHECKED_SHARE = 1 / 32  # of the other partial gradients
 FIRST_DOUBT = 2
 MAX_DOUBT = 5  # see `is_behind`
 STRUCK_SHARE = 1 / 4  # the same for a member with a strike
-FORGIVEN = 30  # checks, within which a second false part bars a member
+FORGIVEN = 30  # checks, within which a second false partial gradient bars a member
 BARRED_AT = 3  # strikes
 NOTICE = "false_gradients"
 
 
 class CommitteeMembers:
-    """Chooses the members of the committee, which of them train instead of sampling, and which parts to check. No I/O.
+    """Chooses the members of the committee, which of them train instead of sampling, and which partial gradients to check. No I/O.
 
     A member stays until the next review, since starting a trainer takes long. A peer that announces a high speed and
-    delivers nothing gives way to all others. One false part may be chance: another machine's rounding can put a completion on
-    the other side of a clip. But strikes never expire, so patience gains a liar nothing: it is checked more often after the
-    first, and barred at the third.
+    delivers nothing gives way to all others. One false partial gradient may be chance: another machine's rounding can put a
+    completion on the other side of a clip. But strikes never expire, so patience gains a liar nothing: it is checked more
+    often after the first, and barred at the third.
     """
 
     def __init__(self, max_members: int) -> None:
         self.members: tuple[str, ...] = ()
         self.strikes: Counter[str] = Counter()
         self._max_members = self._num_learning = max_members
-        self.num_parts: Counter[str] = Counter()
+        self.num_partials: Counter[str] = Counter()
         self._since_false: dict[str, int] = {}  # checks
         self._doubts: Counter[str] = Counter()
         self._idle_s: dict[str, float] = {}
@@ -100,9 +100,12 @@ class CommitteeMembers:
         return peer not in self.barred and peer in self.members[: self._num_learning if stops_sampling else None]
 
     def is_to_check(self, peer: str, is_stranger: bool, chance: float) -> bool:
-        """Count a part that is here, and return whether to compute it again. `chance` is a random number from 0 to 1."""
-        self.num_parts[peer] += 1
-        is_new = self.num_parts[peer] <= (PROBATION if is_stranger else FIRST_PARTS)
+        """Count a partial gradient that is here, and return whether to compute it again.
+
+        `chance` is a random number from 0 to 1.
+        """
+        self.num_partials[peer] += 1
+        is_new = self.num_partials[peer] <= (PROBATION if is_stranger else FIRST_PARTIALS)
         is_doubted = self._doubts[peer] > 0 or self._since_false.get(peer, PROBATION) < PROBATION
         is_due = is_new or is_doubted or chance < (STRUCK_SHARE if self.strikes[peer] else CHECKED_SHARE)
         if is_due and peer in self._since_false:
@@ -110,15 +113,16 @@ class CommitteeMembers:
         return is_due
 
     def is_behind(self, peer: str, looks_old: bool) -> bool:
-        """Note a part that passed its check, and return whether too many looked old to be chance.
+        """Note a partial gradient that passed its check, and return whether too many looked old to be chance.
 
-        One that looks old raises a doubt. While there is one, all parts are checked, and each adds 1 or takes 1 off.
+        One that looks old raises a doubt. While there is one, all partial gradients are checked, and each adds 1 or takes 1
+        off.
         """
         doubt = self._doubts[peer]
         doubt = self._doubts[peer] = min(max(doubt + 1, FIRST_DOUBT), MAX_DOUBT) if looks_old else max(doubt - 1, 0)
         return doubt == MAX_DOUBT
 
-    def sent_false_part(self, peer: str) -> None:
+    def sent_false_partial(self, peer: str) -> None:
         is_soon = self._since_false.get(peer, FORGIVEN) < FORGIVEN
         self.strikes[peer] = BARRED_AT if is_soon else min(self.strikes[peer] + 1, BARRED_AT)
         self._since_false[peer] = 0
@@ -137,11 +141,11 @@ TICK_S = 0.2
 FILL_EVERY_S = 1.0
 SILENT_S = 4.0  # without a call of a member, until its work units go to others
 HELD_S = 1.0  # that a new leader waits to hear which work units the members have
-Check = Callable[[StepInput], Awaitable[protocol.Reply]]  # compute the work unit of a part again
+Check = Callable[[StepInput], Awaitable[protocol.Reply]]  # compute the work unit of a partial gradient again
 
 
 class Gathered(msgspec.Struct, frozen=True):
-    """A part that counts, with its groups."""
+    """A partial gradient that counts, with its groups."""
 
     receipt: PartReceipt
     group_ids: tuple[Hash, ...]
@@ -171,14 +175,14 @@ class Committee:
         self._term = 0  # of the last round
         self._roster = context.rosters.number  # under which the strikes were counted
         self._inherited: dict[GroupIds, str] = {}
-        self._files: dict[GroupIds, Path] = {}  # of the parts that count; their hashes are the names
+        self._files: dict[GroupIds, Path] = {}  # of the partial gradients that count; their hashes are the names
         self._heard: dict[str, float] = {}
         self._random = random.Random(
             context.identity.sign(b"p2prl parts 1\0" + peers.boot_id)
         )  # no peer can foresee it
         self._changed = asyncio.Event()
         self._pulls: list[asyncio.Task] = []
-        for method, handler in ((WORK_UNIT, self._on_work_request), (PART, self._on_part), (BUSY, self._on_busy)):
+        for method, handler in ((WORK_UNIT, self._on_work_request), (PARTIAL, self._on_partial), (BUSY, self._on_busy)):
             context.transport.serve(method, handler)
 
     # -- the leader -------------------------------------------------------------------------------------------------
@@ -250,7 +254,7 @@ class Committee:
         self._inherited = {}
         self._follow_strikes()
         rows = learner_rows(self._versions.history())
-        self._membership.num_parts |= Counter({peer: row.parts for peer, row in rows.items()})
+        self._membership.num_partials |= Counter({peer: row.parts for peer, row in rows.items()})
         peers = [
             peer for peer in self._eligible() if leadership.is_in_committee(peer) and context.rosters.may_learn(peer)
         ]
@@ -276,7 +280,7 @@ class Committee:
             return ()
 
     async def gather(self, step: StepInput, compute: Compute, check: Check) -> tuple[Gathered, ...]:
-        """Return the parts of a step: of all groups but those of liars; () when the round came to nothing."""
+        """Return the partial gradients of a step: of all groups but those of liars; () when the round came to nothing."""
         sizes = dict(zip(step.group_ids, map(_num_tokens, step.groups), strict=True))
         self._scheduler.begin(sizes, self._inherited, self._context.now())
         self._step, self._parent_id = step, self._versions.head_id
@@ -292,14 +296,18 @@ class Committee:
         if num := sum(work.is_inherited for work in self._scheduler.units.values()):
             self._context.log.info("took over lots of the last leader", lots=num)
         self.suspicion.begin()
-        parts = [
+        partial_grads = [
             await self._gathered(unit_of(step, unit), work.done_by) for unit, work in self._scheduler.units.items()
         ]
-        faults = {n: await self._fault(step, part, check) for n, part in enumerate(parts) if part.receipt.checked}
-        return self.refuse(parts, {number: why for number, why in faults.items() if why})
+        faults = {
+            n: await self._fault(step, partial_grad, check)
+            for n, partial_grad in enumerate(partial_grads)
+            if partial_grad.receipt.checked
+        }
+        return self.refuse(partial_grads, {number: why for number, why in faults.items() if why})
 
     async def _work(self, step: StepInput, compute: Compute) -> bool:
-        """Compute work units until all parts are here; return False if the step can't be made."""
+        """Compute work units until all partial gradients are here; return False if the step can't be made."""
         me = self._context.me
         self._wake()
         while not self._scheduler.is_over:
@@ -307,7 +315,7 @@ class Committee:
                 return False
             if not (unit := self._next_unit(me)):
                 await self._wait()
-            elif path := await self._helper.part(self._parent_id, unit_of(step, unit), compute):
+            elif path := await self._helper.gradient_file(self._parent_id, unit_of(step, unit), compute):
                 self._scheduler.offer(me, unit, self._context.now())
                 self._arrived(me, unit, path)
             else:
@@ -318,39 +326,41 @@ class Committee:
         path = self._files[unit.group_ids]
         size = len(unit.groups)
         is_stranger = not self._context.rosters.may_learn(peer)
-        is_suspect = self.suspicion.is_to_score(unit, await asyncio.to_thread(told_ratios, path))
+        is_suspect = self.suspicion.is_to_score(unit, await asyncio.to_thread(reported_ratios, path))
         chance = 0.0 if is_suspect else self._random.random()
         checked = peer != self._context.me and self._membership.is_to_check(peer, is_stranger, chance)
         receipt = PartReceipt(peer, bytes.fromhex(path.name), size, self._scheduler.speeds().get(peer, 0), checked)
         return Gathered(receipt, unit.group_ids, PartFile(str(path), size))
 
-    async def _fault(self, step: StepInput, part: Gathered, check: Check) -> str:
-        """Compute a part again, and return what is wrong with it."""
-        match await check(unit := with_parts(step, [part])):
+    async def _fault(self, step: StepInput, partial_grad: Gathered, check: Check) -> str:
+        """Compute a partial gradient again, and return what is wrong with it."""
+        match await check(unit := with_partials(step, [partial_grad])):
             case protocol.Checked(_, log_ratios, looks_old):
                 self.suspicion.scored(unit, log_ratios)
                 return (
-                    "it is of the version before" if self._membership.is_behind(part.receipt.member, looks_old) else ""
+                    "it is of the version before"
+                    if self._membership.is_behind(partial_grad.receipt.member, looks_old)
+                    else ""
                 )
-            case protocol.BadParts(_, found):
+            case protocol.BadPartials(_, found):
                 return found[0]
             case protocol.Untrainable(_, message):  # an honest member would have found so too
                 return message
             case other:
                 raise LearnerError(f"the learner answered a check with {type(other).__name__}")
 
-    def refuse(self, parts: Sequence[Gathered], faults: dict[int, str]) -> tuple[Gathered, ...]:
-        """Blame the members whose parts are at fault, and return the parts of the others."""
-        liars = {parts[number].receipt.member: why for number, why in faults.items()}
+    def refuse(self, partial_grads: Sequence[Gathered], faults: dict[int, str]) -> tuple[Gathered, ...]:
+        """Blame the members whose partial gradients are at fault, and return the partial gradients of the others."""
+        liars = {partial_grads[number].receipt.member: why for number, why in faults.items()}
         for peer, why in liars.items():
             if peer != self._context.me:
-                self._membership.sent_false_part(peer)
+                self._membership.sent_false_partial(peer)
                 self._context.log.blame(BadRecord(f"sent a part that can't be used: {why}", peer=peer))
-        return tuple(part for part in parts if part.receipt.member not in liars)
+        return tuple(partial_grad for partial_grad in partial_grads if partial_grad.receipt.member not in liars)
 
-    def published(self, parts: Sequence[PartReceipt], step_s: float, waited_s: float) -> None:
+    def published(self, partial_grads: Sequence[PartReceipt], step_s: float, waited_s: float) -> None:
         """Note a new version, and send the waiting members to fetch it."""
-        self._membership.after_step({part.member for part in parts}, step_s, waited_s)
+        self._membership.after_step({partial_grad.member for partial_grad in partial_grads}, step_s, waited_s)
         self._wake()
 
     def _wake(self) -> None:
@@ -402,7 +412,7 @@ class Committee:
             await self._wait()
         return codec.encode(Lot())
 
-    async def _on_part(self, peer: str, body: bytes) -> bytes:
+    async def _on_partial(self, peer: str, body: bytes) -> bytes:
         offer = codec.decode(body, PartOffer)
         await self._on_busy(peer)
         if self._step is None or offer.parent_id != self._parent_id or peer not in self._scheduler.busy():
@@ -423,10 +433,12 @@ class Committee:
             self._scheduler.drop(peer)
 
 
-def with_parts(step: StepInput, parts: Sequence[Gathered]) -> StepInput:
-    """Return the step of these parts, with its groups in their order."""
-    picked = [group_id for part in parts for group_id in part.group_ids]
-    return msgspec.structs.replace(unit_of(step, picked), parts=tuple(part.file for part in parts))
+def with_partials(step: StepInput, partial_grads: Sequence[Gathered]) -> StepInput:
+    """Return the step of these partial gradients, with its groups in their order."""
+    picked = [group_id for partial_grad in partial_grads for group_id in partial_grad.group_ids]
+    return msgspec.structs.replace(
+        unit_of(step, picked), parts=tuple(partial_grad.file for partial_grad in partial_grads)
+    )
 
 
 def unit_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:

@@ -1,6 +1,6 @@
 """Compute work units for the leader, as a member of its committee, and offer the partial gradients.
 
-A part belongs to a version, not to a leader. A work unit is computed once, however many leaders give it.
+A partial gradient belongs to a version, not to a leader. A work unit is computed once, however many leaders give it.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ GROUPS_AT_ONCE = 64
 Totals = tuple[float, ...]  # the rewards of a work unit, which another leader may have scored otherwise
 Compute = Callable[
     [StepInput, Path], Awaitable[bool]
-]  # write the part of a work unit; False where its groups can't be used
+]  # write the partial gradient of a work unit; False where its groups can't be used
 
 
 class CommitteeMember:
@@ -41,12 +41,12 @@ class CommitteeMember:
         self._exchange = exchange
         self._turns = turns
         self._parent_id = b""
-        self._parts: dict[tuple[Lot, Totals], Path | None] = {}  # on that version; None until the work unit is computed
+        self._files: dict[tuple[Lot, Totals], Path | None] = {}  # on that version; None until the work unit is computed
         self._telling: asyncio.Task[bytes] | None = None
         context.transport.serve(wire.HELD, self._on_held)
 
     async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
-        """Ask the leader for a work unit, compute it, and offer the part. Return whether there was one."""
+        """Ask the leader for a work unit, compute it, and offer the partial gradient. Return whether there was one."""
         reply = await self._call(wire.WORK_UNIT, LotRequest(parent_id, self._turns.shared), wire.WAIT_S + 3)
         leader = self._leadership.leader
         signs = asyncio.create_task(self._say_busy(), name="signs of life")
@@ -74,9 +74,9 @@ class CommitteeMember:
             groups, unit.group_ids, unit.ages, parent, term=0, rho_on=1.0, reward_range=usable(unit.reward_range)
         )
         async with self._turns.learn():
-            path = await self.part(parent_id, step, compute)
+            path = await self.gradient_file(parent_id, step, compute)
         file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)
-        await self._call(wire.PART, PartOffer(parent_id, unit.number, *file))
+        await self._call(wire.PARTIAL, PartOffer(parent_id, unit.number, *file))
 
     async def _say_busy(self) -> None:
         while True:
@@ -94,24 +94,24 @@ class CommitteeMember:
             context.log.blame(error, leader)
         return b""
 
-    async def part(self, parent_id: Hash, unit: StepInput, compute: Compute) -> Path | None:
-        """Return the file with the part of a work unit; None where its groups can't be used."""
+    async def gradient_file(self, parent_id: Hash, unit: StepInput, compute: Compute) -> Path | None:
+        """Return the file with the partial gradient of a work unit; None where its groups can't be used."""
         if parent_id != self._parent_id:
             self._parent_id = parent_id
-            self._parts = {}
+            self._files = {}
         totals = tuple(trajectory.reward for group in unit.groups for trajectory in group.trajectories)
         key = (Lot(0, unit.group_ids, unit.ages, unit.reward_range), totals)
-        if (path := self._parts.setdefault(key, None)) is None or not path.is_file():
+        if (path := self._files.setdefault(key, None)) is None or not path.is_file():
             path = await asyncio.to_thread(folder_for, self._context.home.parts, parent_id) / "staged"
             if not await compute(unit, path):
                 return None
-            path = self._parts[key] = path.rename(path.with_name(await asyncio.to_thread(hash_of, path)))
+            path = self._files[key] = path.rename(path.with_name(await asyncio.to_thread(hash_of, path)))
         return path
 
     def held(self, parent_id: Hash) -> tuple[GroupIds, ...]:
         """Return the work units on this version that are computed here, or were."""
         return (
-            tuple(unit.group_ids for unit, _ in self._parts)[: wire.MAX_HELD_UNITS]
+            tuple(unit.group_ids for unit, _ in self._files)[: wire.MAX_HELD_UNITS]
             if parent_id == self._parent_id
             else ()
         )

@@ -2,14 +2,14 @@
 
 A learner gets a work unit of as many groups as let all partial gradients arrive at the same time, by how
 long each took to join, compute and send before. When no group is left, an idle learner gets a copy of a late work unit; the
-first part that arrives counts.
+first partial gradient that arrives counts.
 
 A member that needs longer to reach a version than the others need for its whole round would never get a work unit, and
-never be measured. So now and then a round keeps a group for such members, and waits for their parts.
+never be measured. So now and then a round keeps a group for such members, and waits for their partial gradients.
 
-A group is free or in one work unit, a work unit has at most one part that counts, and the round is over when each work unit
-has one. The leader's own work units are never copied: it can't go on before they are done. No speed is taken from a
-member's word.
+A group is free or in one work unit, a work unit has at most one partial gradient that counts, and the round is over when
+each work unit has one. The leader's own work units are never copied: it can't go on before they are done. No speed is taken
+from a member's word.
 """
 
 import heapq
@@ -21,16 +21,14 @@ from dataclasses import dataclass, field
 from p2prl.records import Hash
 from p2prl.trainer.parallel.messages import MAX_UNIT_GROUPS, GroupIds
 
-MAX_HELD = 2  # work units of one learner that are not done: it computes one while the part of the other is on its way
+MAX_HELD = 2  # work units of one learner that are not done: it computes one while the partial gradient of the other is on its way
 UNIT_S = 20.0  # of work in a work unit, at most, on fast lines
-UNIT_SENDS = (
-    12  # on slow ones it may take so many times as long as sending a part, whose size does not depend on the work unit
-)
+UNIT_SENDS = 12  # on slow ones it may take so many times as long as sending a partial gradient, whose size does not depend on the work unit
 LATE = 4  # a learner that computes for longer than expected is taken to need so many times its delay more
 GRACE = 0.1  # of a work unit's time, is no delay: estimates are hopeful, and the round waits for a copy that the leader begins
 HOPE = 0.95  # shortens the times of a learner that was too slow for a round, so that it is tried again
 SOON_S = 2.0  # after a round's start: shorter times are mostly chance, so all that deliver by then get equal shares
-MISSED = 4  # rounds in a row without a part of a ready member, before one waits for it
+MISSED = 4  # rounds in a row without a partial gradient of a ready member, before one waits for it
 WAIT_S = 10.0  # at most
 WAIT_SHARE = 0.05  # of the time, for all such waits
 MIN_S = 1e-3
@@ -38,7 +36,7 @@ MIN_S = 1e-3
 
 @dataclass
 class Pace:
-    """Seconds that a learner needs for a token, to send a part, and from a round's start until it asks. 0: not known."""
+    """Seconds that a learner needs for a token, to send a partial gradient, and from a round's start until it asks. 0: not known."""
 
     token_s: float = 0.0
     send_s: float = 0.0
@@ -71,7 +69,7 @@ class WorkScheduler:
         self._coming: set[str] = set()  # to the next round
         self._out: set[str] = set()  # of this round
         self._ready: set[str] = set()  # members that asked for work since the last round began, under any version
-        self._missed = Counter[str]()  # rounds since the last part of each that counted
+        self._missed = Counter[str]()  # rounds since the last partial gradient of each that counted
         self._awaited: set[str] = set()  # in this round
         self._may_wait_at = 0.0
         self._charged_from = 0.0  # when the waits before this round are paid for
@@ -132,7 +130,7 @@ class WorkScheduler:
     def ask(self, peer: str, now: float) -> GroupIds:
         """Return a work unit for an idle learner, or ().
 
-        It gets a work unit again until it offers the part: replies can be lost.
+        It gets a work unit again until it offers the partial gradient: replies can be lost.
         """
         pace = self._paces.setdefault(peer, Pace())
         held = dict(self._held(peer))
@@ -153,7 +151,7 @@ class WorkScheduler:
         return unit
 
     def offer(self, peer: str, unit: GroupIds, now: float) -> bool:
-        """Note that a learner has computed a work unit; return whether its part is wanted."""
+        """Note that a learner has computed a work unit; return whether its partial gradient is wanted."""
         work = self.units.get(unit)
         if work is None or work.done_by or peer not in work.begun or peer in work.offered:
             return False
@@ -164,7 +162,10 @@ class WorkScheduler:
         return True
 
     def arrive(self, peer: str, unit: GroupIds, now: float) -> bool:
-        """Note that an offered part is here; return whether it counts. Learners that it overtook count as slower."""
+        """Note that an offered partial gradient is here; return whether it counts.
+
+        Learners that it overtook count as slower.
+        """
         work = self.units.get(unit)
         if work is None or work.done_by or peer not in work.begun:
             return False
@@ -183,7 +184,7 @@ class WorkScheduler:
         return True
 
     def busy(self) -> set[str]:
-        """Return the other learners whose parts are awaited."""
+        """Return the other learners whose partial gradients are awaited."""
         return {peer for work in self.units.values() if not work.done_by for peer in work.begun} - {self._leader}
 
     def drop(self, peer: str) -> None:
@@ -228,7 +229,7 @@ class WorkScheduler:
         return min(MAX_UNIT_GROUPS, math.ceil(share / max(1, math.ceil(share * group_s[peer] / longest_s))))
 
     def _first_s(self, peer: str, work_s: float, now: float) -> float:
-        """Estimate how long it takes until the part of one more work unit of a learner is here."""
+        """Estimate how long it takes until the partial gradient of one more work unit of a learner is here."""
         pace = self._paces[peer]
         held = [work for _, work in self._held(peer)]
         sent_s = max((self._remaining_s(peer, work, now) for work in held), default=0.0)
@@ -239,7 +240,10 @@ class WorkScheduler:
         return max(idle_s + work_s, sent_s) + pace.send_s
 
     def _remaining_s(self, peer: str, work: Work, now: float) -> float:
-        """Estimate how long it takes until a learner's part is here. A late upload will be late by as much again."""
+        """Estimate how long it takes until a learner's partial gradient is here.
+
+        A late upload will be late by as much again.
+        """
         pace = self._paces[peer]
         if peer in work.offered:
             return abs(work.offered[peer] + pace.send_s - now)

@@ -62,7 +62,7 @@ def add(data: memoryview, gradient: Sequence[Tensor], share: float, bits: int, b
         _add_at(gradient, places, values, begins)
 
 
-def thin(gradient: Sequence[Tensor], share: float, bits: int) -> None:
+def sparsify(gradient: Sequence[Tensor], share: float, bits: int) -> None:
     """Leave of a gradient what `encode` and `add` would, in place."""
     places, values = _largest(gradient, num_sent(sum(value.numel() for value in gradient), share))
     for value in gradient:

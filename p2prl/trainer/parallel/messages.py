@@ -1,9 +1,9 @@
 """The records that the leader and the other learners exchange about one step's gradient. No torch, no I/O.
 
-A work unit is some whole groups of the step; a part is the gradient of a work unit, with all that the leader needs besides.
-A learner calls `lot` for work, `busy` while it computes, and `part` when it is done; the leader pulls the part's file by
-the stream `gradient`. A new leader calls `held`. The standby calls `checkpoint`, and pulls its file by the stream
-`optimiser`.
+A work unit is some whole groups of the step; a partial gradient is the gradient of a work unit, with all that the leader
+needs besides. A learner calls `lot` for work, `busy` while it computes, and `part` when it is done; the leader pulls the
+partial gradient's file by the stream `gradient`. A new leader calls `held`. The standby calls `checkpoint`, and pulls its
+file by the stream `optimiser`.
 """
 
 import struct
@@ -19,7 +19,7 @@ from p2prl.trainer.protocol import HEADER_BYTES
 
 WORK_UNIT = "lot"
 BUSY = "busy"
-PART = "part"
+PARTIAL = "part"
 HELD = "held"
 CHECKPOINT = "checkpoint"
 GRADIENT = "gradient"
@@ -70,11 +70,11 @@ class PartRequest(Wire, frozen=True):
 
 
 class PartHead(Wire, frozen=True):
-    """Precedes the gradient in a part's file.
+    """Precedes the gradient in a partial gradient's file.
 
     `log_ratios[g]` belongs to the work unit's group `g`, as in a `StepReport`. `ess_weights` are the fields of the
     `EssState` of the weights that the objective used. `sums` are metrics that only the forward pass gives. `weights_sample`
-    shows which weights the learner had: see `part_check.weights_sample`.
+    shows which weights the learner had: see `partials.weights_sample`.
     """
 
     parent: Version
@@ -88,13 +88,13 @@ class PartHead(Wire, frozen=True):
 
 
 def head_bytes(head: PartHead) -> bytes:
-    """Return the beginning of a part's file."""
+    """Return the beginning of a partial gradient's file."""
     data = codec.encode(head)
     return _LENGTH.pack(len(data)) + data
 
 
-def split_part(data: memoryview) -> tuple[PartHead, memoryview]:
-    """Return the head of a part's file, and what follows it. Raises BadRecord."""
+def split_partial(data: memoryview) -> tuple[PartHead, memoryview]:
+    """Return the head of a partial gradient's file, and what follows it. Raises BadRecord."""
     end = _LENGTH.size + (_LENGTH.unpack_from(data)[0] if len(data) >= _LENGTH.size else 0)
     if end > min(len(data), MAX_HEAD_BYTES):
         raise BadRecord("the file is cut off")

@@ -1,10 +1,11 @@
-"""Parts as files: written by the learner that computed a work unit, read by the leader's.
+"""Partial gradients as files: written by the learner that computed a work unit, read by the leader's.
 
-A part follows from the parent version, the work unit's groups and the recipe alone, so any learner can compute it again.
+A partial gradient follows from the parent version, the work unit's groups and the recipe alone, so any learner can compute
+it again.
 
-Invariants: parts are merged in the order in which the step lists them. What follows from the groups (rewards, ages, numbers
-of completions) is counted here, never taken from a file; the effective sample size follows from the log ratios. A file that
-contradicts them is named, and then nothing is trained.
+Invariants: partial gradients are merged in the order in which the step lists them. What follows from the groups (rewards,
+ages, numbers of completions) is counted here, never taken from a file; the effective sample size follows from the log
+ratios. A file that contradicts them is named, and then nothing is trained.
 """
 
 import math
@@ -24,14 +25,14 @@ from p2prl.recipe.sections import LearnerSection
 from p2prl.step_records import Ratios, StepInput
 from p2prl.trainer.collate import Rows, collate
 from p2prl.trainer.logprobs import all_logprobs
-from p2prl.trainer.metrics import Part, by_group, merge, summary, with_log_ratios
+from p2prl.trainer.metrics import PartialGradient, by_group, merge, summary, with_log_ratios
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import compression
-from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_part
+from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
 
-# Compare the part of another learner with the same part computed here.
+# Compare the partial gradient of another learner with the same partial gradient computed here.
 #
-# Machines and precisions round differently, so the parts of honest learners are alike, not equal. In bfloat16 a step may move
+# Machines and precisions round differently, so the partial gradients of honest learners are alike, not equal. In bfloat16 a step may move
 # the log ratios by less than the limits allow. A learner that lacks the version shows in `weights_sample`, which is
 # exact. One that has the version and still computes on the one before shows in `looks_old`, if the step was above rounding.
 
@@ -54,7 +55,7 @@ def is_wide(learner: LearnerSection) -> bool:
 
 
 def weights_sample(policy: Policy, unit: StepInput) -> bytes:
-    """Return a hash over a work unit and some of the trained weights. No manifest or other part gives it away.
+    """Return a hash over a work unit and some of the trained weights. No manifest or other partial gradient gives it away.
 
     Every process of a learner must call it.
     """
@@ -85,7 +86,7 @@ def as_rounded(policy: Policy, rows: Rows, theirs: Ratios, learner: LearnerSecti
     """Return rows whose weights are rounded as another learner's were, and the true log ratios.
 
     A clip is a jump: without this, an honest completion just across its edge would change the whole gradient of a small
-    work unit. A part names no rows, so the completions of a group are matched by the order of their log ratios.
+    work unit. A partial gradient names no rows, so the completions of a group are matched by the order of their log ratios.
     """
     batch = rows.batch
     mine = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens))
@@ -113,8 +114,8 @@ def _gaps(one: Ratios, other: Ratios) -> list[float]:
     return [abs(left - right) for pair in pairs for left, right in zip(*map(sorted, pair), strict=True)]
 
 
-def difference(theirs: Part, mine: Part, is_wide: bool = False) -> str:
-    """Return what is wrong with their part, or "". Where `is_wide`, the limits are narrower."""
+def difference(theirs: PartialGradient, mine: PartialGradient, is_wide: bool = False) -> str:
+    """Return what is wrong with their partial gradient, or "". Where `is_wide`, the limits are narrower."""
     num_groups = 1 + max((group for group, _ in mine.log_ratios), default=-1)
     gaps = _gaps(by_group(theirs, num_groups), by_group(mine, num_groups))
     root = math.sqrt(mine.num_tokens / max(1, mine.num_answers))
@@ -141,38 +142,47 @@ def difference(theirs: Part, mine: Part, is_wide: bool = False) -> str:
 _ROUNDING = 1e-9
 
 
-class BadParts(LearnerError):
-    """Parts that can't be used: `found` has their numbers in the step, each with the reason."""
+class BadPartials(LearnerError):
+    """Partial gradients that can't be used: `found` has their numbers in the step, each with the reason."""
 
     def __init__(self, found: dict[int, str]) -> None:
         super().__init__("; ".join(f"part {number}: {why}" for number, why in found.items()))
         self.found = found
 
 
-def write(path: Path, part: Part, unit: StepInput, learner: LearnerSection, sample: bytes) -> None:
-    """Write the part of a work unit, with its `weights_sample`. Raises LearnerError for one that would spoil a step."""
-    if part.faults:
-        raise LearnerError(part.faults[0])
+def write(path: Path, partial_grad: PartialGradient, unit: StepInput, learner: LearnerSection, sample: bytes) -> None:
+    """Write the partial gradient of a work unit, with its `weights_sample`.
+
+    Raises LearnerError for one that would spoil a step.
+    """
+    if partial_grad.faults:
+        raise LearnerError(partial_grad.faults[0])
     head = PartHead(
         parent=unit.parent,
         group_ids=unit.group_ids,
-        log_ratios=by_group(part, len(unit.groups)),
-        ess_weights=msgspec.structs.astuple(part.ess_weights),
-        sums=part.sums,
+        log_ratios=by_group(partial_grad, len(unit.groups)),
+        ess_weights=msgspec.structs.astuple(partial_grad.ess_weights),
+        sums=partial_grad.sums,
         weights_sample=sample,
     )
-    gradient = compression.encode(part.gradient, learner.part_share, learner.part_bits) if part.gradient else b""
+    gradient = (
+        compression.encode(partial_grad.gradient, learner.part_share, learner.part_bits)
+        if partial_grad.gradient
+        else b""
+    )
     path.write_bytes(head_bytes(head) + gradient)
 
 
-def merge_files(policy: Policy, step: StepInput, learner: LearnerSection, *, is_repeated: bool = False) -> Part:
-    """Return the merged part of `step.parts`. Raises BadParts.
+def merge_files(
+    policy: Policy, step: StepInput, learner: LearnerSection, *, is_repeated: bool = False
+) -> PartialGradient:
+    """Return the merged partial gradient of `step.parts`. Raises BadPartials.
 
-    `is_repeated`: the leader has accepted these parts, and the policy may differ from their parent by rounding.
+    `is_repeated`: the leader has accepted these partial gradients, and the policy may differ from their parent by rounding.
     """
     gradient = [policy.shards.zeros(value) for value in policy.trained]
     begins = policy.ranks.begins(policy.trained)
-    parts = []
+    partial_grads = []
     bad = dict[int, str]()
     first = 0
     for number, file in enumerate(step.parts):
@@ -183,38 +193,47 @@ def merge_files(policy: Policy, step: StepInput, learner: LearnerSection, *, is_
         try:
             rows = collate(unit, learner.max_age, policy.vocab_size)
             sample = b"" if is_repeated else weights_sample(policy, unit)
-            part = _read(Path(file.path), unit, rows, gradient, learner, begins, sample)
-            parts.append(replace(part, log_ratios=tuple((first + group, value) for group, value in part.log_ratios)))
+            partial_grad = _read(Path(file.path), unit, rows, gradient, learner, begins, sample)
+            partial_grads.append(
+                replace(
+                    partial_grad, log_ratios=tuple((first + group, value) for group, value in partial_grad.log_ratios)
+                )
+            )
         except BadRecord as error:
             bad[number] = str(error)
         first += file.num_groups
     if bad:
-        raise BadParts(bad)
-    merged = merge(parts)
+        raise BadPartials(bad)
+    merged = merge(partial_grads)
     return replace(merged, gradient=gradient if merged.num_answers else [], share=learner.part_share)
 
 
 def claimed_ratios(path: Path, unit: StepInput, rows: Rows) -> Ratios:
-    """Return the log ratios in a part's file. Raises BadParts, as number 0."""
+    """Return the log ratios in a partial gradient's file. Raises BadPartials, as number 0."""
     try:
         return _open(path, unit, rows)[0].log_ratios
     except BadRecord as error:
-        raise BadParts({0: str(error)}) from None
+        raise BadPartials({0: str(error)}) from None
 
 
-def check(policy: Policy, path: Path, mine: Part, unit: StepInput, learner: LearnerSection) -> Part:
-    """Return a part without its gradient, if it is like the one that was computed here. Raises BadParts, as number 0."""
+def check(
+    policy: Policy, path: Path, mine: PartialGradient, unit: StepInput, learner: LearnerSection
+) -> PartialGradient:
+    """Return a partial gradient without its gradient, if it is like the one that was computed here.
+
+    Raises BadPartials, as number 0.
+    """
     if mine.faults:
         raise LearnerError(mine.faults[0])
     gradient = [torch.zeros_like(value) for value in mine.gradient]
     if mine.gradient:
-        compression.thin(mine.gradient, learner.part_share, learner.part_bits)
+        compression.sparsify(mine.gradient, learner.part_share, learner.part_bits)
     try:
         theirs = _read(path, unit, collate(unit, learner.max_age, policy.vocab_size), gradient, learner)
     except BadRecord as error:
-        raise BadParts({0: str(error)}) from None
+        raise BadPartials({0: str(error)}) from None
     if wrong := difference(replace(theirs, gradient=gradient), mine, is_wide(learner)):
-        raise BadParts({0: wrong})
+        raise BadPartials({0: wrong})
     return theirs
 
 
@@ -226,32 +245,32 @@ def _read(
     learner: LearnerSection,
     begins: Sequence[int] = (),
     sample: bytes = b"",
-) -> Part:
-    """Return a part without its gradient, which is added to `gradient`."""
-    head, part, data = _open(path, unit, rows, sample)
-    if part.num_answers:
+) -> PartialGradient:
+    """Return a partial gradient without its gradient, which is added to `gradient`."""
+    head, partial_grad, data = _open(path, unit, rows, sample)
+    if partial_grad.num_answers:
         compression.add(data, gradient, learner.part_share, learner.part_bits, begins)
     return replace(
-        with_log_ratios(part, head.log_ratios),
+        with_log_ratios(partial_grad, head.log_ratios),
         ess=EssState.of(torch.tensor([value for values in head.log_ratios for value in values], dtype=torch.float64)),
         ess_weights=EssState(*head.ess_weights),
-        sums=head.sums | part.sums,
+        sums=head.sums | partial_grad.sums,
     )
 
 
-def _open(path: Path, unit: StepInput, rows: Rows, sample: bytes = b"") -> tuple[PartHead, Part, memoryview]:
-    """Return a file's checked head, what is known of its part without the file, and the bytes of its gradient."""
-    head, data = split_part(memoryview(path.read_bytes()))
+def _open(path: Path, unit: StepInput, rows: Rows, sample: bytes = b"") -> tuple[PartHead, PartialGradient, memoryview]:
+    """Return a file's checked head, what is known of its partial gradient without the file, and the bytes of its gradient."""
+    head, data = split_partial(memoryview(path.read_bytes()))
     if head.parent != unit.parent or head.group_ids != unit.group_ids:
         raise BadRecord("it is of another version or of other groups")
     if sample and head.weights_sample != sample:
         raise BadRecord("it was computed with other weights than the version's")
-    part = summary(rows)
-    _check(head, part, rows)
-    return head, part, data
+    partial_grad = summary(rows)
+    _check(head, partial_grad, rows)
+    return head, partial_grad, data
 
 
-def _check(head: PartHead, part: Part, rows: Rows) -> None:
+def _check(head: PartHead, partial_grad: PartialGradient, rows: Rows) -> None:
     """Raise BadRecord where a head contradicts the groups or itself."""
     live = rows.batch.group[rows.batch.live]
     num_answers = torch.bincount(live, minlength=len(head.group_ids)).tolist()
@@ -262,6 +281,6 @@ def _check(head: PartHead, part: Part, rows: Rows) -> None:
         raise BadRecord("it has numbers that are not finite")
     top, total, squares, num = head.ess_weights
     is_possible = math.isfinite(top) and 1 <= squares <= total + _ROUNDING <= num + 2 * _ROUNDING
-    counts = part.num_answers, int(num_segments(rows.batch).sum())
+    counts = partial_grad.num_answers, int(num_segments(rows.batch).sum())
     if num not in counts or not (is_possible or (top, total, squares) == (-math.inf, 0, 0)):
         raise BadRecord("its effective sample size is impossible")

@@ -56,7 +56,7 @@ def credit_in(manifest: Manifest, peer: str) -> Credit:
 
 def names(manifest: Manifest, peer: str) -> bool:
     """Whether the peer made a group of this version, or computed a part of its gradient for the leader."""
-    helped = peer != manifest.learner and any(part.member == peer for part in manifest.parts)
+    helped = peer != manifest.learner and any(receipt.member == peer for receipt in manifest.parts)
     return helped or tag_of(peer) in manifest.makers
 
 
@@ -137,15 +137,17 @@ def learner_rows(history: Iterable[tuple[Hash, Manifest]]) -> dict[str, LearnerR
     groups = sum(map(groups_by_learner, recent), Counter[str]())
     rows = {}
     for peer, num in groups.most_common(MAX_LEARNERS):
-        parts = [part for manifest in recent for part in manifest.parts if part.member == peer]
-        speed = next((part.speed for part in parts if part.speed), 0)
-        rows[peer] = LearnerRow(num, num / groups.total(), speed, len(parts), sum(part.checked for part in parts))
+        receipts = [receipt for manifest in recent for receipt in manifest.parts if receipt.member == peer]
+        speed = next((receipt.speed for receipt in receipts if receipt.speed), 0)
+        rows[peer] = LearnerRow(
+            num, num / groups.total(), speed, len(receipts), sum(receipt.checked for receipt in receipts)
+        )
     return rows
 
 
 def groups_by_learner(manifest: Manifest) -> Counter[str]:
     """Return how many of a version's groups each learner computed the gradient of."""
     found = Counter({manifest.learner: 0 if manifest.parts else len(manifest.group_ids)})
-    for part in manifest.parts:
-        found[part.member] += part.num_groups
+    for receipt in manifest.parts:
+        found[receipt.member] += receipt.num_groups
     return found

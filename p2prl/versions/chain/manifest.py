@@ -112,7 +112,7 @@ def make_manifest(
     votes: tuple[bytes, ...],
     now: float,
     roster: int = 0,
-    parts: tuple[PartReceipt, ...] = (),
+    receipts: tuple[PartReceipt, ...] = (),
     difficulty: bytes = b"",
     strikes: tuple[str, ...] = (),
     screened_out: Sequence[Hash] = (),
@@ -121,7 +121,7 @@ def make_manifest(
     # Releases that know no founder need whole ids, and so does a standby that repeats a step from its parts.
     max_metrics = 2 * MAX_METRICS if REWARD_HIGH in report.metrics else MAX_METRICS
     took_s = report.wall_s + report.metrics.get("wait_s", math.inf)
-    listed = short_id if roster and not parts and took_s < QUICK_S else bytes
+    listed = short_id if roster and not receipts and took_s < QUICK_S else bytes
     return Manifest(
         version=report.version,
         parent=parent.version,
@@ -138,7 +138,7 @@ def make_manifest(
         published_at=now,
         roster=roster,
         makers=tuple(tag_of(group.maker) for group in groups),
-        parts=parts,
+        parts=receipts,
         fresh_ess=report.fresh_ess,
         difficulty=difficulty,
         strikes=strikes,

@@ -122,7 +122,7 @@ def check_child(manifest: Manifest, parent: Link, max_batch: int) -> None:
         (all(map(math.isfinite, manifest.group_rewards)), "has a reward that isn't finite"),
         (all(count > 0 for count in manifest.group_answers), "lists a group without answers"),
         (
-            not manifest.parts or sum(part.num_groups for part in manifest.parts) == len(groups),
+            not manifest.parts or sum(receipt.num_groups for receipt in manifest.parts) == len(groups),
             "has parts of other groups",
         ),
     )

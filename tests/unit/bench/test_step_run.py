@@ -7,7 +7,7 @@ import torch
 from p2prl.recipe import find
 from p2prl.trainer.collate import collate
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.step import compute_part
+from p2prl.trainer.step import compute_gradient
 from tests.bench import step_run
 from tests.bench.processes import PLAN
 from tests.bench.step import VARIANTS, Plan
@@ -32,7 +32,7 @@ def test_the_batch_has_the_shape_of_the_plan(policy) -> None:
 def test_the_naive_step_is_the_same_step(policy) -> None:
     rows = collate(step_run.draw(policy, TINY), 64)
     recipe = step_run.variant_recipe(find("addition")[0], "vcpo")
-    batched, naive = compute_part(policy, rows, recipe), step_run.naive_part(policy, rows, recipe)
+    batched, naive = compute_gradient(policy, rows, recipe), step_run.naive_part(policy, rows, recipe)
     assert batched.faults == () and batched.sums["baseline_min_variance"] == 24
     assert naive.ess.rho == pytest.approx(batched.ess.rho, rel=1e-4)
     assert any(value.any() for value in naive.gradient)

@@ -100,12 +100,12 @@ def test_seats_go_to_the_ablest_peers_that_deliver() -> None:
 @pytest.mark.parametrize(("fails", "least", "most"), [(0.9, 2, 40), (0.002, 10_000, 10**9)], ids=["liar", "honest"])
 def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most: int) -> None:
     """`fails` of its checks do, as docs/benchmarks.md has measured it."""
-    seats, source, num_parts = CommitteeMembers(1), random.Random(0), 50_000
-    for _ in range(num_parts):
-        seats.num_parts[peer := str(len(seats.barred))] = 100
+    seats, source, num_partials = CommitteeMembers(1), random.Random(0), 50_000
+    for _ in range(num_partials):
+        seats.num_partials[peer := str(len(seats.barred))] = 100
         if seats.is_to_check(peer, True, source.random()) and source.random() < fails:
-            seats.sent_false_part(peer)
-    assert least <= num_parts / max(1, len(seats.barred)) <= most
+            seats.sent_false_partial(peer)
+    assert least <= num_partials / max(1, len(seats.barred)) <= most
 
 
 @pytest.mark.parametrize(
@@ -113,12 +113,12 @@ def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most:
 )
 def test_parts_until_an_old_parent_is_found_in_bfloat16(looks_old: float, least: int, most: int) -> None:
     """`looks_old` of its checks do, as docs/benchmarks.md has measured it; the honest member's worst case."""
-    seats, source, num_parts, num_found = CommitteeMembers(1), random.Random(0), 100_000, 0
-    for _ in range(num_parts):
-        seats.num_parts[peer := str(num_found)] = 100
+    seats, source, num_partials, num_found = CommitteeMembers(1), random.Random(0), 100_000, 0
+    for _ in range(num_partials):
+        seats.num_partials[peer := str(num_found)] = 100
         if seats.is_to_check(peer, False, source.random()):
             num_found += seats.is_behind(peer, source.random() < looks_old)
-    assert least <= num_parts / max(1, num_found) <= most
+    assert least <= num_partials / max(1, num_found) <= most
 
 
 def test_members_draw_while_the_leader_starves_and_learn_while_groups_wait() -> None:

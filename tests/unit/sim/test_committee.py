@@ -103,7 +103,7 @@ def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytes
     delivers = CommitteeMember._deliver
     monkeypatch.setattr(CommitteeMember, "_deliver", deliver)
     monkeypatch.setattr(scripted_ports, "log_ratios", log_ratios)
-    monkeypatch.setattr(leader, "FIRST_PARTS", 0)
+    monkeypatch.setattr(leader, "FIRST_PARTIALS", 0)
     monkeypatch.setattr(leader, "CHECKED_SHARE", 1e-9)
     trace = four(30.0, num_versions=4)
     (found,) = (step for step in trace.chain if false[0].hex() in step.groups)

@@ -8,14 +8,14 @@ from p2prl.records import Version
 from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.collate import collate
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from p2prl.trainer.trainer import Learner
 from p2prl.trainer.version_files import Folders
 
 
 def advance(policy: Policy, recipe, tools, seed: int) -> None:
     step = tools.make_step(policy, 2, seed)
-    apply_part(policy, compute_part(policy, collate(step, 64), recipe), recipe, 1.0)
+    apply_gradient(policy, compute_gradient(policy, collate(step, 64), recipe), recipe, 1.0)
     policy.version = Version(1, policy.version.step + 1, bytes([seed]) * 32)
 
 

@@ -7,7 +7,7 @@ import torch
 from p2prl.objectives.ess import EssState
 from p2prl.trainer.collate import collate
 from p2prl.trainer.fresh_ess import ENOUGH, measure_rho_on
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 
 
 def drawn_in(step, precision: str, *places: int):
@@ -28,7 +28,7 @@ def test_rho_on_is_measured_on_all_the_fresh_answers_at_hand(policy, recipe, too
     """Answers of the step and waiting ones count as one batch; rho is never averaged."""
     whole = tools.make_step(policy, 5, 8, rho_on=0.0)
     disturb(policy)
-    expected = compute_part(policy, collate(whole, 64), recipe).ess
+    expected = compute_gradient(policy, collate(whole, 64), recipe).ess
     step = msgspec.structs.replace(
         whole, groups=whole.groups[:2], group_ids=whole.group_ids[:2], ages=whole.ages[:2], fresh=whole.groups[2:]
     )
@@ -66,13 +66,13 @@ def test_one_coarse_volunteer_does_not_brake_the_step(policy, recipe, tools) -> 
     ]
     changed = msgspec.structs.replace(mixed.groups[3], trajectories=tuple(answers))
     mixed = msgspec.structs.replace(mixed, groups=(*mixed.groups[:3], changed), fresh_ess=known)
-    part = compute_part(policy, collate(mixed, 64), recipe)
+    part = compute_gradient(policy, collate(mixed, 64), recipe)
     assert part.ess.rho < 0.9
     for step in (mixed, msgspec.structs.replace(mixed, ages=((0,), (0,), (0,), (1,)))):
         rho_on, after = measure_rho_on(policy, step, recipe)
         assert rho_on == pytest.approx(part.ess.rho, rel=0.02)
         assert ("int8" in after) == (step is mixed), "what was never fresh is not remembered"
-    done = apply_part(policy, part, recipe, rho_on)
+    done = apply_gradient(policy, part, recipe, rho_on)
     assert done.metrics["lr_multiplier"] > 0.97
 
 

@@ -25,7 +25,7 @@ from p2prl.trainer.model.adapters import adapt
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.protocol import hash_of
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from p2prl.trainer.trainer import Learner
 from p2prl.trainer.version_files import Folders
 
@@ -58,7 +58,7 @@ def disturb(policy: Policy, seed: int) -> None:
 
 def advance(policy: Policy, recipe, tools, seed: int) -> None:
     step = tools.make_step(policy, 4, seed)
-    done = apply_part(policy, compute_part(policy, collate(step, 64), recipe), recipe, 1.0)
+    done = apply_gradient(policy, compute_gradient(policy, collate(step, 64), recipe), recipe, 1.0)
     assert done.skipped == ""
     policy.version = Version(1, policy.version.step + 1, bytes([seed]) * 32)
 
@@ -97,11 +97,11 @@ def test_the_gradient_is_the_chain_rule_through_the_merged_weights(adapted, reci
     step = tools.make_step(adapted, 4, 1)
     if compute == "bfloat16":
         adapted._learner = lora(recipe, compute=compute).learner
-    part = compute_part(adapted, collate(step, 64), recipe)
+    part = compute_gradient(adapted, collate(step, 64), recipe)
     write_state(adapted.module, tmp_path / "state")
     full = Policy.load(recipe, tmp_path / "models")
     full.follow(tmp_path / "state", adapted.version)
-    dense = dict(zip(full.masters, compute_part(full, collate(step, 64), recipe).gradient, strict=True))
+    dense = dict(zip(full.masters, compute_gradient(full, collate(step, 64), recipe).gradient, strict=True))
     found = dict(zip(adapted.masters, part.gradient, strict=True))
     close = {"rtol": 1e-3, "atol": 1e-4} if compute == "float32" else {"rtol": 0.1, "atol": 0.1}
     for name, adapter in adapted.adapters.items():
@@ -113,8 +113,8 @@ def test_the_gradient_is_the_chain_rule_through_the_merged_weights(adapted, reci
 def test_steps_change_only_the_targets_and_write_only_the_adapters(adapted, recipe, tools, tmp_path) -> None:
     before = {name: value.detach().clone() for name, value in adapted.module.named_parameters()}
     for seed in range(3):
-        done = apply_part(
-            adapted, compute_part(adapted, collate(tools.make_step(adapted, 4, seed), 64), recipe), recipe, 1.0
+        done = apply_gradient(
+            adapted, compute_gradient(adapted, collate(tools.make_step(adapted, 4, seed), 64), recipe), recipe, 1.0
         )
         assert done.skipped == "" and is_merged(adapted)
     adapted.write_weights(tmp_path / "state")
@@ -162,12 +162,12 @@ def test_a_new_leader_continues_with_the_same_adapters(adapted, recipe, tools, t
     elsewhere.restore({name: value.clone() for name, value in elsewhere.masters.items()}, moments, adapted.version)
     step = tools.make_step(adapted, 4, 2)
     for policy in (adapted, elsewhere):
-        apply_part(policy, compute_part(policy, collate(step, 64), rate), rate, 1.0)
+        apply_gradient(policy, compute_gradient(policy, collate(step, 64), rate), rate, 1.0)
     for name, master in adapted.masters.items():
         torch.testing.assert_close(elsewhere.masters[name], master, rtol=2**-8, atol=1e-4)  # a tenth of a step
     restarted = Policy.load(rate, tmp_path / "models")
     assert checkpoint.restore_newest(restarted, tmp_path / "saved") == (Version(1, 1, bytes([1]) * 32), [])
-    apply_part(restarted, compute_part(restarted, collate(step, 64), rate), rate, 1.0)
+    apply_gradient(restarted, compute_gradient(restarted, collate(step, 64), rate), rate, 1.0)
     assert all(torch.equal(restarted.masters[name], master) for name, master in adapted.masters.items())
 
 

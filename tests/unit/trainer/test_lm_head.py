@@ -16,7 +16,7 @@ from p2prl.trainer.model.lm_head import Head, Tokens
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import recipe_objective
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from tests.bench import step_run
 from tests.bench.step import Plan
 
@@ -130,9 +130,9 @@ def test_a_real_model_has_the_loss_and_gradient_of_whole_logits(
         recipe=recipe.name, num_groups=2, group_size=4, prompt_tokens=24, answer_tokens=16, num_rounds=1, max_s=1
     )
     rows = collate(step_run.draw(policy, answers), recipe.learner.max_age)
-    part = compute_part(policy, rows, recipe)
+    part = compute_gradient(policy, rows, recipe)
     gradient = [value.clone() for value in part.gradient]
-    loss = apply_part(policy, part, recipe, 1.0).metrics["loss"]
+    loss = apply_gradient(policy, part, recipe, 1.0).metrics["loss"]
     names = list(policy.shapes)
     del policy
 

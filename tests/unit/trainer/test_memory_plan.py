@@ -19,7 +19,7 @@ from p2prl.trainer.model.layers import narrow
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.parallel.ranks import Ranks
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from tests.bench import step_run
 from tests.bench.step import Plan
 from tests.live_bytes import LiveBytes
@@ -58,9 +58,9 @@ def counted(shape: Shape, recipe: Recipe, plan: Plan, path: Path, ranks: Ranks |
         step = step_run.draw(policy, plan)
         for _ in range(2):
             live.peak = live.now
-            part = compute_part(policy, collate(step, 64), recipe)
+            part = compute_gradient(policy, collate(step, 64), recipe)
             with policy.all_or_nothing():
-                apply_part(policy, part, recipe, 1.0)
+                apply_gradient(policy, part, recipe, 1.0)
                 policy.write_weights(path)
             del part
     return live.peak

@@ -11,7 +11,7 @@ from p2prl.objectives.ess import EssState
 from p2prl.objectives.registry import find_objective
 from p2prl.trainer.collate import collate
 from p2prl.trainer.metrics import merge, step_metrics, summary, with_ess
-from p2prl.trainer.step import compute_part
+from p2prl.trainer.step import compute_gradient
 
 
 def half_stale(tools, policy):
@@ -28,9 +28,9 @@ def test_fresh_clipped_answers_are_a_share_of_the_fresh_ones(policy, recipe, too
     step = half_stale(tools, policy)
     with torch.no_grad():
         next(policy.module.parameters()).mul_(1.02)
-    metrics = step_metrics(merge([compute_part(policy, collate(step, 64), changed)]), per)
+    metrics = step_metrics(merge([compute_gradient(policy, collate(step, 64), changed)]), per)
     fresh = msgspec.structs.replace(step, groups=step.groups[::2], group_ids=step.group_ids[::2], ages=step.ages[::2])
-    alone = step_metrics(merge([compute_part(policy, collate(fresh, 64), changed)]), per)
+    alone = step_metrics(merge([compute_gradient(policy, collate(fresh, 64), changed)]), per)
     assert metrics["fresh_fraction"] == 0.5 and alone["fresh_fraction"] == 1
     assert metrics["clip_fraction_fresh"] == pytest.approx(alone["clip_fraction"])
     assert metrics["clip_fraction_fresh"] > 0.1

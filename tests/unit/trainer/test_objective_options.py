@@ -10,7 +10,7 @@ from p2prl.recipe.sections import ObjectiveSection
 from p2prl.trainer.collate import collate
 from p2prl.trainer.metrics import merge
 from p2prl.trainer.objective_options import check_objective, recipe_objective
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 
 # The proximal policy that an objective can't do without, and options of each kind.
 PROX = {"decoupled_ppo": "recompute", "m2po": "recompute"}
@@ -39,8 +39,8 @@ def test_every_objective_trains_from_a_recipe(policy, recipe, tools, name: str) 
     with torch.no_grad():  # the policy has moved since
         for parameter in policy.module.parameters():
             parameter.add_(torch.randn(parameter.shape, generator=source) * 0.003)
-    part = merge([compute_part(policy, collate(step, 64), changed)])
-    done = apply_part(policy, part, changed, 1.0)
+    part = merge([compute_gradient(policy, collate(step, 64), changed)])
+    done = apply_gradient(policy, part, changed, 1.0)
     assert done.skipped == ""
     assert done.metrics["grad_norm"] > 0
     assert 0 < done.metrics["ess_ratio_weights"] <= 1

@@ -9,7 +9,7 @@ from p2prl.recipe.sections import ObjectiveSection
 from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import token_logprobs
 from p2prl.trainer.objective_options import check_objective
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 
 SOURCE = """
 import torch
@@ -49,7 +49,7 @@ def test_it_takes_a_step_with_the_gradient_of_its_loss(policy, recipe, tools, na
     recipe = recipe.model_copy(update={"objective": ObjectiveSection(name=name), "learner": learner})
     check_objective(recipe)
     rows = collate(tools.make_step(policy, 3, 5), 64)
-    part = compute_part(policy, rows, recipe)
+    part = compute_gradient(policy, rows, recipe)
 
     logp = token_logprobs(policy, rows, rows.batch, torch.arange(len(rows.ids))).logp
     parameters = list(policy.module.parameters())
@@ -63,7 +63,7 @@ def test_it_takes_a_step_with_the_gradient_of_its_loss(policy, recipe, tools, na
     for mine, theirs in zip(part.gradient, wanted, strict=True):
         torch.testing.assert_close(mine, theirs, rtol=1e-3, atol=1e-5)
 
-    done = apply_part(policy, part, recipe, 1.0)
+    done = apply_gradient(policy, part, recipe, 1.0)
     assert done.skipped == "" and done.metrics["grad_norm"] > 0
     if name == "whole_answers":
         assert done.metrics["seen"] > 1

@@ -14,7 +14,7 @@ from p2prl.records import Version
 from p2prl.trainer.collate import collate
 from p2prl.trainer.model.layers import load_narrow
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from tests import tiny_model
 from tests.bench import step_run
 from tests.bench.step import Plan
@@ -67,7 +67,7 @@ def test_steps_are_those_of_a_base_in_bf16(
     step = step_run.draw(wide, PLAN)
     for _ in range(2):
         for policy in (wide, packed):
-            done = apply_part(policy, compute_part(policy, collate(step, 64), chosen), chosen, 1.0)
+            done = apply_gradient(policy, compute_gradient(policy, collate(step, 64), chosen), chosen, 1.0)
             assert not done.skipped and done.metrics["grad_norm"] > 0
         assert wide.write_weights(tmp_path / "wide") == packed.write_weights(tmp_path / "packed")
     packed.follow(files.weights, Version(0, 0, files.hash))

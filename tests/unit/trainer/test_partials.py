@@ -20,12 +20,12 @@ from p2prl.runtime import codec
 from p2prl.step_records import DeltaBase, PartFile, StepInput
 from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.collate import collate
-from p2prl.trainer.metrics import Part, by_group, merge
+from p2prl.trainer.metrics import PartialGradient, by_group, merge
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import partials
 from p2prl.trainer.parallel.messages import PartHead
 from p2prl.trainer.parallel.partials import MAX_ROUNDING, difference, weights_sample
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from p2prl.trainer.trainer import Learner, reply_to
 from p2prl.trainer.version_files import Folders
 
@@ -69,8 +69,8 @@ def test_any_split_gives_the_gradient_of_one_learner(tools, tmp_path, name: str,
             value.add_(0.01 * torch.randn(value.shape, generator=torch.Generator().manual_seed(3)).bfloat16())
     policy.merge_adapters()
 
-    def compute(unit: StepInput) -> Part:
-        return compute_part(policy, collate(unit, recipe.learner.max_age), recipe)
+    def compute(unit: StepInput) -> PartialGradient:
+        return compute_gradient(policy, collate(unit, recipe.learner.max_age), recipe)
 
     whole = compute(step)
     assert 0.2 < whole.ess.rho < 0.99
@@ -99,7 +99,7 @@ def learner(policy, recipe, tmp_path) -> Learner:
     return Learner(dense, policy, folders, tmp_path / "checkpoints")
 
 
-def with_parts(learner: Learner, step: StepInput, folder: Path) -> StepInput:
+def with_partials(learner: Learner, step: StepInput, folder: Path) -> StepInput:
     """Compute the step's four groups in two lots, in files."""
     files = []
     for number, picked in enumerate(([0], [1, 2, 3])):
@@ -111,9 +111,9 @@ def with_parts(learner: Learner, step: StepInput, folder: Path) -> StepInput:
 
 def test_a_step_from_files_is_the_step_of_one_learner(learner, policy, tools, tmp_path) -> None:
     step = tools.make_step(policy, 4, 1, rho_on=0.0)
-    step = with_parts(learner, step, tmp_path)
+    step = with_partials(learner, step, tmp_path)
     merged = partials.merge_files(policy, step, learner._recipe.learner)
-    alone = compute_part(policy, collate(step, 8), learner._recipe)
+    alone = compute_gradient(policy, collate(step, 8), learner._recipe)
     assert relative_error(merged.gradient, alone.gradient) < 0.02  # 8 bits a value
     assert merged.ess.rho == pytest.approx(alone.ess.rho, rel=1e-9)
     for mine, theirs in zip(by_group(merged, 4), by_group(alone, 4), strict=True):
@@ -133,11 +133,11 @@ def test_a_thinned_step_of_all_weights_has_a_higher_rate(
     recipe = recipe_with(find(name)[0], learner={"part_share": share})
     policy = Policy.load(recipe, tmp_path / "models")
     step = tools.make_step(policy, 2, 1)
-    alone = compute_part(policy, collate(step, 8), recipe)
+    alone = compute_gradient(policy, collate(step, 8), recipe)
     partials.write(path := tmp_path / "part", alone, step, recipe.learner, weights_sample(policy, step))
     shared = msgspec.structs.replace(step, parts=(PartFile(str(path), 2),))
     merged = partials.merge_files(policy, shared, recipe.learner)
-    one, thinned = (apply_part(policy, part, recipe, 1.0).metrics["lr"] for part in (alone, merged))
+    one, thinned = (apply_gradient(policy, part, recipe, 1.0).metrics["lr"] for part in (alone, merged))
     assert one > 0 and thinned == pytest.approx(times * one, rel=1e-4)
 
 
@@ -162,13 +162,13 @@ FORGED: tuple[tuple[dict[str, Any], str], ...] = (
 
 
 def test_a_part_that_contradicts_the_groups_is_named_and_changes_nothing(learner, policy, tools, tmp_path) -> None:
-    step = with_parts(learner, tools.make_step(policy, 4, 1), tmp_path)
+    step = with_partials(learner, tools.make_step(policy, 4, 1), tmp_path)
     first, second = (Path(part.path) for part in step.parts)
     honest = first.read_bytes()
 
     def refused() -> dict[int, str]:
         reply = reply_to(learner, protocol.Train(3, step))
-        assert isinstance(reply, protocol.BadParts) and policy.version == step.parent
+        assert isinstance(reply, protocol.BadPartials) and policy.version == step.parent
         return reply.found
 
     for over, says in FORGED:
@@ -183,11 +183,11 @@ def test_a_part_that_contradicts_the_groups_is_named_and_changes_nothing(learner
     assert list(refused()) == [1]
 
 
-def changed(part: Part, **over: Any) -> Part:
+def changed(part: PartialGradient, **over: Any) -> PartialGradient:
     return dataclasses.replace(part, **over)
 
 
-LIES: dict[str, Callable[[Part, Part], Part]] = {
+LIES: dict[str, Callable[[PartialGradient, PartialGradient], PartialGradient]] = {
     "zeros": lambda part, half: changed(part, gradient=[torch.zeros_like(value) for value in part.gradient]),
     "noise": lambda part, half: changed(part, gradient=[value[torch.randperm(len(value))] for value in part.gradient]),
     "flipped": lambda part, half: changed(part, gradient=[-value for value in part.gradient]),
@@ -207,20 +207,20 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
     learner = Learner(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
     unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
 
-    def passes(part: Part) -> bool:
+    def passes(part: PartialGradient) -> bool:
         partials.write(path, part, unit, recipe.learner, weights_sample(policy, unit))
         reply = reply_to(learner, protocol.Check(5, unit, str(path)))
-        if isinstance(reply, protocol.BadParts):
+        if isinstance(reply, protocol.BadPartials):
             return False
         assert isinstance(reply, protocol.Checked) and not reply.looks_old
         for found, true in zip(reply.log_ratios, by_group(honest, 6), strict=True):
             assert sorted(found) == pytest.approx(sorted(true), abs=1e-5)
         return True
 
-    honest, half = (compute_part(policy, collate(each, 8), recipe) for each in (unit, unit_of(unit, [0, 1, 2])))
+    honest, half = (compute_gradient(policy, collate(each, 8), recipe) for each in (unit, unit_of(unit, [0, 1, 2])))
     assert passes(honest)
     low = Policy.load(recipe_with(recipe, learner={"compute": "bfloat16"}), tmp_path / "models")
-    assert compute == "float32" or passes(compute_part(low, collate(unit, 8), recipe))
+    assert compute == "float32" or passes(compute_gradient(low, collate(unit, 8), recipe))
     moved = changed(honest, log_ratios=tuple((group, value + 0.02) for group, value in honest.log_ratios))
     assert passes(moved) == (compute == "bfloat16"), "as under the version before"
     assert {name for name, lie in LIES.items() if passes(lie(honest, half))} == set()
@@ -238,11 +238,11 @@ def test_a_part_passes_where_rounding_put_its_answers_across_the_clip(
     unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
     rows = collate(unit, 8)
     rounded = dataclasses.replace(rows.batch, behavior_logp=rows.batch.behavior_logp - rounding)
-    mine, theirs = (compute_part(policy, each, recipe) for each in (rows, dataclasses.replace(rows, batch=rounded)))
+    mine, theirs = (compute_gradient(policy, each, recipe) for each in (rows, dataclasses.replace(rows, batch=rounded)))
     assert difference(theirs, mine)
     partials.write(path, theirs, unit, recipe.learner, weights_sample(policy, unit))
     reply = reply_to(learner, protocol.Check(5, unit, str(path)))
-    assert isinstance(reply, protocol.Checked if passes else protocol.BadParts)
+    assert isinstance(reply, protocol.Checked if passes else protocol.BadPartials)
     for found, true in zip(reply.log_ratios, by_group(mine, 6), strict=True) if passes else ():
         assert sorted(found) == pytest.approx(sorted(true), abs=1e-4), "the leader's own count against a maker"
 
@@ -256,13 +256,13 @@ def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(to
     learner = Learner(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
     first = reply_to(learner, protocol.Train(1, tools.make_step(policy, 4, 1)))
     unit = tools.make_step(policy, 3, 2)
-    old = compute_part(policy, collate(unit, 8), recipe)
+    old = compute_gradient(policy, collate(unit, 8), recipe)
     assert isinstance(first, protocol.Trained) and isinstance(
         reply_to(learner, protocol.Train(2, unit)), protocol.Trained
     )
     unit, masters = msgspec.structs.replace(unit, parent=policy.version), policy.masters
     before = DeltaBase(first.report.version, first.report.path)
-    for part, is_old in ((old, True), (compute_part(policy, collate(unit, 8), recipe), False)):
+    for part, is_old in ((old, True), (compute_gradient(policy, collate(unit, 8), recipe), False)):
         partials.write(tmp_path / "part", part, unit, recipe.learner, weights_sample(policy, unit))
         reply = reply_to(learner, protocol.Check(3, unit, str(tmp_path / "part"), before))
         assert isinstance(reply, protocol.Checked) and reply.looks_old == is_old
@@ -282,7 +282,7 @@ def test_a_member_without_the_version_is_found_by_its_first_part_however_small_t
     reply_to(member, protocol.Compute(2, unit, path))
     assert isinstance(reply_to(leader, protocol.Check(3, unit, path)), protocol.Checked), "within rounding"
     wrong = {0: "it was computed with other weights than the version's"}
-    assert reply_to(leader, protocol.Train(4, step)) == protocol.BadParts(4, wrong)
+    assert reply_to(leader, protocol.Train(4, step)) == protocol.BadPartials(4, wrong)
     old.version = before
     reply_to(member, protocol.Follow(5, first.report.path, policy.version))
     reply_to(member, protocol.Compute(6, unit, path))
@@ -326,7 +326,7 @@ def test_a_standby_that_repeats_the_steps_has_the_leaders_optimiser(
     steps, path = [], ""
     for seed in (1, 2, 3):
         (tmp_path / str(seed)).mkdir()
-        step = with_parts(learner, tools.make_step(leader, 4, seed, rho_on=0.0), tmp_path / str(seed))
+        step = with_partials(learner, tools.make_step(leader, 4, seed, rho_on=0.0), tmp_path / str(seed))
         trained = reply_to(learner, protocol.Train(2, step))
         assert isinstance(trained, protocol.Trained)
         steps.append(msgspec.structs.replace(step, rho_on=trained.report.rho_on))

@@ -7,12 +7,12 @@ from p2prl.models.tensors import write_tensors
 from p2prl.records import Version
 from p2prl.trainer.collate import collate
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 
 
 def test_following_loads_the_weights_and_resets_the_optimiser(policy, recipe, tools, tmp_path) -> None:
     step = tools.make_step(policy, 2, 1)
-    apply_part(policy, compute_part(policy, collate(step, 64), recipe), recipe, 1.0)
+    apply_gradient(policy, compute_gradient(policy, collate(step, 64), recipe), recipe, 1.0)
     state = policy.write_weights(tmp_path / "one")
     assert state_hash(tmp_path / "one") == state
     version = Version(1, 1, state)
@@ -38,7 +38,7 @@ def test_bfloat16_arithmetic_gives_a_float32_gradient(policy, recipe, tools) -> 
     learner = recipe.learner.model_copy(update={"compute": "bfloat16"})
     low = Policy(policy.module, learner, policy.version)
     step = tools.make_step(policy, 2, 3)
-    part = compute_part(low, collate(step, 64), recipe)
+    part = compute_gradient(low, collate(step, 64), recipe)
     assert all(value.dtype == torch.float32 and value.isfinite().all() for value in part.gradient)
     assert 0.5 < part.ess.rho < 1
 
@@ -56,7 +56,7 @@ def test_gradient_checkpointing_changes_no_gradient(policy, recipe, tools, tmp_p
         if getattr(layer, "gradient_checkpointing", False):
             layer.register_forward_pre_hook(lambda *_: runs.append(1))
         assert not (isinstance(layer, torch.nn.Dropout) and layer.training)
-    part, wanted = compute_part(other, rows, saving), compute_part(policy, rows, plain)
+    part, wanted = compute_gradient(other, rows, saving), compute_gradient(policy, rows, plain)
     assert len(runs) > 2 * len(other.module.model.layers)  # each ran again in the backward pass
     assert part.faults == ()
     for mine, theirs in zip(part.gradient, wanted.gradient, strict=True):

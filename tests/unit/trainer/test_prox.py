@@ -8,7 +8,7 @@ import torch
 from p2prl.objectives.batch import Batch
 from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import interpolate_prox, recompute_prox, token_logprobs
-from p2prl.trainer.step import compute_part
+from p2prl.trainer.step import compute_gradient
 
 
 def test_the_interpolated_policy_lies_between_sampler_and_policy() -> None:
@@ -61,17 +61,17 @@ def same(mine, theirs) -> bool:
 
 def test_decoupled_ppo_by_age_is_a3po(policy, recipe, tools) -> None:
     rows = collate(stale(policy, tools), 64)
-    by_age = compute_part(policy, rows, changed(recipe, name="decoupled_ppo", prox="a3po"))
-    a3po = compute_part(policy, rows, changed(recipe, name="a3po"))
+    by_age = compute_gradient(policy, rows, changed(recipe, name="decoupled_ppo", prox="a3po"))
+    a3po = compute_gradient(policy, rows, changed(recipe, name="a3po"))
     assert by_age.faults == () and any(value.any() for value in a3po.gradient)
     assert same(by_age, a3po)
-    recomputed_part = compute_part(policy, rows, changed(recipe, name="decoupled_ppo", prox="recompute"))
+    recomputed_part = compute_gradient(policy, rows, changed(recipe, name="decoupled_ppo", prox="recompute"))
     assert recomputed_part.faults == () and not same(recomputed_part, a3po)
 
 
 def test_a3po_reports_its_error_where_a_forward_pass_ran(policy, recipe, tools) -> None:
     rows = collate(stale(policy, tools), 64)
-    part = compute_part(policy, rows, changed(recipe, name="a3po", prox="recompute"))
+    part = compute_gradient(policy, rows, changed(recipe, name="a3po", prox="recompute"))
     assert part.sums["token_prox_error"] > 0
 
 
@@ -79,7 +79,7 @@ def test_m2po_ranks_the_whole_batch_in_any_micro_batches(policy, recipe, tools) 
     rows = collate(stale(policy, tools), 64)
     options = {"second_moment": 1e-3}
     whole, cut = (
-        compute_part(policy, rows, changed(recipe, budget, name="m2po", prox="recompute", options=options))
+        compute_gradient(policy, rows, changed(recipe, budget, name="m2po", prox="recompute", options=options))
         for budget in (65536, 64)
     )
     assert 0 < whole.sums["token_clip_fraction"] < whole.num_tokens

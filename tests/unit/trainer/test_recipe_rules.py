@@ -11,7 +11,7 @@ from p2prl.trainer.logprobs import all_logprobs, with_base
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import partials
 from p2prl.trainer.parallel.partials import weights_sample
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 from tests.unit.trainer.test_partials import recipe_with, relative_error
 from tests.unit.trainer.test_step import train
 
@@ -38,7 +38,9 @@ def test_the_floor_raises_entropy_however_a_step_is_cut(policy, recipe, tools, b
     recipe = recipe_with(recipe, objective={"entropy_floor": 1.0, "baseline": baseline, "step_unsolved": False})
     step = tools.make_step(policy, 64, 2, group_size=1)
     small = recipe_with(recipe, learner={"micro_batch_tokens": 256})
-    assert relative_error(*(compute_part(policy, collate(step, 64), each).gradient for each in (recipe, small))) < 1e-4
+    assert (
+        relative_error(*(compute_gradient(policy, collate(step, 64), each).gradient for each in (recipe, small))) < 1e-4
+    )
     found = [train(policy, recipe, step).metrics["entropy"] for _ in range(4)]
     assert found[-1] > 1.1 * found[0]
 
@@ -49,7 +51,7 @@ def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypa
     train(policy, recipe, step)
     partials.write(
         tmp_path / "part",
-        compute_part(policy, collate(step, 64), recipe),
+        compute_gradient(policy, collate(step, 64), recipe),
         step,
         recipe.learner,
         weights_sample(policy, step),
@@ -57,4 +59,4 @@ def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypa
     shared = msgspec.structs.replace(step, parts=(PartFile(str(tmp_path / "part"), 8),))
     part = partials.merge_files(policy, shared, recipe.learner)
     assert part.ess_weights.n > part.num_answers
-    assert part.ess.rho < apply_part(policy, part, recipe, 1.0).metrics["lr_multiplier"] == part.ess_weights.rho < 1
+    assert part.ess.rho < apply_gradient(policy, part, recipe, 1.0).metrics["lr_multiplier"] == part.ess_weights.rho < 1

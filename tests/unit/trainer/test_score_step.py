@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from p2prl.objectives import Batch, find_objective
 from p2prl.trainer.collate import Rows, collate
 from p2prl.trainer.logprobs import token_logprobs
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 
 
 def with_objective(recipe, budget: int = 65536, **changes):
@@ -53,12 +53,12 @@ def test_the_step_has_the_gradient_of_the_objective_with_exact_norms(policy, rec
     options = {"clip": 0.2, "baseline": "min_variance"} if name == "gepo_vcpo" else {}
     loss, gradient, norms = expected(policy, rows, name, options)
     assert norms.std() > 0.1 * norms.mean()
-    part = compute_part(policy, rows, changed)
+    part = compute_gradient(policy, rows, changed)
     assert part.faults == () and part.sums["baseline_min_variance"] == 24
     assert part.sums["loss"] == pytest.approx(loss, rel=1e-4, abs=1e-4)
     for mine, theirs in zip(part.gradient, gradient, strict=True):
         torch.testing.assert_close(mine, theirs, rtol=1e-3, atol=1e-4)
-    mean = compute_part(policy, rows, with_objective(recipe, name="gepo_vcpo", baseline="mean"))
+    mean = compute_gradient(policy, rows, with_objective(recipe, name="gepo_vcpo", baseline="mean"))
     assert any(
         not torch.allclose(a, b, rtol=1e-2, atol=1e-3) for a, b in zip(part.gradient, mean.gradient, strict=True)
     )
@@ -69,8 +69,8 @@ def test_the_step_has_the_gradient_of_the_objective_with_exact_norms(policy, rec
 
 def test_a_whole_step_is_made(policy, recipe, tools) -> None:
     changed = with_objective(recipe, baseline="min_variance")
-    part = compute_part(policy, collate(drifted(policy, tools), 64), changed)
-    done = apply_part(policy, part, changed, 1.0)
+    part = compute_gradient(policy, collate(drifted(policy, tools), 64), changed)
+    done = apply_gradient(policy, part, changed, 1.0)
     assert done.skipped == "" and done.metrics["baseline_min_variance"] == 1.0
 
 
@@ -78,7 +78,7 @@ def test_broken_weights_skip_the_step(policy, recipe, tools) -> None:
     step = tools.make_step(policy, 2, 7)
     with torch.no_grad():
         next(policy.module.parameters()).fill_(float("nan"))
-    part = compute_part(policy, collate(step, 64), with_objective(recipe, baseline="min_variance"))
+    part = compute_gradient(policy, collate(step, 64), with_objective(recipe, baseline="min_variance"))
     assert "not finite" in part.faults[0] and part.gradient == []
 
 

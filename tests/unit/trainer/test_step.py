@@ -8,14 +8,14 @@ from p2prl.recipe import Recipe
 from p2prl.recipe.sections import LoraSection
 from p2prl.records import Version
 from p2prl.trainer.collate import collate
-from p2prl.trainer.metrics import Part, by_group, merge
+from p2prl.trainer.metrics import PartialGradient, by_group, merge
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.step import apply_part, compute_part
+from p2prl.trainer.step import apply_gradient, compute_gradient
 
 
 def train(policy: Policy, recipe: Recipe, step):
-    part = merge([compute_part(policy, collate(step, recipe.learner.max_age), recipe)])
-    return apply_part(policy, part, recipe, step.rho_on)
+    part = merge([compute_gradient(policy, collate(step, recipe.learner.max_age), recipe)])
+    return apply_gradient(policy, part, recipe, step.rho_on)
 
 
 def small_batches(recipe: Recipe, tokens: int) -> Recipe:
@@ -49,13 +49,13 @@ def test_it_learns(recipe, tools, tmp_path, changes: dict) -> None:
 
 def test_micro_batches_and_members_make_the_same_gradient(policy, recipe, tools) -> None:
     step = tools.make_step(policy, 6, 2)
-    whole = compute_part(policy, collate(step, 64), recipe)
-    cut = compute_part(policy, collate(step, 64), small_batches(recipe, 64))
+    whole = compute_gradient(policy, collate(step, 64), recipe)
+    cut = compute_gradient(policy, collate(step, 64), small_batches(recipe, 64))
     halves = [
         msgspec.structs.replace(step, groups=step.groups[rows], group_ids=step.group_ids[rows], ages=step.ages[rows])
         for rows in (slice(0, 2), slice(2, 6))
     ]
-    merged = merge([compute_part(policy, collate(half, 64), recipe) for half in halves])
+    merged = merge([compute_gradient(policy, collate(half, 64), recipe) for half in halves])
     for other in (cut, merged):
         assert (other.num_answers, other.num_tokens, other.num_groups) == (48, whole.num_tokens, 6)
         assert other.ess.rho == pytest.approx(whole.ess.rho)
@@ -77,10 +77,10 @@ def test_groups_without_a_gradient_get_no_backward_pass_and_count_all_the_same(p
             recipe,
             recipe.model_copy(update={"objective": objective.model_copy(update={"options": {"kl": 1e-12}})}),
         )
-    whole, rows = compute_part(policy, collate(step, 64), recipe), collate(step, 64)
+    whole, rows = compute_gradient(policy, collate(step, 64), recipe), collate(step, 64)
     backward, seen = policy.module.forward, []
     policy.module.forward = lambda *args, **more: (seen.append(torch.is_grad_enabled()), backward(*args, **more))[1]
-    part = compute_part(policy, rows, filled)
+    part = compute_gradient(policy, rows, filled)
     assert set(seen) == {False, True}
     assert part.ess.rho == pytest.approx(whole.ess.rho)
     assert (part.num_answers, part.num_groups, len(part.log_ratios)) == (48, 6, 48)
@@ -118,7 +118,7 @@ def test_log_ratios_are_reported_for_each_group(policy, recipe, tools, name: str
     groups = list(step.groups)
     groups[2] = msgspec.structs.replace(groups[2], trajectories=tuple(changed))
     rows = collate(msgspec.structs.replace(step, groups=tuple(groups)), recipe.learner.max_age)
-    part = compute_part(policy, rows, small_batches(recipe.model_copy(update={"objective": objective}), 64))
+    part = compute_gradient(policy, rows, small_batches(recipe.model_copy(update={"objective": objective}), 64))
     told = by_group(part, 4)
     assert [len(ratios) for ratios in told] == [8] * 4
     for number, ratios in enumerate(told):
@@ -137,10 +137,10 @@ def test_too_old_tokens_skip_the_step(policy, recipe, tools) -> None:
 
 def test_a_broken_gradient_skips_the_step_and_leaves_the_weights(policy, recipe, tools) -> None:
     step = tools.make_step(policy, 2, 6)
-    part = compute_part(policy, collate(step, 64), recipe)
+    part = compute_gradient(policy, collate(step, 64), recipe)
     part.gradient[0].view(-1)[0] = float("inf")
     before = {name: master.clone() for name, master in policy.masters.items()}
-    done = apply_part(policy, part, recipe, 1.0)
+    done = apply_gradient(policy, part, recipe, 1.0)
     assert "gradient" in done.skipped and done.metrics["skipped"] == 1.0
     assert all(torch.equal(before[name], master) for name, master in policy.masters.items())
 
@@ -190,8 +190,10 @@ def push(policy: Policy, recipe: Recipe, norm: float) -> tuple[dict[str, float],
     before = [master.clone() for master in policy.masters.values()]
     drawn = [torch.ones_like(master) for master in before]
     length = sum(master.numel() for master in before) ** 0.5
-    part = Part([value * norm / length for value in drawn], EssState.of(torch.zeros(1)), num_answers=1, num_groups=1)
-    metrics = apply_part(policy, part, recipe, 1.0).metrics
+    part = PartialGradient(
+        [value * norm / length for value in drawn], EssState.of(torch.zeros(1)), num_answers=1, num_groups=1
+    )
+    metrics = apply_gradient(policy, part, recipe, 1.0).metrics
     moved = [master - old for master, old in zip(policy.masters.values(), before, strict=True)]
     return metrics, sum(value.double().square().sum().item() for value in moved) ** 0.5
 
@@ -229,7 +231,7 @@ def test_equal_rewards_give_no_gradient(policy, recipe, tools) -> None:
     step = tools.make_step(policy, 1, 9)
     for answer in range(8):
         step = tools.with_reward(step, 0, answer, 0.1)
-    part = compute_part(policy, collate(step, 64), recipe)
+    part = compute_gradient(policy, collate(step, 64), recipe)
     assert all(not value.any() for value in part.gradient)
     assert part.sums["equal_reward_groups"] == 1
 

@@ -13,7 +13,7 @@ from p2prl.records import Completion, Segment, Trajectory
 from p2prl.step_records import StepInput
 from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import token_logprobs
-from p2prl.trainer.step import compute_part
+from p2prl.trainer.step import compute_gradient
 
 GIVEN = (4, 9, 3)
 
@@ -39,7 +39,7 @@ def recipe_of(recipe: Recipe, name: str, **over) -> Recipe:
 
 
 def part_of(policy, recipe: Recipe, step: StepInput):
-    made = compute_part(policy, collate(step, 64), recipe)
+    made = compute_gradient(policy, collate(step, 64), recipe)
     assert made.gradient and not made.faults, made.faults
     return made
 
