@@ -76,7 +76,7 @@ class AdmissionRules(msgspec.Struct, frozen=True):
     vocab_size: int | None = None
     turns: TurnRules = ONE_TURN
     precisions: tuple[str, ...] = (*WIDE, "int8")
-    is_dictated: bool = False
+    is_verifiable: bool = False
     hard_group_size: int = 0
 
 
@@ -115,7 +115,7 @@ def rules_of(
         vocab_size=vocab_size,
         turns=TurnRules(recipe.environment.max_turns, recipe.environment.max_given_tokens),
         precisions=recipe.sampling.precisions,
-        is_dictated=recipe.sampling.is_dictated,
+        is_verifiable=recipe.sampling.is_verifiable,
         hard_group_size=recipe.sampling.hard_group_size,
     )
 
@@ -133,7 +133,7 @@ def examine(group: Group, group_id: bytes, signer: str, rules: AdmissionRules, k
         _wrong_terms(group, signer, rules)
         or already_here(group, group_id, known)
         or _wrong_age(group, rules, known)
-        or _wrong_draw(group, rules, known)
+        or _wrong_lottery(group, rules, known)
         or _wrong_answers(group, rules)
     )
 
@@ -198,11 +198,11 @@ def _wrong_age(group: Group, rules: AdmissionRules, known: Knowledge) -> str:
         return "unknown_version"
     # A step leaves out tokens with too old a stamp, and each first version gives another prompt and other random numbers.
     goes_back = any(version.step < group.versions[0].step for version in group.versions)
-    hides_tokens = rules.is_dictated and (goes_back or max(ages) > rules.max_age)
+    hides_tokens = rules.is_verifiable and (goes_back or max(ages) > rules.max_age)
     return "too_old" if hides_tokens or min(ages) > rules.max_age else ""
 
 
-def _wrong_draw(group: Group, rules: AdmissionRules, known: Knowledge) -> str:
+def _wrong_lottery(group: Group, rules: AdmissionRules, known: Knowledge) -> str:
     size = known.group_size(group.versions[0], group.prompt_index) if known.group_size else rules.group_size
     if size is None:
         return "unknown_version"

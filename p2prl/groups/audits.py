@@ -52,10 +52,10 @@ class Audits:
         if group_id in self._passed:
             return False
         if group_id in self._vouched and not self._is_suspect(worker):
-            return self._vouched[group_id][0] in self.barred or not is_exact or self._is_drawn(group_id, AGAIN_ONE_IN)
+            return self._vouched[group_id][0] in self.barred or not is_exact or self._is_picked(group_id, AGAIN_ONE_IN)
         if not is_exact or group_id in self._disputed or self._is_watched(worker):
             return True
-        return self._is_drawn(parent, BATCHES) and self._is_drawn(group_id, ONE_IN // BATCHES)
+        return self._is_picked(parent, BATCHES) and self._is_picked(group_id, ONE_IN // BATCHES)
 
     def _is_watched(self, worker: str) -> bool:
         return self._counts.get(worker, 0) < FIRST or self._workers.level(worker) > SUSPICION
@@ -85,7 +85,7 @@ class Audits:
             if other == auditor:
                 self._counts.pop(worker, None)
 
-    def _is_drawn(self, name: Hash, one_in: int) -> bool:
+    def _is_picked(self, name: Hash, one_in: int) -> bool:
         return int.from_bytes(blake3(name, key=self._key).digest(length=4), "little") % one_in == 0
 
     def is_doubted(self, worker: str) -> bool:

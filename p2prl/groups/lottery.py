@@ -15,7 +15,7 @@ from p2prl.records import Group, Version
 NUMBER_BYTES = 4
 MAX_TICKETS = 8
 _RULE = b"p2prl lottery 1\0"
-_DRAWS = b"p2prl draws 1\0"
+_SAMPLING = b"p2prl draws 1\0"
 _NUMBERS = struct.Struct("<QQQ")
 
 
@@ -53,12 +53,12 @@ class Numbers(msgspec.Struct, frozen=True):
 
 def numbers_of(swarm: bytes, group: Group, answer: int) -> Numbers:
     """Return the numbers that a completion of this group had to be sampled with."""
-    return Numbers(draw_key(swarm, group.maker, group.versions[0], group.counter), answer)
+    return Numbers(sampling_key(swarm, group.maker, group.versions[0], group.counter), answer)
 
 
-def draw_key(swarm: bytes, worker: str, version: Version, counter: int) -> bytes:
+def sampling_key(swarm: bytes, worker: str, version: Version, counter: int) -> bytes:
     """Return the key of a group's `Numbers`."""
-    return _digest(_DRAWS + swarm, worker, version, counter)
+    return _digest(_SAMPLING + swarm, worker, version, counter)
 
 
 def _digest(rule: bytes, worker: str, version: Version, counter: int) -> bytes:

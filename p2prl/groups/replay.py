@@ -166,7 +166,7 @@ def _surplus(taken: Counter[str], one_in: dict[str, int]) -> str | None:
 
 
 def age_quantiles(groups: Sequence[Group], ages: Sequence[Sequence[int]], shares: Sequence[float]) -> tuple[float, ...]:
-    """Return quantiles of the drawn tokens' ages. `ages[g][v]` is the age of `groups[g].versions[v]`, in versions."""
+    """Return quantiles of the sampled tokens' ages. `ages[g][v]` is the age of `groups[g].versions[v]`, in versions."""
     tokens: Counter[int] = Counter()
     for group, of_versions in zip(groups, ages, strict=True):
         for trajectory in group.trajectories:

@@ -158,7 +158,7 @@ class Groups:
         """
         recipe = self._context.recipe
         age = self._versions.age_of(row.version)
-        if age is None or age <= recipe.learner.max_age or recipe.sampling.is_dictated:
+        if age is None or age <= recipe.learner.max_age or recipe.sampling.is_verifiable:
             return age
         if row.id not in self._newest:
             group = self._read(self._table.body(row.id))
@@ -411,7 +411,9 @@ class Groups:
         """Give up announced and admitted groups that are too old to be trained on."""
         recipe = self._context.recipe
         horizon = max(0, self._versions.head.step - recipe.learner.max_age)
-        self._queue.expire(self._context.now(), KNOWN_S, horizon, 0.0 if recipe.sampling.is_dictated else STALE_START_S)
+        self._queue.expire(
+            self._context.now(), KNOWN_S, horizon, 0.0 if recipe.sampling.is_verifiable else STALE_START_S
+        )
         if not self._leads:  # the leader drops them as it chooses a batch, and counts them for the quota
             self._without_old([row for row in self._table.to_train() if row.version.step < horizon])
         self._in_time = set(self.still_waiting(self._in_time))

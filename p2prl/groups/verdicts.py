@@ -94,7 +94,7 @@ class Verdicts:
         self, batch: Mapping[Hash, Group], parent: Hash, is_here: Callable[[Version], bool]
     ) -> dict[Hash, Group]:
         """Return the groups of a batch that must be audited before a step from `parent` trains on it."""
-        if not self._context.recipe.sampling.is_dictated:
+        if not self._context.recipe.sampling.is_verifiable:
             return {}
         return {
             group_id: group

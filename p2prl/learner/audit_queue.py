@@ -69,7 +69,7 @@ class AuditQueue:
 
     def plan(self, batch: Mapping[Hash, Group]) -> tuple[dict[Hash, Group], dict[Hash, Group]]:
         """Return the batch without the groups that must wait, and the groups to audit now. Call it until there are none."""
-        if not self._context.recipe.sampling.is_dictated:
+        if not self._context.recipe.sampling.is_verifiable:
             return dict(batch), {}
         if trusted := [_num_tokens(group) for group in batch.values() if not self._verdicts.is_new(group.maker)]:
             self._usual_tokens = fmean(trusted)

@@ -68,11 +68,11 @@ class DelegatedAudits:
         versions = self._versions
         leader = self._leadership.leader
         head = self._versions.head
-        is_wanted = context.rosters.founder and context.recipe.sampling.is_dictated and context.can_learn
-        must_draw = self._turns.shared and self._leadership.is_in_committee(
+        is_wanted = context.rosters.founder and context.recipe.sampling.is_verifiable and context.can_learn
+        must_sample = self._turns.shared and self._leadership.is_in_committee(
             context.me
         )  # or the leader would have a work unit for it
-        if not is_wanted or must_draw or leader in ("", context.me) or self._asked_at == versions.head_id:
+        if not is_wanted or must_sample or leader in ("", context.me) or self._asked_at == versions.head_id:
             return
         self._asked_at = versions.head_id
         try:

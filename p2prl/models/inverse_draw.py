@@ -1,31 +1,6 @@
-"""Sample tokens by given random numbers: the inverse of the cumulative distribution, in the order of token ids.
+"""The released names of `inverse_cdf`, which samples tokens by given random numbers."""
 
-Nearly the same log-probs nearly always give the same token, so others can check a sample. On a CPU, this takes a third of the
-time of `torch.multinomial`.
-"""
+from p2prl.models.inverse_cdf import interval, uniform
+from p2prl.models.inverse_cdf import sample as draw
 
-import numpy
-import torch
-from torch import Tensor
-
-
-def uniform(data: bytes) -> Tensor:
-    """Return float32 numbers in [0, 1), each from 4 little-endian bytes."""
-    return torch.from_numpy((numpy.frombuffer(data, "<u4") >> 8).astype(numpy.float32)) / 2**24
-
-
-def draw(logprobs: Tensor, numbers: Tensor) -> Tensor:
-    """Return a token [R, 1] of each distribution [R, V], by a number [R]. None has probability 0."""
-    below = logprobs.exp().cumsum(-1)
-    total = below[:, -1:].contiguous()
-    last = torch.searchsorted(below, total)  # rounding may lift a number up to the total
-    return torch.searchsorted(below, numbers[:, None] * total, right=True).minimum(last)
-
-
-def interval(logprobs: Tensor, tokens: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the bounds [N] between which a number makes `draw` give this token [N]."""
-    chances = logprobs.exp()
-    smaller = torch.arange(logprobs.shape[1], device=tokens.device) < tokens[:, None]
-    own = chances.gather(1, tokens[:, None])[:, 0]
-    below = (chances * smaller).sum(-1)
-    return below, below + own
+__all__ = ["draw", "interval", "uniform"]

@@ -82,13 +82,13 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def matrices(self) -> dict[str, tuple[int, int]]:
         """Return inputs and outputs of a layer's matrices, by the names that recipes use for LoRA."""
-        drawn = self.num_heads * self.head_dim
+        query_width = self.num_heads * self.head_dim
         kept = self.num_kv_heads * self.head_dim
         return {
-            "q_proj": (self.hidden, drawn),
+            "q_proj": (self.hidden, query_width),
             "k_proj": (self.hidden, kept),
             "v_proj": (self.hidden, kept),
-            "o_proj": (drawn, self.hidden),
+            "o_proj": (query_width, self.hidden),
             "gate_proj": (self.hidden, self.intermediate),
             "up_proj": (self.hidden, self.intermediate),
             "down_proj": (self.intermediate, self.hidden),

@@ -26,7 +26,7 @@ from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Prompt, Version
 from p2prl.rollout.engine_client import EngineClient, engine_child, was_killed
-from p2prl.rollout.sampler import Answered, Batch, Draw, Sampler, call_seed, in_work, next_batch
+from p2prl.rollout.sampler import Answered, Batch, PromptChoice, Sampler, call_seed, in_work, next_batch
 from p2prl.runtime.paths import Home
 
 EVAL_BATCH = 64  # completions
@@ -91,7 +91,7 @@ class LocalRollouts:
     async def stop(self) -> None:
         await asyncio.gather(self.engine.stop(), self._environment.stop())
 
-    async def draw(self, count: int, seed: int) -> AsyncIterator[Shown]:
+    async def sample(self, count: int, seed: int) -> AsyncIterator[Shown]:
         """Yield `count` groups in order, as they come."""
         size, at_once = in_work(self.engine.ready, self._recipe.sampling.group_size, 1.0)
         room = asyncio.Semaphore(at_once)
@@ -112,26 +112,26 @@ class LocalRollouts:
         """Show a group for each counter. When a request for several groups fails, each is requested alone."""
         ready = self._environment.ready
         base = Version(0, 0, bytes.fromhex(self._recipe.model.hash))
-        assert ready is not None, "start comes before draw"
+        assert ready is not None, "start comes before sample"
 
-        def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
+        def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
             return next_batch(maker, base, counters, ready.num_prompts)  # the same prompts for any weights
 
         group_size = self._recipe.sampling.group_size
         seed = call_seed(maker, counters[0])
         try:
-            batches = [batch async for batch in self._sampler.draw(counters, choose, group_size, seed)]
+            batches = [batch async for batch in self._sampler.sample(counters, choose, group_size, seed)]
             return await self._scored(batches)
         except P2prlError as error:
             if not self.engine.alive or isinstance(error, RewardCodeRefused):
                 raise
             if len(counters) > 1:
                 return [shown for counter in counters for shown in await self._sample([counter], maker)]
-            (draw,) = choose(base, counters)
+            (choice,) = choose(base, counters)
             text = ""
             with contextlib.suppress(P2prlError):
-                text = (await self._environment.prompts([draw.prompt_index]))[0].text
-            return [Shown(draw.prompt_index, text, error=str(error))]
+                text = (await self._environment.prompts([choice.prompt_index]))[0].text
+            return [Shown(choice.prompt_index, text, error=str(error))]
 
     async def _scored(self, batches: Sequence[Batch]) -> list[Shown]:
         """Return the groups with their rewards, then the prompts that were skipped meanwhile."""
@@ -152,14 +152,14 @@ class LocalRollouts:
         indices = [prompt.index for prompt in sorted(prompts, key=lambda prompt: len(prompt.token_ids))]
         size = max(1, max(EVAL_BATCH, self.engine.ready.num_answers) // num_samples)
 
-        def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
-            return [Draw(counter, counter) for counter in counters]
+        def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
+            return [PromptChoice(counter, counter) for counter in counters]
 
         for start in range(0, count, size):
-            drawn = self._sampler.draw(
+            sampled = self._sampler.sample(
                 indices[start : start + size], choose, num_samples, call_seed(f"eval {seed}", start)
             )
-            yield await self._scored([batch async for batch in drawn])
+            yield await self._scored([batch async for batch in sampled])
 
     async def _shown(self, group: Answered, result: ScoringResult) -> Shown:
         prompt = group.prompt

@@ -165,7 +165,7 @@ class Loops:
         )
         self.supervisor.start("train", partial(self._work, self.learner.run, process))
         self.supervisor.start("standby", standby.run)
-        if context.recipe.sampling.is_dictated:
+        if context.recipe.sampling.is_verifiable:
             self.supervisor.start("audits", self.learner.audit_queue.run)
         if context.offers_to_help:
             self.supervisor.start("committee", committee.run)

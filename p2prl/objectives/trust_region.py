@@ -102,8 +102,8 @@ def minpro(batch: Batch, logp: Tensor, *, clip: float = 0.2, clip_high: float = 
 
 def _min_before(batch: Batch, log_ratio: Tensor) -> Tensor:
     """[B, T]: the smallest log ratio of a completion's sampled tokens before this one; 0 where there are none."""
-    drawn = torch.where(batch.mask, log_ratio, torch.inf)
-    before = torch.cat([torch.full_like(drawn[:, :1], torch.inf), drawn[:, :-1]], 1)
+    sampled = torch.where(batch.mask, log_ratio, torch.inf)
+    before = torch.cat([torch.full_like(sampled[:, :1], torch.inf), sampled[:, :-1]], 1)
     smallest = torch.cummin(before, 1).values
     return torch.where(smallest == torch.inf, 0.0, smallest)
 

@@ -211,7 +211,7 @@ class Peers:
         if not self.is_stranger(peer):
             return False
         context = self._context
-        num_admitted = 0 if context.recipe.sampling.is_dictated else self._reputations.num_good(peer, context.unix())
+        num_admitted = 0 if context.recipe.sampling.is_verifiable else self._reputations.num_good(peer, context.unix())
         return max(num_admitted, self._trained.count(peer)) < NEW_GROUPS or self.is_quarantined(peer)
 
     def limit_key(self, peer: str) -> str:

@@ -60,7 +60,7 @@ CARDS = (
 )
 THREAD = Speed("a processor's core", 0, 50e9, 10e9)
 LEARN_SHARE = 0.15
-DRAW_SHARE = 0.4  # of the peaks, that training and generation reach
+SAMPLING_SHARE = 0.4  # of the peaks, that training and generation reach
 
 
 class Hardware(msgspec.Struct, frozen=True):
@@ -176,7 +176,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         wish or Wish(),
         group_size=recipe.sampling.max_group_size,
         max_new_tokens=recipe.longest_answer,
-        dictated=recipe.sampling.is_dictated,
+        dictated=recipe.sampling.is_verifiable,
         precisions=recipe.sampling.precisions,
     )
     model = model_of(shape)
@@ -218,7 +218,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         pass_tokens=pass_tokens,
         pass_limit=pass_tokens if pass_tokens < _best_pass(recipe, shape, hardware) else 0,
         resting=resting,
-        draw_s=0.0 if no_engine else _draw_s(recipe, shape, engine, hardware),
+        draw_s=0.0 if no_engine else _sampling_s(recipe, shape, engine, hardware),
         learn_s=learn_s,
         turn_s=turn_s,
         version_bytes=version_bytes,
@@ -301,7 +301,7 @@ def _num_tokens(recipe: Recipe) -> int:
     return recipe.learner.groups_per_step * recipe.sampling.group_size * (recipe.longest_answer + MIN_PROMPT)
 
 
-def _draw_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) -> float:
+def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) -> float:
     speed = hardware.speed
     num_engines = max(1, hardware.machine.num_gpus // engine.num_gpus)
     length = recipe.longest_answer + MIN_PROMPT
@@ -311,7 +311,7 @@ def _draw_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) -> f
     widened = 0 if engine.dtype in WIDE else 2 * WEIGHT_BYTES * shape.size  # written and read for each token
     reading = (engine.weights_bytes + widened + cache_bytes) / speed.bytes_per_s
     reckoning = 2 * shape.num_active * at_once / engine.num_gpus / speed.flops
-    return _num_tokens(recipe) / at_once * max(reading, reckoning) / DRAW_SHARE / num_engines
+    return _num_tokens(recipe) / at_once * max(reading, reckoning) / SAMPLING_SHARE / num_engines
 
 
 def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int) -> float:

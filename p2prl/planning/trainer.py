@@ -73,7 +73,7 @@ def learner_memory_use(
     shape: Shape,
     learner: LearnerSection,
     num_tokens: int,
-    num_drawn: int = 0,
+    num_sampled: int = 0,
     *,
     leads: bool = True,
     norms: bool = False,
@@ -81,12 +81,12 @@ def learner_memory_use(
 ) -> MemoryUse:
     """Return each GPU's memory in a step whose passes have `num_tokens` tokens, when it needs most: in its second pass.
 
-    `num_drawn` of them are of completions; 0: nearly all. Only a learner that `leads` has the optimiser. `norms`: score
+    `num_sampled` of them are of completions; 0: nearly all. Only a learner that `leads` has the optimiser. `norms`: score
     norms.
     """
     trained = num_trained(shape, learner)
     lasting, passing = _activation_bytes(shape, learner, norms)
-    logits = _logit_bytes(shape, learner, num_drawn or num_tokens)
+    logits = _logit_bytes(shape, learner, num_sampled or num_tokens)
     weights = WEIGHT_BYTES * shape.size
     in_layers = shape.size - shape.num_outside - shape.num_in_experts
     if learner.training == "lora" and shape.is_rounded:
@@ -137,9 +137,9 @@ def _activation_bytes(shape: Shape, learner: LearnerSection, norms: bool) -> tup
     return shape.num_layers * lasting, passing
 
 
-def _logit_bytes(shape: Shape, learner: LearnerSection, num_drawn: int) -> int:
+def _logit_bytes(shape: Shape, learner: LearnerSection, num_sampled: int) -> int:
     """Return the memory of a slice of logits with a tile of the output layer, or else of that layer's gradients."""
-    at_once = max(shape.vocab_size, min(num_drawn * shape.vocab_size, MAX_LOGITS))
+    at_once = max(shape.vocab_size, min(num_sampled * shape.vocab_size, MAX_LOGITS))
     backward = at_once + 2 * shape.num_embedded if learner.training == "full" else 0
     return 4 * max(2 * at_once + min(shape.num_embedded, GPU_TILE), backward)
 

@@ -147,14 +147,16 @@ class Recipe(Section):
         return bool(self.reward.hash)
 
     @property
-    def most_drawn(self) -> int:
+    def max_sampled_tokens(self) -> int:
         """The most tokens that the policy samples for one completion."""
         return self.environment.max_turns * self.sampling.max_new_tokens
+
+    most_drawn = max_sampled_tokens  # its released name
 
     @property
     def longest_answer(self) -> int:
         """The most tokens of one completion, with those that the environment says."""
-        return self.most_drawn + (self.environment.max_given_tokens if self.environment.max_turns > 1 else 0)
+        return self.max_sampled_tokens + (self.environment.max_given_tokens if self.environment.max_turns > 1 else 0)
 
     @property
     def step_tokens(self) -> int:

@@ -186,8 +186,10 @@ class SamplingSection(Section):
         return self
 
     @property
-    def is_dictated(self) -> bool:
+    def is_verifiable(self) -> bool:
         return self.draws == "dictated"
+
+    is_dictated = is_verifiable  # its released name
 
     @field_validator("stop")
     @classmethod

@@ -74,7 +74,7 @@ class Engine(Protocol):
     ) -> Drawn:
         """Sample `num_answers` completions for each prompt, begun under the loaded version. Raises EngineError.
 
-        With `numbers`, `seed` has no effect: each token is the one that `models.inverse_draw` gives for its number.
+        With `numbers`, `seed` has no effect: each token is the one that `models.inverse_cdf` gives for its number.
         `numbers[p]` is of the first completion to prompt `p`; those of the next ones follow from it, see `numbers_of_row`.
 
         After a `load` within `between`, or a `sleep` with one, further tokens are sampled from the new weights alone, over

@@ -124,7 +124,7 @@ class EngineClient:
             max_bytes=config.memory,
             stop=recipe.sampling.stop,
             sleeps=self.sleeps,
-            dictated=recipe.sampling.is_dictated,
+            dictated=recipe.sampling.is_verifiable,
             precisions=recipe.sampling.precisions,
             splits=config.gpus == "all",
         )

@@ -133,7 +133,7 @@ class Server:
             return messages.Outdated(request.id, engine.version)
         started = self._beaten_at = self._clock()
         given = {"numbers": request.numbers} if request.numbers else {}
-        drawn = engine.generate(
+        sampled = engine.generate(
             request.prompts, request.num_answers, request.sampling, request.seed, self._between, **given
         )
         wall_s = self._clock() - started
@@ -142,7 +142,7 @@ class Server:
                 self._plan, batch_tokens=engine.batch_tokens, why="memory ran out with more"
             )
             self._pipe.send(messages.Planned(self._plan))
-        return messages.generated(request.id, drawn, wall_s)
+        return messages.generated(request.id, sampled, wall_s)
 
     def _between(self, may_load: bool) -> None:
         """Within a generation: give a heartbeat, and load or sleep as asked meanwhile."""

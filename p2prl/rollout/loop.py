@@ -31,7 +31,7 @@ from p2prl.leadership.state import REPEAT_S, Leadership
 from p2prl.records import Group, Prompt, Version
 from p2prl.rollout import sampler
 from p2prl.rollout.engine_client import EngineClient
-from p2prl.rollout.sampler import Batch, Draw, Sampler
+from p2prl.rollout.sampler import Batch, PromptChoice, Sampler
 from p2prl.runtime.text import quote
 from p2prl.versions.store import Versions
 
@@ -76,7 +76,7 @@ class RolloutLoop:
         self._num_loads = 0
         self._loads_before: dict[asyncio.Task[None], int] = {}  # by batch in progress: `_num_loads` when it began
         self._loaded_at = -math.inf
-        self._max_versions = MAX_AUDITED_VERSIONS if context.recipe.sampling.is_dictated else MAX_FREE_VERSIONS
+        self._max_versions = MAX_AUDITED_VERSIONS if context.recipe.sampling.is_verifiable else MAX_FREE_VERSIONS
         self._batch_s = math.inf  # that the last batch took the engine
         self._places = Places(blake3(context.me.encode()).digest()[0] / 256)
         self._heard_by = context.now() + 1.5 * REPEAT_S  # a leader, if there is one
@@ -228,19 +228,19 @@ class RolloutLoop:
         counters = self._groups.next_counters(num_groups)
         group_size = context.recipe.sampling.group_size
         seed = sampler.call_seed(context.me, counters[0])
-        swarm = context.swarm if context.recipe.sampling.is_dictated else b""
+        swarm = context.swarm if context.recipe.sampling.is_verifiable else b""
 
-        def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
+        def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
             difficulty = self._groups.difficulty(version)
             return sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, difficulty)
 
-        async for batch in self._sampler.draw(counters, choose, group_size, seed):
+        async for batch in self._sampler.sample(counters, choose, group_size, seed):
             self._num_skipped = 0
             context.log.clear("prompts_too_long")
             self._batch_s = batch.wall_s
             groups = self._make_groups(batch)
             self.num_tokens += batch.num_tokens
-            context.measures.drawn(groups, batch.wall_s, context.unix(), not context.recipe.has_reward_code)
+            context.measures.generated(groups, batch.wall_s, context.unix(), not context.recipe.has_reward_code)
             await self._publish(groups)
         if self._num_skipped >= MAX_SKIPPED_IN_A_ROW:
             await asyncio.sleep(1.0)  # no busy loop
@@ -274,7 +274,7 @@ class RolloutLoop:
             if result.refused:  # too slow, or not as it says: receivers would come to the same
                 context.log.warning("a group was left out", why=result.details[0])
                 continue
-            parts = (answered.draw, answered.prompt, answered.completions, answered.versions)
+            parts = (answered.choice, answered.prompt, answered.completions, answered.versions)
             groups.append(sampler.make_group(origin, *parts, result, made_at))
         return groups
 
@@ -361,12 +361,12 @@ class RolloutLoop:
         return await self._complete(range(first, first + self._context.recipe.eval.prompts), num_completions)
 
     async def _complete(self, indices: Sequence[int], num_completions: int) -> list[Batch]:
-        def choose(version: Version, counters: Sequence[int]) -> Sequence[Draw]:
-            return [Draw(counter, indices[counter]) for counter in counters]
+        def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
+            return [PromptChoice(counter, indices[counter]) for counter in counters]
 
         seed = sampler.call_seed(self._context.me, 0)  # the same for each version, another on each node
-        drawn = self._sampler.draw(range(len(indices)), choose, num_completions, seed)
-        return [await self._sampler.scored(batch) async for batch in drawn]
+        sampled = self._sampler.sample(range(len(indices)), choose, num_completions, seed)
+        return [await self._sampler.scored(batch) async for batch in sampled]
 
 
 def _score(batches: Sequence[Batch]) -> tuple[float, float]:

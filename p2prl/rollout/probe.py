@@ -52,8 +52,8 @@ class Prober:
         # An engine of another package need not inherit from `Engine`.
         for switched_off in getattr(engine, "configurations", lambda: [""])():
             try:
-                drawn = engine.generate(self.prompts, NUM_COMPLETIONS, self.sampling, seed=0)
-                gap = self.gap(request, drawn.completions)
+                sampled = engine.generate(self.prompts, NUM_COMPLETIONS, self.sampling, seed=0)
+                gap = self.gap(request, sampled.completions)
             except Exception as error:  # noqa: BLE001  # model code raises errors of every kind
                 faults.append(str(error) if isinstance(error, EngineError) else f"{type(error).__name__}: {error}")
                 continue

@@ -22,7 +22,7 @@ from p2prl.environments.protocol import SETS_FROM
 from p2prl.environments.rewards.totals import as_scoring_result
 from p2prl.errors import EngineError
 from p2prl.groups.difficulty import Difficulty
-from p2prl.groups.lottery import Numbers, draw_key, prompt_index
+from p2prl.groups.lottery import Numbers, prompt_index, sampling_key
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Prompt, Sampling, Segment, Tokens, Version
 from p2prl.rollout.engine import MAX_VERSIONS
@@ -41,7 +41,7 @@ BATCHES = (
 )
 
 
-class Draw(msgspec.Struct, frozen=True):
+class PromptChoice(msgspec.Struct, frozen=True):
     """A group to make: our counter and its prompt by the lottery. `key`: of `Numbers`; empty: free sampling."""
 
     counter: int
@@ -61,7 +61,7 @@ class Origin(msgspec.Struct, frozen=True):
     engine: str
 
 
-def draws_at_once(batch_s: float) -> int:
+def requests_at_once(batch_s: float) -> int:
     """Return how many batches to have in flight when one takes the engine `batch_s`.
 
     With two, the engine never waits for scoring, signing and the pipe between batches. Beside a slow batch that wait is
@@ -73,7 +73,7 @@ def draws_at_once(batch_s: float) -> int:
 def in_work(ready: Ready, group_size: int, batch_s: float) -> tuple[int, int]:
     """Return (groups of a batch, batches in flight) for such engines."""
     if ready.num_answers == 0:
-        return GROUPS_PER_BATCH, ready.num_engines * draws_at_once(batch_s)
+        return GROUPS_PER_BATCH, ready.num_engines * requests_at_once(batch_s)
     num_groups = max(1, ready.num_answers // group_size)
     size = -(-num_groups // BATCHES)
     return size, ready.num_engines * (-(-num_groups // size) + 1)  # one more waits at the door
@@ -82,17 +82,17 @@ def in_work(ready: Ready, group_size: int, batch_s: float) -> tuple[int, int]:
 def next_batch(
     maker: str, version: Version, counters: Sequence[int], num_prompts: int | None, swarm: bytes = b"",
     difficulty: Difficulty | None = None,
-) -> tuple[Draw, ...]:  # fmt: skip
+) -> tuple[PromptChoice, ...]:  # fmt: skip
     """Return the groups to make for these counters; `swarm`: its id, where sampling is verifiable."""
 
-    def draw(counter: int) -> Draw:
-        key = draw_key(swarm, maker, version, counter) if swarm else b""
+    def choice(counter: int) -> PromptChoice:
+        key = sampling_key(swarm, maker, version, counter) if swarm else b""
         if difficulty is None:
-            return Draw(counter, prompt_index(maker, version, counter, num_prompts), key)
+            return PromptChoice(counter, prompt_index(maker, version, counter, num_prompts), key)
         index = prompt_index(maker, version, counter, num_prompts, difficulty.tickets)
-        return Draw(counter, index, key, difficulty.group_size(index))
+        return PromptChoice(counter, index, key, difficulty.group_size(index))
 
-    return tuple(map(draw, counters))
+    return tuple(map(choice, counters))
 
 
 def call_seed(maker: str, counter: int) -> int:
@@ -102,7 +102,7 @@ def call_seed(maker: str, counter: int) -> int:
 
 def make_group(
     origin: Origin,
-    draw: Draw,
+    choice: PromptChoice,
     prompt: Prompt,
     completions: Sequence[Completion],
     versions: Sequence[Version],
@@ -110,16 +110,16 @@ def make_group(
     made_at: float,
 ) -> Group:
     """Return the record of a prompt's completions, whose segments index `versions`. Raises EngineError."""
-    if not result.prompt_ok or prompt.index != draw.prompt_index:
-        raise EngineError(f"prompt {draw.prompt_index} is not what the environment makes of it; restart the node")
+    if not result.prompt_ok or prompt.index != choice.prompt_index:
+        raise EngineError(f"prompt {choice.prompt_index} is not what the environment makes of it; restart the node")
     if not len(completions) == len(result.rewards) == len(result.details):
         raise EngineError(f"{len(completions)} answers but {len(result.rewards)} rewards; restart the node")
     used = sorted({segment.version for each in completions for segment in each.segments})
     trajectories = trajectories_of([_renumbered(completion, used) for completion in completions], result)
     return Group(
         **msgspec.structs.asdict(origin),
-        counter=draw.counter,
-        prompt_index=draw.prompt_index,
+        counter=choice.counter,
+        prompt_index=choice.prompt_index,
         prompt_ids=prompt.token_ids,
         versions=tuple(versions[place] for place in used),
         trajectories=trajectories,
@@ -142,7 +142,7 @@ def mean_and_error(rewards: Sequence[Sequence[float]]) -> tuple[float, float]:
 
 
 SEED_STRIDE = 0xD1B54A32D192ED03
-Choose = Callable[[Version, Sequence[int]], Sequence[Draw]]  # prompts for these counters, under this version
+Choose = Callable[[Version, Sequence[int]], Sequence[PromptChoice]]  # prompts for these counters, under this version
 
 
 class Answer:
@@ -168,8 +168,8 @@ class Answer:
         """The numbers of the next turn, if sampling is verifiable."""
         if self._numbers is None:
             return ()
-        num_drawn = sum(segment.num_tokens for segment in self.completion.segments if segment.drawn)
-        return (msgspec.structs.replace(self._numbers, first=num_drawn),)
+        num_sampled = sum(segment.num_tokens for segment in self.completion.segments if segment.drawn)
+        return (msgspec.structs.replace(self._numbers, first=num_sampled),)
 
     def give(self, token_ids: Tokens) -> None:
         """Append the environment's reply."""
@@ -193,7 +193,7 @@ class Answer:
 class Answered(NamedTuple):
     """A prompt with its completions."""
 
-    draw: Draw
+    choice: PromptChoice
     prompt: Prompt
     answers: list[Answer]
     versions: list[Version]
@@ -233,7 +233,9 @@ class Sampler:
         self._environment = environment
         self._recipe = recipe
 
-    async def draw(self, counters: Sequence[int], choose: Choose, num_answers: int, seed: int) -> AsyncIterator[Batch]:
+    async def sample(
+        self, counters: Sequence[int], choose: Choose, num_answers: int, seed: int
+    ) -> AsyncIterator[Batch]:
         """Complete the prompt of each counter, as `choose` names it for the loaded version.
 
         Prompts that were not begun before another version was loaded are chosen again and come in a further batch, as do
@@ -242,33 +244,35 @@ class Sampler:
         version = self._engine.version
         seeds = ((seed + number * SEED_STRIDE) % 2**63 for number in itertools.count())  # none comes twice
         while counters:
-            assert version is not None, "load comes before draw"
+            assert version is not None, "load comes before sample"
             chosen = choose(version, counters)
-            draws = [draw for draw in chosen if draw.num_answers == chosen[0].num_answers]
-            prompts = await self._environment.prompts([draw.prompt_index for draw in draws])
-            fitting = [(draw, prompt) for draw, prompt in zip(draws, prompts, strict=True) if self._fits(prompt)]
-            if len(fitting) < len(draws):
-                skipped = {draw.counter for draw in draws} - {draw.counter for draw, _ in fitting}
+            choices = [choice for choice in chosen if choice.num_answers == chosen[0].num_answers]
+            prompts = await self._environment.prompts([choice.prompt_index for choice in choices])
+            fitting = [(choice, prompt) for choice, prompt in zip(choices, prompts, strict=True) if self._fits(prompt)]
+            if len(fitting) < len(choices):
+                skipped = {choice.counter for choice in choices} - {choice.counter for choice, _ in fitting}
                 counters = [counter for counter in counters if counter not in skipped]
                 continue
             ids = [prompt.token_ids for prompt in prompts]
-            numbers = [Numbers(draw.key) for draw in draws if draw.key]
-            drawn = await self._engine.generate(version, ids, draws[0].num_answers or num_answers, next(seeds), numbers)
-            if isinstance(drawn, Outdated):
-                version = drawn.version
+            numbers = [Numbers(choice.key) for choice in choices if choice.key]
+            sampled = await self._engine.generate(
+                version, ids, choices[0].num_answers or num_answers, next(seeds), numbers
+            )
+            if isinstance(sampled, Outdated):
+                version = sampled.version
                 continue
             groups = list[Answered]()
-            for draw, prompt, completions in zip(draws, prompts, drawn.completions, strict=True):
-                versions = list(drawn.versions)
+            for choice, prompt, completions in zip(choices, prompts, sampled.completions, strict=True):
+                versions = list(sampled.versions)
                 answers = [
-                    Answer(prompt, completion, versions, Numbers(draw.key, number) if draw.key else None)
+                    Answer(prompt, completion, versions, Numbers(choice.key, number) if choice.key else None)
                     for number, completion in enumerate(completions)
                 ]
-                groups.append(Answered(draw, prompt, answers, versions))
-            counters = [group.draw.counter for group in groups if not group.answers]
-            counters += [draw.counter for draw in chosen if draw.num_answers != chosen[0].num_answers]
-            version = drawn.versions[-1]
-            wall_s = drawn.wall_s + await self._converse(
+                groups.append(Answered(choice, prompt, answers, versions))
+            counters = [group.choice.counter for group in groups if not group.answers]
+            counters += [choice.counter for choice in chosen if choice.num_answers != chosen[0].num_answers]
+            version = sampled.versions[-1]
+            wall_s = sampled.wall_s + await self._converse(
                 [each for group in groups for each in group.answers], version, seeds
             )
             groups = [
@@ -318,14 +322,14 @@ class Sampler:
             while left:  # again for those that were not begun before another version was loaded
                 ids = [answer.prompt.token_ids + answer.completion.token_ids for answer in left]
                 numbers = [each for answer in left for each in answer.next_numbers]
-                drawn = await self._engine.generate(version, ids, 1, next(seeds), numbers)
-                if isinstance(drawn, Outdated):
-                    version = drawn.version
+                sampled = await self._engine.generate(version, ids, 1, next(seeds), numbers)
+                if isinstance(sampled, Outdated):
+                    version = sampled.version
                     continue
-                for answer, turns in zip(left, drawn.completions, strict=True):
+                for answer, turns in zip(left, sampled.completions, strict=True):
                     for turn in turns:
-                        answer.go_on(turn, drawn.versions)
-                left = [answer for answer, turns in zip(left, drawn.completions, strict=True) if not turns]
-                version = drawn.versions[-1]
-                wall_s = wall_s + drawn.wall_s
+                        answer.go_on(turn, sampled.versions)
+                left = [answer for answer, turns in zip(left, sampled.completions, strict=True) if not turns]
+                version = sampled.versions[-1]
+                wall_s = wall_s + sampled.wall_s
         return wall_s

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.groups.lottery import Numbers
-from p2prl.models import inverse_draw
+from p2prl.models import inverse_cdf
 from p2prl.models.attention import keep_attention_fused
 from p2prl.models.load import load_module, prepare
 from p2prl.models.packed_attention import may_pack
@@ -219,7 +219,7 @@ class TransformersEngine(Engine):
             generator = torch.Generator(self._device).manual_seed(seed)
             return torch.rand((num_rows, length), generator=generator, device=self._device)
         data = b"".join(numbers_of_row(numbers, row, group_size).take(length) for row in range(num_rows))
-        return inverse_draw.uniform(data).view(num_rows, length).to(self._device)
+        return inverse_cdf.uniform(data).view(num_rows, length).to(self._device)
 
     def _plan_batch(self, request: Request, waiting: list[int]) -> tuple[list[int], int]:
         """Return which of the waiting prompts, shortest first, share the next cache, and how many it holds at once."""

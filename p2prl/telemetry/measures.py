@@ -57,7 +57,7 @@ class Measures:
         for kind, num_bytes in sizes.items():
             self.metrics.disk_bytes.labels(kind).set(num_bytes)
 
-    def drawn(self, groups: Sequence[Group], took_s: float, now: float, is_scored: bool = True) -> None:
+    def generated(self, groups: Sequence[Group], took_s: float, now: float, is_scored: bool = True) -> None:
         """Count groups that this node made in one batch; `now` is unix seconds."""
         metrics = self.metrics
         metrics.rollout_groups.labels(metrics.environment, "ok").inc(len(groups))
@@ -66,8 +66,8 @@ class Measures:
             metrics.rollout_duration.observe(took_s)
             metrics.rollout_tokens.labels("prompt").inc(len(group.prompt_ids))
             for trajectory in group.trajectories:
-                drawn = sum(segment.num_tokens for segment in trajectory.completion.segments if segment.drawn)
-                metrics.rollout_tokens.labels("completion").inc(drawn)
+                sampled = sum(segment.num_tokens for segment in trajectory.completion.segments if segment.drawn)
+                metrics.rollout_tokens.labels("completion").inc(sampled)
                 if is_scored:
                     metrics.rollout_reward.observe(trajectory.reward)
 

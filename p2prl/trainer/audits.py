@@ -24,7 +24,7 @@ from torch import Tensor
 
 from p2prl.groups.audits import log_bet
 from p2prl.groups.lottery import numbers_of
-from p2prl.models import inverse_draw
+from p2prl.models import inverse_cdf
 from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.step_records import StepInput
@@ -60,7 +60,7 @@ ANY_AGE = 2**62
 
 
 @torch.no_grad()
-def check_draws(
+def check_sampling(
     policy: Policy, step: StepInput, recipe: Recipe, swarm: bytes, old: OldWeights | None = None
 ) -> tuple[tuple[float, ...], ...]:
     """Return the evidence against each completion, by group. `recipe` may have smaller passes than that of `swarm`, an id."""
@@ -68,16 +68,16 @@ def check_draws(
     old = old or OldWeights(policy)
     assert not rows.num_dropped, "admission refuses answers whose parts contradict each other"
     limits = max(LIMITS[precision] for precision in recipe.sampling.precisions)
-    numbers, masks = _draws(step, rows, swarm, old)
+    numbers, masks = _random_numbers(step, rows, swarm, old)
     odds = torch.ones(numbers.shape)
     errors = torch.zeros(numbers.shape)
     sizes = [len(group.trajectories) for group in step.groups]
     unscored = rows.batch.mask.clone()  # [B, A]; without the groups that are proven false
     with closing(old.visit(masks)) as versions:
         for version in versions:
-            drawn = replace(rows, batch=replace(rows.batch, mask=unscored & masks[version]))
-            for picked in policy.micro_batches(drawn, recipe.learner.micro_batch_tokens):
-                row, offset = drawn.batch.mask[picked].nonzero(as_tuple=True)
+            sampled = replace(rows, batch=replace(rows.batch, mask=unscored & masks[version]))
+            for picked in policy.micro_batches(sampled, recipe.learner.micro_batch_tokens):
+                row, offset = sampled.batch.mask[picked].nonzero(as_tuple=True)
                 at = (picked[row], offset)
                 (low, high, own) = _score(policy, rows, picked, row, offset)
                 odds[at] = _odds(low, high, numbers[at], limits)
@@ -92,7 +92,7 @@ def check_draws(
     return tuple(tuple(next(found) for _ in group.trajectories) for group in step.groups)
 
 
-def _draws(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) -> tuple[Tensor, dict[Version, Tensor]]:
+def _random_numbers(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) -> tuple[Tensor, dict[Version, Tensor]]:
     """Return the random number of each sampled token [B, A], and the tokens [B, A] to score under each version."""
     under = numpy.full(rows.batch.mask.shape, -1)
     data = list[bytes]()
@@ -108,7 +108,7 @@ def _draws(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) -> tuple[
                 begin += part.num_tokens
             data.append(msgspec.structs.replace(first, answer=answer).take(int((under[row] >= 0).sum())))
     numbers = torch.zeros(under.shape)
-    numbers[torch.from_numpy(under >= 0)] = inverse_draw.uniform(b"".join(data))
+    numbers[torch.from_numpy(under >= 0)] = inverse_cdf.uniform(b"".join(data))
     return numbers, {version: torch.from_numpy(under == place) for version, place in places.items()}
 
 
@@ -122,7 +122,7 @@ def _score(policy: Policy, rows: Rows, picked: Tensor, row: Tensor, offset: Tens
     tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
     for part, logprobs in policy.head.distributions(policy.completion_states(ids, row, position), tokens):
         own = logprobs.gather(1, tokens.ids[part, None])[:, 0]
-        found.append(torch.stack([*inverse_draw.interval(logprobs, tokens.ids[part]), own]))
+        found.append(torch.stack([*inverse_cdf.interval(logprobs, tokens.ids[part]), own]))
     return torch.cat(found, 1).cpu()
 
 
@@ -140,6 +140,8 @@ def _evidence(odds: Tensor, errors: Tensor, lengths: Tensor, limits: Limits) -> 
     """Return the evidence against each completion [B], from its tokens' odds and the errors of their log-probs [B, A]."""
     odds = (odds + (errors > limits.gross) / RARE[1]).double()
     bets = torch.stack([(share * (odds - 1)).log1p().sum(1) for share in SHARES])
-    undrawn = bets.logsumexp(0) - math.log(len(SHARES))
+    log_odds_forged = bets.logsumexp(0) - math.log(len(SHARES))
     is_false = 2 * (errors > limits.usual).sum(1) > lengths
-    return torch.where(is_false, undrawn.clamp(min=LOG_ODDS_FALSE), undrawn).masked_fill(lengths == 0, LOG_ODDS_ABSURD)
+    return torch.where(is_false, log_odds_forged.clamp(min=LOG_ODDS_FALSE), log_odds_forged).masked_fill(
+        lengths == 0, LOG_ODDS_ABSURD
+    )

@@ -116,10 +116,10 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
     for row, (_, group, trajectory) in enumerate(rows):
         completion = trajectory.completion
         num = len(ages[row])
-        drawn = [segment.drawn for segment in completion.segments for _ in range(segment.num_tokens)]
+        sampled = [segment.drawn for segment in completion.segments for _ in range(segment.num_tokens)]
         ids[row, : lengths[row]] = [*group.prompt_ids, *completion.token_ids]
         age[row, :num] = ages[row]
-        mask[row, :num] = drawn
+        mask[row, :num] = sampled
         behavior[row, :num] = numpy.frombuffer(completion.logprobs, "<f4")
     low, high = step.reward_range
     batch = Batch(

@@ -31,15 +31,15 @@ def measure_rho_on(policy: Policy, step: StepInput, recipe: Recipe) -> tuple[flo
     known = dict(step.fresh_ess)
     expected = EssState()
     waiting = _by_precision((group, (0,)) for group in step.fresh if is_in_vocabulary(group, policy.vocab_size))
-    for precision, drawn in _by_precision(zip(step.groups, step.ages, strict=True)).items():
+    for precision, sampled in _by_precision(zip(step.groups, step.ages, strict=True)).items():
         state = EssState(*known[precision]) if precision in known else EssState()  # pyright: ignore[reportArgumentType]
-        fresh = [*((group, ages) for group, ages in drawn if not any(ages)), *waiting[precision]]
+        fresh = [*((group, ages) for group, ages in sampled if not any(ages)), *waiting[precision]]
         if state.n < ENOUGH and fresh:
             state = state.merge(_measure(policy, fresh, step, recipe))
             known[precision] = msgspec.structs.astuple(state)
         if not state.n:  # none was ever fresh here: its staleness can't be told from its precision
-            state = _measure(policy, drawn, step, recipe)
-        expected = expected.merge(state.scaled(sum(len(group.trajectories) for group, _ in drawn)))
+            state = _measure(policy, sampled, step, recipe)
+        expected = expected.merge(state.scaled(sum(len(group.trajectories) for group, _ in sampled)))
     return usable_rho_on(expected.rho) if expected.n else 0.0, known
 
 

@@ -20,7 +20,7 @@ def recipe_objective(recipe: Recipe) -> Objective:
     found = find_objective(section.name)
     if section.step_size == "segments":
         found = found.with_log_weights(lambda batch, logp, _: segment_log_ratio(batch, logp))
-    own = {"clip": section.clip, "baseline": section.baseline, "max_length": recipe.most_drawn}
+    own = {"clip": section.clip, "baseline": section.baseline, "max_length": recipe.max_sampled_tokens}
     given = {name: None if value == "none" else value for name, value in section.options.items()}
     return found.with_options({name: value for name, value in own.items() if name in found.options} | given)
 

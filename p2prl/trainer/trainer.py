@@ -23,7 +23,7 @@ from p2prl.runtime.accelerator import is_out_of_memory
 from p2prl.runtime.heap import trim_heap
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 from p2prl.trainer import checkpoint, protocol
-from p2prl.trainer.audits import check_draws
+from p2prl.trainer.audits import check_sampling
 from p2prl.trainer.changes import ChangeFinder
 from p2prl.trainer.collate import BadGroups, Rows, collate
 from p2prl.trainer.fresh_ess import measure_rho_on
@@ -137,7 +137,9 @@ class Learner:
     def _audit(self, number: int, step: StepInput, old: OldWeights) -> protocol.Audited:
         self._check_parent(step)
         with self._policy.at_work():
-            found = self._in_memory(lambda recipe: check_draws(self._policy, step, recipe, self._recipe.swarm_id, old))
+            found = self._in_memory(
+                lambda recipe: check_sampling(self._policy, step, recipe, self._recipe.swarm_id, old)
+            )
         versions = {version for group in step.groups for version in group.versions}
         return protocol.Audited(number, found, tuple(each for each in versions if old.nearest(each).hash != each.hash))
 

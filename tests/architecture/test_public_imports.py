@@ -16,7 +16,7 @@ PUBLIC = {
     "p2prl.environments.protocol": "Answered Conversing Environment HELD_OUT_FROM Replaying Source",
     "p2prl.errors": "ConfigError P2prlError",
     "p2prl.groups.lottery": "Numbers",
-    "p2prl.models.inverse_draw": "",
+    "p2prl.models.inverse_draw": "draw interval uniform",
     "p2prl.models.load": "ModelFiles load_module prepare",
     "p2prl.models.state": "state_hash",
     "p2prl.objectives": "BUILT_IN Batch EssState OBJECTIVES Objective ess_ratio find_objective gepo gepo_vcpo "

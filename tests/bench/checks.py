@@ -29,7 +29,7 @@ from p2prl.groups.lottery import prompt_index
 from p2prl.recipe import Recipe, data_folders, find
 from p2prl.records import Group, Version
 from p2prl.runtime import codec
-from p2prl.trainer.audits import check_draws
+from p2prl.trainer.audits import check_sampling
 from p2prl.trainer.model.policy import Policy
 from tests import factories
 from tests.bench.draw_rates import step_of
@@ -80,7 +80,7 @@ class Round:
         )
         self.timed("admit", lambda: self.admit(sealed))
         audited = step_of(groups[: -(-size * BATCHES // ONE_IN)], version)
-        self.timed("audit", lambda: check_draws(self.learner.policy, audited, self.recipe, self.recipe.swarm_id))
+        self.timed("audit", lambda: check_sampling(self.learner.policy, audited, self.recipe, self.recipe.swarm_id))
         if number == 1:
             self.timed("second opinion", self.score)
         self.timed("train", lambda: self.learner.train(step_of(groups, version)))

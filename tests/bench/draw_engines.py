@@ -116,7 +116,7 @@ class Scorer:
 
     def _bets(self, groups: Sequence[Group], swarm: bytes) -> list[float]:
         with mock.patch.object(audits, "_score", self._remembered):
-            found = audits.check_draws(self.policy, step_of(groups, self.policy.version), self.recipe, swarm)
+            found = audits.check_sampling(self.policy, step_of(groups, self.policy.version), self.recipe, swarm)
         return [round(log_bet(evidence), 2) for evidence in found]
 
     def score(self, groups: Sequence[Group], compute: str) -> dict[str, list[float]]:

@@ -26,7 +26,7 @@ from p2prl.groups.lottery import NUMBER_BYTES, Numbers
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group, Version
 from p2prl.step_records import DeltaBase, StepInput
-from p2prl.trainer.audits import check_draws
+from p2prl.trainer.audits import check_sampling
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.old_weights import OldWeights
 from tests.bench.sampler import Sampler
@@ -84,7 +84,7 @@ def report(policy: Policy, recipe: Recipe, groups: dict[str, list[Group]], compu
         age, is_gone = policy.version.step, kind.endswith("gone")
         old = OldWeights(policy, () if is_gone else (first,))
         with phrase() if kind == "phrase" else nullcontext():
-            found = check_draws(policy, step_of(groups[engine], policy.version, age), recipe, swarm, old)
+            found = check_sampling(policy, step_of(groups[engine], policy.version, age), recipe, swarm, old)
         bets, test, lasted, begun = [log_bet(evidence) for evidence in found], LogprobCheck(), list[int](), 0
         refused = sum(bet > (0 if is_gone else LOG_LIMIT) for bet in bets)
         for number, bet in enumerate(bets, 1):

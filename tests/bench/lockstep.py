@@ -93,10 +93,10 @@ class Lockstep:
 
         groups = []
         with self._stage("generate and score"):
-            async for batch in self._sampler.draw(counters, choose, self.recipe.sampling.group_size, seed):
+            async for batch in self._sampler.sample(counters, choose, self.recipe.sampling.group_size, seed):
                 for made, scores in (await self._sampler.scored(batch)).groups:
                     groups.append(
-                        make_group(origin, made.draw, made.prompt, made.completions, made.versions, scores, 0)
+                        make_group(origin, made.choice, made.prompt, made.completions, made.versions, scores, 0)
                     )
         return groups
 

@@ -162,7 +162,7 @@ class Bench:
                 num_tokens += sum(len(answer) for item in items for answer in item.answers)
 
         started, cpu_s = time.monotonic(), self._cpu_s()
-        await asyncio.gather(*(draw() for _ in range(sampler.draws_at_once(batch_s=0.0))))
+        await asyncio.gather(*(draw() for _ in range(sampler.requests_at_once(batch_s=0.0))))
         wall_s = time.monotonic() - started
         return num_tokens / wall_s, num_tokens / (self._cpu_s() - cpu_s), busy_s / wall_s
 

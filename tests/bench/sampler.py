@@ -40,7 +40,7 @@ class Sampler:
         self, recipe: Recipe, cache: Path, seed: int = 0, device: str = "cpu", precision: str = "float32"
     ) -> None:
         self._group_size = recipe.sampling.group_size
-        self._swarm = recipe.swarm_id if recipe.sampling.is_dictated else b""
+        self._swarm = recipe.swarm_id if recipe.sampling.is_verifiable else b""
         self.tokenizer = load_tokenizer(recipe.model.source, cache)
         module = load_module(recipe.model.source, cache, torch.float32 if precision == "float32" else torch.bfloat16)
         base = prepare(recipe.model.source, cache, lambda _: None).weights

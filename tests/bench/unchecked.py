@@ -22,5 +22,5 @@ if __name__ == "__main__":
     codec.verify = lambda *given: True
     admission.examine = lambda *given: ""
     EnvironmentClient.score_groups = believe  # pyright: ignore[reportAttributeAccessIssue]
-    SamplingSection.is_dictated = property(lambda section: False)  # pyright: ignore[reportAttributeAccessIssue]
+    SamplingSection.is_verifiable = property(lambda section: False)  # pyright: ignore[reportAttributeAccessIssue]
     main()

@@ -11,7 +11,7 @@ import torch
 
 from p2prl.errors import P2prlError
 from p2prl.groups.lottery import Numbers
-from p2prl.models.inverse_draw import interval, uniform
+from p2prl.models.inverse_cdf import interval, uniform
 from p2prl.models.load import load_module, prepare
 from p2prl.models.lora import find_targets, merge
 from p2prl.models.lora_rule import Lora

@@ -97,7 +97,7 @@ async def run(rollouts: "LocalRollouts", count: int, seed: int, weights: Path | 
     found: list[Shown] = []
     try:
         await rollouts.start(weights)
-        async for shown in rollouts.draw(count, seed):
+        async for shown in rollouts.sample(count, seed):
             found.append(shown)
             show(shown, len(found))
     except asyncio.CancelledError:

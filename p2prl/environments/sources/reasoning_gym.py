@@ -79,16 +79,16 @@ class ReasoningGym:
     def _sample(self, index: int) -> tuple[Any, dict[str, Any]]:
         import numpy
 
-        draw = 0
+        attempt = 0
         while True:
             # 31 bits: some data sets hand the seed to numpy.
-            seed = int.from_bytes(blake2b(b"%d:%d" % (index, draw), digest_size=4).digest()) >> 1
+            seed = int.from_bytes(blake2b(b"%d:%d" % (index, attempt), digest_size=4).digest()) >> 1
             random.seed(seed)  # some data sets use the global generators
             numpy.random.seed(seed)
             data = self._seeded(seed)
             entry = data[0]
-            draw += 1
-            if held_out(entry["question"]) == (index >= HELD_OUT_FROM) or draw == _MAX_TRIES:
+            attempt += 1
+            if held_out(entry["question"]) == (index >= HELD_OUT_FROM) or attempt == _MAX_TRIES:
                 return data, entry
 
     def prompt(self, index: int) -> str:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from p2prl.models import inverse_draw
+from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
 from p2prl.rollout.decoding.decoder import to_device
 
@@ -21,7 +21,7 @@ def sample(logits: Tensor, slots: Sequence[int], uniform: Tensor, sampling: Samp
     results = []
     for chosen, numbers in zip(to_device(slots, logits.device).split(size), uniform.split(size), strict=True):
         logprobs = filtered_logprobs(logits.index_select(0, chosen), sampling)
-        tokens = inverse_draw.draw(logprobs, numbers)
+        tokens = inverse_cdf.sample(logprobs, numbers)
         results.append(torch.cat([tokens.float(), logprobs.gather(1, tokens)], 1))  # exact for ids below 2**24
     return [(int(token), logprob) for token, logprob in torch.cat(results).tolist()]
 

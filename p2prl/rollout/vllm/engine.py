@@ -124,7 +124,7 @@ def max_sequences(plan: Plan) -> int:
 class VllmEngine:
     """`version` changes only in `load`, which may run beside any number of `generate`s.
 
-    `dictated`: all tokens are sampled by `Numbers`, and those of a request without any follow from its seed.
+    `verifiable`: all tokens are sampled by `Numbers`, and those of a request without any follow from its seed.
     """
 
     def __init__(
@@ -136,7 +136,7 @@ class VllmEngine:
         stops: StopStrings,
         slots: Slots,
         weights: Folders,
-        dictated: bool,
+        verifiable: bool,
     ) -> None:
         self._llm = llm
         self.name = name
@@ -145,7 +145,7 @@ class VllmEngine:
         self._stops = stops
         self._slots = slots
         self._weights = weights
-        self._dictated = dictated
+        self._verifiable = verifiable
         self.context: int = llm.vllm_config.model_config.max_model_len
         self._block: int = llm.vllm_config.cache_config.block_size
         self._versions_in_work: dict[int, list[Version]] = {}
@@ -166,14 +166,14 @@ class VllmEngine:
         stops: StopStrings,
         weights: Folders,
         sleeps: bool,
-        dictated: bool,
+        verifiable: bool,
     ) -> Self:
         """Start vLLM's processes, which blocks. Needs a running event loop, and `set_environment` before."""
         from vllm import __version__ as vllm_version  # pyright: ignore[reportMissingImports, reportAttributeAccessIssue]
         from vllm.v1.engine.async_llm import AsyncLLM  # pyright: ignore[reportMissingImports]
 
         most = max(max_sequences(plan), group_size)  # a group is handed over together
-        args = engine_args(plan, most, weights, sleeps, dictated)
+        args = engine_args(plan, most, weights, sleeps, verifiable)
         try:
             llm = AsyncLLM.from_engine_args(args)
         except (RuntimeError, ValueError) as error:
@@ -185,7 +185,7 @@ class VllmEngine:
         num_positions = ((cache.num_gpu_blocks or 1) - 1) * cache.block_size  # one block is vLLM's own
         name = f"vllm {vllm_version} {plan.device} {plan.dtype}"
         slots = Slots(num_positions, most)
-        return cls(llm, name, llm.model_config.get_vocab_size(), stop_ids, stops, slots, weights, dictated)
+        return cls(llm, name, llm.model_config.get_vocab_size(), stop_ids, stops, slots, weights, verifiable)
 
     def stop(self) -> None:
         """Kill vLLM's processes, since a clean end would take seconds and save nothing."""
@@ -269,7 +269,7 @@ class VllmEngine:
         check_request(prompts, num_answers, sampling, self._stops.strings)
         for prompt in prompts:
             self._check_room(len(prompt), num_answers, sampling)
-        if self._dictated and not numbers:
+        if self._verifiable and not numbers:
             numbers = [Numbers(blake3(b"%d %d" % (seed, row)).digest()) for row in range(len(prompts))]
         self._num_requests += 1
         number = self._num_requests
@@ -367,8 +367,8 @@ class VllmEngine:
         request = {"prompt_token_ids": list(prompt)}
         adapters = self._weights.request()
         params = sampling_params(sampling, chance, len(prompt), self._stop_ids)
-        drawn = self._llm.generate(request, params, request_id=name, lora_request=adapters)
-        async with aclosing(drawn) as outputs:
+        sampled = self._llm.generate(request, params, request_id=name, lora_request=adapters)
+        async with aclosing(sampled) as outputs:
             async for output in outputs:
                 yield output.outputs[0]
 

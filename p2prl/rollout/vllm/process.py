@@ -146,11 +146,11 @@ class Server:
                 if engine.version != version:
                     return messages.Outdated(id, engine.version)
                 started = time.monotonic()
-                drawn = await engine.generate(version, prompts, num_answers, sampling, seed, numbers)
-                return messages.generated(id, drawn, time.monotonic() - started)
+                sampled = await engine.generate(version, prompts, num_answers, sampling, seed, numbers)
+                return messages.generated(id, sampled, time.monotonic() - started)
             case Probe(id, _, version) if (prober := self.prober) is not None:
-                drawn = await engine.generate(version, prober.prompts, NUM_COMPLETIONS, prober.sampling, seed=0)
-                return messages.Probed(id, await asyncio.to_thread(prober.gap, request, drawn.completions))
+                sampled = await engine.generate(version, prober.prompts, NUM_COMPLETIONS, prober.sampling, seed=0)
+                return messages.Probed(id, await asyncio.to_thread(prober.gap, request, sampled.completions))
             case _:
                 raise EngineError(f"a {type(request).__name__} is out of place here")
 

@@ -21,7 +21,7 @@ from vllm.v1.worker.gpu.sample.logits_processor import (  # pyright: ignore[repo
 )
 
 from p2prl.groups.lottery import Numbers
-from p2prl.models import inverse_draw
+from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
 from p2prl.rollout.decoding.sampling import filtered_logprobs
 
@@ -48,7 +48,7 @@ class Answer(NamedTuple):
     token_ids: list[int]  # sampled so far; the newer runner gives none
 
 
-class Draws(LogitsProcessor, NewLogitsProcessor):
+class VerifiableSampling(LogitsProcessor, NewLogitsProcessor):
     def __init__(self, *_: object) -> None:
         self._answers: dict[int, Answer] = {}  # by row, or by the newer runner's slot
 
@@ -57,7 +57,7 @@ class Draws(LogitsProcessor, NewLogitsProcessor):
 
     def update_state(self, batch_update: Any) -> None:
         """Follow the older runner's rows."""
-        process_dict_updates(self._answers, batch_update, lambda params, _, drawn: _answer(params, drawn))
+        process_dict_updates(self._answers, batch_update, lambda params, _, sampled: _answer(params, sampled))
 
     def add_request(self, req_idx: int, sampling_params: Any) -> bool:
         """Follow the newer runner's slots."""
@@ -75,7 +75,7 @@ class Draws(LogitsProcessor, NewLogitsProcessor):
             slots = enumerate(ctx.idx_mapping_np.tolist())
             found = ((row, self._answers[slot]) for row, slot in slots if slot in self._answers)
             rows = ((row, answer, int(ctx.seq_lens_upper_bound_np[row]) - answer.num_prompt) for row, answer in found)
-        draw_rows(logits, rows)
+        sample_rows(logits, rows)
         return logits
 
 
@@ -84,20 +84,20 @@ def _answer(params: Any, token_ids: list[int]) -> Answer | None:
     if NAME not in (params.extra_args or {}):
         return None
     order = msgspec.msgpack.decode(params.extra_args[NAME], type=Order)
-    numbers = inverse_draw.uniform(order.numbers.take(order.sampling.max_new_tokens)).tolist()
+    numbers = inverse_cdf.uniform(order.numbers.take(order.sampling.max_new_tokens)).tolist()
     return Answer(numbers, order.sampling, order.num_prompt, token_ids)
 
 
-def draw_rows(logits: Tensor, rows: Iterable[tuple[int, Answer, int]]) -> None:
+def sample_rows(logits: Tensor, rows: Iterable[tuple[int, Answer, int]]) -> None:
     """Leave in each row one token, with its log-prob; given are the row, its completion, and how many tokens that has."""
     by_sampling = defaultdict[Sampling, list[tuple[int, float]]](list)
-    for row, answer, num_drawn in rows:  # of a prompt cut in parts, vLLM samples a token after each, and drops it
-        by_sampling[answer.sampling].append((row, answer.numbers[max(0, num_drawn)]))
+    for row, answer, num_sampled in rows:  # of a prompt cut in parts, vLLM samples a token after each, and drops it
+        by_sampling[answer.sampling].append((row, answer.numbers[max(0, num_sampled)]))
     for sampling, every in by_sampling.items():
         for first in range(0, len(every), MAX_ROWS):
             places, numbers = zip(*every[first : first + MAX_ROWS], strict=True)
             picked = torch.tensor(places, device=logits.device)
             likely = filtered_logprobs(logits[picked], sampling)
-            tokens = inverse_draw.draw(likely, torch.tensor(numbers, device=logits.device))
+            tokens = inverse_cdf.sample(likely, torch.tensor(numbers, device=logits.device))
             own = likely.gather(1, tokens)
             logits[picked] = likely.fill_(float("-inf")).scatter_(1, tokens, own)

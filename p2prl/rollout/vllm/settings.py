@@ -12,7 +12,7 @@ from p2prl.records import Sampling
 from p2prl.rollout.vllm.weights import OVERRIDES, Folders
 
 ONE_PROCESS = "p2prl.rollout.vllm.executor.OneProcess"
-DRAWS = "p2prl.rollout.vllm.sampling:Draws"
+LOGITS_PROCESSOR = "p2prl.rollout.vllm.sampling:VerifiableSampling"
 KEPT_COMPILED = 6
 Chance = int | Numbers  # a seed for vLLM's own samples, or the numbers for `sampling`
 
@@ -45,10 +45,10 @@ def prune_compiled(cache: Path) -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated: bool) -> Any:
+def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, verifiable: bool) -> Any:
     """`most`: completions in flight at once. `sleeps`: the engine will leave the GPU for the learner's steps.
 
-    `dictated`: all tokens are sampled by `sampling`.
+    `verifiable`: all tokens are sampled by `sampling`.
     """
     from vllm.engine.arg_utils import AsyncEngineArgs  # pyright: ignore[reportMissingImports]
 
@@ -66,8 +66,8 @@ def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, dictated:
         tensor_parallel_size=plan.num_gpus,
         kv_cache_memory_bytes=plan.cache_bytes,
         **({"gpu_memory_utilization": plan.device_share} if plan.device_share else {}),  # else it wants 92 % free
-        logprobs_mode="processed_logits" if dictated else "processed_logprobs",
-        logits_processors=[DRAWS] if dictated else None,
+        logprobs_mode="processed_logits" if verifiable else "processed_logprobs",
+        logits_processors=[LOGITS_PROCESSOR] if verifiable else None,
         generation_config="vllm",  # a model folder's defaults are not the recipe's
         skip_tokenizer_init=True,
         enable_sleep_mode=sleeps and plan.device == "cuda",
@@ -85,15 +85,15 @@ def sampling_params(sampling: Sampling, chance: Chance, num_prompt: int, stop_id
     if isinstance(chance, Numbers):
         from p2prl.rollout.vllm.sampling import Order
 
-        drawn = Order(chance, sampling, num_prompt).params()
+        options = Order(chance, sampling, num_prompt).params()
     else:
         filters = {"top_p": sampling.top_p, "top_k": sampling.top_k}
-        drawn = {"temperature": sampling.temperature, "seed": chance, **filters}
+        options = {"temperature": sampling.temperature, "seed": chance, **filters}
     return SamplingParams(
         max_tokens=sampling.max_new_tokens,
         stop_token_ids=list(stop_ids),
         logprobs=0,  # of the sampled token alone
         detokenize=False,
         output_kind=RequestOutputKind.DELTA,
-        **drawn,
+        **options,
     )

@@ -50,9 +50,9 @@ class Adapter:
     @torch.no_grad()
     def reset(self, source: torch.Generator) -> None:
         """Set B to 0 and A as torch initialises a linear layer."""
-        drawn = torch.empty(self.a.shape)
-        nn.init.kaiming_uniform_(drawn, a=5**0.5, generator=source)
-        self.a.copy_(drawn)
+        initial = torch.empty(self.a.shape)
+        nn.init.kaiming_uniform_(initial, a=5**0.5, generator=source)
+        self.a.copy_(initial)
         self.b.zero_()
 
 

@@ -211,7 +211,7 @@ class Needs(msgspec.Struct, frozen=True):
     """`max_age` in versions is the recipe's, `budget` in bytes the owner's.
 
     `states` are being read, `contents` downloaded or applied; peers are downloading `pulled` from us.
-    `audits`: this node checks draws, or may have to at any moment.
+    `audits`: this node audits sampling, or may have to at any moment.
     """
 
     max_age: int

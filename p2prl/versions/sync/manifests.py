@@ -122,7 +122,7 @@ class ManifestExchange:
         return self._versions.tree.link(manifest_id).version.step
 
     async def learn(self, peers: tuple[str, ...], version: Version) -> None:
-        """Fetch the manifests up to a version that a group was drawn under. Raises PeerError."""
+        """Fetch the manifests up to a version that a group was sampled under. Raises PeerError."""
         tree = self._versions.tree
         if tree.find(version) is None:
             request = ManifestsRequest(codec.ZERO_HASH, self._known(), version)

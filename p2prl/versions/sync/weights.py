@@ -402,7 +402,7 @@ class WeightsFetcher:
             states=frozenset((*versions.in_use, *pins.states)),
             contents=self._in_work,
             pulled=versions.uploads.now(context.now()),
-            audits=context.recipe.sampling.is_dictated and context.can_learn,
+            audits=context.recipe.sampling.is_verifiable and context.can_learn,
         )
         garbage = routes.to_collect(history, self._files.held, needs, beside).without(versions.unread)
         named = {content.content_hash for manifest in (*history, *beside) for content in manifest.contents}

@@ -15,7 +15,7 @@ from p2prl.groups.difficulty import HARD, SOLVED, USUAL, Difficulty
 from p2prl.recipe import find
 from p2prl.recipe.sections import EnvironmentSection, MixMember, SamplingSection
 from p2prl.records import MAX_DIFFICULTY_BYTES
-from p2prl.rollout.sampler import Draw, next_batch
+from p2prl.rollout.sampler import PromptChoice, next_batch
 from p2prl.trainer.step_size import unsolved_share
 from tests import factories
 from tests.sim.life import Life, Place
@@ -27,7 +27,7 @@ EVEN = find("addition")[0]
 RECIPE = EVEN.model_copy(update={"sampling": SAMPLING})
 
 
-def draws(difficulty: Difficulty | None, num_prompts: int | None, count: int = 4000) -> tuple[Draw, ...]:
+def draws(difficulty: Difficulty | None, num_prompts: int | None, count: int = 4000) -> tuple[PromptChoice, ...]:
     return next_batch("maker", factories.BASE, range(count), num_prompts, difficulty=difficulty)
 
 

@@ -2,7 +2,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.environments.protocol import HELD_OUT_FROM
-from p2prl.groups.lottery import NUMBER_BYTES, Numbers, draw_key, numbers_of, prompt_index
+from p2prl.groups.lottery import NUMBER_BYTES, Numbers, numbers_of, prompt_index, sampling_key
 from p2prl.records import Version
 from tests import factories
 
@@ -13,7 +13,7 @@ def test_it_is_pinned() -> None:
     """Peers of all releases must agree: a change here needs a new wire schema."""
     assert prompt_index(MAKER, factories.BASE, 0) == 259889063762
     assert prompt_index(MAKER, factories.BASE, 0, 1000) == 650
-    assert Numbers(draw_key(factories.SWARM, MAKER, factories.BASE, 7), 1).take(2).hex() == "564db557d8f6fc08"
+    assert Numbers(sampling_key(factories.SWARM, MAKER, factories.BASE, 7), 1).take(2).hex() == "564db557d8f6fc08"
 
 
 @given(st.integers(0, 2**53), st.integers(0, 2**53), st.one_of(st.none(), st.integers(1, 2**50)))
@@ -40,7 +40,7 @@ def test_it_spreads_over_a_small_data_set() -> None:
 def test_each_token_has_a_number_of_its_own_that_goes_on_over_turns() -> None:
     group = factories.group(counter=3)
     whole = numbers_of(factories.SWARM, group, 1).take(9)
-    key = draw_key(factories.SWARM, group.maker, group.versions[0], 3)
+    key = sampling_key(factories.SWARM, group.maker, group.versions[0], 3)
     assert Numbers(key, 1, first=4).take(5) == whole[4 * NUMBER_BYTES :]
     others = [numbers_of(factories.SWARM, group, 0), numbers_of(bytes(32), group, 1)]
     others += [numbers_of(factories.SWARM, factories.group(maker, counter=4 - maker), 1) for maker in range(2)]

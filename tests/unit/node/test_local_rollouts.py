@@ -80,8 +80,8 @@ class Local:
         self.engine, self.environment, self.said = Engine(killed), Environment(), list[str]()
         self.rollouts = LocalRollouts(recipe, home, NodeConfig(), self.engine, self.environment, self.said.append)
 
-    async def draw(self, count: int, seed: int = 0):
-        return [shown async for shown in self.rollouts.draw(count, seed)]
+    async def sample(self, count: int, seed: int = 0):
+        return [shown async for shown in self.rollouts.sample(count, seed)]
 
 
 @pytest.fixture(autouse=True)
@@ -106,7 +106,7 @@ async def local(tmp_path: Path) -> Local:
 
 
 async def test_each_prompt_comes_with_its_answers_and_what_they_earn(local: Local) -> None:
-    found = await local.draw(10)
+    found = await local.sample(10)
     assert len({shown.index for shown in found}) == 10
     for shown in found:
         first, second = shown.prompt.removesuffix("=").split("+")
@@ -120,30 +120,30 @@ async def test_each_prompt_comes_with_its_answers_and_what_they_earn(local: Loca
 
 
 async def test_a_seed_gives_the_same_again_and_another_something_else(local: Local) -> None:
-    assert await local.draw(3, 7) == await local.draw(3, 7)
-    assert {shown.index for shown in await local.draw(3, 7)}.isdisjoint(s.index for s in await local.draw(3, 8))
+    assert await local.sample(3, 7) == await local.sample(3, 7)
+    assert {shown.index for shown in await local.sample(3, 7)}.isdisjoint(s.index for s in await local.sample(3, 8))
 
 
 async def test_other_weights_are_asked_the_same(tmp_path: Path, local: Local) -> None:
     trained = Local(tmp_path / "trained")
     await trained.rollouts.start(tmp_path)
-    indices = [[shown.index for shown in await each.draw(3)] for each in (local, trained)]
+    indices = [[shown.index for shown in await each.sample(3)] for each in (local, trained)]
     assert indices[0] == indices[1]
 
 
 async def test_groups_of_one_prompt_are_each_shown(local: Local) -> None:
     assert local.environment.ready is not None
     local.environment.ready = msgspec.structs.replace(local.environment.ready, num_prompts=1)
-    first, second = await local.draw(2)
+    first, second = await local.sample(2)
     assert first.index == second.index == 0 and first.answers != second.answers
 
 
 async def test_a_prompt_that_can_not_be_made_or_answered_is_shown_as_such(local: Local) -> None:
-    indices = [shown.index for shown in await local.draw(3)]
+    indices = [shown.index for shown in await local.sample(3)]
     local.environment.missing = {indices[0]}
     (refused,) = await ScriptedEnvironment.prompts(local.environment, [indices[2]])
     local.engine.refused = {refused.token_ids}
-    missing, fine, long = await local.draw(3)
+    missing, fine, long = await local.sample(3)
     assert (missing.index, missing.error) == (indices[0], "the environment raised KeyError")
     assert len(fine.answers) == RECIPE.sampling.group_size
     assert (long.prompt, long.error, long.answers) == (refused.text, "a prompt that is too long", ())
@@ -154,22 +154,22 @@ async def test_turns_that_a_node_would_not_begin_are_not_begun_here(tmp_path: Pa
     local = Local(tmp_path, recipe=RECIPE.model_copy(update={"environment": section}))
     local.engine.context = 500
     await local.rollouts.start()
-    (shown,) = await local.draw(1)
+    (shown,) = await local.sample(1)
     assert "over the engine's context of 500" in shown.error and not local.engine.sizes
 
 
 async def test_a_dead_engine_ends_it(local: Local) -> None:
-    (shown,) = await local.draw(1)
+    (shown,) = await local.sample(1)
     (refused,) = await local.environment.prompts([shown.index])
     local.engine.refused, local.engine.alive = {refused.token_ids}, False
     with pytest.raises(P2prlError, match="too long"):
-        await local.draw(2)
+        await local.sample(2)
 
 
 async def test_an_engine_that_is_killed_is_started_again_twice(tmp_path: Path) -> None:
     twice, thrice = Local(tmp_path, killed=2), Local(tmp_path, killed=3)
     await twice.rollouts.start()
-    assert twice.engine.num_starts == 3 and len(await twice.draw(1)) == 1
+    assert twice.engine.num_starts == 3 and len(await twice.sample(1)) == 1
     with pytest.raises(ChildDied, match="killed"):
         await thrice.rollouts.start()
 

@@ -344,7 +344,7 @@ max_new_tokens = {tokens}
 
 def test_the_longest_answer_counts_all_turns_and_the_environments_words() -> None:
     made = recipe.parse(TURNS.format(turns=3, tokens=10), "a")
-    assert (made.most_drawn, made.longest_answer) == (30, 130)
+    assert (made.max_sampled_tokens, made.longest_answer) == (30, 130)
     assert recipe.parse(TURNS.format(turns=1, tokens=10), "a").longest_answer == 10
     with pytest.raises(ConfigError, match=r"max_turns times .* are 131172 tokens, over 131072; lower one"):
         recipe.parse(TURNS.format(turns=2, tokens=65536), "a")

@@ -23,7 +23,7 @@ from p2prl.records import Completion, Group, Trajectory, Version
 from p2prl.rollout import messages
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.engine_process import Server, make_engine, prepare_plan
-from p2prl.rollout.sampler import Batch, Draw, Origin, Sampler, make_group, next_batch
+from p2prl.rollout.sampler import Batch, Origin, PromptChoice, Sampler, make_group, next_batch
 from p2prl.runtime.paths import Home
 from tests import factories
 from tests.plugins import install
@@ -120,10 +120,10 @@ async def drawn(tmp_path_factory: pytest.TempPathFactory, environment: Environme
     await client.start(environment.ready.stop_ids, environment.ready.pad_id)
     await client.load(WEIGHTS, factories.BASE)
 
-    def choose(under: Version, counters: Sequence[int]) -> Sequence[Draw]:
+    def choose(under: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
         return next_batch(MAKER, under, counters, None)
 
-    (batch,) = [batch async for batch in Sampler(client, environment, sums()).draw(range(6), choose, 4, seed=1)]
+    (batch,) = [batch async for batch in Sampler(client, environment, sums()).sample(range(6), choose, 4, seed=1)]
     await client.stop()
     return client, batch
 
@@ -138,7 +138,7 @@ async def test_answers_in_turns_are_admitted_by_every_receiver_and_no_other(
         MAKER, "sums:sums", ready.environment_version, ready.tokenizer_hash, sums().sampling.record(), engine.ready.name
     )
     made = [
-        make_group(origin, group.draw, group.prompt, group.completions, group.versions, result, factories.NOW)
+        make_group(origin, group.choice, group.prompt, group.completions, group.versions, result, factories.NOW)
         for group, result in batch.groups
     ]
     completions = [trajectory.completion for group in made for trajectory in group.trajectories]

@@ -19,7 +19,7 @@ JUDGED = ScoringResult(True, (1.0, 0.25), ("right", "nearly"))
 SEGMENTS = st.lists(st.builds(Segment, st.integers(0, 4), st.integers(1, 9), st.booleans()), max_size=20)
 
 
-def draw_and_prompt() -> tuple[sampler.Draw, Prompt]:
+def draw_and_prompt() -> tuple[sampler.PromptChoice, Prompt]:
     (draw,) = sampler.next_batch(MAKER, version(3), [7], None)
     return draw, Prompt(draw.prompt_index, "1+2=", (3, 12, 4, 14))
 
@@ -83,4 +83,4 @@ def test_the_error_of_an_evaluation_is_that_of_its_prompts() -> None:
 
 @pytest.mark.parametrize(("batch_s", "at_once"), [(0.0, 2), (0.49, 2), (0.5, 1), (30.0, 1), (float("inf"), 1)])
 def test_only_short_batches_are_in_work_two_at_once(batch_s: float, at_once: int) -> None:
-    assert sampler.draws_at_once(batch_s) == at_once
+    assert sampler.requests_at_once(batch_s) == at_once

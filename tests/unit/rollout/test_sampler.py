@@ -18,7 +18,7 @@ from p2prl.models.char_tokenizer import END_ID
 from p2prl.recipe import Recipe, find
 from p2prl.records import Completion, Prompt, Segment, Version
 from p2prl.rollout import messages
-from p2prl.rollout.sampler import Answered, Batch, Draw, Origin, Sampler, make_group
+from p2prl.rollout.sampler import Answered, Batch, Origin, PromptChoice, Sampler, make_group
 from tests import factories
 from tests.factories import completion, version
 
@@ -83,11 +83,11 @@ class Engine:
 async def draw(engine: Engine, environment: Echo, max_turns: int, count: int = 1) -> list[list[Answered]]:
     """The groups of each batch."""
 
-    def choose(under: Version, counters: Sequence[int]) -> Sequence[Draw]:
-        return [Draw(counter, 100 * under.step + counter, b"key %d" % counter) for counter in counters]
+    def choose(under: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
+        return [PromptChoice(counter, 100 * under.step + counter, b"key %d" % counter) for counter in counters]
 
     drawer = Sampler(engine, environment, conversing(max_turns))  # pyright: ignore[reportArgumentType]
-    batches = [batch async for batch in drawer.draw(range(count), choose, 2, seed=9)]
+    batches = [batch async for batch in drawer.sample(range(count), choose, 2, seed=9)]
     return [[group for group, _ in batch.groups] for batch in batches]
 
 
@@ -123,7 +123,7 @@ async def test_the_environment_is_not_asked_after_the_last_turn() -> None:
 async def test_first_turns_are_of_the_version_that_their_prompt_was_chosen_for() -> None:
     engine = Engine([completion()], version(2), "lose", version(3))
     batches = await draw(engine, Echo(times=0), max_turns=1, count=2)
-    assert [[(group.draw.counter, group.prompt.index) for group in groups] for groups in batches] == [
+    assert [[(group.choice.counter, group.prompt.index) for group in groups] for groups in batches] == [
         [(1, 201)],
         [(0, 300)],
     ]
@@ -208,12 +208,12 @@ class Play:
 def test_whatever_is_said_every_token_stays_and_the_record_is_admitted(scripts: list) -> None:
     play, made = Play(scripts), factories.group()
 
-    def choose(under: Version, counters: Sequence[int]) -> Sequence[Draw]:
-        return [Draw(0, made.prompt_index)]
+    def choose(under: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
+        return [PromptChoice(0, made.prompt_index)]
 
     async def drawn() -> list[Batch]:
         drawer = Sampler(play, play, conversing())  # pyright: ignore[reportArgumentType]
-        return [batch async for batch in drawer.draw([0], choose, 2, seed=0)]
+        return [batch async for batch in drawer.sample([0], choose, 2, seed=0)]
 
     ((((group, result),), _),) = asyncio.run(drawn())
     for answer, script in zip(group.completions, scripts, strict=True):
@@ -223,6 +223,6 @@ def test_whatever_is_said_every_token_stays_and_the_record_is_admitted(scripts: 
         for ends in (len(play.prompt), *(len(play.prompt) + len(answer.token_ids) - len(last) for last in words[-1:])):
             assert (*play.prompt, *answer.token_ids)[:ends] in play.prompts_seen
     origin = Origin(MAKER, made.environment, "", made.tokenizer_hash, made.sampling, "scripted")
-    found = make_group(origin, group.draw, group.prompt, group.completions, group.versions, result, factories.NOW)
+    found = make_group(origin, group.choice, group.prompt, group.completions, group.versions, result, factories.NOW)
     rules = msgspec.structs.replace(factories.RULES, turns=TurnRules(4, 12))
     assert admission.examine(found, bytes(32), MAKER, rules, factories.knowledge()) == ""

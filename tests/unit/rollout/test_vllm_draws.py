@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from p2prl.groups.lottery import Numbers
-from p2prl.models import inverse_draw
+from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("vllm"), pytest.mark.timeout(300)]
@@ -24,9 +24,9 @@ def test_each_row_has_the_token_of_its_answers_next_number_and_its_logprob() -> 
     )
 
     from p2prl.rollout.decoding.sampling import filtered_logprobs
-    from p2prl.rollout.vllm.sampling import Draws, Order
+    from p2prl.rollout.vllm.sampling import Order, VerifiableSampling
 
-    draws = Draws(None, None)
+    draws = VerifiableSampling(None, None)
     assert isinstance(draws, LogitsProcessor)
     orders = {5: Order(Numbers(bytes(32), 3, first=2), PLAIN, 4), 2: Order(Numbers(bytes(32), 1), FILTERED, 7)}
     for slot, order in orders.items():
@@ -41,7 +41,7 @@ def test_each_row_has_the_token_of_its_answers_next_number_and_its_logprob() -> 
     for row, slot, num_drawn in ((0, 2, 3), (2, 5, 0)):
         order = orders[slot]
         likely = filtered_logprobs(logits[row : row + 1], order.sampling)
-        number = inverse_draw.uniform(order.numbers.take(6))[num_drawn : num_drawn + 1]
-        token = inverse_draw.draw(likely, number).item()
+        number = inverse_cdf.uniform(order.numbers.take(6))[num_drawn : num_drawn + 1]
+        token = inverse_cdf.sample(likely, number).item()
         assert found[row].isfinite().nonzero().flatten().tolist() == [token]
         assert found[row, token] == likely[0, token]

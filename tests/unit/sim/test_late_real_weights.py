@@ -87,7 +87,7 @@ def founded(folder: Path) -> tuple[Recipe, Identity]:
 
 def test_new_recipes_and_swarms_admit_a_worker_that_is_30_minutes_behind(tmp_path: Path) -> None:
     recipe, _ = founded(tmp_path)
-    assert recipe.sampling.is_dictated and recipe.learner.max_age > 1.25 * LATE_S / VERSION_S
+    assert recipe.sampling.is_verifiable and recipe.learner.max_age > 1.25 * LATE_S / VERSION_S
     CliRunner().invoke(group, ["--home", str(tmp_path / "other"), "swarm", "create", "addition", "--name", "shipped"])
     assert (
         recipes.find("shipped", (Home.locate(tmp_path / "other").recipes,))[0].learner.max_age == recipe.learner.max_age

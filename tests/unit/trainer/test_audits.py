@@ -122,7 +122,7 @@ def test_limits_follow_the_recipes_precisions_and_a_false_stamp_gains_nothing(di
     def worst(stamp: str, *taken: str) -> float:
         recipe = dictated.model_copy(update={"sampling": dictated.sampling.model_copy(update={"precisions": taken})})
         step = step_of([msgspec.structs.replace(each, engine=f"x {stamp}") for each in groups], policy.version)
-        return max(map(log_bet, audits.check_draws(policy, step, recipe, dictated.swarm_id)))
+        return max(map(log_bet, audits.check_sampling(policy, step, recipe, dictated.swarm_id)))
 
     assert worst("nf4", "float32", "nf4") < 1 < worst("int8", "float32", "int8")
     assert worst("int8", "float32", "int8") == worst("float32", "float32", "int8")

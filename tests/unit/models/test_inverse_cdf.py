@@ -4,7 +4,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.models.inverse_draw import draw, interval, uniform
+from p2prl.models.inverse_cdf import interval, sample, uniform
 
 MOST = 1 - 2**-24
 
@@ -16,7 +16,7 @@ def test_any_number_gives_a_token_that_can_be_drawn(chances: list[float], number
     ]
     logprobs = torch.log_softmax(logits, 0)[None]
     numbers = torch.stack([*uniform(number.to_bytes(4, "little")), torch.tensor(0.0), torch.tensor(MOST)])
-    tokens = draw(logprobs.expand(3, -1), numbers)[:, 0]
+    tokens = sample(logprobs.expand(3, -1), numbers)[:, 0]
     assert (logprobs[0, tokens].exp() > 0).all()
     low, high = interval(logprobs.expand(3, -1), tokens)
     assert (low - 1e-6 < numbers).all() and (numbers < high + 1e-6).all()
@@ -25,7 +25,7 @@ def test_any_number_gives_a_token_that_can_be_drawn(chances: list[float], number
 def test_frequencies_are_the_probabilities() -> None:
     logprobs = torch.tensor([0.5, 0.0, 0.2, 0.3, 0.0]).log()
     numbers = uniform(torch.arange(0, 2**32, 2**20, dtype=torch.int64).to(torch.uint32).numpy().tobytes())
-    counts = torch.bincount(draw(logprobs.expand(len(numbers), -1), numbers)[:, 0], minlength=5)
+    counts = torch.bincount(sample(logprobs.expand(len(numbers), -1), numbers)[:, 0], minlength=5)
     assert (counts / len(numbers) - logprobs.exp()).abs().max() < 1e-3
 
 
