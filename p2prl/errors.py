@@ -75,7 +75,7 @@ class PeerError(P2prlError):
 
 
 class Unreachable(PeerError):
-    """No answer, a dead connection, or a timeout."""
+    """No reply, a dead connection, or a timeout."""
 
     code = "unreachable"
 

@@ -129,14 +129,14 @@ class EnvironmentClient:
 
     async def _ask(self, item: ScoringItem) -> tuple[ScoringResult, float]:
         """Return the result, and the seconds it took without waiting for the process or starting it."""
-        reply, seconds = await self._timed(self._patience_s + group_s(len(item.answers)), groups=(item,))
+        reply, seconds = await self._timed(self._patience_s + group_s(len(item.completions)), groups=(item,))
         return reply.results[0], seconds
 
     async def _one_by_one(self, item: ScoringItem) -> ScoringResult:
         prompt, _ = await self._ask(
             ScoringItem(item.index, item.prompt_ids, ())
         )  # raises if the prompt ends the process
-        count = len(item.answers)
+        count = len(item.completions)
         if not prompt.prompt_ok:
             return zero_rewards(count, "the prompt has other tokens", prompt_ok=False)
         results: list[ScoringResult] = []
@@ -147,7 +147,7 @@ class EnvironmentClient:
             alone = ScoringItem(
                 index=item.index,
                 prompt_ids=item.prompt_ids,
-                answers=item.answers[one],
+                completions=item.completions[one],
                 finishes=item.finishes[one],
                 runs=item.runs[one],
             )

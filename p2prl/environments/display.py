@@ -41,7 +41,7 @@ class Turn(msgspec.Struct, frozen=True):
     pieces: tuple[Piece, ...] = ()
 
 
-class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
+class ShownCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
     """`num_tokens` counts the tokens that the policy sampled."""
 
     turns: tuple[Turn, ...]
@@ -59,7 +59,7 @@ class Shown(msgspec.Struct, frozen=True):
 
     index: int
     prompt: str
-    answers: tuple[Answer, ...] = ()
+    answers: tuple[ShownCompletion, ...] = ()  # the completions, under their released JSON key
     error: str = ""
 
 
@@ -70,21 +70,21 @@ def readable(shown: Shown, recipe: "Recipe") -> Shown:
     return msgspec.structs.replace(shown, answers=tuple(map(_highest_digit_first, shown.answers)))
 
 
-def _highest_digit_first(answer: Answer) -> Answer:
-    text = "".join(turn.text for turn in answer.turns)
-    detail = re.sub(r"(?<=^expected )\d+", lambda number: number[0][::-1], answer.detail)
+def _highest_digit_first(completion: ShownCompletion) -> ShownCompletion:
+    text = "".join(turn.text for turn in completion.turns)
+    detail = re.sub(r"(?<=^expected )\d+", lambda number: number[0][::-1], completion.detail)
     if text.strip() != text.strip()[::-1]:
         detail += f", generated lowest digit first as {text}"
-    return msgspec.structs.replace(answer, readable_text=text[::-1], readable_detail=detail)
+    return msgspec.structs.replace(completion, readable_text=text[::-1], readable_detail=detail)
 
 
 class Texts(Protocol):
     async def texts(self, parts: Sequence[tuple[int, ...]]) -> tuple[str, ...]: ...
 
 
-async def shown_answers(
+async def shown_completions(
     environment: Texts, trajectories: Sequence[Trajectory], versions: Sequence[Version] = ()
-) -> tuple[Answer, ...]:
+) -> tuple[ShownCompletion, ...]:
     """Decode the completions of a group in one request, and one more where `versions` sampled a completion together."""
     parts: list[tuple[int, ...]] = []
     begins: list[int] = []
@@ -95,13 +95,17 @@ async def shown_answers(
         parts += [completion.token_ids[end - length : end] for length, end in zip(runs, ends, strict=True)]
         parts += [()] * (len(runs) % 2)  # sampled and given parts alternate, from one completion to the next as well
     texts = await environment.texts(parts)
-    answers = tuple(map(_shown, trajectories, (texts[begin:] for begin in begins)))
+    completions = tuple(map(_shown, trajectories, (texts[begin:] for begin in begins)))
     if len(versions) < 2:
-        return answers
-    return tuple([await _in_pieces(environment, *each, versions) for each in zip(answers, trajectories, strict=True)])
+        return completions
+    return tuple(
+        [await _in_pieces(environment, *each, versions) for each in zip(completions, trajectories, strict=True)]
+    )
 
 
-async def _in_pieces(environment: Texts, answer: Answer, trajectory: Trajectory, versions: Sequence[Version]) -> Answer:
+async def _in_pieces(
+    environment: Texts, completion: ShownCompletion, trajectory: Trajectory, versions: Sequence[Version]
+) -> ShownCompletion:
     """Say which version sampled which part of the completion."""
     steps = list[tuple[int, int]]()
     parts = list[tuple[int, ...]]()
@@ -115,24 +119,24 @@ async def _in_pieces(environment: Texts, answer: Answer, trajectory: Trajectory,
             steps.append((turn, versions[segment.version].step))
             parts += [trajectory.completion.token_ids[begin:end], ()]  # texts of sampled and given parts alternate
     if len({step for _, step in steps}) < 2:
-        return answer
+        return completion
     texts = (await environment.texts(parts))[::2]
     pieces = [(turn, Piece(step, text)) for (turn, step), text in zip(steps, texts, strict=True)]
     return msgspec.structs.replace(
-        answer,
+        completion,
         turns=tuple(
             msgspec.structs.replace(each, pieces=tuple(piece for turn, piece in pieces if turn == number))
-            for number, each in enumerate(answer.turns)
+            for number, each in enumerate(completion.turns)
         ),
     )
 
 
-def _shown(trajectory: Trajectory, texts: Sequence[str]) -> Answer:
+def _shown(trajectory: Trajectory, texts: Sequence[str]) -> ShownCompletion:
     """`texts` begins with those of the completion."""
     completion = trajectory.completion
     runs = runs_of(completion.segments)
     turns = tuple(Turn(text, drawn=number % 2 == 0) for number, text in enumerate(texts[: len(runs)]))
-    return Answer(
+    return ShownCompletion(
         turns=turns,
         reward=trajectory.reward,
         detail=trajectory.detail,

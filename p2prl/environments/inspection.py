@@ -57,7 +57,7 @@ class CheckQuestion(msgspec.Struct, frozen=True, tag=True):
 Question = ListQuestion | ShowQuestion | ScoreQuestion | CheckQuestion
 
 
-class ListAnswer(msgspec.Struct, frozen=True, tag=True):
+class ListReply(msgspec.Struct, frozen=True, tag=True):
     environments: tuple[registry.Entry, ...]
 
 
@@ -72,7 +72,7 @@ class Shown(msgspec.Struct, frozen=True):
     said: tuple[str, ...] = ()
 
 
-class ShowAnswer(msgspec.Struct, frozen=True, tag=True):
+class ShowReply(msgspec.Struct, frozen=True, tag=True):
     name: str
     version: str
     num_prompts: int | None
@@ -85,13 +85,13 @@ class ShowAnswer(msgspec.Struct, frozen=True, tag=True):
     notes: tuple[str, ...] = ()  # on a data file
 
 
-class ScoreAnswer(msgspec.Struct, frozen=True, tag=True):
+class ScoreReply(msgspec.Struct, frozen=True, tag=True):
     reward: float
     detail: str
     said: tuple[str, ...] = ()
 
 
-class CheckAnswer(msgspec.Struct, frozen=True, tag=True):
+class CheckReply(msgspec.Struct, frozen=True, tag=True):
     """`reference` and `wrong` are the mean rewards of references and wrong completions; -1 if no reference is known.
 
     `for_nothing`: the mean reward of each trivial baseline.
@@ -145,13 +145,13 @@ def repeated(task: Guarded, index: int, answer: str, max_turns: int) -> list[str
     return answers
 
 
-def show(question: ShowQuestion) -> ShowAnswer:
+def show(question: ShowQuestion) -> ShowReply:
     task = open_guarded(question.spec, strict=False)
     (member, *_) = question.spec.members
 
     def shown(index: int) -> Shown:
         text = task.prompt(index)
-        right = task.right_answers(index)
+        right = task.references(index)
         try:
             reward = task.reward(index, right)[0] if right else None
             said = replies(task, index, right)
@@ -164,7 +164,7 @@ def show(question: ShowQuestion) -> ShowAnswer:
 
     environment = task.environment
     folders = [Path(folder) for folder in question.spec.folders]
-    return ShowAnswer(
+    return ShowReply(
         name=environment.name,
         version=environment.version,
         num_prompts=environment.num_prompts,
@@ -178,16 +178,16 @@ def show(question: ShowQuestion) -> ShowAnswer:
     )
 
 
-def score(question: ScoreQuestion) -> ScoreAnswer:
+def score(question: ScoreQuestion) -> ScoreReply:
     task = open_guarded(question.spec, strict=False)
     try:
         said = replies(task, question.index, question.answers)
-        return ScoreAnswer(*task.reward(question.index, question.answers), said)
+        return ScoreReply(*task.reward(question.index, question.answers), said)
     except RewardFailed as error:
-        return ScoreAnswer(0.0, str(error))
+        return ScoreReply(0.0, str(error))
 
 
-def check(question: CheckQuestion) -> CheckAnswer:
+def check(question: CheckQuestion) -> CheckReply:
     """Sample 100 prompts, twice, and score right and wrong completions."""
     task = open_guarded(question.spec, strict=True)
     max_turns = question.spec.rules.max_turns
@@ -215,7 +215,7 @@ def check(question: CheckQuestion) -> CheckAnswer:
     indices = [*range(NUM_CHECKED * 9 // 10), *range(HELD_OUT_FROM, HELD_OUT_FROM + NUM_CHECKED // 10)]
     prompts = [tried(prompt_s, task.prompt, index) for index in indices]
     has_grader = not question.spec.has_reward_code  # otherwise the grader's rewards are not the recipe's
-    known = [(tried([], task.right_answers, index) or ())[:max_turns] if has_grader else () for index in indices]
+    known = [(tried([], task.references, index) or ())[:max_turns] if has_grader else () for index in indices]
     right = [earned(index, answers) for index, answers in zip(indices, known, strict=True) if answers]
     wrong = [earned_by(index, text) for index in indices for text in WRONG]
     for_nothing, exploits = baseline_rewards(
@@ -242,7 +242,7 @@ def check(question: CheckQuestion) -> CheckAnswer:
         ] = None
     problems |= dict.fromkeys([*exploits, *changes(task, indices[:NUM_REPEATED], max_turns)])
     texts = [prompt for prompt in prompts if prompt is not None]
-    return CheckAnswer(
+    return CheckReply(
         name=environment.name,
         version=environment.version,
         members=dict(Counter(task.member(index).name for index in indices)),
@@ -284,7 +284,7 @@ def changes(task: Guarded, indices: Sequence[int], max_turns: int) -> list[str]:
 
 
 def main() -> int:
-    answer_file = os.fdopen(os.dup(1), "wb")
+    reply_file = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     try:
         asked = msgspec.json.decode(sys.stdin.buffer.read(), type=Question)
@@ -292,20 +292,20 @@ def main() -> int:
             restrict(asked.spec)
         match asked:
             case ListQuestion(folders):
-                answer = ListAnswer(tuple(registry.entries([Path(folder) for folder in folders])))
+                reply = ListReply(tuple(registry.entries([Path(folder) for folder in folders])))
             case ShowQuestion() as question:
-                answer = show(question)
+                reply = show(question)
             case ScoreQuestion() as question:
-                answer = score(question)
+                reply = score(question)
             case question:
-                answer = check(question)
+                reply = check(question)
         code = 0
     except P2prlError as error:
-        answer = Failed(str(error))
+        reply = Failed(str(error))
         code = 2 if isinstance(error, ConfigError) else 1
     # Texts of environments and names of files may hold what UTF-8 can't.
-    answer_file.write(json.dumps(msgspec.to_builtins(answer), ensure_ascii=False).encode("utf-8", "replace"))
-    answer_file.close()
+    reply_file.write(json.dumps(msgspec.to_builtins(reply), ensure_ascii=False).encode("utf-8", "replace"))
+    reply_file.close()
     return code
 
 

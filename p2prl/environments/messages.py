@@ -20,16 +20,18 @@ class ScoringItem(msgspec.Struct, frozen=True, array_like=True):
 
     index: int
     prompt_ids: tuple[int, ...]
-    answers: tuple[tuple[int, ...], ...]
+    completions: tuple[tuple[int, ...], ...]
     finishes: tuple[str, ...] = ()
     runs: tuple[tuple[int, ...], ...] = ()
 
 
 def scoring_item(prompt: Prompt, completions: Sequence[Completion]) -> ScoringItem:
-    answers = tuple(each.token_ids for each in completions)
+    token_ids = tuple(each.token_ids for each in completions)
     finishes = tuple(each.finish_reason for each in completions)
     runs = tuple(runs_of(each.segments) for each in completions)
-    return ScoringItem(index=prompt.index, prompt_ids=prompt.token_ids, answers=answers, finishes=finishes, runs=runs)
+    return ScoringItem(
+        index=prompt.index, prompt_ids=prompt.token_ids, completions=token_ids, finishes=finishes, runs=runs
+    )
 
 
 def scoring_item_of(group: Group) -> ScoringItem:

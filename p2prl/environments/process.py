@@ -84,7 +84,7 @@ def _start(
     return scorer, ready
 
 
-def answer(scorer: Scorer, request: Request) -> Result | Failed:
+def handle(scorer: Scorer, request: Request) -> Result | Failed:
     try:
         prompts = map(scorer.prompt, request.indices)
         results = map(scorer.check, request.groups)
@@ -105,7 +105,7 @@ def answer(scorer: Scorer, request: Request) -> Result | Failed:
 def serve(scorer: Scorer, pipe: BlockingPipe[Request]) -> None:
     while True:
         try:
-            pipe.send(answer(scorer, pipe.receive()))
+            pipe.send(handle(scorer, pipe.receive()))
         except PipeClosed:
             return
 

@@ -70,19 +70,21 @@ class Stops(Protocol):
     def ends_as_said(self, token_ids: Sequence[int], finish_reason: str) -> bool: ...
 
 
-def group_s(num_answers: int) -> float:
+def group_s(num_completions: int) -> float:
     """Return the time limit for scoring a group."""
-    return MAX_SLOW_COMPLETIONS * COMPLETION_S + num_answers * MEAN_COMPLETION_S
+    return MAX_SLOW_COMPLETIONS * COMPLETION_S + num_completions * MEAN_COMPLETION_S
 
 
-def zero_rewards(num_answers: int, why: str, *, prompt_ok: bool = True, **flaw: Any) -> ScoringResult:
-    return ScoringResult(prompt_ok, (0.0,) * num_answers, (_clean(why)[:MAX_DETAIL_CHARACTERS],) * num_answers, **flaw)
+def zero_rewards(num_completions: int, why: str, *, prompt_ok: bool = True, **flaw: Any) -> ScoringResult:
+    return ScoringResult(
+        prompt_ok, (0.0,) * num_completions, (_clean(why)[:MAX_DETAIL_CHARACTERS],) * num_completions, **flaw
+    )
 
 
-def too_slow(num_answers: int) -> ScoringResult:
+def too_slow(num_completions: int) -> ScoringResult:
     """Refuse the group instead of giving 0: a machine's speed must not decide a reward."""
-    why = f"not judged: its answers took longer than {group_s(num_answers):g} s together"
-    return zero_rewards(num_answers, why, too_slow=True)
+    why = f"not judged: its answers took longer than {group_s(num_completions):g} s together"
+    return zero_rewards(num_completions, why, too_slow=True)
 
 
 class Scorer:
@@ -128,7 +130,7 @@ class Scorer:
             warnings.append(f"{len(too_long):,} of the first {len(indices):,} prompts are skipped for their length")
         return Preview(
             prompt=_clean(self._tokenizer.decode_verbatim(self.prompt(0).token_ids)),
-            reference=_clean(next(iter(self._environment.right_answers(0)), "")),
+            reference=_clean(next(iter(self._environment.references(0)), "")),
             too_long=tuple(warnings),
         )
 
@@ -136,8 +138,8 @@ class Scorer:
         return RewardInput(
             messages=tuple(with_preamble(self._prompts.preamble, self._messages(item.index))),
             columns_json=json.dumps(self._environment.columns(item.index)),
-            completions=tuple(map(self.text, item.answers)),
-            completion_ids=item.answers,
+            completions=tuple(map(self.text, item.completions)),
+            completion_ids=item.completions,
         )
 
     def text(self, token_ids: Sequence[int]) -> str:
@@ -167,7 +169,7 @@ class Scorer:
 
     def check(self, item: ScoringItem) -> ScoringResult:
         """Check a group's prompt tokens for admission, and score its completions."""
-        count = len(item.answers)
+        count = len(item.completions)
         try:
             wrong = "" if self.prompt(item.index).token_ids == item.prompt_ids else "the prompt has other tokens"
         except (RewardFailed, ConfigError) as error:
@@ -190,8 +192,8 @@ class Scorer:
         details = []
         num_slow = 0
         known = dict[Any, tuple[float, str]]()
-        for place in range(len(item.answers)):
-            same = tuple(each[place : place + 1] for each in (item.answers, item.runs, item.finishes))
+        for place in range(len(item.completions)):
+            same = tuple(each[place : place + 1] for each in (item.completions, item.runs, item.finishes))
             try:
                 if same not in known or num_slow >= MAX_SLOW_COMPLETIONS:
                     with self._within(COMPLETION_S):
@@ -202,14 +204,14 @@ class Scorer:
                 detail = str(error)
                 num_slow += isinstance(error, RanTooLong)
             except TurnMismatch as error:
-                return zero_rewards(len(item.answers), f"answer {place}: {error}", bad_turns=place)
+                return zero_rewards(len(item.completions), f"answer {place}: {error}", bad_turns=place)
             rewards.append(reward)
             details.append(_clean(name + detail)[:MAX_DETAIL_CHARACTERS])
         return ScoringResult(True, tuple(rewards), tuple(details))
 
     def _score(self, item: ScoringItem, place: int, num_slow: int) -> tuple[float, str]:
         """Return reward and detail of one completion, after `num_slow` others that ran too long."""
-        parts = split_turns(item.answers[place], item.runs[place] if item.runs else ())
+        parts = split_turns(item.completions[place], item.runs[place] if item.runs else ())
         try:
             if num_slow >= MAX_SLOW_COMPLETIONS:
                 raise RewardFailed(f"not judged: {num_slow} answers of this group ran too long")
@@ -266,7 +268,7 @@ class Scorer:
         """Return the first completion that goes on after a stop string, or wrongly claims to end with one; -1 if none."""
         if self._stops is None:
             return -1
-        for place, (token_ids, reason) in enumerate(zip(item.answers, item.finishes, strict=False)):
+        for place, (token_ids, reason) in enumerate(zip(item.completions, item.finishes, strict=False)):
             *before, last = split_turns(token_ids, item.runs[place] if item.runs else ()).drawn
             ends = [*((turn, "stop") for turn in before), (last, reason)]
             if not all(self._stops.ends_as_said(turn, how) for turn, how in ends):

@@ -26,7 +26,7 @@ SURE_BYTES = bytes([*range(0x38), *range(0x80, 0xFF)])  # highest bytes of float
 REWARD_TOLERANCE = 1e-6
 MAX_VERDICT_MESSAGE = 256
 PROMPT_BYTES = 512 * 2**10  # for a group without its completions: a prompt of 100,000 tokens
-ANSWER_BYTES = 4096  # for a completion without its tokens
+COMPLETION_BYTES = 4096  # for a completion without its tokens
 TOKEN_BYTES = 13  # an id, a log-prob, its part of the segments
 
 REASONS: dict[str, str] = {
@@ -123,8 +123,8 @@ def rules_of(
 def max_bytes(rules: AdmissionRules) -> int:
     """Return the largest size of a sealed group under these rules. Larger groups are not pulled."""
     given = rules.turns.max_given_tokens if rules.turns.max_turns > 1 else 0
-    answer = ANSWER_BYTES + TOKEN_BYTES * (rules.turns.max_turns * rules.sampling.max_new_tokens + given)
-    return min(limit_of(Group), PROMPT_BYTES + (rules.hard_group_size or rules.group_size) * answer)
+    completion_bytes = COMPLETION_BYTES + TOKEN_BYTES * (rules.turns.max_turns * rules.sampling.max_new_tokens + given)
+    return min(limit_of(Group), PROMPT_BYTES + (rules.hard_group_size or rules.group_size) * completion_bytes)
 
 
 def examine(group: Group, group_id: bytes, signer: str, rules: AdmissionRules, known: Knowledge) -> str:
@@ -134,7 +134,7 @@ def examine(group: Group, group_id: bytes, signer: str, rules: AdmissionRules, k
         or already_here(group, group_id, known)
         or _wrong_age(group, rules, known)
         or _wrong_lottery(group, rules, known)
-        or _wrong_answers(group, rules)
+        or _wrong_completions(group, rules)
     )
 
 
@@ -212,7 +212,7 @@ def _wrong_lottery(group: Group, rules: AdmissionRules, known: Knowledge) -> str
     return "" if len(group.trajectories) == size else "wrong_size"
 
 
-def _wrong_answers(group: Group, rules: AdmissionRules) -> str:
+def _wrong_completions(group: Group, rules: AdmissionRules) -> str:
     used = {segment.version for trajectory in group.trajectories for segment in trajectory.completion.segments}
     # A version without a token would only make the group look younger.
     if used != set(range(len(group.versions))) or len(set(group.versions)) != len(group.versions):

@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
-from p2prl.environments.display import Answer, Shown, Turn, Written, cut_middle, shown_answers
+from p2prl.environments.display import Shown, ShownCompletion, Turn, Written, cut_middle, shown_completions
 from p2prl.errors import P2prlError, PeerError
 from p2prl.network.transport import MAX_ITEM_BYTES
 from p2prl.records import Group, Name, PeerId, Version, Wire
@@ -23,7 +23,7 @@ from p2prl.runtime import codec
 
 MAX_VERSIONS = 64
 MAX_PROMPTS = 8
-MAX_ANSWERS = 16
+MAX_COMPLETIONS = 16
 MAX_CHARACTERS = 4000  # of a prompt, or of all turns of a completion
 MAX_BYTES = MAX_ITEM_BYTES
 
@@ -40,7 +40,7 @@ class Evaluated(Wire, frozen=True):
     def written(self) -> list[Written]:
         """Return the groups that can be shown."""
         about = str(self.version), self.version.step, self.maker, self.name, self.at
-        groups = (each for each in self.groups if 0 < len(each.answers) <= MAX_ANSWERS)
+        groups = (each for each in self.groups if 0 < len(each.answers) <= MAX_COMPLETIONS)
         means = ((sum(one.reward for one in each.answers) / len(each.answers), each) for each in groups)
         return [Written(*about, mean, each) for mean, each in means if math.isfinite(mean)]
 
@@ -84,18 +84,20 @@ async def shown_group(environment: EnvironmentPort, group: Group, max_characters
     """Return the texts of a group, each cut to `max_characters`, or why there are none."""
     try:
         (prompt,) = await environment.prompts([group.prompt_index])
-        answers = await shown_answers(environment, group.trajectories, group.versions)
+        completions = await shown_completions(environment, group.trajectories, group.versions)
     except P2prlError as error:
         return Shown(group.prompt_index, "", error=str(error))
     return Shown(
         group.prompt_index,
         cut_middle(prompt.text, max_characters),
-        tuple(_cut(each, max_characters) for each in answers),
+        tuple(_cut(each, max_characters) for each in completions),
     )
 
 
-def _cut(answer: Answer, max_characters: int) -> Answer:
-    return msgspec.structs.replace(answer, turns=tuple(_cut_turn(turn, max_characters) for turn in answer.turns))
+def _cut(completion: ShownCompletion, max_characters: int) -> ShownCompletion:
+    return msgspec.structs.replace(
+        completion, turns=tuple(_cut_turn(turn, max_characters) for turn in completion.turns)
+    )
 
 
 def _cut_turn(turn: Turn, max_characters: int) -> Turn:

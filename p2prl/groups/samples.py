@@ -31,7 +31,7 @@ from p2prl.runtime.identity import friendly_name
 
 METHOD = "sample"
 EVALUATED = "evaluated"
-ASK_S = 5.0  # for the leader's whole answer
+ASK_S = 5.0  # for the leader's whole reply
 SEARCH_S = 5.0
 MAX_SEARCHED = 1024  # for texts among groups that are here
 MAX_CHARACTERS = 20_000
@@ -51,7 +51,7 @@ class SampleReply(Wire, frozen=True):
 
 
 class EvaluatedRequest(Wire, frozen=True):
-    """Asks for the held-out answers of the evaluated version nearest to `step`."""
+    """Asks for the held-out completions of the evaluated version nearest to `step`."""
 
     step: Count
 
@@ -61,7 +61,7 @@ def place(order: str, step: int, reward: float) -> tuple[float, int]:
     return {"best": -reward, "worst": reward}.get(order, 0.0), -step
 
 
-class Answers:
+class SampleReader:
     def __init__(
         self,
         context: NodeContext,
@@ -117,7 +117,7 @@ class Answers:
         return Reading(source, note, found)
 
     async def compare(self, step: int | None, beside: int, task: str, limit: int) -> Reading:
-        """Return pairs of groups: the answers of two evaluated versions to one held-out prompt. None is the newest."""
+        """Return pairs of groups: the completions of two evaluated versions to one held-out prompt. None is the newest."""
         one, other = [await self._evaluated(each) for each in (beside, 2**53 if step is None else step)]
         if one is None or other is None or one.version == other.version:
             return Reading(note="only evaluated versions can be compared, and no two of them are near these numbers")
@@ -131,7 +131,7 @@ class Answers:
         return Reading(other.maker, note, tuple(groups))
 
     async def _evaluated(self, step: int) -> Evaluated | None:
-        """Return the answers of the version nearest to `step`, of those that this node and the leader have."""
+        """Return the completions of the version nearest to `step`, of those that this node and the leader have."""
         context = self._context
         leader = self._leadership.leader
         found = [await asyncio.to_thread(read_evaluated, context.home.evaluated, step)]
@@ -185,9 +185,9 @@ class Answers:
             if len(found) == limit or self._context.now() > until:
                 break
             shown = readable(await shown_group(self._environment, group, most), self._context.recipe)
-            about = [group.environment, shown.prompt, *(answer.detail for answer in shown.answers)]
-            about += [turn.text for answer in shown.answers for turn in answer.turns]
-            about += [answer.readable_text for answer in shown.answers]
+            about = [group.environment, shown.prompt, *(completion.detail for completion in shown.answers)]
+            about += [turn.text for completion in shown.answers for turn in completion.turns]
+            about += [completion.readable_text for completion in shown.answers]
             if task and not any(task.casefold() in text.casefold() for text in about):
                 continue
             version = group.versions[0]

@@ -43,7 +43,7 @@ class Counts:
     """Counted since this daemon started."""
 
     groups: int = 0  # made here
-    answers: int = 0
+    completions: int = 0
     admitted: int = 0  # our groups that the leader admitted
     too_old: int = 0  # our groups that we gave up before a step used them
     refused: dict[str, int] = field(default_factory=dict)  # our groups that the leader refused, by reason
@@ -127,7 +127,7 @@ class Groups:
         header = header_of(group, codec.sealed_id(sealed), len(sealed))
         self._save(group, header, sealed, "own")
         self.counts.groups += 1
-        self.counts.answers += len(group.trajectories)
+        self.counts.completions += len(group.trajectories)
         return header
 
     def _save(self, group: Group, header: GroupHeader, sealed: bytes, state: str) -> None:

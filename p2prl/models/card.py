@@ -103,8 +103,8 @@ def _num_groups(chain: Sequence[Manifest]) -> int:
 
 def _span(part: Sequence[Manifest], scores: Mapping[int, float]) -> Span:
     pairs = [pair for one in part for pair in zip(one.group_rewards, one.group_answers, strict=False)]
-    num_answers = sum(answers for _, answers in pairs)
-    total = math.fsum(reward * answers for reward, answers in pairs if math.isfinite(reward))
+    num_answers = sum(completions for _, completions in pairs)
+    total = math.fsum(reward * completions for reward, completions in pairs if math.isfinite(reward))
     tried = [one.version.step for one in part if one.version.step in scores]
     return Span(
         first=part[0].version.step,

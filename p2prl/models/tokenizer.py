@@ -16,7 +16,7 @@ from p2prl.models.chat_template import ChatTemplate, Prompt, TemplateOptions, Te
 
 _RULE = "p2prl chat prompt 1: one user message, then the generation prompt"
 _TURN_RULE = "p2prl chat turn 1: the answer as it was drawn, its end, one user message, the generation prompt"
-_ANSWER = "p2prl-answer"  # placeholder for a completion in the chat template
+_COMPLETION = "p2prl-answer"  # placeholder for a completion in the chat template
 _SAID = "p2prl-said"  # placeholder for the user's next message
 _ROLES = ("user", "assistant", "user")
 _PROBE = "State 12 + 7 = ?\n\tna\u00efve \u4f60\u597d  x"
@@ -78,9 +78,9 @@ class FolderTokenizer:
     def encode_turn(self, text: str, last: int) -> list[int]:
         if self.template is None:
             return self._plain(f"\n{text}\n")
-        after = _after_answer(self.template, text)
+        after = _after_completion(self.template, text)
         if last in self.stop_ids:  # the completion has its end token already
-            head = _after_answer(self.template, _SAID).partition(_SAID)[0]  # `text` may look like an end token
+            head = _after_completion(self.template, _SAID).partition(_SAID)[0]  # `text` may look like an end token
             first = min((end for end in self._ends if end in head), key=head.find, default="")
             if first == self._ends[self.stop_ids.index(last)]:  # after another end token the template's own follows
                 after = after[head.find(first) + len(first) :]
@@ -127,9 +127,9 @@ class FolderTokenizer:
             return []
 
 
-def _after_answer(template: ChatTemplate, text: str) -> str:
+def _after_completion(template: ChatTemplate, text: str) -> str:
     """Return what the chat template writes between a completion and the next one."""
-    contents = ("?", _ANSWER, text)
+    contents = ("?", _COMPLETION, text)
     messages = [{"role": role, "content": content} for role, content in zip(_ROLES, contents, strict=True)]
     try:
         whole = template.render(messages)
@@ -137,7 +137,7 @@ def _after_answer(template: ChatTemplate, text: str) -> str:
         raise ConfigError(
             f"the model's chat template can't take several turns: {error.reason}; use another model"
         ) from None
-    before, _, after = whole.partition(_ANSWER)
+    before, _, after = whole.partition(_COMPLETION)
     if before == whole:
         raise ConfigError("the model's chat template leaves earlier answers out: no turns; use another model")
     return after

@@ -43,7 +43,7 @@ def decode_request(data: bytes) -> tuple[str, bytes]:
         raise BadRecord("a method's name is not text") from None
 
 
-async def answer(handler: CallHandler, method: str, peer: str, body: bytes) -> bytes:
+async def handle_call(handler: CallHandler, method: str, peer: str, body: bytes) -> bytes:
     """Return the handler's reply or error, encoded."""
     try:
         reply = await handler(peer, body)
@@ -51,11 +51,11 @@ async def answer(handler: CallHandler, method: str, peer: str, body: bytes) -> b
         return _OK + reply
     except PeerError as error:
         return encode_failure(error)
-    except Exception as error:  # noqa: BLE001  a bug of ours is an answer too
+    except Exception as error:  # noqa: BLE001  a bug of ours is a reply too
         return encode_failure(_handler_failed(method, error))
 
 
-async def answer_stream(handler: StreamHandler, method: str, peer: str, body: bytes) -> AsyncGenerator[bytes, None]:
+async def handle_stream(handler: StreamHandler, method: str, peer: str, body: bytes) -> AsyncGenerator[bytes, None]:
     """Yield the handler's items. Raises nothing but PeerErrors."""
     try:
         async with closing(handler(peer, body)) as items:
@@ -64,7 +64,7 @@ async def answer_stream(handler: StreamHandler, method: str, peer: str, body: by
                 yield item
     except PeerError:
         raise
-    except Exception as error:  # noqa: BLE001  a bug of ours is an answer too
+    except Exception as error:  # noqa: BLE001  a bug of ours is a reply too
         raise _handler_failed(method, error) from None
 
 

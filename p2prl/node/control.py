@@ -10,7 +10,7 @@ from p2prl.core.supervisor import Supervisor
 from p2prl.environments.display import Reading
 from p2prl.evaluation.best import find_best
 from p2prl.evaluation.curves import changes_of
-from p2prl.groups.samples import Answers
+from p2prl.groups.samples import SampleReader
 from p2prl.node import status as snapshot
 from p2prl.node.credit import Credits
 from p2prl.node.curve import Curve
@@ -42,7 +42,7 @@ class Control:
         self._heads = deque[tuple[float, int]](maxlen=MAX_HEADS)  # time, newest step
         self._usage = UsageMeter()
         self.logs_source: Logs | None = None
-        self.find_answers: Callable[[], Answers | None] = lambda: None
+        self.find_samples: Callable[[], SampleReader | None] = lambda: None
         self.child_pids: Callable[[], list[int]] = list
         self.origins: dict[str, str] = {}
         self.title = ""  # of the recipe, for people
@@ -97,10 +97,10 @@ class Control:
     async def answers(
         self, order: str, step: int | None, peer: str, task: str, limit: int, beside: int | None
     ) -> Reading:
-        answers = self.find_answers()
-        if answers and beside is not None:
-            return await answers.compare(step, beside, task, limit)
-        return await answers.read(order, step, peer, task, limit) if answers else Reading(note="the node is starting")
+        samples = self.find_samples()
+        if samples and beside is not None:
+            return await samples.compare(step, beside, task, limit)
+        return await samples.read(order, step, peer, task, limit) if samples else Reading(note="the node is starting")
 
     async def credit(self) -> dict[str, Credit]:
         return await asyncio.to_thread(self._credits.read, self._context.unix())

@@ -16,7 +16,7 @@ from p2prl.config import NodeConfig
 from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.client import EnvironmentClient
-from p2prl.environments.display import Shown, shown_answers, trajectories_of
+from p2prl.environments.display import Shown, shown_completions, trajectories_of
 from p2prl.environments.messages import ScoringResult
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.rewards.client import RewardCodeRefused
@@ -26,7 +26,7 @@ from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Prompt, Version
 from p2prl.rollout.engine_client import EngineClient, engine_child, was_killed
-from p2prl.rollout.sampler import Answered, Batch, PromptChoice, Sampler, call_seed, in_work, next_batch
+from p2prl.rollout.sampler import Batch, PromptChoice, SampledGroup, Sampler, call_seed, in_work, next_batch
 from p2prl.runtime.paths import Home
 
 EVAL_BATCH = 64  # completions
@@ -161,7 +161,7 @@ class LocalRollouts:
             )
             yield await self._scored([batch async for batch in sampled])
 
-    async def _shown(self, group: Answered, result: ScoringResult) -> Shown:
+    async def _shown(self, group: SampledGroup, result: ScoringResult) -> Shown:
         prompt = group.prompt
         if not result.prompt_ok:
             return Shown(prompt.index, prompt.text, error=result.details[0] if result.details else "")
@@ -169,7 +169,7 @@ class LocalRollouts:
         for place in {result.bad_finish, result.bad_turns} - {-1}:
             detail = f"{trajectories[place].detail} (other peers would refuse this answer)"
             trajectories[place] = msgspec.structs.replace(trajectories[place], detail=detail)
-        return Shown(prompt.index, prompt.text, await shown_answers(self._environment, trajectories))
+        return Shown(prompt.index, prompt.text, await shown_completions(self._environment, trajectories))
 
 
 def local_rollouts(

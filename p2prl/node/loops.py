@@ -16,7 +16,7 @@ from p2prl.evaluation.evaluator import Evaluator
 from p2prl.groups import admission
 from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.exchange import GroupExchange
-from p2prl.groups.samples import Answers
+from p2prl.groups.samples import SampleReader
 from p2prl.groups.scoring import ScoringLoop
 from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.audits import WorkerSuspicion
@@ -70,7 +70,7 @@ class Loops:
         self.succession = Succession(stores)
         self.admission: AdmissionLoop | None = None
         self.exchange: GroupExchange | None = None
-        self.answers: Answers | None = None
+        self.samples: SampleReader | None = None
         self.rollout: RolloutLoop | None = None
         self.learner: LearnerLoop | None = None
 
@@ -90,7 +90,7 @@ class Loops:
             context, peers, versions, groups, verdicts, ports.environment, rules, self.follower.manifests.learn
         )
         self.exchange = GroupExchange(context, peers, versions, leadership, groups, self.admission, verdicts)
-        self.answers = Answers(context, peers, leadership, groups, self.exchange, ports.environment)
+        self.samples = SampleReader(context, peers, leadership, groups, self.exchange, ports.environment)
         await self.peers.dial()
         await self._check_network()
         supervisor.start("succession", self.succession.run)

@@ -142,7 +142,7 @@ class Node:
         self._sensors = Sensors(stores.context)
         self.control = Control(stores, self.loops.supervisor, self.stop)
         self.control.child_pids = lambda: [child.pid for child in children if child.pid]
-        self.control.find_answers = lambda: self.loops.answers
+        self.control.find_samples = lambda: self.loops.samples
         self._server: Server | None = None
         self.on_started: Callable[[], None] = lambda: None
         self.is_switching = False  # it ends in order to start again with `Lineage.chosen`

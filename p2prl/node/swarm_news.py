@@ -46,7 +46,7 @@ class News(Wire, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True):
-    """The answer of a swarm. `why` says why there is none, "" where it lives."""
+    """The reply of a swarm. `why` says why there is none, "" where it lives."""
 
     listed: Listed
     why: str = ""

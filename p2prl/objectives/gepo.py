@@ -13,12 +13,12 @@ from p2prl.objectives.objective import (
     Loss,
     Metrics,
     Options,
-    answer_mean,
-    answer_share,
+    completion_mean,
+    completion_share,
     objective,
     require_one_of,
     require_positive,
-    within_answer,
+    within_completion,
 )
 from p2prl.objectives.vcpo import min_variance_advantage
 
@@ -32,11 +32,11 @@ def log_weight(batch: Batch, logp: Tensor, is_near: Tensor | None = None) -> Ten
     """
     scale = batch.log_expectation
     if is_near is not None:
-        scale = torch.where(is_near, within_answer(batch, torch.where(batch.mask, batch.behavior_logp, 0.0)), scale)
-    return torch.clamp(within_answer(batch, logp) - scale, -LOG_WEIGHT_LIMIT, LOG_WEIGHT_LIMIT)
+        scale = torch.where(is_near, within_completion(batch, torch.where(batch.mask, batch.behavior_logp, 0.0)), scale)
+    return torch.clamp(within_completion(batch, logp) - scale, -LOG_WEIGHT_LIMIT, LOG_WEIGHT_LIMIT)
 
 
-def near_answers(batch: Batch, logp: Tensor, near: float, near_age: int | None, near_from: int) -> Tensor:
+def near_completions(batch: Batch, logp: Tensor, near: float, near_age: int | None, near_from: int) -> Tensor:
     """bool [B]: the completion's `drift` is below `near`, and none of its tokens is older than `near_age` versions.
 
     No completion is near before version `near_from`.
@@ -53,7 +53,7 @@ def drift(batch: Batch, logp: Tensor) -> Tensor:
     Log-ratios within +-20. Source: the KL penalty of the code of HeteroRL's authors.
     """
     moved = -token_log_ratio(batch, logp).clamp(-LOG_WEIGHT_LIMIT, LOG_WEIGHT_LIMIT)
-    return within_answer(batch, torch.expm1(moved) - moved)
+    return within_completion(batch, torch.expm1(moved) - moved)
 
 
 def band(batch: Batch, clip: float | None, age_band: bool) -> tuple[Tensor, Tensor]:
@@ -95,7 +95,7 @@ def weigh(
     require_positive(
         clip=clip, clip_high=clip_high, near=near or None, near_age=near_age or None, near_from=near_from or None
     )
-    is_near = near_answers(batch, logp, near, near_age, near_from)
+    is_near = near_completions(batch, logp, near, near_age, near_from)
     low, high = band(batch, clip, age_band)
     if clip is not None and clip_high is not None:
         high = torch.where(is_near, high, band(batch, clip_high, age_band)[1])
@@ -112,10 +112,10 @@ def weight_metrics(batch: Batch, weight: Tensor, clipped: Tensor) -> Metrics:
     fresh = (torch.where(batch.mask, batch.age, 0) == 0).all(1)
     return {
         "gepo_weight_mean": float(torch.where(batch.live, weight, 0.0).sum()) / max(batch.num_answers, 1.0),
-        "clip_fraction": answer_share(batch, clipped),
-        "clip_fraction_positive": answer_share(batch, clipped & (batch.advantage > 0)),
-        "clip_fraction_negative": answer_share(batch, clipped & (batch.advantage < 0)),
-        "clip_fraction_fresh": answer_share(batch, clipped & fresh),
+        "clip_fraction": completion_share(batch, clipped),
+        "clip_fraction_positive": completion_share(batch, clipped & (batch.advantage > 0)),
+        "clip_fraction_negative": completion_share(batch, clipped & (batch.advantage < 0)),
+        "clip_fraction_fresh": completion_share(batch, clipped & fresh),
     }
 
 
@@ -151,9 +151,9 @@ def gepo(
     log_weights, low, high = weigh(batch, logp, clip, clip_high, age_band, near, near_age, near_from)
     weight = log_weights.exp()
     bounded = torch.minimum(torch.maximum(weight, low), high)
-    loss = -answer_mean(batch, torch.minimum(weight * batch.advantage, bounded * batch.advantage))
+    loss = -completion_mean(batch, torch.minimum(weight * batch.advantage, bounded * batch.advantage))
     if kl:
-        loss = loss + kl * answer_mean(batch, drift(batch, logp))
+        loss = loss + kl * completion_mean(batch, drift(batch, logp))
     held = weight.detach()
     return loss, weight_metrics(batch, held, is_clipped(batch, held, low, high))
 
@@ -205,8 +205,11 @@ def gepo_vcpo(
         advantage = min_variance_advantage(batch, omega, leave_one_out=leave_one_out)
     if min_spread is not None:
         advantage = advantage / batch.group_spread.clamp(min=min_spread)
-    loss = -answer_mean(batch, torch.where(clipped, 0.0 * weight, weight * advantage))
+    loss = -completion_mean(batch, torch.where(clipped, 0.0 * weight, weight * advantage))
     if kl:
-        loss = loss + kl * answer_mean(batch, drift(batch, logp))
-    share = answer_share(batch, torch.full_like(batch.live, min_variance))
+        loss = loss + kl * completion_mean(batch, drift(batch, logp))
+    share = completion_share(batch, torch.full_like(batch.live, min_variance))
     return loss, weight_metrics(batch, held, clipped) | {"baseline_min_variance": share}
+
+
+near_answers = near_completions  # its released name

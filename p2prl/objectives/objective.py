@@ -132,7 +132,7 @@ def one_of(name: str, value: str, choices: tuple[str, ...]) -> None:
     require_one_of(choices, **{name: value})
 
 
-def answer_mean(batch: Batch, terms: Tensor) -> Tensor:
+def completion_mean(batch: Batch, terms: Tensor) -> Tensor:
     """(1/B) sum over live completions of terms [B]; 0 with gradient 0 where there are none."""
     return torch.where(batch.live, terms, 0.0 * terms).sum() / max(batch.num_answers, 1.0)
 
@@ -142,15 +142,21 @@ def token_mean(batch: Batch, terms: Tensor) -> Tensor:
     return torch.where(batch.mask, terms, 0.0 * terms).sum() / max(batch.num_tokens, 1.0)
 
 
-def within_answer(batch: Batch, terms: Tensor) -> Tensor:
+def within_completion(batch: Batch, terms: Tensor) -> Tensor:
     """[B], (1/T_i) sum over the completion's sampled tokens of terms [B, T]."""
     return torch.where(batch.mask, terms, 0.0 * terms).sum(1) / batch.length
 
 
-def answer_share(batch: Batch, chosen: Tensor) -> float:
+def completion_share(batch: Batch, chosen: Tensor) -> float:
     """Share of the whole batch's completions that are chosen (bool [B]) and in this micro-batch."""
     return float((chosen & batch.live).sum()) / max(batch.num_answers, 1.0)
 
 
 def token_share(batch: Batch, chosen: Tensor) -> float:
     return float((chosen & batch.mask).sum()) / max(batch.num_tokens, 1.0)
+
+
+# Released names, in which "answer" means completion.
+answer_mean = completion_mean
+answer_share = completion_share
+within_answer = within_completion

@@ -13,12 +13,12 @@ from p2prl.objectives.batch import Batch, normalised_advantage, token_ratio
 from p2prl.objectives.objective import (
     Loss,
     Metrics,
-    answer_mean,
+    completion_mean,
     objective,
     require_positive,
     token_mean,
     token_share,
-    within_answer,
+    within_completion,
 )
 
 
@@ -48,7 +48,7 @@ def grpo(batch: Batch, logp: Tensor, *, clip: float = 0.2) -> Loss:
     require_positive(clip=clip)
     advantage = normalised_advantage(batch)[:, None]
     ratio = token_ratio(batch, logp)
-    loss = -answer_mean(batch, within_answer(batch, surrogate(ratio, advantage, clip, clip)))
+    loss = -completion_mean(batch, within_completion(batch, surrogate(ratio, advantage, clip, clip)))
     return loss, clip_metrics(batch, clipped(ratio, advantage, clip, clip), advantage)
 
 
@@ -62,7 +62,7 @@ def dr_grpo(batch: Batch, logp: Tensor, *, max_length: float, clip: float = 0.2)
     advantage = batch.advantage[:, None]
     ratio = token_ratio(batch, logp)
     terms = torch.where(batch.mask, surrogate(ratio, advantage, clip, clip), 0.0 * ratio)
-    loss = -answer_mean(batch, terms.sum(1)) / max_length
+    loss = -completion_mean(batch, terms.sum(1)) / max_length
     return loss, clip_metrics(batch, clipped(ratio, advantage, clip, clip), advantage)
 
 

@@ -22,12 +22,12 @@ from p2prl.objectives.batch import (
 from p2prl.objectives.objective import (
     Loss,
     Options,
-    answer_mean,
-    answer_share,
+    completion_mean,
+    completion_share,
     objective,
     require_positive,
     token_mean,
-    within_answer,
+    within_completion,
 )
 from p2prl.objectives.ppo import clipped, surrogate
 
@@ -47,7 +47,7 @@ def _masked_log_weights(batch: Batch, logp: Tensor, options: Options) -> Tensor:
 @objective(per="answer")
 def reinforce(batch: Batch, logp: Tensor) -> Loss:
     """-(1/B) sum_i (1/T_i) sum_t p A, no correction for staleness: what collapses first. Source: Williams 1992."""
-    return -answer_mean(batch, within_answer(batch, logp) * batch.advantage), {}
+    return -completion_mean(batch, within_completion(batch, logp) * batch.advantage), {}
 
 
 @objective(per="answer")
@@ -58,10 +58,10 @@ def gspo(batch: Batch, logp: Tensor, *, clip_low: float = 3e-4, clip_high: float
     """
     require_positive(clip_low=clip_low, clip_high=clip_high)
     advantage = normalised_advantage(batch)
-    mean = within_answer(batch, token_log_ratio(batch, logp))
+    mean = within_completion(batch, token_log_ratio(batch, logp))
     ratio = torch.exp(mean.clamp(-RATIO_LIMIT, RATIO_LIMIT))
-    loss = -answer_mean(batch, surrogate(ratio, advantage, clip_low, clip_high))
-    return loss, {"clip_fraction": answer_share(batch, clipped(ratio, advantage, clip_low, clip_high))}
+    loss = -completion_mean(batch, surrogate(ratio, advantage, clip_low, clip_high))
+    return loss, {"clip_fraction": completion_share(batch, clipped(ratio, advantage, clip_low, clip_high))}
 
 
 @objective(per="answer", log_weights=truncated_log_weights)
@@ -73,8 +73,8 @@ def tis(batch: Batch, logp: Tensor, *, cap: float = 2.0) -> Loss:
     require_positive(cap=cap)
     log_weight = sequence_log_ratio(batch, logp)
     weight = torch.exp(log_weight.clamp(max=math.log(cap)))
-    loss = -answer_mean(batch, weight * normalised_advantage(batch) * within_answer(batch, logp))
-    return loss, {"capped_fraction": answer_share(batch, log_weight > math.log(cap))}
+    loss = -completion_mean(batch, weight * normalised_advantage(batch) * within_completion(batch, logp))
+    return loss, {"capped_fraction": completion_share(batch, log_weight > math.log(cap))}
 
 
 @objective(per="answer", log_weights=_masked_log_weights)
@@ -84,8 +84,8 @@ def mis(batch: Batch, logp: Tensor, *, cap: float = 2.0) -> Loss:
     log_weight = sequence_log_ratio(batch, logp)
     over = log_weight > math.log(cap)
     weight = torch.where(over, 0.0, torch.exp(log_weight.clamp(max=math.log(cap))))
-    loss = -answer_mean(batch, weight * normalised_advantage(batch) * within_answer(batch, logp))
-    return loss, {"capped_fraction": answer_share(batch, over)}
+    loss = -completion_mean(batch, weight * normalised_advantage(batch) * within_completion(batch, logp))
+    return loss, {"capped_fraction": completion_share(batch, over)}
 
 
 @objective(per="token")

@@ -16,7 +16,14 @@ from torch import Tensor
 
 from p2prl.objectives.batch import Batch, require_whole_groups, sequence_log_ratio
 from p2prl.objectives.groups import group_index, group_max, group_sum
-from p2prl.objectives.objective import Loss, answer_mean, answer_share, objective, require_positive, within_answer
+from p2prl.objectives.objective import (
+    Loss,
+    completion_mean,
+    completion_share,
+    objective,
+    require_positive,
+    within_completion,
+)
 from p2prl.objectives.sequence import truncated_log_weights
 
 
@@ -44,13 +51,13 @@ def vcpo(
         advantage = min_variance_advantage(batch, omega, leave_one_out=leave_one_out, length_norm=length_norm)
     if by_spread:
         advantage = advantage / (batch.group_spread + 1e-4)
-    mean = within_answer(batch, logp)
+    mean = within_completion(batch, logp)
     score = mean if length_norm else mean * batch.length
     metrics = {
-        "capped_fraction": answer_share(batch, log_weight > math.log(cap)),
-        "baseline_min_variance": answer_share(batch, torch.full_like(batch.live, batch.score_norm is not None)),
+        "capped_fraction": completion_share(batch, log_weight > math.log(cap)),
+        "baseline_min_variance": completion_share(batch, torch.full_like(batch.live, batch.score_norm is not None)),
     }
-    return -answer_mean(batch, omega * advantage * score), metrics
+    return -completion_mean(batch, omega * advantage * score), metrics
 
 
 def min_variance_advantage(

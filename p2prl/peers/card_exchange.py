@@ -24,7 +24,7 @@ FIRST_S = 20.0
 PAUSE_S = 540.0
 TTL_S = 600.0
 RARELY = 8  # pauses between two readings of the DHT by other nodes than learners: a reading calls 20 peers
-MAX_PASSED = 16  # in one answer
+MAX_PASSED = 16  # in one reply
 Passed = Annotated[tuple[Annotated[bytes, Meta(max_length=2048)], ...], Meta(max_length=MAX_PASSED)]
 
 

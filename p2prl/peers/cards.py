@@ -33,7 +33,7 @@ _TEXT = re.compile(HEAD + r"([A-Za-z0-9_=-]{1,4000})")
 class Card(Wire, frozen=True):
     """Introduces a swarm to people who look for one. Sealed by its founder, with the swarm's id in the envelope.
 
-    `memory_bytes` is what a node needs that only writes answers. Times are unix seconds.
+    `memory_bytes` is what a node needs that only generates rollouts. Times are unix seconds.
     """
 
     name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,63}\Z")]

@@ -27,24 +27,24 @@ from p2prl.runtime import codec
 from p2prl.runtime.releases import NOTICES
 
 
-class Answer(msgspec.Struct, frozen=True):
-    """The swarm and recipe that answered at an address; `swarm` is None without an answer."""
+class BootstrapReply(msgspec.Struct, frozen=True):
+    """The swarm and recipe that answered at an address; `swarm` is None without a reply."""
 
     address: str
     swarm: bytes | None = None
     recipe: str = ""
 
 
-def wrong_network(answers: Iterable[Answer], bootstraps: Iterable[str], own: bytes, recipe: str) -> str:
+def wrong_network(replies: Iterable[BootstrapReply], bootstraps: Iterable[str], own: bytes, recipe: str) -> str:
     """Return a message if all `bootstraps` answered and nobody is in this swarm, so an unreachable one never stops a node.
 
-    `bootstraps` are the user's; `answers` may also come from addresses of earlier runs.
+    `bootstraps` are the user's; `replies` may also come from addresses of earlier runs.
     """
-    answered = {answer.address: answer for answer in answers}
-    named = [answered.get(address, Answer(address)) for address in dict.fromkeys(bootstraps)]
-    if not named or any(answer.swarm is None for answer in named):
+    answered = {reply.address: reply for reply in replies}
+    named = [answered.get(address, BootstrapReply(address)) for address in dict.fromkeys(bootstraps)]
+    if not named or any(reply.swarm is None for reply in named):
         return ""
-    if any(answer.swarm == own for answer in answered.values()):
+    if any(reply.swarm == own for reply in answered.values()):
         return ""
     first = named[0]
     assert first.swarm is not None
@@ -185,14 +185,16 @@ class PeersLoop:
         """After the first `dial`: raises PreflightFailed when every bootstrap answered, and none of this swarm."""
         hellos = await asyncio.gather(*(self._greet(report.peer) for report in self.reports if report.peer))
         heard = iter(hellos)
-        answers = []
+        replies = []
         for report in self.reports:
             hello = next(heard) if report.peer else None
-            answers.append(Answer(report.address, hello.swarm, hello.recipe) if hello else Answer(report.address))
+            replies.append(
+                BootstrapReply(report.address, hello.swarm, hello.recipe) if hello else BootstrapReply(report.address)
+            )
         context = self._context
-        if any(answer.swarm and context.lineage.includes(answer.swarm) for answer in answers):
+        if any(reply.swarm and context.lineage.includes(reply.swarm) for reply in replies):
             return
-        text = wrong_network(answers, context.config.swarm.join, context.swarm, context.recipe.name)
+        text = wrong_network(replies, context.config.swarm.join, context.swarm, context.recipe.name)
         if text:
             raise PreflightFailed(text)
 

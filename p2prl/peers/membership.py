@@ -70,7 +70,7 @@ class Member(msgspec.Struct, frozen=True):
     measured_at: float = float("-inf")  # of the last round trip
     path: str = ""
     old_boots: tuple[bytes, ...] = ()
-    num_unanswered: int = 0  # calls in a row without an answer
+    num_unanswered: int = 0  # calls in a row without a reply
     outdated: releases.Outdated | None = None  # None where the peer speaks a wire schema of this release
 
 
@@ -99,7 +99,7 @@ class Membership:
         self.num_changes = 0  # rises with every change of a record, so that results can be cached
 
     def heard(self, peer: str, now: float) -> bool:
-        """Note a message or answer from `peer`. True when it was not alive before."""
+        """Note a message or reply from `peer`. True when it was not alive before."""
         if peer == self.me:
             return False
         member = self._member(peer, now)
@@ -162,7 +162,7 @@ class Membership:
             self._members[peer] = msgspec.structs.replace(member, num_unanswered=member.num_unanswered + 1)
 
     def measured(self, peer: str, rtt_s: float, now: float, held: Version | None = None) -> None:
-        """Note an answer of `peer` after a round trip of `rtt_s`, and the version that it holds if it said so."""
+        """Note a reply of `peer` after a round trip of `rtt_s`, and the version that it holds if it said so."""
         self.answered(peer, now)
         member = self._members.get(peer)
         if member is not None and member.info is not None and held is not None:
@@ -238,7 +238,7 @@ class Membership:
         """Return the peers that a voter calls in this round: the longest silent first, then a few of those that are gone.
 
         Peers that were heard lately need no call, unless their record is missing, or they left the last call unanswered: only
-        an answer makes them live again. In a large swarm, gossip and calls from other peers cover most of them.
+        a reply makes them live again. In a large swarm, gossip and calls from other peers cover most of them.
         """
         rules = self._rules
         here = list[tuple[bool, float, str, bool]]()

@@ -26,14 +26,14 @@ Port = Annotated[int, Meta(ge=1, le=65535)]
 
 
 def serve_reach(transport: Transport) -> None:
-    async def answer(peer: str, body: bytes) -> bytes:
+    async def handle(peer: str, body: bytes) -> bytes:
         port = codec.decode(body, Port)  # pyright: ignore[reportArgumentType]
         if not transport.host(peer):
             await transport.peers()  # the peer is new
         host = transport.host(peer)
-        return codec.encode(await _answers(host, port)) if host else b""
+        return codec.encode(await _is_reachable(host, port)) if host else b""
 
-    transport.serve(METHOD, answer)
+    transport.serve(METHOD, handle)
 
 
 async def ask_reach(transport: Transport, peer: str, port: int) -> bool | None:
@@ -83,7 +83,7 @@ async def watch_reach(context: NodeContext, peers: Peers) -> None:
                 break
 
 
-async def _answers(host: str, port: int) -> bool:
+async def _is_reachable(host: str, port: int) -> bool:
     try:
         _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), DIAL_S)
     except OSError:

@@ -1,6 +1,6 @@
 """Serves this swarm's recipe to peers that know its hash, and fetches it for those that have only an invite.
 
-A recipe is used only when its hash is the invite's swarm id. After 60 s without an answer the command ends with
+A recipe is used only when its hash is the invite's swarm id. After 60 s without a reply the command ends with
 exit code 75; the user is told after the first failure.
 """
 
@@ -23,13 +23,13 @@ RETRY_S = 2.0
 def serve_recipe(context: NodeContext, text: str) -> None:
     """Answer requests for our recipe and for others of its lineage, which old invites name. Any other gets an empty reply."""
 
-    async def answer(peer: str, body: bytes) -> bytes:
+    async def handle(peer: str, body: bytes) -> bytes:
         if body == context.swarm:
             return text.encode()
         found = context.lineage.recipe_of(body)
         return found[1].encode() if found else b""
 
-    context.transport.serve(METHOD, answer)
+    context.transport.serve(METHOD, handle)
 
 
 def known_recipe(invite: Invite, home: Home) -> str | None:

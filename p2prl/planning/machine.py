@@ -175,7 +175,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     wish = msgspec.structs.replace(
         wish or Wish(),
         group_size=recipe.sampling.max_group_size,
-        max_new_tokens=recipe.longest_answer,
+        max_new_tokens=recipe.max_completion_tokens,
         dictated=recipe.sampling.is_verifiable,
         precisions=recipe.sampling.precisions,
     )
@@ -293,18 +293,18 @@ def _best_pass(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
 
 def _least_pass(recipe: Recipe, shape: Shape) -> int:
     """Return the tokens of a pass with one completion."""
-    return max(MIN_PASS, min(shape.max_positions, recipe.longest_answer + MIN_PROMPT))
+    return max(MIN_PASS, min(shape.max_positions, recipe.max_completion_tokens + MIN_PROMPT))
 
 
 def _num_tokens(recipe: Recipe) -> int:
     """Return the most tokens that a version learns from, with short prompts."""
-    return recipe.learner.groups_per_step * recipe.sampling.group_size * (recipe.longest_answer + MIN_PROMPT)
+    return recipe.learner.groups_per_step * recipe.sampling.group_size * (recipe.max_completion_tokens + MIN_PROMPT)
 
 
 def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) -> float:
     speed = hardware.speed
     num_engines = max(1, hardware.machine.num_gpus // engine.num_gpus)
-    length = recipe.longest_answer + MIN_PROMPT
+    length = recipe.max_completion_tokens + MIN_PROMPT
     most = recipe.learner.groups_per_step * recipe.sampling.group_size
     at_once = max(1, min(most, engine.batch_tokens // length))
     cache_bytes = engine.cache_bytes / max(1, engine.batch_tokens) * at_once * length / 2  # half full on average

@@ -108,10 +108,10 @@ class Recipe(Section):
 
     @model_validator(mode="after")
     def _short_enough(self) -> "Recipe":
-        if self.longest_answer > MAX_ANSWER_TOKENS:
+        if self.max_completion_tokens > MAX_ANSWER_TOKENS:
             raise ValueError(
                 f"environment.max_turns times sampling.max_new_tokens and environment.max_given_tokens are "
-                f"{self.longest_answer} tokens, over {MAX_ANSWER_TOKENS}; lower one"
+                f"{self.max_completion_tokens} tokens, over {MAX_ANSWER_TOKENS}; lower one"
             )
         return self
 
@@ -154,14 +154,16 @@ class Recipe(Section):
     most_drawn = max_sampled_tokens  # its released name
 
     @property
-    def longest_answer(self) -> int:
+    def max_completion_tokens(self) -> int:
         """The most tokens of one completion, with those that the environment says."""
         return self.max_sampled_tokens + (self.environment.max_given_tokens if self.environment.max_turns > 1 else 0)
+
+    longest_answer = max_completion_tokens  # its released name
 
     @property
     def step_tokens(self) -> int:
         """The most tokens of completions that a version learns from."""
-        return self.learner.groups_per_step * self.sampling.group_size * self.longest_answer
+        return self.learner.groups_per_step * self.sampling.group_size * self.max_completion_tokens
 
     @property
     def needs_base(self) -> bool:

@@ -119,7 +119,7 @@ class EngineClient:
             device="cuda" if self.plan.device == "cuda" else "auto",
             dtype=config.dtype,
             group_size=recipe.sampling.max_group_size,
-            max_new_tokens=recipe.longest_answer,
+            max_new_tokens=recipe.max_completion_tokens,
             max_batch_tokens=self._known_bound(),
             max_bytes=config.memory,
             stop=recipe.sampling.stop,
@@ -194,13 +194,18 @@ class EngineClient:
         self.is_asleep = True
 
     async def generate(
-        self, version: Version, prompts: Sequence[Tokens], num_answers: int, seed: int, numbers: Sequence[Numbers] = ()
+        self,
+        version: Version,
+        prompts: Sequence[Tokens],
+        num_completions: int,
+        seed: int,
+        numbers: Sequence[Numbers] = (),
     ) -> messages.Generated | messages.Outdated:
         clock = asyncio.get_running_loop().time
         began = clock()
         reply = await self._child.request(
             lambda number: messages.Generate(
-                number, version, tuple(prompts), num_answers, self._sampling, seed, tuple(numbers)
+                number, version, tuple(prompts), num_completions, self._sampling, seed, tuple(numbers)
             ),
             timeout_s=SILENCE_TIMEOUT_S,
         )

@@ -99,9 +99,9 @@ class Server:
         while True:
             self._receive(wait=not self._queue)
             if not self._change():
-                self._pipe.send(self.answer(self._queue.popleft()))
+                self._pipe.send(self.handle(self._queue.popleft()))
 
-    def answer(self, request: Request) -> Reply:
+    def handle(self, request: Request) -> Reply:
         number = getattr(request, "id", -1)
         try:
             match request:
@@ -166,7 +166,7 @@ class Server:
         if request is None:
             return False
         self._queue.remove(request)
-        reply = self.answer(request)
+        reply = self.handle(request)
         self._pipe.send(reply)
         while isinstance(reply, messages.Asleep) and not self._change():
             if select.select([self._pipe], [], [], BEAT_S)[0]:

@@ -270,11 +270,11 @@ class RolloutLoop:
         )
         made_at = context.unix()
         groups = list[Group]()
-        for answered, result in batch.groups:
+        for sampled, result in batch.groups:
             if result.refused:  # too slow, or not as it says: receivers would come to the same
                 context.log.warning("a group was left out", why=result.details[0])
                 continue
-            parts = (answered.choice, answered.prompt, answered.completions, answered.versions)
+            parts = (sampled.choice, sampled.prompt, sampled.completions, sampled.versions)
             groups.append(sampler.make_group(origin, *parts, result, made_at))
         return groups
 

@@ -150,5 +150,5 @@ Reply = Planned | Ready | Loaded | Asleep | Generated | Outdated | Probed | Beat
 
 
 def generated(id: int, drawn: Drawn, wall_s: float) -> Generated:
-    num_tokens = sum(len(answer.token_ids) for answers in drawn.completions for answer in answers)
+    num_tokens = sum(len(completion.token_ids) for completions in drawn.completions for completion in completions)
     return Generated(id, tuple(map(tuple, drawn.completions)), drawn.versions, num_tokens, wall_s)

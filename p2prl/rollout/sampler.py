@@ -47,7 +47,7 @@ class PromptChoice(msgspec.Struct, frozen=True):
     counter: int
     prompt_index: int
     key: bytes = b""
-    num_answers: int = 0  # 0: as many as the caller asks for
+    num_completions: int = 0  # 0: as many as the caller asks for
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -145,7 +145,7 @@ SEED_STRIDE = 0xD1B54A32D192ED03
 Choose = Callable[[Version, Sequence[int]], Sequence[PromptChoice]]  # prompts for these counters, under this version
 
 
-class Answer:
+class Rollout:
     """One completion, turn by turn. Its segments index `versions`, which all completions of the prompt share.
 
     `numbers` are those of its first token; None: sampling is free.
@@ -190,27 +190,27 @@ class Answer:
         self.completion = Completion(before.token_ids + more.token_ids, logprobs, segments, more.finish_reason)
 
 
-class Answered(NamedTuple):
+class SampledGroup(NamedTuple):
     """A prompt with its completions."""
 
     choice: PromptChoice
     prompt: Prompt
-    answers: list[Answer]
+    rollouts: list[Rollout]
     versions: list[Version]
 
     @property
     def completions(self) -> list[Completion]:
-        return [answer.completion for answer in self.answers]
+        return [rollout.completion for rollout in self.rollouts]
 
     @property
     def segments(self) -> list[Segment]:
-        return [segment for answer in self.answers for segment in answer.completion.segments]
+        return [segment for rollout in self.rollouts for segment in rollout.completion.segments]
 
 
 class Batch(NamedTuple):
     """Scored groups that were sampled together; the engine worked on them for `wall_s`."""
 
-    groups: list[tuple[Answered, ScoringResult]]
+    groups: list[tuple[SampledGroup, ScoringResult]]
     wall_s: float
 
     @property
@@ -234,7 +234,7 @@ class Sampler:
         self._recipe = recipe
 
     async def sample(
-        self, counters: Sequence[int], choose: Choose, num_answers: int, seed: int
+        self, counters: Sequence[int], choose: Choose, num_completions: int, seed: int
     ) -> AsyncIterator[Batch]:
         """Complete the prompt of each counter, as `choose` names it for the loaded version.
 
@@ -246,7 +246,7 @@ class Sampler:
         while counters:
             assert version is not None, "load comes before sample"
             chosen = choose(version, counters)
-            choices = [choice for choice in chosen if choice.num_answers == chosen[0].num_answers]
+            choices = [choice for choice in chosen if choice.num_completions == chosen[0].num_completions]
             prompts = await self._environment.prompts([choice.prompt_index for choice in choices])
             fitting = [(choice, prompt) for choice, prompt in zip(choices, prompts, strict=True) if self._fits(prompt)]
             if len(fitting) < len(choices):
@@ -256,24 +256,24 @@ class Sampler:
             ids = [prompt.token_ids for prompt in prompts]
             numbers = [Numbers(choice.key) for choice in choices if choice.key]
             sampled = await self._engine.generate(
-                version, ids, choices[0].num_answers or num_answers, next(seeds), numbers
+                version, ids, choices[0].num_completions or num_completions, next(seeds), numbers
             )
             if isinstance(sampled, Outdated):
                 version = sampled.version
                 continue
-            groups = list[Answered]()
+            groups = list[SampledGroup]()
             for choice, prompt, completions in zip(choices, prompts, sampled.completions, strict=True):
                 versions = list(sampled.versions)
-                answers = [
-                    Answer(prompt, completion, versions, Numbers(choice.key, number) if choice.key else None)
+                rollouts = [
+                    Rollout(prompt, completion, versions, Numbers(choice.key, number) if choice.key else None)
                     for number, completion in enumerate(completions)
                 ]
-                groups.append(Answered(choice, prompt, answers, versions))
-            counters = [group.choice.counter for group in groups if not group.answers]
-            counters += [choice.counter for choice in chosen if choice.num_answers != chosen[0].num_answers]
+                groups.append(SampledGroup(choice, prompt, rollouts, versions))
+            counters = [group.choice.counter for group in groups if not group.rollouts]
+            counters += [choice.counter for choice in chosen if choice.num_completions != chosen[0].num_completions]
             version = sampled.versions[-1]
             wall_s = sampled.wall_s + await self._converse(
-                [each for group in groups for each in group.answers], version, seeds
+                [each for group in groups for each in group.rollouts], version, seeds
             )
             groups = [
                 group for group in groups if 0 < len({segment.version for segment in group.segments}) <= MAX_VERSIONS
@@ -285,7 +285,7 @@ class Sampler:
     def _fits(self, prompt: Prompt) -> bool:
         """Whether the prompt leaves room for the longest completion, with all its turns."""
         context = self._engine.ready.context
-        longest = self._recipe.longest_answer
+        longest = self._recipe.max_completion_tokens
         if longest >= context:
             raise EngineError(
                 f"a completion with all its turns may have {longest} tokens, over the engine's context of {context}; run "
@@ -307,29 +307,29 @@ class Sampler:
             groups.append((group, result))
         return batch._replace(groups=groups)
 
-    async def _converse(self, going: Sequence[Answer], version: Version, seeds: Iterator[int]) -> float:
+    async def _converse(self, going: Sequence[Rollout], version: Version, seeds: Iterator[int]) -> float:
         """Sample further turns as long as the environment replies; return the engine's seconds."""
         wall_s = 0.0
         for _ in range(1, self._recipe.environment.max_turns):
-            ended = [answer for answer in going if answer.completion.finish_reason == "stop"]
+            ended = [rollout for rollout in going if rollout.completion.finish_reason == "stop"]
             if not ended:
                 break
-            said = await self._environment.turns([answer.so_far for answer in ended])
-            for answer, token_ids in zip(ended, said, strict=True):
+            said = await self._environment.turns([rollout.so_far for rollout in ended])
+            for rollout, token_ids in zip(ended, said, strict=True):
                 if token_ids:
-                    answer.give(token_ids)
-            going = left = [answer for answer, token_ids in zip(ended, said, strict=True) if token_ids]
+                    rollout.give(token_ids)
+            going = left = [rollout for rollout, token_ids in zip(ended, said, strict=True) if token_ids]
             while left:  # again for those that were not begun before another version was loaded
-                ids = [answer.prompt.token_ids + answer.completion.token_ids for answer in left]
-                numbers = [each for answer in left for each in answer.next_numbers]
+                ids = [rollout.prompt.token_ids + rollout.completion.token_ids for rollout in left]
+                numbers = [each for rollout in left for each in rollout.next_numbers]
                 sampled = await self._engine.generate(version, ids, 1, next(seeds), numbers)
                 if isinstance(sampled, Outdated):
                     version = sampled.version
                     continue
-                for answer, turns in zip(left, sampled.completions, strict=True):
+                for rollout, turns in zip(left, sampled.completions, strict=True):
                     for turn in turns:
-                        answer.go_on(turn, sampled.versions)
-                left = [answer for answer, turns in zip(left, sampled.completions, strict=True) if not turns]
+                        rollout.go_on(turn, sampled.versions)
+                left = [rollout for rollout, turns in zip(left, sampled.completions, strict=True) if not turns]
                 version = sampled.versions[-1]
                 wall_s = wall_s + sampled.wall_s
         return wall_s

@@ -206,7 +206,7 @@ def choose_torch(extras: Sequence[str]) -> tuple[str, str]:
     if platform.system() != "Linux":
         return "cpu", ""
     smi = nvidia_smi()
-    if not (smi and _output(smi, "-L")) and _answers(f"{CPU_INDEX}/torch/"):
+    if not (smi and _output(smi, "-L")) and _is_reachable(f"{CPU_INDEX}/torch/"):
         return "cpu", CPU_INDEX
     return "cuda", ""  # PyPI has no other for Linux
 
@@ -263,7 +263,7 @@ def _find_uv() -> str | None:
     return shutil.which("uv", path=os.pathsep.join(map(str, folders)))
 
 
-def _answers(url: str) -> bool:
+def _is_reachable(url: str) -> bool:
     try:
         with urllib.request.urlopen(url, timeout=5):
             return True

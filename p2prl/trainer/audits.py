@@ -100,13 +100,13 @@ def _random_numbers(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) 
     for group in step.groups:
         first = numbers_of(swarm, group, 0)
         versions = [places.setdefault(old.nearest(version), len(places)) for version in group.versions]
-        for answer, trajectory in enumerate(group.trajectories):
+        for completion_index, trajectory in enumerate(group.trajectories):
             begin = 0
             row = len(data)
             for part in trajectory.completion.segments:
                 under[row, begin : begin + part.num_tokens] = versions[part.version] if part.drawn else -1
                 begin += part.num_tokens
-            data.append(msgspec.structs.replace(first, answer=answer).take(int((under[row] >= 0).sum())))
+            data.append(msgspec.structs.replace(first, answer=completion_index).take(int((under[row] >= 0).sum())))
     numbers = torch.zeros(under.shape)
     numbers[torch.from_numpy(under >= 0)] = inverse_cdf.uniform(b"".join(data))
     return numbers, {version: torch.from_numpy(under == place) for version, place in places.items()}

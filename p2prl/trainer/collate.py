@@ -142,8 +142,8 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
 
 
 def is_in_vocabulary(group: Group, vocab_size: int) -> bool:
-    answers = (trajectory.completion.token_ids for trajectory in group.trajectories)
-    return all(0 <= token < vocab_size for tokens in (group.prompt_ids, *answers) for token in tokens)
+    completions = (trajectory.completion.token_ids for trajectory in group.trajectories)
+    return all(0 <= token < vocab_size for tokens in (group.prompt_ids, *completions) for token in tokens)
 
 
 def micro_batches(length: Sequence[int], budget: int, size: Sequence[int] = ()) -> list[list[int]]:

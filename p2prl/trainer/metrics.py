@@ -26,7 +26,7 @@ from p2prl.trainer.logprobs import TokenLogprobs
 # Invariant: every field is a sum, or merges like one, so the order and the number of partial gradients don't matter; means are
 # computed from the merged partial gradient.
 
-NO_ANSWERS = EssState()
+EMPTY_ESS = EssState()
 
 
 @dataclass(frozen=True)
@@ -34,9 +34,9 @@ class PartialGradient:
     """`gradient` is the sum over the partial gradient's completions (or tokens), not yet divided by their number; may be []."""
 
     gradient: list[Tensor] = field(default_factory=list)
-    ess: EssState = NO_ANSWERS  # of the importance ratios
-    ess_weights: EssState = NO_ANSWERS  # of the weights that the objective used, or of the ratios of segments
-    num_answers: int = 0
+    ess: EssState = EMPTY_ESS  # of the importance ratios
+    ess_weights: EssState = EMPTY_ESS  # of the weights that the objective used, or of the ratios of segments
+    num_completions: int = 0
     num_tokens: int = 0
     num_groups: int = 0
     sums: dict[str, float] = field(default_factory=dict)
@@ -54,9 +54,9 @@ def merge(partial_grads: Sequence[PartialGradient]) -> PartialGradient:
         sums.update(partial_grad.sums)
     return PartialGradient(
         gradient=[reduce(torch.add, values) for values in zip(*gradients, strict=True)],
-        ess=reduce(EssState.merge, [partial_grad.ess for partial_grad in partial_grads], NO_ANSWERS),
-        ess_weights=reduce(EssState.merge, [partial_grad.ess_weights for partial_grad in partial_grads], NO_ANSWERS),
-        num_answers=sum(partial_grad.num_answers for partial_grad in partial_grads),
+        ess=reduce(EssState.merge, [partial_grad.ess for partial_grad in partial_grads], EMPTY_ESS),
+        ess_weights=reduce(EssState.merge, [partial_grad.ess_weights for partial_grad in partial_grads], EMPTY_ESS),
+        num_completions=sum(partial_grad.num_completions for partial_grad in partial_grads),
         num_tokens=sum(partial_grad.num_tokens for partial_grad in partial_grads),
         num_groups=sum(partial_grad.num_groups for partial_grad in partial_grads),
         sums=dict(sums),
@@ -110,7 +110,7 @@ def summary(rows: Rows) -> PartialGradient:
         "fresh_tokens": float(fresh.sum()),
     }
     return PartialGradient(
-        num_answers=int(live.sum()),
+        num_completions=int(live.sum()),
         num_tokens=int(batch.mask.sum()),
         num_groups=len(groups),
         sums=sums,
@@ -160,7 +160,7 @@ def step_metrics(partial_grad: PartialGradient, per: Per) -> dict[str, float]:
     fresh = sums["fresh_fraction"], sums.pop("fresh_tokens")
     metrics = {}
     for name, value in sums.items():
-        whole = fresh if name.endswith("_fresh") else (partial_grad.num_answers, partial_grad.num_tokens)
+        whole = fresh if name.endswith("_fresh") else (partial_grad.num_completions, partial_grad.num_tokens)
         divisor = whole[per == "token"] if name == "loss" else _count(name, *whole)
         metrics[name] = value if name in _COUNTS else value / max(divisor, 1)
     for name in _CLIPS:
@@ -169,16 +169,16 @@ def step_metrics(partial_grad: PartialGradient, per: Per) -> dict[str, float]:
     return metrics | {
         "age_max": partial_grad.maxima.get("age_max", 0.0),
         "tokens": float(partial_grad.num_tokens),
-        "answers": float(partial_grad.num_answers),
+        "answers": float(partial_grad.num_completions),
         "ess_ratio": _finite(partial_grad.ess.rho),
         "ess_ratio_weights": _finite(partial_grad.ess_weights.rho),
         "weight_top_share": _finite(partial_grad.ess.top_share),
     }
 
 
-def _count(metric: str, answers: float, tokens: float) -> float:
+def _count(metric: str, completions: float, tokens: float) -> float:
     """Return the number that a metric is a share or a mean of."""
-    return tokens if metric.startswith("token_") or metric in _PER_TOKEN else answers
+    return tokens if metric.startswith("token_") or metric in _PER_TOKEN else completions
 
 
 def _finite(value: float) -> float:

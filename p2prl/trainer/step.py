@@ -16,7 +16,7 @@ from torch import Tensor
 from p2prl.errors import BatchError
 from p2prl.objectives.batch import Batch
 from p2prl.objectives.ess import lr_multiplier, usable_rho_on
-from p2prl.objectives.objective import Loss, Objective, token_mean, within_answer
+from p2prl.objectives.objective import Loss, Objective, token_mean, within_completion
 from p2prl.objectives.penalties import base_kl, entropy_gap
 from p2prl.planning.trainer import long_enough_for
 from p2prl.recipe import Recipe
@@ -53,7 +53,7 @@ def compute_gradient(policy: Policy, rows: Rows, recipe: Recipe) -> PartialGradi
     objective = recipe_objective(recipe)
     budget = recipe.learner.micro_batch_tokens
     partial_grad = summary(rows)
-    if not partial_grad.num_answers:
+    if not partial_grad.num_completions:
         return partial_grad
     if recipe.objective.prox == "recompute":
         rows = recompute_prox(policy, rows, budget)
@@ -122,7 +122,7 @@ def _summed_loss(objective: Objective, section: ObjectiveSection, batch: Batch, 
     if section.entropy_floor:
         penalties["token_entropy_gap"] = section.entropy_weight, entropy_gap(batch, logp, section.entropy_floor)
     for name, (weight, terms) in penalties.items():
-        loss = loss + weight * (within_answer(batch, terms) if objective.per == "answer" else terms).sum()
+        loss = loss + weight * (within_completion(batch, terms) if objective.per == "answer" else terms).sum()
         metrics = metrics | {name: token_mean(batch, terms.detach()).item()}
     return loss, metrics
 
@@ -161,12 +161,12 @@ def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe
     learner = recipe.learner
     per = recipe_objective(recipe).per
     rho = driving_ess(partial_grad, recipe).rho
-    if partial_grad.num_answers:
+    if partial_grad.num_completions:
         rho_on = usable_rho_on(rho_on or rho)
     multiplier = lr_multiplier(rho, rho_on, section.step_power)
     if section.step_size == "none" and multiplier > 0:
         multiplier = 1.0
-    divisor = max(partial_grad.num_answers if per == "answer" else partial_grad.num_tokens, 1)
+    divisor = max(partial_grad.num_completions if per == "answer" else partial_grad.num_tokens, 1)
     slices = chain.from_iterable(map(slices_of, partial_grad.gradient))
     norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in slices]
     norm = math.hypot(*policy.ranks.tell(math.hypot(*norms))) / divisor
@@ -199,10 +199,10 @@ def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe
 def _reason_to_skip(partial_grad: PartialGradient, rho: float, norm: float) -> str:
     if partial_grad.faults:
         return f"step skipped: {partial_grad.faults[0]}"
-    if not partial_grad.num_answers:
+    if not partial_grad.num_completions:
         return "step skipped: none of its groups has an answer with a usable token"
     if not math.isfinite(rho):
-        return f"step skipped: the effective sample size of its {partial_grad.num_answers} answers is not finite"
+        return f"step skipped: the effective sample size of its {partial_grad.num_completions} answers is not finite"
     if not math.isfinite(norm):
-        return f"step skipped: the gradient of its {partial_grad.num_answers} answers is not finite"
+        return f"step skipped: the gradient of its {partial_grad.num_completions} answers is not finite"
     return ""

@@ -206,7 +206,7 @@ class Learner:
             contents=stored.contents,
             rho_on=done.rho_on,
             metrics=done.metrics | {name: until - since for name, (since, until) in stages} | stored.metrics,
-            num_answers=partial_grad.num_answers,
+            num_answers=partial_grad.num_completions,
             num_tokens=partial_grad.num_tokens,
             wall_s=marks[-1] - marks[0],
             log_ratios=by_group(partial_grad, len(step.groups)),

@@ -43,12 +43,12 @@ from p2prl.versions.chain.credit import Credit
 from p2prl.web.auth import ApiError, Guard, Rules, allowed_hosts, error_response
 from p2prl.web.logins import CODE_S, SESSION_S, Logins
 from p2prl.web.requests import (
-    AnswersQuery,
     EventsQuery,
     JoinBody,
     LoginBody,
     LogsQuery,
     PauseBody,
+    SamplesQuery,
     SeriesQuery,
     StepsQuery,
     StopBody,
@@ -129,7 +129,7 @@ def make_app(
         Route("/api/v1/steps", reply(api.steps, StepsQuery)),
         Route("/api/v1/events", api.follow),
         Route("/api/v1/logs", reply(lambda **query: commands.logs(**query), LogsQuery)),
-        Route("/api/v1/answers", reply(lambda **query: commands.answers(**query), AnswersQuery)),
+        Route("/api/v1/answers", reply(lambda **query: commands.answers(**query), SamplesQuery)),
         Route("/api/v1/config", reply(lambda: commands.config())),
         Route("/api/v1/recipe", reply(lambda: commands.recipe())),
         Route("/api/v1/doctor", reply(lambda: commands.doctor()), methods=["GET", "POST"]),

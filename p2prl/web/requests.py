@@ -37,7 +37,7 @@ class StepsQuery(msgspec.Struct):
     limit: Annotated[int, Meta(ge=1, le=1000)] = 50
 
 
-class AnswersQuery(msgspec.Struct):
+class SamplesQuery(msgspec.Struct):
     order: Literal["newest", "best", "worst"] = "newest"
     step: Annotated[int, Meta(ge=0, le=2**53)] | None = None
     peer: Annotated[str, Meta(max_length=128)] = ""

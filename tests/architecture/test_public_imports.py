@@ -28,7 +28,8 @@ PUBLIC = {
     "p2prl.objectives.gepo": "gepo gepo_vcpo is_clipped log_weight",
     "p2prl.objectives.gepo_vcpo": "gepo_vcpo",
     "p2prl.objectives.kl": "sampler_kl",
-    "p2prl.objectives.objective": "Loss answer_mean objective one_of positive require_one_of require_positive token_mean",
+    "p2prl.objectives.objective": "Loss answer_mean answer_share completion_mean within_answer "
+    "objective one_of positive require_one_of require_positive token_mean",
     "p2prl.objectives.ppo": "dapo dr_grpo grpo",
     "p2prl.objectives.registry": "BUILT_IN OBJECTIVES find_objective",
     "p2prl.objectives.sequence": "gspo mis reinforce tis vespo",

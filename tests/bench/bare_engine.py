@@ -46,9 +46,9 @@ Reply = messages.Reply | RoundDone
 
 
 class BareServer(Server):
-    def answer(self, request: Any) -> Any:
+    def handle(self, request: Any) -> Any:
         if not isinstance(request, Round):
-            return super().answer(request)
+            return super().handle(request)
         started, num_tokens = time.monotonic(), 0
         for prompts, seed in zip(request.batches, request.seeds, strict=True):
             answers = self.engine.generate(prompts, request.num_answers, request.sampling, seed).completions

@@ -103,7 +103,7 @@ class Turn:
         case, found, recipe = self._case, self._found, self._recipe
         setup = messages.Setup(
             recipe.model.source, str(self._cache), (), 0, self._threads, engine=case.engine, sleeps=True,
-            lora=lora_of(recipe.learner), group_size=GROUP_SIZE, max_new_tokens=recipe.longest_answer,
+            lora=lora_of(recipe.learner), group_size=GROUP_SIZE, max_new_tokens=recipe.max_completion_tokens,
             dtype="int8" if case.special == SMALL else "auto", splits=case.special == SPLIT,
             dictated=case.special == OPTIONS, adapters="name" if case.special == OPTIONS else "merged",
         )  # fmt: skip
@@ -125,7 +125,7 @@ class Turn:
 
     def _engine_bytes(self) -> int:
         """Return the engine's planned memory. Of its cache, transformers takes only what these answers fill."""
-        plan, tokens = self._engine_plan, GROUPS * GROUP_SIZE * (PROMPT_TOKENS + self._recipe.longest_answer)
+        plan, tokens = self._engine_plan, GROUPS * GROUP_SIZE * (PROMPT_TOKENS + self._recipe.max_completion_tokens)
         filled = min(1.0, tokens / plan.batch_tokens) if plan.engine == engines.TRANSFORMERS.name else 1.0
         overhead = engines.find(plan.engine).on[plan.device].overhead_bytes
         return plan.weights_bytes + int(filled * plan.cache_bytes) + overhead
@@ -159,7 +159,7 @@ class Turn:
         reply = await self._learner.request(lambda number: learning.Train(number, given), timeout_s=STEP_S)
         if not isinstance(reply, learning.Trained):
             raise Wrong(f"the step failed: {reply.message}")
-        check_step(reply.report, self._recipe.longest_answer)
+        check_step(reply.report, self._recipe.max_completion_tokens)
         for content in reply.report.contents:
             if content.kind == DELTA:  # of changes that were found on the GPU; raises unless it gives the version
                 path, again = content_path(self._folder / "blobs", content.content_hash), self._folder / f"again{seed}"

@@ -61,7 +61,7 @@ def lies(
         yield "half the work", replace(part, gradient=half.gradient)
     yield "old parent", old
     yield "another part", replace(part, gradient=other.gradient)
-    yield "false sample size", replace(part, ess_weights=EssState(0.0, 1.0, 1.0, part.num_answers))
+    yield "false sample size", replace(part, ess_weights=EssState(0.0, 1.0, 1.0, part.num_completions))
     yield "false log ratios", replace(part, log_ratios=tuple((n, x + 2.0 * (n == 0)) for n, x in part.log_ratios))
 
 

@@ -159,7 +159,7 @@ class Bench:
                 drawn = await self._draw(prompts, seed, self._sampling)
                 items = tuple(map(scoring_item, prompts, drawn.completions))
                 busy_s += drawn.wall_s
-                num_tokens += sum(len(answer) for item in items for answer in item.answers)
+                num_tokens += sum(len(answer) for item in items for answer in item.completions)
 
         started, cpu_s = time.monotonic(), self._cpu_s()
         await asyncio.gather(*(draw() for _ in range(sampler.requests_at_once(batch_s=0.0))))

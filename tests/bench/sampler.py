@@ -79,7 +79,7 @@ class Sampler:
             made.append((group, result))
         return made
 
-    def right_answers(self, num_prompts: int) -> list[tuple[tuple[int, ...], tuple[int, ...]]]:
+    def references(self, num_prompts: int) -> list[tuple[tuple[int, ...], tuple[int, ...]]]:
         """Return the tokens of the first held-out prompts, each with those of its right answer and its end."""
         found = []
         for index in range(HELD_OUT_FROM, HELD_OUT_FROM + num_prompts):

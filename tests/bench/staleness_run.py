@@ -60,7 +60,7 @@ class _Study:
         plan = delay_distributions.schedule(spec.law, spec.age, spec.seed, settings.num_steps, settings.groups_per_step)
         self._due = delay_distributions.drawn_at(plan)
         self._sampler = Sampler(recipe, folder, spec.seed)
-        self._right_answers = self._sampler.right_answers(settings.eval_prompts)
+        self._right_answers = self._sampler.references(settings.eval_prompts)
         self._learner = Learner(Policy.load(recipe, folder), recipe)
         self._buffer = Buffer(recipe, self._sampler)
         self._coming: dict[int, list[Arrival]] = {}

@@ -80,7 +80,7 @@ class _Keep(TrainerCallback):
 
 
 def _exact(recipe: Recipe, cache: Path, kept: Path, num_prompts: int) -> list[tuple[int, float]]:
-    policy, right = Policy.load(recipe, cache), Sampler(recipe, cache).right_answers(num_prompts)
+    policy, right = Policy.load(recipe, cache), Sampler(recipe, cache).references(num_prompts)
     curve = [(0, right_answer_probability(policy, right))]
     for step in sorted(int(path.name) for path in kept.glob("[0-9]*")):
         policy.follow(kept / str(step), policy.version)

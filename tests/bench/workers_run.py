@@ -72,7 +72,7 @@ class _Swarm:
 
     def learn(self, target: float) -> Reached:
         policy = self._learner.policy
-        held_out = self._sampler.right_answers(EVAL_PROMPTS)
+        held_out = self._sampler.references(EVAL_PROMPTS)
         policy.write_weights(self._file)
         self._sampler.load(self._file, policy.version)
         reward = right_answer_probability(policy, held_out)

@@ -288,7 +288,7 @@ class MemoryTransport:
     async def _answer(self, peer: str, method: str, body: bytes) -> bytes:
         if method not in self._calls:
             return wire.encode_failure(wire.unknown_method(method))
-        return await wire.answer(self._calls[method], method, peer, body)
+        return await wire.handle_call(self._calls[method], method, peer, body)
 
     def serve_stream(self, method: str, handler: StreamHandler) -> None:
         self._streams[method] = handler
@@ -302,7 +302,7 @@ class MemoryTransport:
         if method not in target._streams:
             raise wire.unknown_method(method, peer)
         total = 0
-        async with closing(wire.answer_stream(target._streams[method], method, self.peer_id, body)) as items:
+        async with closing(wire.handle_stream(target._streams[method], method, self.peer_id, body)) as items:
             while True:
                 deadline = loop.time() + item_timeout_s
                 item = await self._result(target, anext(items, None), method, deadline, started=total > 0)

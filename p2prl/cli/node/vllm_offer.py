@@ -7,7 +7,7 @@ import sys
 
 from p2prl import engines
 from p2prl.cli.render import echo, size
-from p2prl.cli.swarm.consent import ANSWER_S, has_person
+from p2prl.cli.swarm.consent import REPLY_S, has_person
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError, HubUnreachable
 from p2prl.recipe import Recipe
@@ -25,7 +25,7 @@ def offer_vllm(recipe: Recipe, home: Home, settings: NodeConfig, *, may_ask: boo
     if not (may_ask and has_person() and installer.has_compiler()):
         return
     echo("Install it now? [y/N] ", err=True, nl=False)
-    has_reply = select.select([sys.stdin], [], [], ANSWER_S)[0]
+    has_reply = select.select([sys.stdin], [], [], REPLY_S)[0]
     if not has_reply or sys.stdin.readline().strip().lower() not in ("y", "yes"):
         return
     if subprocess.call([sys.executable, "-P", "-m", installer.__name__, "vllm"]):

@@ -21,7 +21,7 @@ from p2prl.runtime.children import describe_exit_code
 from p2prl.runtime.text import escape, quote
 
 if TYPE_CHECKING:
-    from p2prl.environments.inspection import CheckAnswer
+    from p2prl.environments.inspection import CheckReply
     from p2prl.environments.spec import Spec
     from p2prl.recipe import Recipe
 
@@ -43,7 +43,7 @@ def show_all(ctx: click.Context, as_json: bool) -> None:
     """List every environment on this machine, as SOURCE:NAME."""
     from p2prl.environments import inspection
 
-    found = ask(ctx, inspection.ListQuestion(_folders(ctx)), inspection.ListAnswer).environments
+    found = ask(ctx, inspection.ListQuestion(_folders(ctx)), inspection.ListReply).environments
     if wants_json(ctx, as_json):
         print_json(found)
     else:
@@ -60,7 +60,7 @@ def show(ctx: click.Context, name: str, count: int, given: tuple[str, ...], as_j
     """Show some prompts of NAME with right answers, its parameters, and a data file's hash."""
     from p2prl.environments import inspection
 
-    found = ask(ctx, inspection.ShowQuestion(_spec(ctx, name, given), count), inspection.ShowAnswer)
+    found = ask(ctx, inspection.ShowQuestion(_spec(ctx, name, given), count), inspection.ShowReply)
     if wants_json(ctx, as_json):
         print_json(reply_of(found))
         return
@@ -101,7 +101,7 @@ def score(
     """
     from p2prl.environments import inspection
 
-    found = ask(ctx, inspection.ScoreQuestion(_spec(ctx, name, given), index, answer), inspection.ScoreAnswer)
+    found = ask(ctx, inspection.ScoreQuestion(_spec(ctx, name, given), index, answer), inspection.ScoreReply)
     if wants_json(ctx, as_json):
         print_json(reply_of(found))
         return
@@ -131,7 +131,7 @@ def check(ctx: click.Context, recipe: str, as_json: bool) -> None:
         ctx.exit(1)
 
 
-def check_environment(ctx: click.Context, recipe: "Recipe") -> "CheckAnswer":
+def check_environment(ctx: click.Context, recipe: "Recipe") -> "CheckReply":
     from p2prl.environments import inspection
     from p2prl.environments.spec import recipe_spec
     from p2prl.recipe import data_folders
@@ -139,10 +139,10 @@ def check_environment(ctx: click.Context, recipe: "Recipe") -> "CheckAnswer":
     home = home_of(ctx)
     spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
     question = inspection.CheckQuestion(msgspec.structs.replace(spec, sets=()), recipe.sampling.max_new_tokens)
-    return ask(ctx, question, inspection.CheckAnswer)
+    return ask(ctx, question, inspection.CheckReply)
 
 
-def check_text(found: "CheckAnswer") -> str:
+def check_text(found: "CheckReply") -> str:
     known = "none is known" if found.reference < 0 else f"{found.reference:.3f} on average"
     known += f", in up to {found.num_turns} turns" if found.num_turns > 1 else ""
     counts = "  ".join(f"{name} {number}" for name, number in sorted(found.members.items()))
@@ -193,9 +193,9 @@ def ask(ctx: click.Context, question: msgspec.Struct, kind: type[T]) -> T:
     return reply
 
 
-def reply_of(answer: msgspec.Struct) -> dict[str, Any]:
+def reply_of(reply: msgspec.Struct) -> dict[str, Any]:
     """Return a reply as a command prints it: with the schema's number, without the pipe's tag."""
-    return {"schema": 1} | {name: value for name, value in msgspec.to_builtins(answer).items() if name != "type"}
+    return {"schema": 1} | {name: value for name, value in msgspec.to_builtins(reply).items() if name != "type"}
 
 
 def parse_params(given: Sequence[str]) -> dict[str, Any]:

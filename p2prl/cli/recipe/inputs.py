@@ -101,7 +101,7 @@ def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[
     if params.get("grader") == "math":  # otherwise a copy of the question can earn 1
         params = {"same_form": True, "no_copy": True} | params
     spec = Spec((Member(name, params=params),), folders=tuple(map(str, data_folders((home_of(ctx).datasets,)))))
-    shown = ask(ctx, inspection.ShowQuestion(spec, 1), inspection.ShowAnswer)
+    shown = ask(ctx, inspection.ShowQuestion(spec, 1), inspection.ShowReply)
     section: dict[str, Any] = {"name": shown.name}
     if not shown.version.startswith("p2prl=="):
         section["version"] = shown.version
@@ -127,7 +127,7 @@ async def check_prompts(recipe: "Recipe", home: "Home") -> "tuple[Ready, tuple[s
             ready = await environment.start()
             await environment.prompts(range(min(NUM_READ, ready.num_prompts or NUM_READ)))
             context = find_shape(recipe.model.source, home.models).max_positions
-            return ready, (await environment.preview(context, recipe.longest_answer)).too_long
+            return ready, (await environment.preview(context, recipe.max_completion_tokens)).too_long
         except P2prlError as error:
             raise ConfigError(f"the model can't read the prompts of this environment: {error}") from error
         finally:

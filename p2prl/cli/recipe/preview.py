@@ -23,7 +23,7 @@ def read_preview(recipe: "Recipe", home: "Home") -> "Preview":
 
     async def ask(environment: EnvironmentClient) -> "Preview":
         try:
-            return await environment.preview(context, recipe.longest_answer)
+            return await environment.preview(context, recipe.max_completion_tokens)
         except P2prlError as error:
             raise ConfigError(f"the model can't read the prompts of this environment: {error}") from error
         finally:

@@ -21,7 +21,7 @@ from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.toml_model import decode_toml
 
 if TYPE_CHECKING:
-    from p2prl.environments.display import Answer, Shown
+    from p2prl.environments.display import Shown, ShownCompletion
     from p2prl.recipe import Recipe
 
 SIZES = (8, 16)  # of a group; the trial samples the larger one
@@ -106,7 +106,7 @@ def try_recipe(ctx: click.Context, recipe: "Recipe", count: int) -> Trial:
     """Sample groups for `count` prompts, and summarise their rewards."""
     from p2prl.models.shape import find_shape
 
-    groups = [completions for completions in answered(ctx, recipe, count) if completions]
+    groups = [completions for completions in sample_groups(ctx, recipe, count) if completions]
     if not groups:
         raise P2prlError(f"no task could be answered. See why: {home_of(ctx).command} generate {recipe.name}")
     shares = {size: signal_share(groups, size) for size in SIZES}
@@ -128,7 +128,7 @@ def trial_text(recipe: "Recipe", trial: Trial) -> str:
     return "\n".join([f"\n{trial.verdict}\n", *lines])
 
 
-def answered(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[Answer, ...]]":
+def sample_groups(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[ShownCompletion, ...]]":
     """Return a group of the largest size for each prompt; after Ctrl-C, for those that are done."""
     from p2prl import config as configs
     from p2prl.node.local_rollouts import local_rollouts, with_sampling
@@ -157,18 +157,18 @@ def answered(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[An
     return [each.answers for each in found]
 
 
-def signal_share(groups: "Sequence[Sequence[Answer]]", size: int) -> float:
+def signal_share(groups: "Sequence[Sequence[ShownCompletion]]", size: int) -> float:
     """Return the expected share of groups of this size whose rewards vary, over all subsets of the sampled groups."""
 
-    def equal(answers: "Sequence[Answer]") -> float:
-        counts = Counter(completion.reward for completion in answers).values()
-        return sum(math.comb(count, size) for count in counts) / math.comb(len(answers), size)
+    def equal(completions: "Sequence[ShownCompletion]") -> float:
+        counts = Counter(completion.reward for completion in completions).values()
+        return sum(math.comb(count, size) for count in counts) / math.comb(len(completions), size)
 
-    whole = [answers for answers in groups if len(answers) >= size]
-    return sum(1.0 - equal(answers) for answers in whole) / len(whole) if whole else 0.0
+    whole = [completions for completions in groups if len(completions) >= size]
+    return sum(1.0 - equal(completions) for completions in whole) / len(whole) if whole else 0.0
 
 
-def verdict_on(groups: "Sequence[Sequence[Answer]]", shares: dict[int, float]) -> str:
+def verdict_on(groups: "Sequence[Sequence[ShownCompletion]]", shares: dict[int, float]) -> str:
     rewards = [completion.reward for completions in groups for completion in completions]
     mean = sum(rewards) / len(rewards)
     best = max(shares.values())
@@ -185,13 +185,13 @@ def verdict_on(groups: "Sequence[Sequence[Answer]]", shares: dict[int, float]) -
     return f"{told} It can't learn from them: take easier tasks, a stronger model, or a reward for partial success."
 
 
-def cut_share(groups: "Sequence[Sequence[Answer]]") -> float:
+def cut_share(groups: "Sequence[Sequence[ShownCompletion]]") -> float:
     completions = [completion for group in groups for completion in group]
     return sum(completion.finish_reason == "length" for completion in completions) / len(completions)
 
 
 def propose(
-    recipe: "Recipe", groups: "Sequence[Sequence[Answer]]", shares: dict[int, float], num_parameters: int
+    recipe: "Recipe", groups: "Sequence[Sequence[ShownCompletion]]", shares: dict[int, float], num_parameters: int
 ) -> list[Proposal]:
     """Return the settings that the trial supports, including those that the recipe has already."""
     size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])

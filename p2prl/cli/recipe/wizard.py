@@ -63,7 +63,7 @@ def run_wizard(ctx: click.Context, name: str | None, out: Path | None) -> Choice
             origin = SMALL
         cards = _ask_cards(ctx, model, origin)
         usual = _usual_name(task) if task else origin
-        name = name or _ask("Name of the swarm", usual.lower(), lambda answer: _check_name(answer, out))
+        name = name or _ask("Name of the swarm", usual.lower(), lambda typed: _check_name(typed, out))
     except click.Abort:
         echo("\nStopped. Nothing was written.", err=True)
         raise
@@ -76,9 +76,9 @@ def _usual_name(task: Task) -> str:
 
 
 def _ask(text: str, usual: str, check: Callable[[str], T]) -> T:
-    def checked(answer: str) -> T:
+    def checked(typed: str) -> T:
         try:
-            return check(answer.strip())
+            return check(typed.strip())
         except P2prlError as error:
             raise click.UsageError(f"{error}.") from None
 
@@ -93,8 +93,8 @@ def _list(rows: "tuple[tuple[str, ...], ...]") -> None:
 def _ask_model(ctx: click.Context) -> str:
     from p2prl.models.shape import find_shape
 
-    def check(answer: str) -> str:
-        name = MODELS[int(answer) - 1][0] if answer in map(str, range(1, len(MODELS) + 1)) else answer
+    def check(typed: str) -> str:
+        name = MODELS[int(typed) - 1][0] if typed in map(str, range(1, len(MODELS) + 1)) else typed
         if name.isdigit():
             raise ConfigError(f"choose a number from 1 to {len(MODELS)}, or write a name like OWNER/NAME")
         source = name if ":" in name else f"hf:{name}"
@@ -115,17 +115,17 @@ def _ask_task(ctx: click.Context) -> tuple[str, Task]:
     """Return the recipe to start from, and the task's section."""
     from p2prl import recipe as recipes
 
-    def check(answer: str) -> tuple[str, Task]:
-        if answer in map(str, range(1, len(TASKS) + 1)):
-            _, origin, place = TASKS[int(answer) - 1]
+    def check(typed: str) -> tuple[str, Task]:
+        if typed in map(str, range(1, len(TASKS) + 1)):
+            _, origin, place = TASKS[int(typed) - 1]
             member = recipes.find(origin)[0].environment.members[place]
             return origin, Task(member.model_dump(include={"name", "version", "params"}))
         try:
-            name, *given = shlex.split(answer)
+            name, *given = shlex.split(typed)
         except ValueError as error:
-            raise ConfigError(f"{answer!r} can't be read: {error}") from None
+            raise ConfigError(f"{typed!r} can't be read: {error}") from None
         if any("=" not in each for each in given):
-            raise ConfigError(f"there is no task {answer!r}. Write its name, and then what it takes, like digits=3")
+            raise ConfigError(f"there is no task {typed!r}. Write its name, and then what it takes, like digits=3")
         params = checked_params(parse_params(given))
         task = make_task(ctx, name, params)
         is_plain = task.environment["name"].partition(":")[0] in ("reasoning_gym", "dataset") and not task.is_chat
@@ -149,9 +149,9 @@ def _ask_cards(ctx: click.Context, model: str, origin: str) -> str:
     from p2prl.cli.recipe.gpus import fit, parse_cards
     from p2prl.models.shape import find_shape
 
-    def check(answer: str) -> str:
-        fit(recipes.find(origin)[0], find_shape(model, home_of(ctx).models), parse_cards(answer))
-        return answer
+    def check(typed: str) -> str:
+        fit(recipes.find(origin)[0], find_shape(model, home_of(ctx).models), parse_cards(typed))
+        return typed
 
     echo(
         "\nWhich computers will you and your friends bring? Graphics cards by name or memory, and cpu for a computer without "

@@ -16,7 +16,7 @@ from p2prl.runtime import wsl
 from p2prl.runtime.accelerator import first_gpu
 from p2prl.runtime.paths import Home
 
-ANSWER_S = 120.0  # a script that was started in a terminal goes on after this
+REPLY_S = 120.0  # a script that was started in a terminal goes on after this
 CHOICES = {  # key -> words, limits
     "i": ("only when this machine is idle", {"idle": "10m"}),
     "n": ("only at night, 22:00-07:00", {"hours": "22:00-07:00"}),
@@ -85,16 +85,16 @@ def ask(current: Limits) -> Limits:
     lines = [f"  {key}      {words}" for key, (words, _) in choices.items()]
     echo("\n".join(["When may it work?", "  Enter  as above", *lines, "  q      not at all: don't join"]), err=True)
     while True:
-        echo(f"Your choice, such as h or nt (Enter by itself in {ANSWER_S:.0f} s): ", err=True, nl=False)
-        if not select.select([sys.stdin], [], [], ANSWER_S)[0]:
+        echo(f"Your choice, such as h or nt (Enter by itself in {REPLY_S:.0f} s): ", err=True, nl=False)
+        if not select.select([sys.stdin], [], [], REPLY_S)[0]:
             echo("", err=True)
             return current
         line = sys.stdin.readline()
-        answer = line.strip().lower()
-        if not line or answer in ("q", "quit", "no"):
+        typed = line.strip().lower()
+        if not line or typed in ("q", "quit", "no"):
             echo("This node has not joined.", err=True)
             raise click.Abort
-        keys = set("" if answer in ("y", "yes") else answer) - set(", ")
+        keys = set("" if typed in ("y", "yes") else typed) - set(", ")
         if keys <= choices.keys():
             try:
                 return limits.changed(current, {name: text for key in keys for name, text in choices[key][1].items()})

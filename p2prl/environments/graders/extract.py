@@ -15,17 +15,17 @@ def checked_rule(rule: object, owner: str) -> str:
     return str(rule)
 
 
-def extract(rule: str, answer: str) -> str | None:
+def extract(rule: str, completion: str) -> str | None:
     """Return the whole text, what the last tag or box holds, or the last line that is not blank."""
     match rule:
         case "tag":
-            return _last_tag(answer)
+            return _last_tag(completion)
         case "boxed":
-            return _last_box(answer)
+            return _last_box(completion)
         case "last_line":
-            lines = [line for line in answer.splitlines() if line.strip()]
+            lines = [line for line in completion.splitlines() if line.strip()]
             return lines[-1].strip() if lines else ""
-    return answer.strip()
+    return completion.strip()
 
 
 def wrap(rule: str, right: str) -> str:

@@ -71,36 +71,36 @@ class Guarded:
         member, own = member_of(self.environment, index)
         if self._can(member, Tabular):
             return self._guard(lambda: member.columns(own))
-        return dict.fromkeys(("answer", "reference"), next(iter(self.right_answers(index)), None))
+        return dict.fromkeys(("answer", "reference"), next(iter(self.references(index)), None))
 
     def member(self, index: int) -> Environment:
         return member_of(self.environment, index)[0]
 
-    def right_answers(self, index: int) -> tuple[str, ...]:
+    def references(self, index: int) -> tuple[str, ...]:
         """Return one text per turn; none if the environment knows no reference."""
         member, own = member_of(self.environment, index)
         known = self._guard(lambda: member.answer(own)) if self._can(member, Answered) else None
         return () if known is None else (known,) if isinstance(known, str) else tuple(known)
 
-    def respond(self, index: int, answers: Sequence[str]) -> str | None:
+    def respond(self, index: int, turns: Sequence[str]) -> str | None:
         """Return the reply to these answers, or None if the conversation is over."""
         member, own = member_of(self.environment, index)
-        return self._guard(lambda: member.respond(own, list(answers))) if self._can(member, Conversing) else None
+        return self._guard(lambda: member.respond(own, list(turns))) if self._can(member, Conversing) else None
 
-    def responses(self, index: int, answers: Sequence[str]) -> Iterator[str | None]:
+    def responses(self, index: int, turns: Sequence[str]) -> Iterator[str | None]:
         """Yield the reply after each of these turns, computed in one pass if the environment can."""
         member, own = member_of(self.environment, index)
         if self._can(member, Replaying):
-            replies = self._guard(lambda: list(member.responses(own, list(answers))))
-            yield from (replies[number] if number < len(replies) else None for number in range(len(answers)))
+            replies = self._guard(lambda: list(member.responses(own, list(turns))))
+            yield from (replies[number] if number < len(replies) else None for number in range(len(turns)))
         else:
-            yield from (self.respond(index, answers[:number]) for number in range(1, len(answers) + 1))
+            yield from (self.respond(index, turns[:number]) for number in range(1, len(turns) + 1))
 
-    def reward(self, index: int, answers: Sequence[str]) -> tuple[float, str]:
+    def reward(self, index: int, turns: Sequence[str]) -> tuple[float, str]:
         member, own = member_of(self.environment, index)
 
         def work() -> tuple[float, str]:
-            given, detail = member.reward(own, list(answers) if self._can(member, Conversing) else answers[-1])
+            given, detail = member.reward(own, list(turns) if self._can(member, Conversing) else turns[-1])
             return float(given), str(detail)
 
         given, detail = self._guard(work)

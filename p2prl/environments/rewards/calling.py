@@ -21,7 +21,7 @@ class BadResult(Exception):
 
 
 class RewardFunctions:
-    """`spellings` are the words of the file: a column `answer` is passed as `Answer` too, where the file says so."""
+    """`spellings` are the words of the file: a column `answer` is passed as `ShownCompletion` too, where the file says so."""
 
     def __init__(
         self,

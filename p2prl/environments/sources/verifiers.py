@@ -56,29 +56,29 @@ class TasksetEnvironment:
     def reward(self, index: int, answer: str | Sequence[str]) -> tuple[float, str]:
         from p2prl.environments.sources.verifiers_episode import scored
 
-        answers = [answer] if isinstance(answer, str) else answer
-        trace = asyncio.run(scored(self._env, self._tasks[self._split.place(index)], answers))
+        turns = [answer] if isinstance(answer, str) else answer
+        trace = asyncio.run(scored(self._env, self._tasks[self._split.place(index)], turns))
         given = {name: reward for name, reward in trace.rewards.items() if reward is not None}
         total = sum(reward.value for reward in given.values())
         weights = sum(max(0.0, reward.weight) for reward in given.values())
         detail = ", ".join(f"{name} {reward.score:g}" for name, reward in sorted(given.items()))
         return total / max(1.0, weights), detail or "the task gave no reward"
 
-    def _play(self, index: int, answers: Sequence[str]) -> tuple[Any, bool]:
+    def _play(self, index: int, turns: Sequence[str]) -> tuple[Any, bool]:
         from p2prl.environments.sources.verifiers_episode import played
 
-        return asyncio.run(played(self._env, self._tasks[self._split.place(index)], answers))
+        return asyncio.run(played(self._env, self._tasks[self._split.place(index)], turns))
 
 
 class ConversingTaskset(TasksetEnvironment):
     """Implements `protocol.Conversing` and `protocol.Replaying` too."""
 
-    def respond(self, index: int, answers: Sequence[str]) -> str | None:
-        play, asked = self._play(index, answers)
+    def respond(self, index: int, turns: Sequence[str]) -> str | None:
+        play, asked = self._play(index, turns)
         return play.heard[-1] if asked else None
 
-    def responses(self, index: int, answers: Sequence[str]) -> Sequence[str]:
-        return self._play(index, answers)[0].heard[1:]
+    def responses(self, index: int, turns: Sequence[str]) -> Sequence[str]:
+        return self._play(index, turns)[0].heard[1:]
 
 
 def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:

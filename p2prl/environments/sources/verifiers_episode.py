@@ -51,12 +51,12 @@ class Over(Exception):
     """A stop ended the conversation."""
 
 
-async def played(env: Any, task: Any, answers: Sequence[str]) -> tuple["Play", bool]:
+async def played(env: Any, task: Any, turns: Sequence[str]) -> tuple["Play", bool]:
     """Return the conversation, and whether the model is asked for another completion."""
     stubs: list[AgentStub] = []
 
     def make(name: str, config: Any) -> Any:
-        stubs.append(AgentStub(name, config, answers, env.taskset.toolsets(env.taskset.config)))
+        stubs.append(AgentStub(name, config, turns, env.taskset.toolsets(env.taskset.config)))
         return stubs[-1]
 
     agents = Agents(env.config, make)
@@ -75,9 +75,9 @@ async def played(env: Any, task: Any, answers: Sequence[str]) -> tuple["Play", b
     return play, asked
 
 
-async def scored(env: Any, task: Any, answers: Sequence[str]) -> Any:
+async def scored(env: Any, task: Any, turns: Sequence[str]) -> Any:
     """Return the conversation's trace with its rewards."""
-    play, asked = await played(env, task, answers)
+    play, asked = await played(env, task, turns)
     if asked:
         await play.close("max_turns")
     episode = Episode(env=EnvInfo(id=env.config.env_id), task=play.trace.task, traces=[play.trace], ok=True)
@@ -88,12 +88,12 @@ async def scored(env: Any, task: Any, answers: Sequence[str]) -> Any:
 class AgentStub:
     """Stands for the environment's one agent: its `run` calls `run(task)` or `interaction(task)`, once."""
 
-    def __init__(self, name: str, config: AgentConfig, answers: Sequence[str], shared: Sequence[Any]) -> None:
+    def __init__(self, name: str, config: AgentConfig, turns: Sequence[str], shared: Sequence[Any]) -> None:
         """`shared` are the tool servers of the whole task set."""
         self.name = name
         self.config = config
         self.trainable = True
-        self._left = list(answers)
+        self._left = list(turns)
         self._shared = shared
         self.played: Play | None = None
 

@@ -90,7 +90,7 @@ async def _handle_persistent_request(self: ControlClient, call_id: UUID, request
         else:
             try:
                 response = p2pd_pb2.CallUnaryResponse(response=await handler(request.data, PeerID(request.peer)))
-            except Exception as error:  # noqa: BLE001  whatever a handler raises is an answer
+            except Exception as error:  # noqa: BLE001  whatever a handler raises is a reply
                 response = p2pd_pb2.CallUnaryResponse(error=repr(error)[:1000].encode())
         reply = p2pd_pb2.PersistentConnectionRequest(callId=call_id.bytes, unaryResponse=response)
         if reply.ByteSize() > self.persistent_conn_max_msg_size:

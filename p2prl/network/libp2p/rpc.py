@@ -120,7 +120,7 @@ class Streams:
             except NETWORK_ERRORS as error:
                 _log.debug("a request of %s did not arrive whole: %r", peer, error)
             else:
-                items = wire.answer_stream(handler, method, peer, body)
+                items = wire.handle_stream(handler, method, peer, body)
                 await _until_gone(reader, _write_items(writer, items))
 
 
@@ -211,7 +211,7 @@ class Calls:
     async def attach(self, session: Session) -> None:
         """Register the handlers with a new p2pd."""
         for protocol in self.methods.protocols:
-            await session.p2p._client.add_unary_handler(protocol, partial(self._answer, protocol))
+            await session.p2p._client.add_unary_handler(protocol, partial(self._handle, protocol))
 
     async def call(self, peer: str, method: str, body: bytes, *, timeout_s: float = 5.0) -> bytes:
         request = wire.encode_request(method, body)
@@ -225,11 +225,11 @@ class Calls:
             raise Unreachable(f"can't call {method}: {str(error)[:200]}", peer=peer) from None
         return wire.decode_reply(reply, peer)
 
-    async def _answer(self, protocol: str, request: bytes, remote: PeerID) -> bytes:
+    async def _handle(self, protocol: str, request: bytes, remote: PeerID) -> bytes:
         peer = str(remote)
         try:
             handler, method, body = self.methods.find(protocol, request)
         except PeerError as error:
             self._on_fault(peer, error)
             return wire.encode_failure(error)
-        return await wire.answer(handler, method, peer, body)
+        return await wire.handle_call(handler, method, peer, body)

@@ -35,8 +35,8 @@ from p2prl.rollout.vllm.weights import Folders
 class Slot:
     """A group at work; call `started` once for each completion's first token."""
 
-    def __init__(self, num_answers: int, changed: Callable[[], None]) -> None:
-        self.num_unstarted = num_answers
+    def __init__(self, num_completions: int, changed: Callable[[], None]) -> None:
+        self.num_unstarted = num_completions
         self._changed = changed
 
     def started(self) -> None:
@@ -45,20 +45,20 @@ class Slot:
 
 
 class Slots:
-    def __init__(self, num_positions: int, num_answers: int) -> None:
+    def __init__(self, num_positions: int, num_completions: int) -> None:
         self.num_positions = num_positions
-        self.num_answers = num_answers
+        self.num_completions = num_completions
         self._free_positions = num_positions
-        self._free_answers = num_answers
+        self._free_completions = num_completions
         self._queue: deque[object] = deque()
         self._working: dict[Slot, None] = {}
         self._num_pausing = 0
         self._changed = asyncio.Event()
 
     @asynccontextmanager
-    async def take(self, num_positions: int, num_answers: int) -> AsyncIterator[Slot]:
+    async def take(self, num_positions: int, num_completions: int) -> AsyncIterator[Slot]:
         """Wait for room, in the order of the calls."""
-        assert num_positions <= self.num_positions and num_answers <= self.num_answers, "it never fits"
+        assert num_positions <= self.num_positions and num_completions <= self.num_completions, "it never fits"
         ticket = object()
         self._queue.append(ticket)
         try:
@@ -67,22 +67,22 @@ class Slots:
                     self._queue[0] is ticket
                     and not self._num_pausing
                     and self._free_positions >= num_positions
-                    and self._free_answers >= num_answers
+                    and self._free_completions >= num_completions
                 )
             )
         finally:
             self._queue.remove(ticket)
             self._notify()
-        slot = Slot(num_answers, self._notify)
+        slot = Slot(num_completions, self._notify)
         self._working[slot] = None
         self._free_positions -= num_positions
-        self._free_answers -= num_answers
+        self._free_completions -= num_completions
         try:
             yield slot
         finally:
             del self._working[slot]
             self._free_positions += num_positions
-            self._free_answers += num_answers
+            self._free_completions += num_completions
             self._notify()
 
     @asynccontextmanager
@@ -105,7 +105,7 @@ class Slots:
             await self._changed.wait()
 
 
-MAX_ANSWERS = {"cpu": 64, "cuda": 512}  # in flight at once
+MAX_COMPLETIONS = {"cpu": 64, "cuda": 512}  # in flight at once
 LOGITS_BYTES = 4 * 2**20  # of a completion: four float32 copies for a vocabulary of 256k
 LOGITS_SHARE = 0.1
 T = TypeVar("T")
@@ -115,8 +115,10 @@ SEED_STRIDE = 0x9E3779B97F4A7C15
 
 def max_sequences(plan: Plan) -> int:
     """Return how many completions may be in flight at once. On a GPU their logits must fit in what the plan leaves free."""
-    most = MAX_ANSWERS[plan.device]
-    while plan.device == "cuda" and most > MAX_ANSWERS["cpu"] and most * LOGITS_BYTES > LOGITS_SHARE * plan.free_bytes:
+    most = MAX_COMPLETIONS[plan.device]
+    while (
+        plan.device == "cuda" and most > MAX_COMPLETIONS["cpu"] and most * LOGITS_BYTES > LOGITS_SHARE * plan.free_bytes
+    ):
         most //= 2
     return most
 
@@ -198,9 +200,9 @@ class VllmEngine:
         psutil.wait_procs(killed, timeout=KILL_S)
         self._llm.shutdown(timeout=0)
 
-    def max_answers(self, max_new_tokens: int) -> int:
+    def max_completions(self, max_new_tokens: int) -> int:
         """Return how many completions of short prompts are in flight at once."""
-        return max(1, min(self._slots.num_answers, self._slots.num_positions // (max_new_tokens + MIN_PROMPT)))
+        return max(1, min(self._slots.num_completions, self._slots.num_positions // (max_new_tokens + MIN_PROMPT)))
 
     async def load(self, weights: Path, version: Version) -> None:
         """Switch to other weights. Raises EngineError and keeps the old ones when it can't."""
@@ -260,15 +262,15 @@ class VllmEngine:
         self,
         version: Version,
         prompts: Sequence[Sequence[int]],
-        num_answers: int,
+        num_completions: int,
         sampling: Sampling,
         seed: int,
         numbers: Sequence[Numbers] = (),
     ) -> Drawn:
         """Complete prompts that were chosen for `version`, as `engine.Engine.generate` does."""
-        check_request(prompts, num_answers, sampling, self._stops.strings)
+        check_request(prompts, num_completions, sampling, self._stops.strings)
         for prompt in prompts:
-            self._check_room(len(prompt), num_answers, sampling)
+            self._check_room(len(prompt), num_completions, sampling)
         if self._verifiable and not numbers:
             numbers = [Numbers(blake3(b"%d %d" % (seed, row)).digest()) for row in range(len(prompts))]
         self._num_requests += 1
@@ -276,12 +278,14 @@ class VllmEngine:
         versions = [version]
         self._versions_in_work[number] = versions
         try:
-            rows = range(len(prompts) * num_answers)
+            rows = range(len(prompts) * num_completions)
             chances = [
-                numbers_of_row(numbers, row, num_answers) if numbers else completion_seed(seed, row) for row in rows
+                numbers_of_row(numbers, row, num_completions) if numbers else completion_seed(seed, row) for row in rows
             ]
             groups = (
-                self._group(f"{number}-{row}", versions, prompt, sampling, chances[row * num_answers :][:num_answers])
+                self._group(
+                    f"{number}-{row}", versions, prompt, sampling, chances[row * num_completions :][:num_completions]
+                )
                 for row, prompt in enumerate(prompts)
             )
             return Drawn(await _all(groups), tuple(versions))
@@ -289,20 +293,20 @@ class VllmEngine:
             del self._versions_in_work[number]
             self._ended.set()
 
-    def _positions(self, num_prompt: int, num_answers: int, sampling: Sampling) -> int:
+    def _positions(self, num_prompt: int, num_completions: int, sampling: Sampling) -> int:
         """Return the cache positions that a group needs, in whole blocks."""
-        return num_answers * -(-(num_prompt + sampling.max_new_tokens) // self._block) * self._block
+        return num_completions * -(-(num_prompt + sampling.max_new_tokens) // self._block) * self._block
 
-    def _check_room(self, num_prompt: int, num_answers: int, sampling: Sampling) -> None:
+    def _check_room(self, num_prompt: int, num_completions: int, sampling: Sampling) -> None:
         if num_prompt + sampling.max_new_tokens > self.context:
             raise EngineError(
                 f"a prompt of {num_prompt} tokens and an answer of {sampling.max_new_tokens} are over the context of "
                 f"{self.context} that memory gives here; run a recipe with shorter ones, or free memory and restart"
             )
-        positions = self._positions(num_prompt, num_answers, sampling)
-        if positions > self._slots.num_positions or num_answers > self._slots.num_answers:
+        positions = self._positions(num_prompt, num_completions, sampling)
+        if positions > self._slots.num_positions or num_completions > self._slots.num_completions:
             raise EngineError(
-                f"a group of {num_answers} answers needs {positions} tokens of cache, and there is room for "
+                f"a group of {num_completions} answers needs {positions} tokens of cache, and there is room for "
                 f"{self._slots.num_positions}; free memory and restart"
             )
 
@@ -314,13 +318,13 @@ class VllmEngine:
         async with self._slots.take(positions, len(chances)) as slot:
             if self.version != versions[0]:
                 return []
-            answers = (
-                self._answer(f"{name}-{number}", versions, prompt, sampling, chance, slot)
+            completions = (
+                self._complete(f"{name}-{number}", versions, prompt, sampling, chance, slot)
                 for number, chance in enumerate(chances)
             )
-            return await _all(answers)
+            return await _all(completions)
 
-    async def _answer(
+    async def _complete(
         self, name: str, versions: list[Version], prompt: Sequence[int], sampling: Sampling, chance: Chance, slot: Slot
     ) -> Completion:
         from vllm.v1.engine.exceptions import EngineDeadError, EngineGenerateError  # pyright: ignore[reportMissingImports]

@@ -66,8 +66,8 @@ async def _run(
     stops = load_stop_strings(setup.stop, setup.source, Path(setup.models_cache), setup.stop_ids)
     engine = VllmEngine.start(plan, setup.group_size, setup.stop_ids, stops, weights, setup.sleeps, setup.dictated)
     try:
-        num_answers = engine.max_answers(setup.max_new_tokens)
-        serving = server(engine, await AsyncPipe.open(sock, requests), num_answers)
+        num_completions = engine.max_completions(setup.max_new_tokens)
+        serving = server(engine, await AsyncPipe.open(sock, requests), num_completions)
         serving.prober = Prober(setup, files, plan.dtype, engine.context)
         return await serving.serve()
     finally:
@@ -75,10 +75,10 @@ async def _run(
 
 
 class Server:
-    def __init__(self, engine: VllmEngine, pipe: AsyncPipe[Request], num_answers: int) -> None:
+    def __init__(self, engine: VllmEngine, pipe: AsyncPipe[Request], num_completions: int) -> None:
         self.engine = engine
         self._pipe = pipe
-        self._num_answers = num_answers
+        self._num_completions = num_completions
         self._working: set[asyncio.Task] = set()
         self._dead = asyncio.Event()
         self.prober: Prober | None = None
@@ -88,7 +88,7 @@ class Server:
         engine = self.engine
         can_probe = self.prober is not None
         await self._pipe.send(
-            messages.Ready(engine.name, engine.vocab_size, self._num_answers, engine.context, can_probe=can_probe)
+            messages.Ready(engine.name, engine.vocab_size, self._num_completions, engine.context, can_probe=can_probe)
         )
         helpers = [asyncio.create_task(self._beat()), asyncio.create_task(self._dead.wait())]
         reading = asyncio.create_task(self._read())
@@ -103,13 +103,13 @@ class Server:
     async def _read(self) -> None:
         try:
             while True:
-                task = asyncio.create_task(self._answer(await self._pipe.receive()))
+                task = asyncio.create_task(self._handle(await self._pipe.receive()))
                 self._working.add(task)
-                task.add_done_callback(self._answered)
+                task.add_done_callback(self._handled)
         except PipeClosed:
             return
 
-    def _answered(self, task: asyncio.Task) -> None:
+    def _handled(self, task: asyncio.Task) -> None:
         """End the process after an unexpected error, as of a reload that fails halfway and leaves vLLM paused."""
         self._working.discard(task)
         error = None if task.cancelled() else task.exception()
@@ -117,14 +117,14 @@ class Server:
             traceback.print_exception(error)
             self._dead.set()
 
-    async def _answer(self, request: Request) -> None:
+    async def _handle(self, request: Request) -> None:
         try:
             reply = await self.reply(request)
         except EngineError as error:
             await self._pipe.send(messages.Failed(str(error), getattr(request, "id", -1)))
             if isinstance(error, EngineDead):
                 self._dead.set()
-        except Exception as error:  # the process ends in `_answered`; the daemon gets the reason first
+        except Exception as error:  # the process ends in `_handled`; the daemon gets the reason first
             reason = f"vLLM failed: {type(error).__name__}: {str(error)[:300]}"
             await self._pipe.send(messages.Failed(reason, getattr(request, "id", -1)))
             raise
@@ -140,13 +140,13 @@ class Server:
             case Sleep(id):
                 await engine.sleep()
                 return messages.Asleep(id)
-            case Generate(id, version, prompts, num_answers, sampling, seed, numbers):
+            case Generate(id, version, prompts, num_completions, sampling, seed, numbers):
                 if engine.version is None:
                     raise EngineError("no weights are loaded yet; send Load first")
                 if engine.version != version:
                     return messages.Outdated(id, engine.version)
                 started = time.monotonic()
-                sampled = await engine.generate(version, prompts, num_answers, sampling, seed, numbers)
+                sampled = await engine.generate(version, prompts, num_completions, sampling, seed, numbers)
                 return messages.generated(id, sampled, time.monotonic() - started)
             case Probe(id, _, version) if (prober := self.prober) is not None:
                 sampled = await engine.generate(version, prober.prompts, NUM_COMPLETIONS, prober.sampling, seed=0)

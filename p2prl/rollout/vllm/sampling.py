@@ -41,7 +41,7 @@ class Order(msgspec.Struct, frozen=True):
         return {"temperature": 1.0, "extra_args": {NAME: msgspec.msgpack.encode(self)}}
 
 
-class Answer(NamedTuple):
+class SamplingState(NamedTuple):
     numbers: list[float]  # of all its tokens
     sampling: Sampling
     num_prompt: int
@@ -50,49 +50,49 @@ class Answer(NamedTuple):
 
 class VerifiableSampling(LogitsProcessor, NewLogitsProcessor):
     def __init__(self, *_: object) -> None:
-        self._answers: dict[int, Answer] = {}  # by row, or by the newer runner's slot
+        self._states: dict[int, SamplingState] = {}  # by row, or by the newer runner's slot
 
     def is_argmax_invariant(self) -> bool:
         return True  # called only where tokens are sampled at random
 
     def update_state(self, batch_update: Any) -> None:
         """Follow the older runner's rows."""
-        process_dict_updates(self._answers, batch_update, lambda params, _, sampled: _answer(params, sampled))
+        process_dict_updates(self._states, batch_update, lambda params, _, sampled: _state_of(params, sampled))
 
     def add_request(self, req_idx: int, sampling_params: Any) -> bool:
         """Follow the newer runner's slots."""
-        answer = _answer(sampling_params, [])
-        self._answers.pop(req_idx, None)
-        if answer is not None:
-            self._answers[req_idx] = answer
-        return answer is not None
+        state = _state_of(sampling_params, [])
+        self._states.pop(req_idx, None)
+        if state is not None:
+            self._states[req_idx] = state
+        return state is not None
 
     def apply(self, logits: Tensor, ctx: Any = None) -> Tensor:
         """Sample the next token of each completion; `ctx`: the newer runner's batch."""
         if ctx is None:
-            rows = ((row, answer, len(answer.token_ids)) for row, answer in self._answers.items())
+            rows = ((row, state, len(state.token_ids)) for row, state in self._states.items())
         else:
             slots = enumerate(ctx.idx_mapping_np.tolist())
-            found = ((row, self._answers[slot]) for row, slot in slots if slot in self._answers)
-            rows = ((row, answer, int(ctx.seq_lens_upper_bound_np[row]) - answer.num_prompt) for row, answer in found)
+            found = ((row, self._states[slot]) for row, slot in slots if slot in self._states)
+            rows = ((row, state, int(ctx.seq_lens_upper_bound_np[row]) - state.num_prompt) for row, state in found)
         sample_rows(logits, rows)
         return logits
 
 
-def _answer(params: Any, token_ids: list[int]) -> Answer | None:
+def _state_of(params: Any, token_ids: list[int]) -> SamplingState | None:
     """Return None for a request of vLLM's own, as when it warms up."""
     if NAME not in (params.extra_args or {}):
         return None
     order = msgspec.msgpack.decode(params.extra_args[NAME], type=Order)
     numbers = inverse_cdf.uniform(order.numbers.take(order.sampling.max_new_tokens)).tolist()
-    return Answer(numbers, order.sampling, order.num_prompt, token_ids)
+    return SamplingState(numbers, order.sampling, order.num_prompt, token_ids)
 
 
-def sample_rows(logits: Tensor, rows: Iterable[tuple[int, Answer, int]]) -> None:
+def sample_rows(logits: Tensor, rows: Iterable[tuple[int, SamplingState, int]]) -> None:
     """Leave in each row one token, with its log-prob; given are the row, its completion, and how many tokens that has."""
     by_sampling = defaultdict[Sampling, list[tuple[int, float]]](list)
-    for row, answer, num_sampled in rows:  # of a prompt cut in parts, vLLM samples a token after each, and drops it
-        by_sampling[answer.sampling].append((row, answer.numbers[max(0, num_sampled)]))
+    for row, state, num_sampled in rows:  # of a prompt cut in parts, vLLM samples a token after each, and drops it
+        by_sampling[state.sampling].append((row, state.numbers[max(0, num_sampled)]))
     for sampling, every in by_sampling.items():
         for first in range(0, len(every), MAX_ROWS):
             places, numbers = zip(*every[first : first + MAX_ROWS], strict=True)

@@ -118,7 +118,7 @@ def difference(theirs: PartialGradient, mine: PartialGradient, is_wide: bool = F
     """Return what is wrong with their partial gradient, or "". Where `is_wide`, the limits are narrower."""
     num_groups = 1 + max((group for group, _ in mine.log_ratios), default=-1)
     gaps = _gaps(by_group(theirs, num_groups), by_group(mine, num_groups))
-    root = math.sqrt(mine.num_tokens / max(1, mine.num_answers))
+    root = math.sqrt(mine.num_tokens / max(1, mine.num_completions))
     limit = WIDE_LOG_RATIO * root if is_wide else max(MAX_LOG_RATIO, TOKEN_LOG_RATIO * root)
     if sum(gaps) > limit * len(gaps) or max(gaps, default=0.0) > WORST * limit:
         return "its log ratios are not those of the version"
@@ -205,7 +205,7 @@ def merge_files(
     if bad:
         raise BadPartials(bad)
     merged = merge(partial_grads)
-    return replace(merged, gradient=gradient if merged.num_answers else [], share=learner.part_share)
+    return replace(merged, gradient=gradient if merged.num_completions else [], share=learner.part_share)
 
 
 def claimed_ratios(path: Path, unit: StepInput, rows: Rows) -> Ratios:
@@ -248,7 +248,7 @@ def _read(
 ) -> PartialGradient:
     """Return a partial gradient without its gradient, which is added to `gradient`."""
     head, partial_grad, data = _open(path, unit, rows, sample)
-    if partial_grad.num_answers:
+    if partial_grad.num_completions:
         compression.add(data, gradient, learner.part_share, learner.part_bits, begins)
     return replace(
         with_log_ratios(partial_grad, head.log_ratios),
@@ -273,14 +273,14 @@ def _open(path: Path, unit: StepInput, rows: Rows, sample: bytes = b"") -> tuple
 def _check(head: PartHead, partial_grad: PartialGradient, rows: Rows) -> None:
     """Raise BadRecord where a head contradicts the groups or itself."""
     live = rows.batch.group[rows.batch.live]
-    num_answers = torch.bincount(live, minlength=len(head.group_ids)).tolist()
-    if list(map(len, head.log_ratios)) != num_answers:
+    num_completions = torch.bincount(live, minlength=len(head.group_ids)).tolist()
+    if list(map(len, head.log_ratios)) != num_completions:
         raise BadRecord("it has log ratios of other answers")
     numbers = [*head.sums.values(), *(value for values in head.log_ratios for value in values)]
     if not all(map(math.isfinite, numbers)):
         raise BadRecord("it has numbers that are not finite")
     top, total, squares, num = head.ess_weights
     is_possible = math.isfinite(top) and 1 <= squares <= total + _ROUNDING <= num + 2 * _ROUNDING
-    counts = partial_grad.num_answers, int(num_segments(rows.batch).sum())
+    counts = partial_grad.num_completions, int(num_segments(rows.batch).sum())
     if num not in counts or not (is_possible or (top, total, squares) == (-math.inf, 0, 0)):
         raise BadRecord("its effective sample size is impossible")

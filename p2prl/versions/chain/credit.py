@@ -114,7 +114,7 @@ MAX_LEARNERS = 32
 
 
 def step_row(manifest: Manifest) -> StepRow:
-    answers = sum(manifest.group_answers)
+    completions = sum(manifest.group_answers)
     metrics = finite(manifest.metrics)
     total = sum(r * n for r, n in zip(manifest.group_rewards, manifest.group_answers, strict=True))
     return StepRow(
@@ -122,7 +122,7 @@ def step_row(manifest: Manifest) -> StepRow:
         version=str(manifest.version),
         term=manifest.version.term,
         learner=manifest.learner,
-        reward_mean=total / answers if answers else None,
+        reward_mean=total / completions if completions else None,
         num_groups=len(manifest.group_ids),
         at=manifest.published_at,
         wall_s=metrics.get("wall_s", 0.0),

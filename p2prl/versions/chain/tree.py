@@ -273,10 +273,10 @@ class VersionTree:
         lost = (group for link in self.branch(ancestor, old_head) for group in self._links[link].group_ids)
         return tuple(group for group in lost if group not in trained)
 
-    def first_last_rewards(self, head: bytes, num_answers: int = REWARD_WINDOW) -> tuple[float, float] | None:
-        """Return the mean rewards of the first and last `num_answers` answers trained on; None before the first step."""
+    def first_last_rewards(self, head: bytes, num_completions: int = REWARD_WINDOW) -> tuple[float, float] | None:
+        """Return the mean rewards of the first and last `num_completions` completions trained on; None before the first step."""
         self._focus(head)
-        return first_last_rewards(map(self.link, self._chain), map(self.link, reversed(self._chain)), num_answers)
+        return first_last_rewards(map(self.link, self._chain), map(self.link, reversed(self._chain)), num_completions)
 
     def prune(self, head: bytes, keep_steps: int) -> tuple[bytes, ...]:
         """Drop versions beside `head`'s chain that are over `keep_steps` behind it, with their descendants."""
@@ -389,10 +389,12 @@ class VersionTree:
 
 
 def first_last_rewards(
-    oldest_first: Iterable[Link | Manifest], newest_first: Iterable[Link | Manifest], num_answers: int = REWARD_WINDOW
+    oldest_first: Iterable[Link | Manifest],
+    newest_first: Iterable[Link | Manifest],
+    num_completions: int = REWARD_WINDOW,
 ) -> tuple[float, float] | None:
     """Return the mean rewards at both ends of a chain. In a short chain they are those of its two halves."""
-    oldest = list(islice(_rewards(oldest_first), 2 * num_answers))
+    oldest = list(islice(_rewards(oldest_first), 2 * num_completions))
     if not oldest:
         return None
     window = max(1, len(oldest) // 2)

@@ -67,7 +67,7 @@ class ChainCheck:
         self.validators: Callable[[], Set[str]] = frozenset  # the leader and the standby
         self._signed = versions.table.checkpoints()
         self._signed_step = 0  # sealed, by signer
-        context.transport.serve(METHOD, self._answer)
+        context.transport.serve(METHOD, self._handle)
         context.transport.serve(SIGNED, self._serve_signed)
         context.transport.subscribe(SIGNED, self._on_signed)
 
@@ -84,15 +84,15 @@ class ChainCheck:
             asyncio.gather(*(self._ask(peer, bodies) for peer in learners)),
             asyncio.gather(*(self._fetch(peer, chain, steps[:num_whole]) for peer in peers[:MAX_SIGNED])),
         )
-        answers = {peer: reply for peer, reply in zip(learners, replies, strict=True) if reply is not None}
+        confirmations = {peer: reply for peer, reply in zip(learners, replies, strict=True) if reply is not None}
         signed = {signer: data for each in found for signer, data in each.items()}
-        if not answers and len(signed) < (1 if len(rosters.learners()) == 1 else 2):
+        if not confirmations and len(signed) < (1 if len(rosters.learners()) == 1 else 2):
             raise Unreachable("no learner answers whether a long chain is the swarm's, and too few have signed it")
-        answers = dict.fromkeys(signed, True) | answers
-        num_ours = sum(answers.values())
-        if num_ours < min(2, len(answers)) or 2 * num_ours <= len(answers):
+        confirmations = dict.fromkeys(signed, True) | confirmations
+        num_ours = sum(confirmations.values())
+        if num_ours < min(2, len(confirmations)) or 2 * num_ours <= len(confirmations):
             # An honest branch that lost looks the same as a forged one.
-            raise Stale(f"{num_ours} of {len(answers)} learners have the chain that a peer sent")
+            raise Stale(f"{num_ours} of {len(confirmations)} learners have the chain that a peer sent")
         self._keep(signed)
 
     async def sign_when_due(self) -> None:
@@ -149,7 +149,7 @@ class ChainCheck:
         return found
 
     async def _ask(self, peer: str, bodies: Sequence[bytes]) -> bool | None:
-        """Return whether a learner confirms all parts of a chain; None without its answer."""
+        """Return whether a learner confirms all parts of a chain; None without its reply."""
         try:
             for body in bodies:
                 reply = await self._context.transport.call(peer, METHOD, body, timeout_s=ASK_S)
@@ -160,7 +160,7 @@ class ChainCheck:
             self._context.log.debug("a learner does not confirm a chain", peer=peer, why=str(error)[:200])
             return None
 
-    async def _answer(self, peer: str, body: bytes) -> bytes:
+    async def _handle(self, peer: str, body: bytes) -> bytes:
         request = codec.decode(body, ChainRequest)
         versions = self._versions
         if versions.head_id == codec.ZERO_HASH:

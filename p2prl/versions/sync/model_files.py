@@ -88,14 +88,14 @@ def serve_model(
     }
     bodies = {listed.hash: codec.encode(listed) for _, listed in lists}
 
-    async def answer(peer: str, wanted: bytes) -> AsyncIterator[bytes]:
+    async def handle(peer: str, wanted: bytes) -> AsyncIterator[bytes]:
         body = bodies.get(wanted)
         if body is None:
             raise Unreachable("this node has no such model")
         for at in range(0, len(body), MAX_ITEM_BYTES):
             yield body[at : at + MAX_ITEM_BYTES]
 
-    transport.serve_stream(METHOD, answer)
+    transport.serve_stream(METHOD, handle)
 
 
 # -- fetching -------------------------------------------------------------------------------------------------------

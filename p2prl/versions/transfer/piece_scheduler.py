@@ -24,7 +24,7 @@ MAX_STREAMS = 8
 STREAMS_PER_PEER = 2
 STREAMS_PER_PIECE = 3
 REFRESH_S = 0.5  # until a peer that lacks pieces is asked again what it has
-SILENT_S = 1.5  # without an answer or progress, until others are tried
+SILENT_S = 1.5  # without a reply or progress, until others are tried
 STALLED_S = 30.0  # without progress, until a stream is given up
 FAILURE_PAUSE_S = 0.5
 MAX_FAILURE_PAUSE_S = 30.0  # doubled with each failure in a row
@@ -59,7 +59,7 @@ class Holder(msgspec.Struct):
     peer: str
     have: frozenset[int] = frozenset()
     has_answered: bool = False
-    asked_at: float | None = None  # while its answer is awaited
+    asked_at: float | None = None  # while its reply is awaited
     ask_at: float = 0.0
     paused_until: float = 0.0
     num_failures: int = 0  # in a row

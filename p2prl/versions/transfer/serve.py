@@ -83,7 +83,7 @@ class PieceServer:
         return codec.encode(HaveReply(to_bits(tuple(have), len(pieces))))
 
     async def _look_soon(self, content_hash: Hash) -> Held:
-        """Wait a moment for the first piece of a download: an answer without pieces would bring the same question again."""
+        """Wait a moment for the first piece of a download: a reply without pieces would bring the same question again."""
         partial = self.partials.get(content_hash)
         if partial is not None and not partial.have:
             with contextlib.suppress(TimeoutError):

@@ -105,5 +105,5 @@ def test_the_exact_reward_is_that_of_many_sampled_answers(task: str, tmp_path: P
     sampler, policy = Sampler(recipe, tmp_path), Policy.load(recipe, tmp_path)
     assert policy.write_weights(tmp_path / "weights").hex() == recipe.model.hash
     sampler.load(tmp_path / "weights", policy.version)
-    exact = staleness_run.right_answer_probability(policy, sampler.right_answers(512))
+    exact = staleness_run.right_answer_probability(policy, sampler.references(512))
     assert sampler.reward(512) == pytest.approx(exact, abs=4 * math.sqrt(exact * (1 - exact) / 2048))

@@ -24,7 +24,7 @@ home, text, mode = sys.argv[1:]
 if sys.stdin.isatty() and mode != "background":
     fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 if mode == "unattended":
-    consent.ANSWER_S = 0
+    consent.REPLY_S = 0
 join.recipe_exchange.known_recipe = lambda *_: text
 join.set_up(Home.locate(home), f"p2prl://{'ab' * 32}?peer=/ip4/127.0.0.1/tcp/1/p2p/%s", (), may_ask=mode != "yes")
 """

@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 from p2prl.cli.main import group
 from p2prl.cli.recipe.env import checked_params, parse_params
 from p2prl.environments.data.rows import data_hash
-from p2prl.environments.inspection import ListAnswer
+from p2prl.environments.inspection import ListReply
 from p2prl.environments.registry import Entry
 from p2prl.errors import ConfigError
 from tests.plugins import install
@@ -44,7 +44,7 @@ def test_list_has_every_source_and_the_users_files(home: Path) -> None:
 
 
 def test_a_list_is_a_table(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = ListAnswer((Entry("mine:sums", "mine==1.0", "a plug-in"), Entry("builtin:addition", "p2prl==1")))
+    answer = ListReply((Entry("mine:sums", "mine==1.0", "a plug-in"), Entry("builtin:addition", "p2prl==1")))
     monkeypatch.setattr("p2prl.cli.recipe.env.ask", lambda ctx, question, kind: answer)
     assert [line.split() for line in p2prl(home, "list").output.splitlines()] == [
         ["NAME", "FROM"], ["mine:sums", "mine==1.0", "a", "plug-in"], ["builtin:addition", "p2prl==1"]

@@ -236,7 +236,7 @@ async def test_a_refused_answer_keeps_its_place_when_it_is_judged_alone(
 
     async def unsure(item: ScoringItem) -> tuple[ScoringResult, float]:
         found, seconds = await ask(item)
-        if item.answers == (ids("2"),):
+        if item.completions == (ids("2"),):
             found = msgspec.structs.replace(found, bad_turns=0, details=("answer 0: other words",))
         return found, seconds
 

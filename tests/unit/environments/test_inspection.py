@@ -62,7 +62,7 @@ def test_a_reward_that_fails_is_a_problem_and_no_crash(install) -> None:
     spec = Spec((Member("bad-tasks:bad", "bad-tasks==1.0"),))
     found = inspection.check(inspection.CheckQuestion(spec))
     assert any("gave nan" in problem for problem in found.problems)
-    assert inspection.score(inspection.ScoreQuestion(spec, 0, ("x",))) == inspection.ScoreAnswer(
+    assert inspection.score(inspection.ScoreQuestion(spec, 0, ("x",))) == inspection.ScoreReply(
         0.0, "the environment gave nan, which is not in 0 to 1"
     )
 

@@ -12,7 +12,7 @@ from p2prl.environments.conversation import TurnRules
 from p2prl.environments.isolation.limits import RanTooLong, RewardFailed
 from p2prl.environments.messages import Request, Result, ScoringItem, TurnItem
 from p2prl.environments.mixture import Mixture, converses
-from p2prl.environments.process import answer
+from p2prl.environments.process import handle
 from p2prl.environments.scorer import CHARACTERS_A_TOKEN, COMPLETION_S, MAX_SLOW_COMPLETIONS, Scorer, group_s
 from p2prl.errors import ConfigError
 
@@ -292,4 +292,4 @@ def test_members_of_a_mixture_may_differ() -> None:
 
 def test_the_process_answers_for_many_at_once() -> None:
     request = Request(5, turns=(TurnItem(4, (97, END), (2,)), TurnItem(4, tuple(map(ord, "stop.")), (5,))))
-    assert answer(scorer(), request) == Result(5, given=(tuple(map(ord, "|4:1")), ()))
+    assert handle(scorer(), request) == Result(5, given=(tuple(map(ord, "|4:1")), ()))

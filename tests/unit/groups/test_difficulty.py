@@ -40,7 +40,7 @@ def test_prompts_are_drawn_by_their_rewards_and_the_solved_share_stays_true() ->
     groups = [factories.group(prompt_index=index, rewards=each) for index, each in enumerate(rewards)]
     difficulty = Difficulty(RECIPE, 4, Difficulty(RECIPE, 4).after(groups))
     drawn = draws(difficulty, 4)
-    found = Counter((each.prompt_index, each.num_answers) for each in drawn)
+    found = Counter((each.prompt_index, each.num_completions) for each in drawn)
     wanted = {(0, 2): 1, (1, 2): 4, (2, 4): 8, (3, 2): 4}
     assert {key: 17 * count / len(drawn) for key, count in found.items()} == pytest.approx(wanted, rel=0.15)
     lowest = [(float(each.prompt_index == 0), difficulty.chance(each.prompt_index)) for each in drawn]

@@ -5,7 +5,7 @@ from collections import Counter
 from itertools import pairwise
 from pathlib import Path
 
-from p2prl.environments.display import Answer, Shown
+from p2prl.environments.display import Shown, ShownCompletion
 from p2prl.evaluation.scores import Head, Scores
 from p2prl.groups.eval_samples import MAX_VERSIONS, Evaluated, read_evaluated, write_evaluated
 from p2prl.recipe.sections import EvalSection
@@ -20,7 +20,7 @@ MAKER = factories.identity().peer_id
 def test_every_node_shows_what_the_leader_alone_evaluated(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         for life in lives:
-            answers = life.loops.answers
+            answers = life.loops.samples
             assert answers is not None
             found = await answers.compare(10, 5, "", 2)
             assert ([group.step for group in found.groups], found.note) == ([5, 10, 5, 10], "")
@@ -63,6 +63,6 @@ def test_kept_versions_are_spread_over_the_run(memory_path: Path) -> None:
 
 
 def test_false_groups_of_a_leader_are_not_shown() -> None:
-    good, bad = (Answer((), reward, "", 0, "stop") for reward in (0.5, math.nan))
+    good, bad = (ShownCompletion((), reward, "", 0, "stop") for reward in (0.5, math.nan))
     groups = tuple(Shown(0, "", answers) for answers in ((), (bad,), (good,) * 1000, (good,)))
     assert [each.shown for each in Evaluated(factories.BASE, MAKER, "", 0.0, groups).written()] == [groups[-1]]

@@ -13,8 +13,8 @@ from tests.unit.groups.nodes import three_nodes
 
 
 async def read(life: Life, order: str = "newest", step: int | None = None, peer: str = "", task: str = "", limit=5):
-    assert life.loops.answers is not None
-    return await life.loops.answers.read(order, step, peer, task, limit)
+    assert life.loops.samples is not None
+    return await life.loops.samples.read(order, step, peer, task, limit)
 
 
 def test_every_node_shows_what_the_model_learned_from(memory_path: Path) -> None:

@@ -37,10 +37,10 @@ def test_what_fits_is_within_the_memory(free_bytes: int, model: str, training: s
     made = planned(free_bytes, model, training)
     if not made.no_engine:
         assert made.engine_memory.total <= free_bytes
-        assert made.engine.context >= QWEN.longest_answer
+        assert made.engine.context >= QWEN.max_completion_tokens
     if not made.no_learner:
         assert made.learner_memory.total <= free_bytes
-        assert made.pass_tokens >= QWEN.longest_answer + MIN_PROMPT
+        assert made.pass_tokens >= QWEN.max_completion_tokens + MIN_PROMPT
     more = planned(free_bytes + 10**9, model, training)
     assert RANKS[more.role] >= RANKS[made.role]
 
@@ -72,7 +72,7 @@ def test_an_engine_in_ram_leaves_the_learner_its_memory(free_bytes: int) -> None
     limit = keep_to(made, NodeConfig()).rollout.memory
     assert limit == (made.engine_limit if made.role == "full" else 0)
     if limit:  # the engine's own plan is the node's
-        wish = Wish(max_bytes=limit, max_new_tokens=recipe.longest_answer)
+        wish = Wish(max_bytes=limit, max_new_tokens=recipe.max_completion_tokens)
         assert make_plan(recipe, SMOLLM2, made.hardware, wish).engine == made.engine
 
 

@@ -344,8 +344,8 @@ max_new_tokens = {tokens}
 
 def test_the_longest_answer_counts_all_turns_and_the_environments_words() -> None:
     made = recipe.parse(TURNS.format(turns=3, tokens=10), "a")
-    assert (made.max_sampled_tokens, made.longest_answer) == (30, 130)
-    assert recipe.parse(TURNS.format(turns=1, tokens=10), "a").longest_answer == 10
+    assert (made.max_sampled_tokens, made.max_completion_tokens) == (30, 130)
+    assert recipe.parse(TURNS.format(turns=1, tokens=10), "a").max_completion_tokens == 10
     with pytest.raises(ConfigError, match=r"max_turns times .* are 131172 tokens, over 131072; lower one"):
         recipe.parse(TURNS.format(turns=2, tokens=65536), "a")
 

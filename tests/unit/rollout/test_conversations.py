@@ -103,7 +103,7 @@ class EngineHere:
         return messages.Ready(engine.name, engine.vocab_size, context=engine.context)
 
     async def request(self, make, *, timeout_s: float) -> messages.Reply:
-        return self._server.answer(make(0))
+        return self._server.handle(make(0))
 
     async def stop(self, patience_s: float | None = None) -> None:
         for end in self._ends:

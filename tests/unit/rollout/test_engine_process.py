@@ -150,8 +150,8 @@ def loaded(engine: ScriptedEngine) -> ScriptedEngine:
 
 def test_a_failure_names_its_request(talk) -> None:
     server = talk(ScriptedEngine()).server
-    assert server.answer(generate(5)) == Failed("no weights are loaded yet; send Load first", 5)
-    assert server.answer(SETUP) == Failed("a Setup is out of place here", -1)
+    assert server.handle(generate(5)) == Failed("no weights are loaded yet; send Load first", 5)
+    assert server.handle(SETUP) == Failed("a Setup is out of place here", -1)
 
 
 def test_an_engine_without_memory_says_so_and_lives(talk) -> None:
@@ -159,7 +159,7 @@ def test_an_engine_without_memory_says_so_and_lives(talk) -> None:
         def generate(self, *args, **kwargs):
             raise MemoryError
 
-    reply = talk(loaded(Starved())).server.answer(generate(7))
+    reply = talk(loaded(Starved())).server.handle(generate(7))
     assert isinstance(reply, Failed)
     assert reply.id == 7
     assert "memory ran out" in reply.message
@@ -168,9 +168,9 @@ def test_an_engine_without_memory_says_so_and_lives(talk) -> None:
 def test_nothing_is_begun_under_another_version(talk) -> None:
     engine = ScriptedEngine()
     engine.load(WEIGHTS, factories.version(1))
-    assert talk(engine).server.answer(generate(5)) == Outdated(5, factories.version(1))
+    assert talk(engine).server.handle(generate(5)) == Outdated(5, factories.version(1))
     other = msgspec.structs.replace(generate(6), version=factories.version(1))
-    assert isinstance(talk(engine).server.answer(other), Generated)
+    assert isinstance(talk(engine).server.handle(other), Generated)
 
 
 def test_a_load_is_done_in_mid_answer_and_the_answer_goes_on(talk) -> None:
@@ -178,11 +178,11 @@ def test_a_load_is_done_in_mid_answer_and_the_answer_goes_on(talk) -> None:
     later = factories.version(1)
     conversation.daemon.send(Load(3, "", later))
     server = conversation.server
-    first = server.answer(generate(1))
+    first = server.handle(generate(1))
     assert isinstance(first, Generated)
     assert first.versions == (factories.BASE, later)
     assert {tuple(part.version for part in a.segments) for answers in first.completions for a in answers} == {(0, 1)}
-    assert server.answer(generate(2)) == Outdated(2, later)
+    assert server.handle(generate(2)) == Outdated(2, later)
     assert conversation.received() == [Loaded(3, later)]
 
 
@@ -201,7 +201,7 @@ def test_the_end_of_the_pipe_ends_the_work(talk) -> None:
     conversation = talk(loaded(ScriptedEngine()))
     conversation._sockets[0].close()
     with pytest.raises(PipeClosed):
-        conversation.server.answer(generate(1))
+        conversation.server.handle(generate(1))
 
 
 def test_an_engine_at_work_gives_signs_of_life(talk) -> None:
@@ -216,5 +216,5 @@ def test_an_engine_at_work_gives_signs_of_life(talk) -> None:
             return super().generate(prompts, num_answers, sampling, seed, between)
 
     conversation = talk(loaded(Slow()), clock=lambda: now)
-    assert isinstance(conversation.server.answer(generate(4)), Generated)
+    assert isinstance(conversation.server.handle(generate(4)), Generated)
     assert conversation.received() == [Beat()] * 5

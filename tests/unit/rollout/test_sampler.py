@@ -18,7 +18,7 @@ from p2prl.models.char_tokenizer import END_ID
 from p2prl.recipe import Recipe, find
 from p2prl.records import Completion, Prompt, Segment, Version
 from p2prl.rollout import messages
-from p2prl.rollout.sampler import Answered, Batch, Origin, PromptChoice, Sampler, make_group
+from p2prl.rollout.sampler import Batch, Origin, PromptChoice, SampledGroup, Sampler, make_group
 from tests import factories
 from tests.factories import completion, version
 
@@ -46,7 +46,9 @@ class Echo:
         return tuple((7, 7) if len(item.runs) // 2 < self.times else () for item in items)
 
     async def score_items(self, items: Sequence[ScoringItem]) -> tuple[ScoringResult, ...]:
-        return tuple(ScoringResult(True, (0.5,) * len(item.answers), ("",) * len(item.answers)) for item in items)
+        return tuple(
+            ScoringResult(True, (0.5,) * len(item.completions), ("",) * len(item.completions)) for item in items
+        )
 
 
 class Engine:
@@ -80,7 +82,7 @@ class Engine:
         return messages.Generated(0, tuple(answers), versions, 2, 0.5)
 
 
-async def draw(engine: Engine, environment: Echo, max_turns: int, count: int = 1) -> list[list[Answered]]:
+async def draw(engine: Engine, environment: Echo, max_turns: int, count: int = 1) -> list[list[SampledGroup]]:
     """The groups of each batch."""
 
     def choose(under: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:

@@ -40,7 +40,7 @@ class Machine:
         patch.setattr(installer, "nvidia_smi", lambda: "nvidia-smi")
         patch.setattr(installer, "_version", lambda name: self.packages.get(name, ""))
         patch.setattr(installer, "_find_uv", lambda: self.uv)
-        patch.setattr(installer, "_answers", lambda _: self.reaches_torch)
+        patch.setattr(installer, "_is_reachable", lambda _: self.reaches_torch)
 
     def run(self, command, **_):
         line = " ".join(command)

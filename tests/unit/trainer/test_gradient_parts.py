@@ -38,19 +38,19 @@ def test_sums_add_and_maxima_stay() -> None:
     two = PartialGradient([torch.ones(1)], ess, ess, 2, 6, 1, {"loss": 2.0}, {"age_max": 9.0}, ("broken",))
     whole = merge([one, two])
     assert whole.gradient[0].item() == 2.0
-    assert (whole.num_answers, whole.num_tokens, whole.num_groups, whole.ess.n) == (4, 11, 2, 4)
+    assert (whole.num_completions, whole.num_tokens, whole.num_groups, whole.ess.n) == (4, 11, 2, 4)
     assert whole.sums == {"loss": 3.0} and whole.maxima == {"age_max": 9.0} and whole.faults == ("broken",)
 
 
 def test_no_parts_are_an_empty_step() -> None:
-    assert merge([]).num_answers == 0
+    assert merge([]).num_completions == 0
 
 
 def _plain(part: PartialGradient) -> tuple:
     return (
         [value.tolist() for value in part.gradient],
         part.ess,
-        part.num_answers,
+        part.num_completions,
         part.num_tokens,
         part.num_groups,
         part.sums,

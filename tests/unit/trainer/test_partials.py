@@ -84,7 +84,7 @@ def test_any_split_gives_the_gradient_of_one_learner(tools, tmp_path, name: str,
         assert merged.ess.rho == pytest.approx(whole.ess.rho, rel=1e-5)  # other trees round differently
         assert merged.ess_weights.rho == pytest.approx(whole.ess_weights.rho, rel=1e-5)
         assert merged.sums == pytest.approx(whole.sums, rel=1e-4, abs=1e-4)
-        assert (merged.num_answers, merged.num_groups, merged.maxima) == (64, NUM_GROUPS, whole.maxima)
+        assert (merged.num_completions, merged.num_groups, merged.maxima) == (64, NUM_GROUPS, whole.maxima)
 
     check()
 
@@ -197,7 +197,7 @@ LIES: dict[str, Callable[[PartialGradient, PartialGradient], PartialGradient]] =
     "one false log ratio": lambda part, half: changed(
         part, log_ratios=((part.log_ratios[0][0], 9.0), *part.log_ratios[1:])
     ),
-    "false weights": lambda part, half: changed(part, ess_weights=EssState(0.0, 1.0, 1.0, part.num_answers)),
+    "false weights": lambda part, half: changed(part, ess_weights=EssState(0.0, 1.0, 1.0, part.num_completions)),
 }
 
 

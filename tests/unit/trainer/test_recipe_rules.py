@@ -58,5 +58,5 @@ def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypa
     )
     shared = msgspec.structs.replace(step, parts=(PartFile(str(tmp_path / "part"), 8),))
     part = partials.merge_files(policy, shared, recipe.learner)
-    assert part.ess_weights.n > part.num_answers
+    assert part.ess_weights.n > part.num_completions
     assert part.ess.rho < apply_gradient(policy, part, recipe, 1.0).metrics["lr_multiplier"] == part.ess_weights.rho < 1

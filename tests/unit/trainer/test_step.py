@@ -57,7 +57,7 @@ def test_micro_batches_and_members_make_the_same_gradient(policy, recipe, tools)
     ]
     merged = merge([compute_gradient(policy, collate(half, 64), recipe) for half in halves])
     for other in (cut, merged):
-        assert (other.num_answers, other.num_tokens, other.num_groups) == (48, whole.num_tokens, 6)
+        assert (other.num_completions, other.num_tokens, other.num_groups) == (48, whole.num_tokens, 6)
         assert other.ess.rho == pytest.approx(whole.ess.rho)
         assert other.sums["loss"] == pytest.approx(whole.sums["loss"], abs=1e-5)
         for mine, theirs in zip(other.gradient, whole.gradient, strict=True):
@@ -83,7 +83,7 @@ def test_groups_without_a_gradient_get_no_backward_pass_and_count_all_the_same(p
     part = compute_gradient(policy, rows, filled)
     assert set(seen) == {False, True}
     assert part.ess.rho == pytest.approx(whole.ess.rho)
-    assert (part.num_answers, part.num_groups, len(part.log_ratios)) == (48, 6, 48)
+    assert (part.num_completions, part.num_groups, len(part.log_ratios)) == (48, 6, 48)
     for name, value in whole.sums.items() - {("baseline_min_variance", 48.0)}:  # they need no score norms
         assert part.sums[name] == pytest.approx(value, rel=1e-4, abs=1e-4), name
     for mine, theirs in zip(part.gradient, whole.gradient, strict=True):
@@ -191,7 +191,7 @@ def push(policy: Policy, recipe: Recipe, norm: float) -> tuple[dict[str, float],
     drawn = [torch.ones_like(master) for master in before]
     length = sum(master.numel() for master in before) ** 0.5
     part = PartialGradient(
-        [value * norm / length for value in drawn], EssState.of(torch.zeros(1)), num_answers=1, num_groups=1
+        [value * norm / length for value in drawn], EssState.of(torch.zeros(1)), num_completions=1, num_groups=1
     )
     metrics = apply_gradient(policy, part, recipe, 1.0).metrics
     moved = [master - old for master, old in zip(policy.masters.values(), before, strict=True)]

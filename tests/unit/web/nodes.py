@@ -11,7 +11,7 @@ from pathlib import Path
 
 from p2prl.config.limits import Facts, Limits, changed, decide, paused, resumed
 from p2prl.core.pause import report
-from p2prl.environments.display import Answer, Piece, Reading, Shown, Turn, Written
+from p2prl.environments.display import Piece, Reading, Shown, ShownCompletion, Turn, Written
 from p2prl.errors import ConfigError
 from p2prl.telemetry import figures
 from p2prl.telemetry import status as s
@@ -206,7 +206,10 @@ class Node:
             return Reading(note="no peers have a name or id that begins so")
         pieces = (Piece(41, "it is "), Piece(42, HOSTILE))
         drawn = (Turn(HOSTILE), Turn("the environment's words", False), Turn(f"it is {HOSTILE}", pieces=pieces))
-        answers = (Answer(drawn, 1.0, "right", 5, "stop"), Answer((Turn("5"),), 0.0, "expected 4", 1, "length"))
+        answers = (
+            ShownCompletion(drawn, 1.0, "right", 5, "stop"),
+            ShownCompletion((Turn("5"),), 0.0, "expected 4", 1, "length"),
+        )
         shown = Shown(7, f"2 + 2 = {HOSTILE}", answers)
         steps = (41,) if beside is None else (beside, 41)
         groups = (Written(f"1.{each}.cafecafe", each, PEER, HOSTILE, STARTED_AT, 0.5, shown) for each in steps)
