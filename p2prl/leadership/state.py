@@ -50,7 +50,7 @@ class LeaseTopics:
         self._pause_s = PAUSE_S
         if context.rosters.founder:
             context.transport.subscribe(
-                EVERYBODY, lambda peer, data: handler(peer, unpacked(data, context.swarm, peer))
+                EVERYBODY, lambda peer, data: handler(peer, decompressed(data, context.swarm, peer))
             )
         self.look()
 
@@ -69,7 +69,7 @@ class LeaseTopics:
             is_new = self._told is None or self._told[0].manifest_id != lease.manifest_id
             self._pause_s = REPEAT_S if is_quick(head) and is_new else PAUSE_S
             self._told = lease, now
-            topics[EVERYBODY] = packed(sealed, self._context.swarm, self._context.me)
+            topics[EVERYBODY] = compressed(sealed, self._context.swarm, self._context.me)
         for topic, data in topics.items():
             try:
                 await self._context.transport.publish(topic, data)
@@ -77,12 +77,12 @@ class LeaseTopics:
                 self._context.log.blame(error)
 
 
-def packed(sealed: bytes, swarm: bytes, publisher: str) -> bytes:
+def compressed(sealed: bytes, swarm: bytes, publisher: str) -> bytes:
     writer = zlib.compressobj(wbits=-9, zdict=swarm + publisher.encode())
     return writer.compress(sealed) + writer.flush()
 
 
-def unpacked(data: bytes, swarm: bytes, publisher: str) -> bytes:
+def decompressed(data: bytes, swarm: bytes, publisher: str) -> bytes:
     """Return a sealed lease, cut off where it is too long. Raises BadRecord."""
     try:
         return zlib.decompressobj(-9, swarm + publisher.encode()).decompress(data, codec.limit_of(Lease) + 1)

@@ -247,7 +247,7 @@ def _confirm_buffers(folder: Path, receipt: _Receipt) -> bool:
 def _convert(
     source: str, folder: Path, origin: str, progress: Callable[[str], None], check_room: hub.CheckRoom
 ) -> ModelFiles:
-    from p2prl.models.packed import round_matrices
+    from p2prl.models.quantised import round_matrices
     from p2prl.models.tensors import write_state
 
     kind, target = parse_source(source)

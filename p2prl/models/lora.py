@@ -43,7 +43,7 @@ class Target:
 
     @property
     def num_inputs(self) -> int:
-        layer: Any = self.layer  # whose weight may be packed
+        layer: Any = self.layer  # whose weight may be quantised
         return layer.nx if self.transposed else layer.in_features
 
     @property

@@ -94,13 +94,13 @@ def _tensors(places: list[TensorPlace], data: mmap) -> Iterator[tuple[str, torch
     return ((place.name, tensor_of(copy_of(place, data))) for place in places)
 
 
-def load_into(module: torch.nn.Module, path: Path, packed: Mapping[str, Any] = {}) -> None:
+def load_into(module: torch.nn.Module, path: Path, quantised: Mapping[str, Any] = {}) -> None:
     """Copy the file's state into the module (any dtype, any device). Raises BadRecord unless it fits exactly.
 
-    `packed`: matrices that are no parameters, see `models.packed`.
+    `quantised`: matrices that are no parameters, see `models.quantised`.
     """
     buffers = stored_buffers(module)
-    targets = dict(module.named_parameters()) | buffers | dict(packed)
+    targets = dict(module.named_parameters()) | buffers | dict(quantised)
     shapes = {name: target.shape for name, target in targets.items()}
     with torch.no_grad():
         for name, tensor in checked_tensors(path, shapes, buffers):

@@ -69,7 +69,7 @@ class Machine(msgspec.Struct, frozen=True):
 class Model(msgspec.Struct, frozen=True):
     """A model's shape. `is_folder`: a Hugging Face folder, not the built-in policy. `num_shared`: tied embeddings.
 
-    `num_embedded`: parameters of embeddings, output layer and experts, which stay in bf16 where others are packed.
+    `num_embedded`: parameters of embeddings, output layer and experts, which stay in bf16 where others are quantised.
     """
 
     num_parameters: int

@@ -1,4 +1,4 @@
-"""The weights of an engine's module: whole versions, or adapters on the base model's; wide, or packed.
+"""The weights of an engine's module: whole versions, or adapters on the base model's; wide, or quantised.
 
 Invariants: a file is checked before the first tensor is copied. Adapters are merged with the base model's file, which is
 mapped and not held, so any version can follow any other.
@@ -14,7 +14,7 @@ from p2prl.engines import WIDE
 from p2prl.errors import BadRecord
 from p2prl.models.lora import find_targets, is_adapter_file, merge, read_pairs
 from p2prl.models.lora_rule import Lora
-from p2prl.models.packed import PackedWeight, pack_layers
+from p2prl.models.quantised import QuantisedWeight, quantise_layers
 from p2prl.models.tensors import load_into, map_state
 
 
@@ -30,13 +30,13 @@ class ModuleWeights:
         self._lora = lora
         self._targets = find_targets(module, lora.targets) if lora else {}
         self._bases = map_state(base) if base is not None and lora is not None else {}
-        self._packed: dict[str, PackedWeight] = {}
+        self._quantised: dict[str, QuantisedWeight] = {}
         if precision and precision not in WIDE:
-            self._packed = pack_layers(module, precision)
+            self._quantised = quantise_layers(module, precision)
         weight = next(module.parameters())
         self.device = weight.device
         self.precision = precision or str(weight.dtype).removeprefix("torch.")
-        shapes = [each.shape for each in (*module.parameters(), *self._packed.values())]
+        shapes = [each.shape for each in (*module.parameters(), *self._quantised.values())]
         self.num_values = sum(map(math.prod, shapes))
         if device:
             self.device = torch.device(device)
@@ -53,10 +53,10 @@ class ModuleWeights:
         if self._lora is None or step == 0:
             if is_adapter_file(weights):
                 raise BadRecord("it is adapters alone, but this recipe's versions are whole weights")
-            load_into(self.module, weights, self._packed)
+            load_into(self.module, weights, self._quantised)
             return
         pairs = read_pairs(weights, self._targets, self._lora.rank)
         for name, target in self._targets.items():
             base = self._bases[name].to(self.device)
             merged = merge(base, pairs[name], self._lora.scale, target.transposed)
-            (self._packed.get(name) or target.weight).copy_(merged)
+            (self._quantised.get(name) or target.weight).copy_(merged)

@@ -12,7 +12,7 @@ import async_solipsism
 
 from p2prl.core.roster import write_roster
 from p2prl.leadership.make_roster import make_roster
-from p2prl.leadership.state import EVERYBODY, VOTERS, packed
+from p2prl.leadership.state import EVERYBODY, VOTERS, compressed
 from p2prl.peers.loop import HELLO
 from p2prl.recipe.sections import EvalSection
 from p2prl.records import WIRE_SCHEMAS, Hash, Hello, Lease, Roster, Version, Vote, VoteReply
@@ -154,7 +154,7 @@ class Siege:
         for number in range(int(for_s)):
             lease = Lease(head.term, life.context.me, 1000 + number, head, head_id, 900, num_groups)
             await life.context.transport.publish(VOTERS, sealed := life.context.seal(lease))
-            await life.context.transport.publish(EVERYBODY, packed(sealed, life.context.swarm, life.context.me))
+            await life.context.transport.publish(EVERYBODY, compressed(sealed, life.context.swarm, life.context.me))
             await asyncio.sleep(1.0)
 
     async def stranger(self, number: int, roster: bytes = b"", mark: bytes = b"") -> tuple[Identity, MemoryTransport]:

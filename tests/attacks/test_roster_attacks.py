@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from p2prl.core.roster import mark_of
-from p2prl.leadership.state import packed
+from p2prl.leadership.state import compressed
 from p2prl.records import Lease, Version
 from p2prl.runtime import codec
 from p2prl.versions.sync.candidates import REPEAT_S
@@ -99,7 +99,7 @@ async def test_6_two_hundred_keys_that_claim_to_lead_change_nothing(siege: Siege
         key, transport = await siege.stranger(number)
         lease = Lease(9, key.peer_id, 1, siege.life(2).stores.versions.head, bytes(32), 900, 10**6)
         await transport.publish(
-            "news", packed(codec.seal(lease, key, swarm := siege.recipe.swarm_id), swarm, key.peer_id)
+            "news", compressed(codec.seal(lease, key, swarm := siege.recipe.swarm_id), swarm, key.peer_id)
         )
         await transport.stop()
     assert siege.leader() is leader

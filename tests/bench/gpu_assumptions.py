@@ -7,7 +7,7 @@ from transformers import AutoModelForCausalLM, Qwen3Config
 
 from p2prl.models.attention import keep_attention_fused
 from p2prl.models.lora import merge
-from p2prl.models.packed import NF4, PackedWeight, round_matrices
+from p2prl.models.quantised import NF4, QuantisedWeight, round_matrices
 from p2prl.rollout.transformers_engine import float32_logits
 from p2prl.runtime.accelerator import is_out_of_memory
 
@@ -43,7 +43,7 @@ def packing_keeps_rounded_matrices(device: str) -> bool:
     module = tiny_model().bfloat16()
     round_matrices(module)
     weight = module.model.layers[0].mlp.up_proj.weight.detach()
-    return torch.equal(PackedWeight(weight.to(device), NF4).wide().cpu(), weight)
+    return torch.equal(QuantisedWeight(weight.to(device), NF4).wide().cpu(), weight)
 
 
 def merged_adapters_have_the_cpus_bits(device: str) -> bool:

@@ -122,9 +122,9 @@ def _find_way(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit | None
         tried = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=changes)})
         plans = []
         for card in cards:
-            packs = is_rounded and card.hardware.machine.device == "cuda"
-            packed = msgspec.structs.replace(shape, is_rounded=shape.is_rounded or packs)
-            plans.append((card, make_plan(tried, packed, card.hardware)))
+            quantises = is_rounded and card.hardware.machine.device == "cuda"
+            quantised = msgspec.structs.replace(shape, is_rounded=shape.is_rounded or quantises)
+            plans.append((card, make_plan(tried, quantised, card.hardware)))
         found = Fit(changes, is_rounded, plans)
         if found.num_learners and any(not plan.no_engine for _, plan in plans):
             return found

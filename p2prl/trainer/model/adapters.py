@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from p2prl.models.lora import HALVES, Pair, Target, find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
-from p2prl.models.packed import NF4, PackedWeight
+from p2prl.models.quantised import NF4, QuantisedWeight
 from p2prl.trainer.model.layers import needs_weight, widen
 from p2prl.trainer.parallel.ranks import put
 
@@ -31,20 +31,20 @@ class Adapter:
     a: nn.Parameter  # [rank, d_in]
     b: nn.Parameter  # [d_out, rank]
     scale: float
-    base: Tensor | PackedWeight  # bf16, of the weight's shape; never changes, and may lie on another device
+    base: Tensor | QuantisedWeight  # bf16, of the weight's shape; never changes, and may lie on another device
 
     @property
     def halves(self) -> tuple[tuple[str, nn.Parameter], tuple[str, nn.Parameter]]:
         return (HALVES[0], self.a), (HALVES[1], self.b)
 
     def merged(self) -> Tensor:
-        base = self.base.wide() if isinstance(self.base, PackedWeight) else self.base.to(self.a.device)
+        base = self.base.wide() if isinstance(self.base, QuantisedWeight) else self.base.to(self.a.device)
         return merge(base, (self.a, self.b), self.scale, self.target.transposed)
 
     @torch.no_grad()
     def update(self) -> None:
-        """Merge the layer's weight, unless each pass does so again from a packed base."""
-        if not isinstance(self.base, PackedWeight):
+        """Merge the layer's weight, unless each pass does so again from a quantised base."""
+        if not isinstance(self.base, QuantisedWeight):
             put(self.target.weight, self.merged())
 
     @torch.no_grad()
@@ -65,7 +65,7 @@ class AdaptedLayer(nn.Module):
 
     def matrix(self) -> Tensor:
         """Return the merged weight [d_out, d_in]."""
-        weight = self.adapter.merged() if isinstance(self.adapter.base, PackedWeight) else self.weight
+        weight = self.adapter.merged() if isinstance(self.adapter.base, QuantisedWeight) else self.weight
         return weight.t() if self.adapter.target.transposed else weight
 
     def forward(self, input: Tensor) -> Tensor:
@@ -75,7 +75,7 @@ class AdaptedLayer(nn.Module):
 class _Merged(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, value: Tensor, layer: AdaptedLayer, bias: Tensor | None, a: Tensor, b: Tensor, scale: float):
-        ctx.save_for_backward(value, a, b)  # a packed layer's matrix is made again: it would fill the memory
+        ctx.save_for_backward(value, a, b)  # a quantised layer's matrix is made again: it would fill the memory
         ctx.layer = layer
         ctx.scale = scale
         return nn.functional.linear(value, widen(layer.matrix(), value), bias)
@@ -108,11 +108,11 @@ def adapt(module: nn.Module, lora: Lora, bases: Mapping[str, Tensor], quantises:
         weight = target.weight
         a = nn.Parameter(torch.zeros(lora.rank, target.num_inputs, device=weight.device))
         b = nn.Parameter(torch.zeros(target.num_outputs, lora.rank, device=weight.device))
-        packed = PackedWeight(weight.detach(), NF4) if quantises else None
-        if packed is not None and torch.equal(packed.wide(), weight.detach().bfloat16()):
-            base = packed
+        quantised = QuantisedWeight(weight.detach(), NF4) if quantises else None
+        if quantised is not None and torch.equal(quantised.wide(), weight.detach().bfloat16()):
+            base = quantised
             del target.layer.weight
-            target.layer.packed = base  # moves with the module
+            target.layer.quantised = base  # moves with the module
         else:
             base = bases[name] if name in bases else weight.detach().bfloat16().clone()
         adapters[name] = Adapter(target, a, b, lora.scale, base)

@@ -21,7 +21,7 @@ from p2prl.step_records import REWARD_HIGH, StepReport
 
 PREFIX_BYTES = 8  # two of a million ids collide with a chance of 3e-8
 QUICK_S = 3.0  # between two versions
-PACKED = zlib.compress(b"")[:1]  # of each compressed manifest
+COMPRESSED = zlib.compress(b"")[:1]  # of each compressed manifest
 _REST = bytes(32 - PREFIX_BYTES)
 
 
@@ -43,15 +43,15 @@ def is_quick(manifest: Manifest | None) -> bool:
     return manifest is not None and any(map(is_short, manifest.group_ids[:1]))
 
 
-def packed(sealed: bytes, before: bytes) -> bytes:
+def compressed(sealed: bytes, before: bytes) -> bytes:
     """Return a manifest without what the one `before` it has said already: keys, the names of metrics, most workers."""
     writer = zlib.compressobj(zdict=before)
     return writer.compress(sealed) + writer.flush()
 
 
-def unpacked(data: bytes, before: bytes = b"") -> bytes:
+def decompressed(data: bytes, before: bytes = b"") -> bytes:
     """Return a manifest as it was sealed. Releases before 0.2 send it like that."""
-    if data[:1] != PACKED:
+    if data[:1] != COMPRESSED:
         return data
     reader = zlib.decompressobj(zdict=before)
     try:

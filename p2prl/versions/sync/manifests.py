@@ -21,7 +21,7 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError, Truncated, Unreachable
 from p2prl.records import Count, Manifest, Version, Wire
 from p2prl.runtime import codec
-from p2prl.versions.chain.manifest import packed, unpacked
+from p2prl.versions.chain.manifest import compressed, decompressed
 from p2prl.versions.store import MAX_BRANCH_BYTES, Versions, is_milestone, milestone_before
 from p2prl.versions.sync.attestation import ChainCheck
 
@@ -231,7 +231,7 @@ class ManifestExchange:
                 deadline += len(data) / MIN_BYTES_PER_S
                 if self._context.now() > deadline:
                     raise Unreachable("sends its manifests too slowly", peer=peer)
-                item = unpacked(data, found[-1] if len(found) > num_before else self._common(request))
+                item = decompressed(data, found[-1] if len(found) > num_before else self._common(request))
                 sealed = self._unsealed(item)
                 version = sealed.record.version
                 is_past = is_past or rosters.goes_on_from(sealed.id)
@@ -300,7 +300,7 @@ class ManifestExchange:
             sealed = self._versions.sealed(manifest_id)
             if sealed is None:
                 raise Unreachable("this node lost a manifest of that chain")
-            yield packed(sealed, before) if request.may_pack else sealed
+            yield compressed(sealed, before) if request.may_pack else sealed
             before = sealed if request.may_refer else b""
 
     def _common(self, request: ManifestsRequest) -> bytes:

@@ -15,7 +15,7 @@ from p2prl.recipe import Recipe, find
 from p2prl.records import Manifest, Version, Vote
 from p2prl.runtime import codec
 from p2prl.versions import store
-from p2prl.versions.chain.manifest import PACKED, unpacked
+from p2prl.versions.chain.manifest import COMPRESSED, decompressed
 from p2prl.versions.chain.tree import MAX_TERM, MAX_TERM_STEP
 from p2prl.versions.store import SETTLED, Known, Versions
 from p2prl.versions.sync.manifests import ManifestExchange, ManifestsRequest
@@ -296,7 +296,7 @@ async def test_a_short_question_is_answered_only_if_few_manifests_are_missing(st
     exchange, ids = ManifestExchange(stores.context, stores.versions), grow(stores, 30)
     for known, answer in ((ids[25], ids[:25:-1]), (ids[3], [])):
         request = ManifestsRequest(ids[-1], (known,), may_skip=True, may_pack=True, within=10)
-        items = [unpacked(item) async for item in exchange._serve("peer", codec.encode(request))]
+        items = [decompressed(item) async for item in exchange._serve("peer", codec.encode(request))]
         assert [codec.sealed_id(item) for item in items] == answer
 
 
@@ -304,22 +304,24 @@ async def test_a_manifest_is_sent_without_what_the_one_before_it_said(stores: St
     exchange, ids = ManifestExchange(stores.context, stores.versions), grow(stores, 2)
     requests = (ManifestsRequest(ids[-1], (), may_pack=True, may_refer=may_refer) for may_refer in (False, True))
     alone, together = [[item async for item in exchange._serve("peer", codec.encode(each))] for each in requests]
-    assert unpacked(together[1], unpacked(together[0])) == unpacked(alone[1]) == stores.versions.sealed(ids[0])
+    assert (
+        decompressed(together[1], decompressed(together[0])) == decompressed(alone[1]) == stores.versions.sealed(ids[0])
+    )
     assert len(together[1]) < len(alone[1]) - 100
     with pytest.raises(BadRecord, match="damaged"):
-        unpacked(together[1], b"another manifest")
+        decompressed(together[1], b"another manifest")
 
 
 @pytest.mark.parametrize(
-    "data", [zlib.compress(bytes(2**24)), zlib.compress(b"a manifest")[:-9], PACKED], ids=["bomb", "cut", "short"]
+    "data", [zlib.compress(bytes(2**24)), zlib.compress(b"a manifest")[:-9], COMPRESSED], ids=["bomb", "cut", "short"]
 )
 def test_a_compressed_manifest_has_the_size_limit_of_any_other(data: bytes) -> None:
     if len(data) > 1000:
         with pytest.raises(TooLarge):
-            unpacked(data)
+            decompressed(data)
     else:
         with pytest.raises(BadRecord):
-            codec.decode(unpacked(data), Manifest)
+            codec.decode(decompressed(data), Manifest)
 
 
 async def test_a_branch_forgotten_while_it_is_served_ends_quietly(stores: Stores) -> None:

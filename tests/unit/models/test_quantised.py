@@ -9,7 +9,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from p2prl.models.lora import find_targets
 from p2prl.models.lora_rule import Lora
-from p2prl.models.packed import PackedWeight, pack_layers
+from p2prl.models.quantised import QuantisedWeight, quantise_layers
 from p2prl.models.tensors import write_state, write_tensors
 from p2prl.records import Sampling
 from p2prl.rollout.module_weights import ModuleWeights
@@ -23,7 +23,7 @@ ERRORS = {"int8": 0.01, "nf4": 0.12}  # of normally distributed weights, relativ
 @pytest.mark.parametrize("precision", BYTES)
 def test_a_matrix_takes_less_and_is_packed_again_without_a_loss(precision: str) -> None:
     weight = torch.randn(96, 128, generator=torch.Generator().manual_seed(1)).bfloat16()
-    packed = PackedWeight(weight, precision)
+    packed = QuantisedWeight(weight, precision)
     wide = packed.wide()
     error = (wide.float() - weight.float()).norm() / weight.float().norm()
     assert 0 < error < ERRORS[precision]
@@ -56,7 +56,7 @@ def test_an_engine_draws_by_packed_weights_and_says_so(tmp_path: Path, precision
     engine.load(tmp_path / "second", factories.version(1))
     for name, layer in second.named_modules():
         if type(layer) is torch.nn.Linear and name != "lm_head":
-            layer.weight.data = PackedWeight(layer.weight.detach(), precision).wide()
+            layer.weight.data = QuantisedWeight(layer.weight.detach(), precision).wide()
     ((answer, *_),) = engine.generate([[5, 6, 7]], 2, Sampling(1.0, 1.0, 0, 6), seed=1).completions
     ids = torch.tensor([[5, 6, 7, *answer.token_ids]])
     with torch.no_grad():
@@ -85,4 +85,4 @@ def test_adapters_are_merged_before_they_are_packed(tmp_path: Path) -> None:
 
 def test_what_does_not_fill_blocks_and_the_output_stay_wide() -> None:
     config = GPT2Config(vocab_size=64, n_embd=10, n_layer=1, n_head=2, n_positions=32)
-    assert pack_layers(GPT2LMHeadModel(config).bfloat16(), "int8") == {}
+    assert quantise_layers(GPT2LMHeadModel(config).bfloat16(), "int8") == {}

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from p2prl.models.load import prepare
-from p2prl.models.packed import NF4, PackedWeight
+from p2prl.models.quantised import NF4, QuantisedWeight
 from p2prl.models.tensors import read_state
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import LoraSection
@@ -48,7 +48,7 @@ def test_a_model_is_rounded_once_for_all_nodes(source: str, tmp_path: Path) -> N
         is_packed = name.endswith("_proj.weight")
         assert torch.equal(value, exact[name]) != is_packed
         if is_packed:
-            assert torch.equal(PackedWeight(value, NF4).wide(), value)
+            assert torch.equal(QuantisedWeight(value, NF4).wide(), value)
 
 
 @pytest.mark.parametrize("objective", ["gepo_vcpo", "vcpo"], ids=["plain", "score norms"])

@@ -1,6 +1,6 @@
 """Linear layers whose matrices lie in int8 or in 4 bits, and are upcast to bf16 for one product at a time.
 
-int8: 32 neighbours share a scale. nf4: 64 do, by bitsandbytes. What is packed a second time stays the same.
+int8: 32 neighbours share a scale. nf4: 64 do, by bitsandbytes. What is quantised a second time stays the same.
 
 Invariants: embeddings and the output layer stay as they are; whatever reads a layer's `weight` gets the upcast matrix.
 """
@@ -26,7 +26,7 @@ NF4_VALUES = (  # of bitsandbytes, which takes the nearest one
 _SLICE = 2**16  # blocks that are rounded at once
 
 
-class PackedWeight(nn.Module):
+class QuantisedWeight(nn.Module):
     """A matrix in int8 or nf4. Its buffers move with the module."""
 
     codes: Tensor
@@ -36,12 +36,12 @@ class PackedWeight(nn.Module):
         super().__init__()
         self.shape = weight.shape
         self._precision = precision
-        for name, value in zip(("codes", "scales"), _pack(weight, precision), strict=True):
+        for name, value in zip(("codes", "scales"), _quantise(weight, precision), strict=True):
             self.register_buffer(name, value, persistent=False)  # no part of a version
 
     def copy_(self, weight: Tensor) -> None:
-        """Pack another matrix of the same shape, on the device of this one."""
-        self.codes, self.scales = _pack(weight.to(self.codes.device), self._precision)
+        """Quantise another matrix of the same shape, on the device of this one."""
+        self.codes, self.scales = _quantise(weight.to(self.codes.device), self._precision)
 
     def wide(self) -> Tensor:
         """Return the matrix in bf16."""
@@ -56,7 +56,7 @@ class PackedWeight(nn.Module):
 
 
 @torch.no_grad()
-def _pack(weight: Tensor, precision: str) -> tuple[Tensor, Tensor]:
+def _quantise(weight: Tensor, precision: str) -> tuple[Tensor, Tensor]:
     if precision == NF4:
         try:
             from bitsandbytes.functional import quantize_4bit  # pyright: ignore[reportMissingImports]
@@ -69,30 +69,33 @@ def _pack(weight: Tensor, precision: str) -> tuple[Tensor, Tensor]:
     return (blocks / scales).round().clamp(-127, 127).to(torch.int8), scales
 
 
-class _Packed:
+class _Quantised:
     """Mixed into a layer's class: `weight` is upcast at each use."""
 
-    packed: PackedWeight
+    quantised: QuantisedWeight
 
     @property
     def weight(self) -> Tensor:
-        return self.packed.wide()
+        return self.quantised.wide()
 
 
-def pack_layers(module: nn.Module, precision: str) -> dict[str, PackedWeight]:
-    """Pack the matrices of linear layers, but for the output layer, and return them by their weight's name."""
+def quantise_layers(module: nn.Module, precision: str) -> dict[str, QuantisedWeight]:
+    """Quantise the matrices of linear layers, but for the output layer, and return them by their weight's name."""
     found = {}
     for name, layer in _layers(module):
-        packed = PackedWeight(layer.weight.detach(), precision)
+        quantised = QuantisedWeight(layer.weight.detach(), precision)
         del layer.weight
-        layer.__class__ = type(f"Packed{type(layer).__name__}", (_Packed, type(layer)), {})
-        layer.packed = found[f"{name}.weight"] = packed
+        layer.__class__ = type(f"Quantised{type(layer).__name__}", (_Quantised, type(layer)), {})
+        layer.quantised = found[f"{name}.weight"] = quantised
     return found
 
 
 @torch.no_grad()
 def round_matrices(module: nn.Module) -> None:
-    """Round what `pack_layers` packs to the values of nf4, so that packing it costs nothing. Needs no bitsandbytes."""
+    """Round what `quantise_layers` quantises to the values of nf4, so that quantising it costs nothing.
+
+    Needs no bitsandbytes.
+    """
     values = torch.tensor(NF4_VALUES)
     between = (values[1:] + values[:-1]) / 2
     for _, layer in _layers(module):
