@@ -20,11 +20,11 @@ def measure(device: str = "auto", splits: bool = False) -> Machine:
     """Raise ConfigError when `device` is "cuda" and no GPU responds. `splits`: measure all GPUs, not only the first."""
     import torch
 
-    cards = () if device == "cpu" else look(None if splits else 1).cards
-    if cards and not any(card.error for card in cards):
-        smallest = min(cards, key=lambda card: card.free_bytes)
-        dtypes = min((card.dtypes for card in cards), key=len)
-        return Machine("cuda", smallest.free_bytes, installed(), smallest.total_bytes, len(cards), dtypes)
+    gpus = () if device == "cpu" else look(None if splits else 1).gpus
+    if gpus and not any(gpu.error for gpu in gpus):
+        smallest = min(gpus, key=lambda gpu: gpu.free_bytes)
+        dtypes = min((gpu.dtypes for gpu in gpus), key=len)
+        return Machine("cuda", smallest.free_bytes, installed(), smallest.total_bytes, len(gpus), dtypes)
     if device == "cuda":
         raise ConfigError("the GPU that generated here is gone: look at nvidia-smi and the system's log, then restart")
     # On an Apple GPU, which shares the processor's memory, this is untested.

@@ -1,7 +1,7 @@
 """Plan what a machine can do for a recipe: its roles, the memory of engine and learner, times, disk and traffic.
 
 On a GPU engine and learner take turns, so each may fill it; what the learner keeps between its turns waits in RAM. On a CPU
-both are in memory at once. Times are estimated from a card's published figures: trust their order of magnitude.
+both are in memory at once. Times are estimated from a GPU's published figures: trust their order of magnitude.
 """
 
 from importlib.util import find_spec
@@ -51,7 +51,7 @@ class Speed(msgspec.Struct, frozen=True):
     bytes_per_s: float
 
 
-CARDS = (
+KNOWN_GPUS = (
     Speed("RTX 4060", 8 * 10**9, 30e12, 272e9),
     Speed("RTX 3060", 12 * 10**9, 25e12, 360e9),
     Speed("RTX 4060 Ti", 16 * 10**9, 44e12, 288e9),
@@ -78,7 +78,7 @@ class Hardware(msgspec.Struct, frozen=True):
     def speed(self) -> Speed:
         if self.machine.device == "cpu":
             return Speed(THREAD.name, 0, self.threads * THREAD.flops, self.threads * THREAD.bytes_per_s)
-        return [CARDS[0], *(card for card in CARDS if card.memory_bytes <= 1.05 * self.machine.free_bytes)][-1]
+        return [KNOWN_GPUS[0], *(gpu for gpu in KNOWN_GPUS if gpu.memory_bytes <= 1.05 * self.machine.free_bytes)][-1]
 
 
 class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):

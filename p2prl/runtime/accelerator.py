@@ -1,7 +1,7 @@
 """The one probe of this machine's GPUs: torch is asked, since torch is what computes.
 
 `look` runs in a process that has torch. The daemon and the commands have none, and run it in a child through `probe`.
-nvidia-smi and the kernel's files only hint that there is a card to ask about.
+nvidia-smi and the kernel's files only hint that there is a GPU to ask about.
 """
 
 import json
@@ -38,11 +38,11 @@ class Gpu(NamedTuple):
 
 
 class Report(NamedTuple):
-    """`build` of torch: "CUDA 13.0", "ROCm 7.2", or "" for CPUs. `cards` are in torch's order; `error`: why there is none."""
+    """`build` of torch: "CUDA 13.0", "ROCm 7.2", or "" for CPUs. `gpus` are in torch's order; `error`: why there is none."""
 
     torch: str = ""
     build: str = ""
-    cards: tuple[Gpu, ...] = ()
+    gpus: tuple[Gpu, ...] = ()
     error: str = ""
 
 
@@ -57,38 +57,38 @@ def look(most: int | None = None) -> Report:
             torch.cuda.init()  # raises the reason
     except (RuntimeError, AssertionError) as error:
         return Report(torch=torch.__version__, build=build, error=_first_line(error))
-    cards = []
+    gpus = []
     for index in range(torch.cuda.device_count() if torch.cuda.is_available() else 0)[:most]:
-        card = Gpu(name=f"GPU {index}")
+        gpu = Gpu(name=f"GPU {index}")
         try:
             major, minor = torch.cuda.get_device_capability(index)
-            card = Gpu(name=torch.cuda.get_device_name(index), capability=10 * major + minor)
-            torch.ones(1, device=f"cuda:{index}").sum().item()  # a card without kernels counts as available too
+            gpu = Gpu(name=torch.cuda.get_device_name(index), capability=10 * major + minor)
+            torch.ones(1, device=f"cuda:{index}").sum().item()  # a GPU without kernels counts as available too
             free_bytes, total_bytes = torch.cuda.mem_get_info(index)
-            dtypes = ("float32", "bfloat16") if hip or card.capability >= BFLOAT16_FROM else ("float32",)
-            cards.append(card._replace(total_bytes=total_bytes, free_bytes=free_bytes, dtypes=dtypes))
+            dtypes = ("float32", "bfloat16") if hip or gpu.capability >= BFLOAT16_FROM else ("float32",)
+            gpus.append(gpu._replace(total_bytes=total_bytes, free_bytes=free_bytes, dtypes=dtypes))
         except RuntimeError as error:
-            cards.append(card._replace(error=_first_line(error)))
-    return Report(torch=torch.__version__, build=build, cards=tuple(cards))
+            gpus.append(gpu._replace(error=_first_line(error)))
+    return Report(torch=torch.__version__, build=build, gpus=tuple(gpus))
 
 
 @cache
 def probe() -> Report:
-    """Return what `look` finds in a child. That takes seconds, so a machine without any card is not asked."""
+    """Return what `look` finds in a child. That takes seconds, so a machine without any GPU is not asked."""
     if not hinted_vendor() or os.environ.get(VISIBLE) in ("", "-1"):
         return Report()
     try:
         done = subprocess.run([sys.executable, "-P", "-m", __name__], capture_output=True, timeout=PROBE_S, check=True)
-        torch, build, cards, error = json.loads(done.stdout.splitlines()[-1])
+        torch, build, gpus, error = json.loads(done.stdout.splitlines()[-1])
     except (OSError, subprocess.SubprocessError, ValueError, IndexError) as failure:
         return Report(error=f"torch does not answer: {_first_line(failure)}")
-    found = (Gpu(*card) for card in cards)
-    return Report(torch, build, tuple(card._replace(dtypes=tuple(card.dtypes)) for card in found), error)
+    found = (Gpu(*gpu) for gpu in gpus)
+    return Report(torch, build, tuple(gpu._replace(dtypes=tuple(gpu.dtypes)) for gpu in found), error)
 
 
 def gpus() -> dict[str, Gpu]:
     """Return the GPUs that work, by their names in CUDA_VISIBLE_DEVICES. Engine and trainer use the first one."""
-    return {name: card for name, card in _named_cards().items() if not card.error}
+    return {name: gpu for name, gpu in _named_gpus().items() if not gpu.error}
 
 
 def first_gpu() -> Gpu:
@@ -111,15 +111,15 @@ def cpu_dtypes() -> tuple[str, ...]:
 
 def hide_unusable_gpus() -> None:
     """Keep child processes off the GPUs that the probe could not use, so that they work where the plan says."""
-    named = _named_cards()
+    named = _named_gpus()
     if probe().error or named != gpus():
         os.environ[VISIBLE] = ",".join(gpus())
 
 
-def _named_cards() -> dict[str, Gpu]:
-    cards = probe().cards
-    names = _chosen().split(",") if _chosen() else map(str, range(len(cards)))
-    return dict(zip(map(str.strip, names), cards, strict=False))
+def _named_gpus() -> dict[str, Gpu]:
+    gpus = probe().gpus
+    names = _chosen().split(",") if _chosen() else map(str, range(len(gpus)))
+    return dict(zip(map(str.strip, names), gpus, strict=False))
 
 
 @cache
@@ -129,9 +129,9 @@ def _chosen() -> str:
 
 
 def trouble(report: Report, vendor: str) -> tuple[str, str] | None:
-    """Return why a card of this machine is not used, and the remedy; None where all are."""
-    broken = next((card for card in report.cards if card.error), None)
-    if broken is None and (report.cards or report == Report()):
+    """Return why a GPU of this machine is not used, and the remedy; None where all are."""
+    broken = next((gpu for gpu in report.gpus if gpu.error), None)
+    if broken is None and (report.gpus or report == Report()):
         return None
     if report.torch and not report.build.startswith("ROCm" if vendor == "amd" else "CUDA"):
         message = f"torch {report.torch} is built for {report.build or 'CPUs'}, so the GPU is not used"
@@ -151,14 +151,14 @@ def trouble(report: Report, vendor: str) -> tuple[str, str] | None:
 
 
 def hinted_vendor() -> str:
-    """Return "nvidia" or "amd" where the system shows a sign of such a card, else ""."""
+    """Return "nvidia" or "amd" where the system shows a sign of such a GPU, else ""."""
     if nvidia_smi() or (ROOT / "dev/nvidiactl").exists():
         return "nvidia"
     for file in ROOT.glob("sys/class/drm/card*/device/mem_info_vram_total"):
         try:
             if int(file.read_text()) >= MIN_AMD_BYTES:
                 return "amd"
-        except (OSError, ValueError):  # the card was taken away, or sleeps
+        except (OSError, ValueError):  # the GPU was taken away, or sleeps
             continue
     return "amd" if any(Path(sys.prefix).glob("lib/*/site-packages/torch-*rocm*")) else ""
 

@@ -31,7 +31,7 @@ NUM_GROUPS = 32
 GROUP_TOKENS = 8 * 512
 GROUP_BYTES = 8 * GROUP_TOKENS  # an id and a log-prob each
 SCRIPTED_GROUP_BYTES = 400  # at least
-FLOPS = machine.LEARN_SHARE * next(card.flops for card in machine.CARDS if card.name == "RTX 4090")
+FLOPS = machine.LEARN_SHARE * next(card.flops for card in machine.KNOWN_GPUS if card.name == "RTX 4090")
 STEP_S = 6 * PARAMETERS * NUM_GROUPS * GROUP_TOKENS / FLOPS
 PUBLISH_S = machine.PUBLISH_S * STATE_BYTES / 1e9
 CHECKPOINT_S = machine.CHECKPOINT_BYTES * PARAMETERS / 1e9  # on a disk that writes 1 GB/s

@@ -101,20 +101,20 @@ def assess_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: boo
 
     if unused := trouble(report, vendor):
         return warn(*unused)
-    if not report.cards and sys.platform == "darwin":
+    if not report.gpus and sys.platform == "darwin":
         return Check(name="gpu", message="Apple's GPU generates, and the CPU trains")
-    if not report.cards:
+    if not report.gpus:
         return Check(name="gpu", message="no GPU of NVIDIA or AMD is visible, so the CPU generates and trains")
-    card = report.cards[0]
+    gpu = report.gpus[0]
     if has_vllm and not has_compiler:
-        text = f"{card.name}; vLLM can't start without a C compiler and Python's headers"
+        text = f"{gpu.name}; vLLM can't start without a C compiler and Python's headers"
         return warn(text, "On Debian and Ubuntu: sudo apt install gcc python3-dev")
-    if card.free_bytes < card.total_bytes / 2:
-        text = f"{card.name}; {card.free_bytes / 1e9:.1f} of {card.total_bytes / 1e9:.1f} GB are free"
+    if gpu.free_bytes < gpu.total_bytes / 2:
+        text = f"{gpu.name}; {gpu.free_bytes / 1e9:.1f} of {gpu.total_bytes / 1e9:.1f} GB are free"
         lister = "Windows' Task Manager" if wsl.wsl_version() else "rocm-smi" if vendor == "amd" else "nvidia-smi"
         return warn(text, f"{lister} lists the programs that use it; a node of your own may be one of them")
-    text = f"{card.name}, {card.total_bytes / 1e9:.1f} GB, {' and '.join(card.dtypes)}, torch {report.torch}"
-    return Check(name="gpu", message=text + f"; the first of {len(report.cards)} GPUs" * (len(report.cards) > 1))
+    text = f"{gpu.name}, {gpu.total_bytes / 1e9:.1f} GB, {' and '.join(gpu.dtypes)}, torch {report.torch}"
+    return Check(name="gpu", message=text + f"; the first of {len(report.gpus)} GPUs" * (len(report.gpus) > 1))
 
 
 def _wsl(home: Home) -> list[Check]:

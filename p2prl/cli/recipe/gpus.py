@@ -21,7 +21,7 @@ LONGEST_S = 3600.0  # to train one version
 NO_GPU = "cpu"
 RAM_BYTES = 16 * 10**9
 THREADS = 4  # assumed for a computer without a GPU
-GIGABYTES = {  # of well-known desktop cards; the smaller one where there are two, but for the usual RTX 3060
+GIGABYTES = {  # of well-known desktop GPUs; the smaller one where there are two, but for the usual RTX 3060
     "1660": 6, "1660 ti": 6, "1660 super": 6, "2060": 6, "2060 super": 8, "2070": 8, "2070 super": 8, "2080": 8,
     "2080 super": 8, "2080 ti": 11, "3050": 8, "3060": 12, "3060 ti": 8, "3070": 8, "3070 ti": 8, "3080": 10, "3080 ti": 12,
     "3090": 24, "3090 ti": 24, "4060": 8, "4060 ti": 8, "4070": 12, "4070 super": 12, "4070 ti": 12, "4070 ti super": 16,
@@ -35,7 +35,7 @@ COUNTED = re.compile(
     r"(?P<name>.+?)(?: [x*] ?(?P<after>\d{1,3}))?",
     re.IGNORECASE,
 )
-SIZES = (8, 12, 16, 24, 32, 48, 80, 141)  # of graphics cards, in GB
+SIZES = (8, 12, 16, 24, 32, 48, 80, 141)  # of GPUs, in GB
 LESS: Mapping[str, object] = {"gradient_checkpointing": True, "compute": "bfloat16"}
 TrainingMode = tuple[Mapping[str, object], bool]  # full or LoRA, and whether the model is quantised to 4 bits
 TRAINING_MODES: tuple[TrainingMode, ...] = (  # each needs less memory than the one before
@@ -46,7 +46,7 @@ TRAINING_MODES: tuple[TrainingMode, ...] = (  # each needs less memory than the 
 )
 
 
-class Card(NamedTuple):
+class GpuChoice(NamedTuple):
     name: str
     number: int
     hardware: "Hardware"
@@ -57,14 +57,14 @@ class Fit(NamedTuple):
 
     changes: Mapping[str, object]
     is_rounded: bool
-    plans: "list[tuple[Card, MachinePlan]]"
+    plans: "list[tuple[GpuChoice, MachinePlan]]"
 
     @property
     def num_learners(self) -> int:
-        return sum(card.number for card, plan in self.plans if learns(plan))
+        return sum(gpu.number for gpu, plan in self.plans if learns(plan))
 
 
-def parse_cards(text: str) -> list[Card]:
+def parse_gpus(text: str) -> list[GpuChoice]:
     """Return the computers that the text lists. Raises ConfigError."""
     from p2prl.engines import TRANSFORMERS
     from p2prl.planning.engine import Machine
@@ -80,11 +80,11 @@ def parse_cards(text: str) -> list[Card]:
             raise ConfigError(f"{word!r}: write at most {MAX_NUMBER} of a kind")
         if name.lower() in (NO_GPU, "cpus", "no gpu"):
             machine = Machine("cpu", int(0.8 * RAM_BYTES), frozenset({TRANSFORMERS.name}))
-            found.append(Card("no GPU", number, Hardware(machine, int(0.9 * RAM_BYTES), THREADS)))
+            found.append(GpuChoice("no GPU", number, Hardware(machine, int(0.9 * RAM_BYTES), THREADS)))
             continue
         memory = _memory_of(name)
         try:
-            found.append(Card(name if memory in name else f"{name} ({memory})", number, imagine(memory)))
+            found.append(GpuChoice(name if memory in name else f"{name} ({memory})", number, imagine(memory)))
         except ConfigError:
             raise ConfigError(
                 f"{name!r} is no graphics card that we know. Write its memory instead, like 12GB, or {NO_GPU} for a "
@@ -96,18 +96,18 @@ def parse_cards(text: str) -> list[Card]:
 
 
 def _memory_of(name: str) -> str:
-    """Return the size that the name states, else that of the card, else the name: it may be a number of bytes."""
+    """Return the size that the name states, else that of the GPU, else the name: it may be a number of bytes."""
     if stated := MEMORY.search(name):
         return stated[0]
     model = " ".join(re.findall(r"ti|super|[a-z]?\d+s?\b|\d+|[a-z]+", BRANDS.sub(" ", name.lower())))
     return f"{GIGABYTES[model]}GB" if model in GIGABYTES else name
 
 
-def fit(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit:
+def fit(recipe: "Recipe", shape: "Shape", gpus: list[GpuChoice]) -> Fit:
     """Choose the training mode that changes least. Raises ConfigError if these computers can't train the model."""
-    if found := _find_way(recipe, shape, cards):
+    if found := _find_way(recipe, shape, gpus):
         return found
-    enough = next((size for size in SIZES if _find_way(recipe, shape, parse_cards(f"{size}GB"))), None)
+    enough = next((size for size in SIZES if _find_way(recipe, shape, parse_gpus(f"{size}GB"))), None)
     needed = f"a GPU with {enough} GB can" if enough else "no single GPU could"
     raise ConfigError(
         f"these computers can't train {shape.size / 1e9:.1f}B parameters within an hour a version; {needed}. "
@@ -115,16 +115,16 @@ def fit(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit:
     )
 
 
-def _find_way(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit | None:
+def _find_way(recipe: "Recipe", shape: "Shape", gpus: list[GpuChoice]) -> Fit | None:
     from p2prl.planning.machine import make_plan
 
     for changes, is_rounded in TRAINING_MODES:
         tried = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=changes)})
         plans = []
-        for card in cards:
-            quantises = is_rounded and card.hardware.machine.device == "cuda"
+        for gpu in gpus:
+            quantises = is_rounded and gpu.hardware.machine.device == "cuda"
             quantised = msgspec.structs.replace(shape, is_rounded=shape.is_rounded or quantises)
-            plans.append((card, make_plan(tried, quantised, card.hardware)))
+            plans.append((gpu, make_plan(tried, quantised, gpu.hardware)))
         found = Fit(changes, is_rounded, plans)
         if found.num_learners and any(not plan.no_engine for _, plan in plans):
             return found
@@ -134,12 +134,12 @@ def _find_way(recipe: "Recipe", shape: "Shape", cards: list[Card]) -> Fit | None
 def fit_text(found: Fit) -> str:
     """Say what each computer will do."""
     lines = []
-    for card, plan in found.plans:
+    for gpu, plan in found.plans:
         does = "too small for this model" if plan.no_engine else "writes answers"
         if learns(plan):
             time = f"alone it takes about {about(max(1.0, plan.draw_s + plan.learn_s))} for a version"
             does = "can train the model" if plan.no_engine else f"writes answers and can train; {time}"
-        lines.append(f"  {card.number} x {card.name}: {does}")
+        lines.append(f"  {gpu.number} x {gpu.name}: {does}")
     if found.num_learners == 1:
         lines.append("  Only one of them can train: while it is away, the others wait.")
     if found.is_rounded:

@@ -74,7 +74,7 @@ STARTING = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)  # shipped with older objectives
 @click.option("--system", metavar="TEXT", help="The system prompt.")
 @click.option("--shots", default=0, type=click.IntRange(0, 32), help="Make so many training rows few-shot examples.")
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="Set a parameter of the task.")
-@click.option("--cards", metavar="LIST", help="Fit it to these computers, like 'RTX 3060, 2x 24GB, cpu'.")
+@click.option("--cards", "gpus", metavar="LIST", help="Fit it to these computers, like 'RTX 3060, 2x 24GB, cpu'.")
 @click.option(
     "--set",
     "given",
@@ -89,7 +89,7 @@ STARTING = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)  # shipped with older objectives
 @click.pass_context
 def new(
     ctx: click.Context, name: str | None, origin: str | None, model: str | None, environment: str | None,
-    params: tuple[str, ...], cards: str | None, given: tuple[str, ...], tries: bool | None, out: Path | None,
+    params: tuple[str, ...], gpus: str | None, given: tuple[str, ...], tries: bool | None, out: Path | None,
     template_options: tuple[str, ...], test: str, reward: str | None, reward_weights: str,
     reward_models: tuple[str, ...], system: str | None, shots: int,
 ) -> None:  # fmt: skip
@@ -101,7 +101,7 @@ def new(
       p2prl recipe new sums --model hf:Qwen/Qwen3-0.6B --env train.jsonl --reward rewards.py
       p2prl recipe new letters --from smollm2-chain-sum --env letter_counting
     """
-    words = (name, origin, model, environment, cards, test, reward, system, *params, *given, *template_options)
+    words = (name, origin, model, environment, gpus, test, reward, system, *params, *given, *template_options)
     if any("\ud800" <= char <= "\udfff" for word in words for char in word or ""):
         raise ConfigError("an argument holds bytes that are not UTF-8 text, which no recipe can hold; type it again")
     task: Task | None = None
@@ -109,7 +109,7 @@ def new(
     if not any(words[1:]) and sys.stdin.isatty() and sys.stderr.isatty():
         from p2prl.cli.recipe.wizard import run_wizard
 
-        name, origin, model, task, cards = run_wizard(ctx, name, out)
+        name, origin, model, task, gpus = run_wizard(ctx, name, out)
         tries = tries is not False
     if name is None:
         raise click.UsageError(
@@ -136,7 +136,7 @@ def new(
     values = _task_values(ctx, task, path) | {"name": name}
     settings = [f"environment.system={json.dumps(system, ensure_ascii=False)}"] if system is not None else []
     presets = is_own_data and not names_origin and not (model or found[0].model.source).startswith("builtin:")
-    made = _write(ctx, path, found, values, model, cards, (*settings, *given), template_options, presets)
+    made = _write(ctx, path, found, values, model, gpus, (*settings, *given), template_options, presets)
     if is_own_data and model is not None:
         _preview(ctx, made)
     echo(f"Wrote {path} (swarm id {made.swarm_id.hex()}).")
@@ -171,7 +171,7 @@ def _preview(ctx: click.Context, recipe: "Recipe") -> None:
 
 def _write(
     ctx: click.Context, path: Path, found: "tuple[Recipe, str]", values: dict[str, Any], model: str | None,
-    cards: str | None, given: Sequence[str], template_options: Sequence[str] = (), is_own_data: bool = False,
+    gpus: str | None, given: Sequence[str], template_options: Sequence[str] = (), is_own_data: bool = False,
 ) -> "Recipe":  # fmt: skip
     """Make the recipe's text, check it and write it."""
     import tomlkit
@@ -202,8 +202,8 @@ def _write(
         del learner["screening"]  # older releases refuse a key that they don't know
     if _needs_this_release(document):
         document["needs"] = max(str(document.get("needs", "")), "0.3.0")
-    if cards is not None:
-        model = _fit(ctx, recipes.parse(tomlkit.dumps(document), str(path)), document, model, cards)
+    if gpus is not None:
+        model = _fit(ctx, recipes.parse(tomlkit.dumps(document), str(path)), document, model, gpus)
     learner = document.get("learner")
     if isinstance(learner, dict) and learner.get("training") == "lora" and before.learner.training != "lora":
         learner.setdefault("part_share", 1.0)  # sparsified adapters learn less
@@ -303,15 +303,15 @@ def _title(recipe: "Recipe") -> str:
     return f"{model} learns {tasks}."
 
 
-def _fit(ctx: click.Context, recipe: "Recipe", document: "TOMLDocument", model: str | None, cards: str) -> str | None:
+def _fit(ctx: click.Context, recipe: "Recipe", document: "TOMLDocument", model: str | None, gpus: str) -> str | None:
     """Change how the recipe trains, as its computers need it. Returns the model's source, with 4 bits where they help."""
-    from p2prl.cli.recipe.gpus import fit, fit_text, parse_cards
+    from p2prl.cli.recipe.gpus import fit, fit_text, parse_gpus
     from p2prl.models.load import ROUNDED
     from p2prl.models.shape import find_shape
 
     source = model or recipe.model.source
     shape = find_shape(source, home_of(ctx).models)
-    found = fit(recipe, shape, parse_cards(cards))
+    found = fit(recipe, shape, parse_gpus(gpus))
     section = document.setdefault("learner", {})
     fitted = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=found.changes)})
     rate = rate_for(fitted.model_copy(update={"model": recipe.model.model_copy(update={"source": source})}), shape.size)

@@ -45,7 +45,7 @@ def plan(
     settings, _ = configs.load(home.config_file, os.environ)
     chosen, _ = choose_recipe(home, recipe or settings.node.recipe)
     if as_table:
-        echo(cards_table(chosen))
+        echo(gpus_table(chosen))
         return
     if model is None and not int(chosen.model.hash, 16):
         raise ConfigError(f"{chosen.name} is a template without a model. Name one: --model hf:Qwen/Qwen3-0.6B")
@@ -138,13 +138,13 @@ def about(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 90 else f"{seconds / 60:.0f} min"
 
 
-def cards_table(recipe: "Recipe") -> str:
+def gpus_table(recipe: "Recipe") -> str:
     """Compare models and GPUs in Markdown."""
     from p2prl.models.shape import MODELS
-    from p2prl.planning.machine import CARDS, make_plan
+    from p2prl.planning.machine import KNOWN_GPUS, make_plan
 
-    lines = ["| | " + " | ".join(f"{card.memory_bytes / 1e9:.0f} GB" for card in CARDS) + " |"]
-    lines.append("|---|" + "---|" * len(CARDS))
+    lines = ["| | " + " | ".join(f"{gpu.memory_bytes / 1e9:.0f} GB" for gpu in KNOWN_GPUS) + " |"]
+    lines.append("|---|" + "---|" * len(KNOWN_GPUS))
     for name, shape in MODELS.items():
         modes = (("full", "full", False), ("LoRA", "lora", False), ("LoRA, 4 bits", "lora", True))
         for title, training, is_rounded in modes[: 3 if shape.size > SMALL else 2]:
@@ -152,8 +152,8 @@ def cards_table(recipe: "Recipe") -> str:
             shape = msgspec.structs.replace(shape, is_rounded=is_rounded)
             wanted = recipe.model_copy(update={"learner": learner})
             cells = []
-            for card in CARDS:
-                made = make_plan(wanted, shape, imagine(f"{card.memory_bytes}"))
+            for gpu in KNOWN_GPUS:
+                made = make_plan(wanted, shape, imagine(f"{gpu.memory_bytes}"))
                 names = {"full": f"all, {about(made.draw_s + made.learn_s)}", "rollout": "answers", "relay": "no"}
                 cells.append(names.get(made.role, "learns"))
             lines.append(f"| {name}, {title} | " + " | ".join(cells) + " |")

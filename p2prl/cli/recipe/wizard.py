@@ -45,7 +45,7 @@ class Choices(NamedTuple):
     origin: str
     model: str
     task: Task | None
-    cards: str
+    gpus: str
 
 
 def run_wizard(ctx: click.Context, name: str | None, out: Path | None) -> Choices:
@@ -61,13 +61,13 @@ def run_wizard(ctx: click.Context, name: str | None, out: Path | None) -> Choice
         origin, task = (FOR_BUILTIN, None) if model.startswith("builtin:") else _ask_task(ctx)
         if origin == LARGE and find_shape(model, home_of(ctx).models).size < FEW:
             origin = SMALL
-        cards = _ask_cards(ctx, model, origin)
+        gpus = _ask_gpus(ctx, model, origin)
         usual = _usual_name(task) if task else origin
         name = name or _ask("Name of the swarm", usual.lower(), lambda typed: _check_name(typed, out))
     except click.Abort:
         echo("\nStopped. Nothing was written.", err=True)
         raise
-    return Choices(name=name, origin=origin, model=model, task=task, cards=cards)
+    return Choices(name=name, origin=origin, model=model, task=task, gpus=gpus)
 
 
 def _usual_name(task: Task) -> str:
@@ -144,13 +144,13 @@ def _ask_task(ctx: click.Context) -> tuple[str, Task]:
     return _ask("Task", "1", check)
 
 
-def _ask_cards(ctx: click.Context, model: str, origin: str) -> str:
+def _ask_gpus(ctx: click.Context, model: str, origin: str) -> str:
     from p2prl import recipe as recipes
-    from p2prl.cli.recipe.gpus import fit, parse_cards
+    from p2prl.cli.recipe.gpus import fit, parse_gpus
     from p2prl.models.shape import find_shape
 
     def check(typed: str) -> str:
-        fit(recipes.find(origin)[0], find_shape(model, home_of(ctx).models), parse_cards(typed))
+        fit(recipes.find(origin)[0], find_shape(model, home_of(ctx).models), parse_gpus(typed))
         return typed
 
     echo(

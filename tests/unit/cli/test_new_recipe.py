@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2prl import recipe
-from p2prl.cli.recipe.gpus import fit, fit_text, parse_cards
+from p2prl.cli.recipe.gpus import fit, fit_text, parse_gpus
 from p2prl.errors import ConfigError
 from p2prl.models.shape import MODELS
 
@@ -66,17 +66,17 @@ def test_ctrl_c_says_that_nothing_was_written(tmp_path: Path) -> None:
 def test_the_way_to_train_fits_the_computers(
     model: str, cards: str, training: str, is_rounded: bool, says: str
 ) -> None:
-    found = fit(recipe.find("qwen-five-tasks")[0], MODELS[model], parse_cards(cards))
+    found = fit(recipe.find("qwen-five-tasks")[0], MODELS[model], parse_gpus(cards))
     assert (found.changes.get("training", "full"), found.is_rounded) == (training, is_rounded)
     assert says in fit_text(found)
 
 
 def test_computers_that_are_too_small_are_told_what_would_do() -> None:
     with pytest.raises(ConfigError, match="a GPU with 16 GB can"):
-        fit(recipe.find("qwen-five-tasks")[0], MODELS["Qwen3 8B"], parse_cards("2x 8GB, cpu"))
+        fit(recipe.find("qwen-five-tasks")[0], MODELS["Qwen3 8B"], parse_gpus("2x 8GB, cpu"))
 
 
 @pytest.mark.parametrize("words", ["", "0x cpu", "9999x cpu", "potato", "-3GB", ",".join(["cpu"] * 17)])
 def test_impossible_computers_are_refused(words: str) -> None:
     with pytest.raises(ConfigError, match=r"Write|write"):
-        parse_cards(words)
+        parse_gpus(words)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2prl import config, recipe
-from p2prl.cli.recipe.gpus import parse_cards
+from p2prl.cli.recipe.gpus import parse_gpus
 from p2prl.config.hours import describe_hours, parse_hours
 from p2prl.config.limits import Limits, changed, check, paused
 from p2prl.config.units import parse_bytes
@@ -118,11 +118,11 @@ def test_a_deeply_nested_config_is_an_error_of_the_user(tmp_path: Path) -> None:
     ],
 )
 def test_cards(typed: str, sizes: list[int]) -> None:
-    cards = parse_cards(typed)
+    cards = parse_gpus(typed)
     assert [card.hardware.machine.free_bytes / 1e9 for card in cards for _ in range(card.number)] == sizes
 
 
 @pytest.mark.parametrize("typed", ["RTX 4090 Laptop", "RTX 3090 RTX 3060"])
 def test_a_card_whose_memory_is_not_certain_is_refused(typed: str) -> None:
     with pytest.raises(ConfigError, match="Write its memory"):
-        parse_cards(typed)
+        parse_gpus(typed)

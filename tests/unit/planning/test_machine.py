@@ -9,7 +9,7 @@ from p2prl.config import NodeConfig
 from p2prl.engines import BUILT_IN
 from p2prl.models.shape import BUILTIN, MODELS, Shape
 from p2prl.planning.engine import MIN_PROMPT, Machine, Wish
-from p2prl.planning.machine import CARDS, Hardware, MachinePlan, keep_to, make_plan
+from p2prl.planning.machine import KNOWN_GPUS, Hardware, MachinePlan, keep_to, make_plan
 from p2prl.recipe import Recipe, find
 
 QWEN = find("qwen-five-tasks")[0]
@@ -101,7 +101,7 @@ def test_score_norms_get_smaller_passes_where_they_need_more_memory() -> None:
 
 
 def test_cards_are_in_order_of_their_memory() -> None:
-    assert [card.memory_bytes for card in CARDS] == sorted(card.memory_bytes for card in CARDS)
+    assert [card.memory_bytes for card in KNOWN_GPUS] == sorted(card.memory_bytes for card in KNOWN_GPUS)
 
 
 def test_a_node_gives_up_what_it_cant_do_unless_it_is_told_to() -> None:
