@@ -185,8 +185,10 @@ class Group(Wire, frozen=True):
     made_at: float  # unix seconds, the worker's clock
 
     @property
-    def teaches(self) -> bool:
+    def has_advantage(self) -> bool:
         return len({each.reward for each in self.trajectories}) > 1
+
+    teaches = has_advantage  # its released name
 
 
 class Rewards(Wire, frozen=True):

@@ -33,7 +33,7 @@ def main(path: str, name: str, folder: str, count: str, number: str) -> None:
     work, ranks = runpy.run_path(path)[name], Ranks(int(number), int(count))
     ranks.meet(f"{folder}/meeting")
     Path(folder, f"result {number}").write_bytes(pickle.dumps(work(ranks, Path(folder))))
-    ranks.tell(None)  # nobody leaves while another one needs it
+    ranks.all_gather(None)  # nobody leaves while another one needs it
 
 
 if __name__ == "__main__":

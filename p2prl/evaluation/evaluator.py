@@ -44,13 +44,13 @@ class ScoreReport(Wire, frozen=True):
 
 
 class Trial(NamedTuple):
-    """`is_opinion`: only for this node's own cross-check of the learner.
+    """`is_cross_check`: only for this node's own cross-check of the learner.
 
     `averaged`: versions whose mean is evaluated, too.
     """
 
     head: Head
-    is_opinion: bool
+    is_cross_check: bool
     averaged: tuple[Version, ...] = ()
 
 
@@ -71,17 +71,17 @@ class Evaluator:
         """Return the version that this node must evaluate now; it is due no more."""
         scores = self._store.scores
         leadership = self._leadership
-        validates = self._has_opinion and (leadership.stands_by() or scores.is_doubted)
+        validates = self._is_validator and (leadership.stands_by() or scores.is_doubted)
         scores.is_scored_here = leadership.leads or validates
         if not (leadership.leads or leadership.leader) or (due := scores.take_due()) is None:
             return None
         if self._context.recipe.has_reward_code and not self._context.can_learn:
             return None
         is_ours = leadership.leads or (self._is_chosen(due.version) and not scores.is_last(due.version))
-        gives_opinion = (validates and scores.needs_opinion(due.version)) or (
-            self._has_opinion and scores.is_last(due.version)
+        cross_checks = (validates and scores.needs_cross_check(due.version)) or (
+            self._is_validator and scores.is_last(due.version)
         )
-        if not self._versions.has_state(due.version) or not (is_ours or gives_opinion):
+        if not self._versions.has_state(due.version) or not (is_ours or cross_checks):
             return None
         averaged = tuple(filter(self._versions.has_state, scores.to_average(due.version.step)))
         has_average = leadership.leads and len(averaged) > 1 and averaged[-1] == due.version
@@ -103,7 +103,7 @@ class Evaluator:
         self._store.results.take_average(step, reward)
 
     @property
-    def _has_opinion(self) -> bool:
+    def _is_validator(self) -> bool:
         """Whether this node is a learner that cross-checks the leader's versions."""
         return bool(self._context.rosters.founder) and self._context.can_learn and not self._leadership.leads
 
@@ -131,7 +131,7 @@ class Evaluator:
 
         The held-out prompts are public, so a leader could publish weights that fail on all others.
         """
-        if not self._has_opinion:
+        if not self._is_validator:
             return []
         context = self._context
         secret = context.identity.sign(b"p2prl private prompts 1\0" + context.swarm).hex()
@@ -147,12 +147,12 @@ class Evaluator:
         """
         (manifest_id, version, _) = trial.head
         scores = self._store.scores
-        if self._has_opinion and self._versions.tree.counts(manifest_id):
+        if self._is_validator and self._versions.tree.counts(manifest_id):
             if self._context.recipe.has_reward_code:
                 scores.saw(*seen)
             on_private = private and Measurement(private.reward, private.error, version.step)
             scores.measured(trial.head, Measurement(score.reward, score.error, version.step), on_private)
-        if trial.is_opinion:
+        if trial.is_cross_check:
             return
         self._take(self._context.me, version, score)
         if not self._leadership.leads and (leader := self._leadership.leader):

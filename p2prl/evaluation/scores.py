@@ -17,7 +17,7 @@ from p2prl.records import Hash, Version
 ERRORS = 3.0  # standard errors that two scores may differ by
 SLACK = 0.05  # and so much more: an error of few prompts is not well known
 REMEMBERED = 8
-OPINION_EVERY = 2  # of the versions that the leader scores
+CROSS_CHECK_EVERY = 2  # of the versions that the leader scores
 
 
 class Measurement(NamedTuple):
@@ -87,9 +87,9 @@ class Scores:
         """Whether a version is due, if at all, because its learner made no more: all other learners score it."""
         return bool(version.step % self.every) and version.step != self._start
 
-    def needs_opinion(self, version: Version) -> bool:
+    def needs_cross_check(self, version: Version) -> bool:
         """Whether the standby should score this version: half of those that are due, and all while there is a doubt."""
-        return version.step // self.every % OPINION_EVERY == 0 or self.is_doubted or bool(self.doubtful)
+        return version.step // self.every % CROSS_CHECK_EVERY == 0 or self.is_doubted or bool(self.doubtful)
 
     def moved(self, head: Head, parent: Head | None = None) -> None:
         """Take a version of the head's chain; the same ones are due on all nodes."""

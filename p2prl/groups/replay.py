@@ -35,7 +35,7 @@ class Entry(msgspec.Struct, frozen=True):
     maker: str
     age: int | None
     admitted_at: float
-    teaches: bool = True  # its completions have different rewards
+    has_advantage: bool = True  # its completions have different rewards
     is_new: bool = False  # few groups of its worker were checked so far
     queued: int = 0  # place of a new worker in the queue of them all
     num_waited: int = 0  # versions since this leader first saw it
@@ -67,18 +67,18 @@ def rules_of(recipe: Recipe) -> ReplayRules:
     return ReplayRules(learner.groups_per_step, learner.longest_wait_s, learner.max_age, max_beside)
 
 
-def num_places(teaches: Sequence[bool], recipe: Recipe) -> int:
+def num_places(has_advantage: Sequence[bool], recipe: Recipe) -> int:
     """Return how many of the places of a step some groups take, given which of these groups have a gradient."""
     learner = recipe.learner
     if not learner.fill_step:
-        return len(teaches)
-    return max(sum(teaches), len(teaches) * learner.groups_per_step // learner.max_groups)
+        return len(has_advantage)
+    return max(sum(has_advantage), len(has_advantage) * learner.groups_per_step // learner.max_groups)
 
 
 def num_usable(entries: Iterable[Entry], rules: ReplayRules) -> tuple[int, int]:
     """Return how many groups of proven workers could take a place of a step, and how many of new ones."""
     young = (entry for entry in entries if entry.age is not None and entry.age <= rules.max_age)
-    found = Counter(entry.is_new for entry in young if entry.teaches or not rules.max_beside)
+    found = Counter(entry.is_new for entry in young if entry.has_advantage or not rules.max_beside)
     return found[False], found[True]
 
 
@@ -96,7 +96,7 @@ def choose(
     if not usable:
         return Choice((), dropped, rules.longest_wait_s)
     usable = in_order(usable, secret)
-    counted = [entry for entry in usable if entry.teaches or not rules.max_beside]
+    counted = [entry for entry in usable if entry.has_advantage or not rules.max_beside]
     batch = _fair(_new_first(counted), rules.groups_per_step)
     waited_s = now - max(since, min(entry.admitted_at for entry in usable))
     is_full = len(batch) == rules.groups_per_step and not all(entry.is_new for entry in batch)
@@ -104,7 +104,7 @@ def choose(
         return Choice((), dropped, min(rules.longest_wait_s, rules.longest_wait_s - waited_s))
     if len(counted) < len(usable):
         until = usable.index(batch[-1]) if len(batch) < len(counted) else len(usable)
-        beside = [entry for entry in usable[:until] if not entry.teaches]
+        beside = [entry for entry in usable[:until] if not entry.has_advantage]
         batch += _fair(beside, rules.max_beside)
         if num_proven := sum(not entry.is_new for entry in batch):
             places = itertools.count()

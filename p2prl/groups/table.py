@@ -61,7 +61,7 @@ class StoredGroup(msgspec.Struct, frozen=True):
     made_at: float
     content_bytes: int
     updated_at: float  # when the group was saved, validated, dropped or trained on
-    teaches: bool  # its completions have different rewards
+    has_advantage: bool  # its completions have different rewards
     has_rewards: bool = False  # from the leader, in a swarm with reward code
     reward_variance: float = 0.0
 
@@ -91,7 +91,7 @@ class GroupTable:
             values = (
                 header.id, group.maker, group.counter, version.term, version.step, version.hash, own, state, "",
                 header.reward_mean, header.num_answers, group.made_at, now, len(sealed), trained, sealed, self._swarm,
-                group.teaches, reward_variance([trajectory.reward for trajectory in group.trajectories]),
+                group.has_advantage, reward_variance([trajectory.reward for trajectory in group.trajectories]),
             )  # fmt: skip
             places = ", ".join("?" * len(values))
             is_added = self._db.run(f"INSERT OR IGNORE INTO groups VALUES ({places}) RETURNING 1", values)
@@ -101,17 +101,17 @@ class GroupTable:
     def save_rewards(self, record: Rewards, sealed: bytes) -> None:
         """Save the rewards of a group that is here. It keeps its place in the order of waiting groups."""
         mean = sum(record.totals) / len(record.totals)
-        teaches = len(set(record.totals)) > 1
+        has_advantage = len(set(record.totals)) > 1
         variance = reward_variance(record.totals)
         with self._db.transaction():
             self._db.run("INSERT OR REPLACE INTO rewards VALUES (?, ?)", (record.group_id, sealed))
             self._db.run(
                 "UPDATE groups SET reward_mean = ?, teaches = ?, reward_variance = ? WHERE id = ?",
-                (mean, teaches, variance, record.group_id),
+                (mean, has_advantage, variance, record.group_id),
             )
         if (row := self._unused.get(record.group_id)) is not None:
             self._unused[row.id] = msgspec.structs.replace(
-                row, reward_mean=mean, teaches=teaches, has_rewards=True, reward_variance=variance
+                row, reward_mean=mean, has_advantage=has_advantage, has_rewards=True, reward_variance=variance
             )
 
     def rewards(self, group_id: bytes) -> bytes | None:
@@ -216,11 +216,11 @@ class GroupTable:
                 Version(term, step, hash),
                 bool(own),
                 *rest,
-                teaches=bool(teaches),
+                has_advantage=bool(has_advantage),
                 has_rewards=bool(scored),
                 reward_variance=variance,
             )
-            for group_id, worker, counter, term, step, hash, own, *rest, teaches, scored, variance in rows
+            for group_id, worker, counter, term, step, hash, own, *rest, has_advantage, scored, variance in rows
         ]
 
     def prune(self, max_bytes: int, older_than: float, num_young: int = 0) -> int:

@@ -53,7 +53,7 @@ class DelegatedAudits:
         self._groups = groups
         self._verdicts = verdicts
         self._helper = helper
-        self._turns = turns
+        self._gpu_lock = turns
         self._delegated: dict[str, dict[Hash, str]] = {}  # by auditor: groups with their workers
         self._delegated_at: dict[str, Hash] = {}  # heads
         self._size = min(MAX_UNIT_GROUPS, -(-context.recipe.learner.groups_per_step // NEWCOMER_ONE_IN))
@@ -69,7 +69,7 @@ class DelegatedAudits:
         leader = self._leadership.leader
         head = self._versions.head
         is_wanted = context.rosters.founder and context.recipe.sampling.is_verifiable and context.can_learn
-        must_sample = self._turns.shared and self._leadership.is_in_committee(
+        must_sample = self._gpu_lock.shared and self._leadership.is_in_committee(
             context.me
         )  # or the leader would have a work unit for it
         if not is_wanted or must_sample or leader in ("", context.me) or self._asked_at == versions.head_id:
@@ -77,16 +77,16 @@ class DelegatedAudits:
         self._asked_at = versions.head_id
         try:
             body = await context.transport.call(leader, ASK, versions.head_id, timeout_s=2.0)
-            lent = codec.decode(body, Lot).group_ids[: self._size]
+            delegated = codec.decode(body, Lot).group_ids[: self._size]
             if self._leadership.stands_by():
                 admitted = {row.id for row in self._groups.to_train()}
-                lent = tuple(name for name in lent if name in admitted)
-            fetched = zip(lent, await self._helper.fetch(leader, lent), strict=True)
+                delegated = tuple(name for name in delegated if name in admitted)
+            fetched = zip(delegated, await self._helper.fetch(leader, delegated), strict=True)
             groups = {name: group for name, group in fetched if all(map(versions.has_state, group.versions))}
             ages = tuple((0,) * len(group.versions) for group in groups.values())
             if not groups:
                 return
-            async with self._turns.learn():
+            async with self._gpu_lock.learn():
                 reply = await score(StepInput(tuple(groups.values()), tuple(groups), ages, head, 0, 0.0))
             if isinstance(reply, Audited) and not reply.missing:
                 findings = Findings(tuple(zip(groups, map(log_bet, reply.evidence), strict=True)))
@@ -107,7 +107,7 @@ class DelegatedAudits:
         if not (context.rosters.founder and self._leadership.leads and is_due):
             return codec.encode(Lot())
         self._delegated_at[peer] = body
-        taken = {*self.in_step, *(name for lent in self._delegated.values() for name in lent)}
+        taken = {*self.in_step, *(name for delegated in self._delegated.values() for name in delegated)}
         rows = (row for row in self._groups.to_train()[-MAX_SEARCHED:] if row.maker not in (peer, context.me))
         due = (row for row in rows if row.id not in taken and audits.may_delegate(row.maker, row.id))
         self._delegated[peer] = {row.id: row.maker for row in islice(due, self._size)}
@@ -115,9 +115,9 @@ class DelegatedAudits:
 
     async def _on_findings(self, peer: str, body: bytes) -> bytes:
         self._context.rosters.check(peer, "audits groups")
-        lent = self._delegated.pop(peer, {})
+        delegated = self._delegated.pop(peer, {})
         for group_id, bet in codec.decode(body, Findings).bets:
-            if worker := lent.pop(group_id, ""):
+            if worker := delegated.pop(group_id, ""):
                 self._verdicts.audits.told(peer, worker, group_id, bet)
         return b""
 

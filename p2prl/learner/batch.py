@@ -82,7 +82,9 @@ class NextBatch:
         if learner.screening == 1 or not batch:
             return Selection(batch)
         young = range(learner.max_age + 1)
-        counted = (each for each in self._entries if each.age in young and (each.teaches or not learner.fill_step))
+        counted = (
+            each for each in self._entries if each.age in young and (each.has_advantage or not learner.fill_step)
+        )
         proven = [each for each in counted if not each.is_new]
         eligible = [each for each in proven if each.maker != self._context.me and not awaits_audit(each.id)]
         num_wanted = (learner.screening - 1) * learner.groups_per_step * len(eligible) / max(1, len(proven))
@@ -179,7 +181,7 @@ class NextBatch:
                 row.maker,
                 waiting.ages[row.id],
                 since[row.id],
-                teaches=row.teaches,
+                has_advantage=row.has_advantage,
                 is_new=row.maker in waiting.new,
                 queued=places.get(row.maker, 0),
                 num_waited=head_step - self._first_seen[row.id],

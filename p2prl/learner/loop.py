@@ -117,7 +117,7 @@ class LearnerLoop:
         self._committee = committee
         self._helper = helper
         self._standby = standby
-        self._turns = turns
+        self._gpu_lock = turns
         self._holds: bytes | None = None  # the manifest whose weights the trainer process has
         self._was_killed = False  # by the system
         self._suspects = Suspects()
@@ -177,7 +177,7 @@ class LearnerLoop:
                     checkpoints=str(context.home.checkpoints),
                     threads=self._threads,
                     was_killed=self._was_killed,
-                    shares_gpu=self._turns.shared,
+                    shares_gpu=self._gpu_lock.shared,
                     pass_tokens=context.config.learner.pass_tokens,
                     num_ranks=0 if context.config.learner.gpus == "all" else 1,
                 ),
@@ -191,7 +191,7 @@ class LearnerLoop:
             path = str(versions.state_path(head))
             with versions.reading(head):
                 steps, copied = await self._standby.steps_since(self._holds)
-                async with self._turns.learn() if steps or copied else contextlib.nullcontext():
+                async with self._gpu_lock.learn() if steps or copied else contextlib.nullcontext():
                     followed = await self._request(lambda number: protocol.Follow(number, path, head, steps, copied))
             self._note(followed.notes)
             self._holds = head_id
@@ -216,7 +216,7 @@ class LearnerLoop:
             return  # the head moved meanwhile
         self._groups.drop(choice.dropped, "too_old")
         if batch:
-            async with self._turns.learn():  # until the head is published: the engine goes on with it
+            async with self._gpu_lock.learn():  # until the head is published: the engine goes on with it
                 passed = await self._audit(batch)
                 if passed.keys().isdisjoint(ids):
                     return

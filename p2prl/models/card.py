@@ -20,7 +20,7 @@ from p2prl.runtime.identity import name_of_digest
 from p2prl.runtime.text import escape
 
 NUM_SPANS = 20
-MAX_MAKERS = 200
+MAX_WORKERS = 200
 BAR = 20  # characters, for a reward of 1
 
 
@@ -86,7 +86,7 @@ def training_of(version: Version, chain: Sequence[Manifest], scores: Mapping[int
         num_groups=_num_groups(chain),
         num_answers=sum(sum(manifest.group_answers) for manifest in chain),
         learners=tuple(sorted(steps.items(), key=lambda item: (-item[1], item[0]))),
-        makers=tuple((name_of_digest(tag), number) for tag, number in makers.most_common(MAX_MAKERS)),
+        makers=tuple((name_of_digest(tag), number) for tag, number in makers.most_common(MAX_WORKERS)),
         spans=tuple(_span(chain[begin : begin + size], scores) for begin in range(0, len(chain), size)),
         eval_reward=scores.get(version.step),
         eval_base=scores.get(0),

@@ -127,7 +127,7 @@ class Loops:
         if context.rosters.founder:  # strangers may find this swarm, and others through it
             serve_news(self._stores)
             supervisor.start("heads", partial(ask_for_heads, self._stores))
-            supervisor.start("opinions", self._stores.opinions.run)
+            supervisor.start("opinions", self._stores.cross_check.run)
             supervisor.start("cards", CardExchange(context, peers).run)
         supervisor.start("lag", self._watch_lag)
         supervisor.start("prune", self._prune)

@@ -23,7 +23,7 @@ class Stores:
     leadership: Leadership
     groups: Groups
     evaluation: EvaluationStore
-    opinions: CrossCheck
+    cross_check: CrossCheck
 
 
 def open_stores(context: NodeContext, database: Database, base_path: Path, boot_id: bytes = b"") -> Stores:
@@ -44,5 +44,5 @@ def open_stores(context: NodeContext, database: Database, base_path: Path, boot_
         leadership=leadership,
         groups=groups,
         evaluation=evaluation,
-        opinions=CrossCheck(context, database, versions, evaluation),
+        cross_check=CrossCheck(context, database, versions, evaluation),
     )

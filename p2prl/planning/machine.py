@@ -31,7 +31,7 @@ from p2prl.runtime.accelerator import cpu_dtypes, first_gpu, gpus
 
 GPU_OVERHEAD = GIB
 CPU_OVERHEAD = GIB // 2  # of a process with torch, apart from its model
-MIN_PASS = 64
+MIN_MICRO_BATCH = 64
 RAM_SHARE = 0.9  # of all RAM, that engine and learner may have on a machine without a GPU
 CHECKPOINT_BYTES = 12  # a trained parameter in a checkpoint: its master and Adam's moments
 KEPT_CHECKPOINTS = 3
@@ -182,7 +182,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     model = model_of(shape)
     engine, no_engine = _fit_engine(wish, model, hardware)
     needed = learner_memory_use(
-        shape, recipe.learner, _least_pass(recipe, shape), norms=needs_norms(recipe.objective)
+        shape, recipe.learner, _min_micro_batch(recipe, shape), norms=needs_norms(recipe.objective)
     ).total
     engine_limit = 0
     pass_tokens, learner_memory, resting, no_learner = _fit_learner(recipe, shape, hardware, engine)
@@ -216,7 +216,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         engine_memory=_engine_memory(engine, hardware),
         learner_memory=learner_memory,
         pass_tokens=pass_tokens,
-        pass_limit=pass_tokens if pass_tokens < _best_pass(recipe, shape, hardware) else 0,
+        pass_limit=pass_tokens if pass_tokens < _best_micro_batch(recipe, shape, hardware) else 0,
         resting=resting,
         draw_s=0.0 if no_engine else _sampling_s(recipe, shape, engine, hardware),
         learn_s=learn_s,
@@ -263,8 +263,8 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
     room = hardware.ram_bytes if device == "cpu" else hardware.machine.free_bytes
     if engine_bytes:
         room -= other if takes_turns else engine_bytes  # an engine that sleeps leaves its context on the GPU
-    least = _least_pass(recipe, shape)
-    tokens = _best_pass(recipe, shape, hardware)
+    least = _min_micro_batch(recipe, shape)
+    tokens = _best_micro_batch(recipe, shape, hardware)
     num_gpus = hardware.num_gpus
     while True:
         needed = learner_memory_use(
@@ -285,15 +285,15 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
     return tokens, use, resting, why
 
 
-def _best_pass(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
+def _best_micro_batch(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
     """Return the tokens of a pass where memory is no bound."""
     enough = long_enough(hardware.machine.device, shape.size, needs_norms(recipe.objective))
-    return max(_least_pass(recipe, shape), min(recipe.learner.micro_batch_tokens, enough, _num_tokens(recipe)))
+    return max(_min_micro_batch(recipe, shape), min(recipe.learner.micro_batch_tokens, enough, _num_tokens(recipe)))
 
 
-def _least_pass(recipe: Recipe, shape: Shape) -> int:
+def _min_micro_batch(recipe: Recipe, shape: Shape) -> int:
     """Return the tokens of a pass with one completion."""
-    return max(MIN_PASS, min(shape.max_positions, recipe.max_completion_tokens + MIN_PROMPT))
+    return max(MIN_MICRO_BATCH, min(shape.max_positions, recipe.max_completion_tokens + MIN_PROMPT))
 
 
 def _num_tokens(recipe: Recipe) -> int:

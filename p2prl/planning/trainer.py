@@ -165,7 +165,7 @@ def long_enough_for(module: Any, device: str, needs_norms: bool = False) -> int:
     return long_enough(device, sum(parameter.numel() for parameter in module.parameters()), needs_norms)
 
 
-class PassSize:
+class MicroBatchSize:
     def __init__(self, folder: Path, device: str, most: int) -> None:
         self._path = folder / NAME
         self._device = device

@@ -31,7 +31,7 @@ from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.children import NO_MEMORY, run_child
 
 NICENESS = 5
-BEAT_S = 5.0  # the daemon takes an engine for hung after some of these without a beat
+HEARTBEAT_S = 5.0  # the daemon takes an engine for hung after some of these without a heartbeat
 
 
 def start(pipe: BlockingPipe[Request]) -> tuple[messages.Ready, Callable[[], None]]:
@@ -91,7 +91,7 @@ class Server:
         self._plan = plan
         self._clock = clock
         self._queue: deque[Request] = deque()
-        self._beaten_at = 0.0
+        self._heartbeat_at = 0.0
         self.probe: Callable[[Probe], messages.Probed] | None = None
 
     def serve(self) -> None:
@@ -131,7 +131,7 @@ class Server:
         engine = self.engine
         if engine.version is not None and engine.version != request.version:
             return messages.Outdated(request.id, engine.version)
-        started = self._beaten_at = self._clock()
+        started = self._heartbeat_at = self._clock()
         given = {"numbers": request.numbers} if request.numbers else {}
         sampled = engine.generate(
             request.prompts, request.num_answers, request.sampling, request.seed, self._between, **given
@@ -147,8 +147,8 @@ class Server:
     def _between(self, may_load: bool) -> None:
         """Within a generation: give a heartbeat, and load or sleep as asked meanwhile."""
         now = self._clock()
-        if now - self._beaten_at >= BEAT_S:
-            self._beaten_at = now
+        if now - self._heartbeat_at >= HEARTBEAT_S:
+            self._heartbeat_at = now
             self._pipe.send(messages.Beat())
         self._receive(wait=False)
         while may_load and self._change():
@@ -169,7 +169,7 @@ class Server:
         reply = self.handle(request)
         self._pipe.send(reply)
         while isinstance(reply, messages.Asleep) and not self._change():
-            if select.select([self._pipe], [], [], BEAT_S)[0]:
+            if select.select([self._pipe], [], [], HEARTBEAT_S)[0]:
                 self._receive(wait=True)
             else:
                 self._pipe.send(messages.Beat())

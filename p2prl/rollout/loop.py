@@ -65,7 +65,7 @@ class RolloutLoop:
         self._environment = environment
         self._evaluator = evaluator
         self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
-        self._turns = turns
+        self._gpu_lock = turns
         self._engine.sleeps = turns.shared
         self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip)
         self._skipped = set[int]()  # prompts that were named in the log
@@ -91,11 +91,11 @@ class RolloutLoop:
     async def run(self) -> None:
         """Sample until the node rests by its user's limits."""
         ready = self._environment.ready or await self._environment.start()
-        async with self._turns.generate():
+        async with self._gpu_lock.generate():
             try:
                 await self._engine.start(ready.stop_ids, ready.pad_id)
-                if self._turns.shared and not self._engine.on_gpu:
-                    self._turns.leave()
+                if self._gpu_lock.shared and not self._engine.on_gpu:
+                    self._gpu_lock.leave()
                 self._helpers = [asyncio.create_task(each()) for each in (self._follow_head, self._give_way)]
                 while self._context.pause.rest is None or self._generating:
                     await self._step()
@@ -106,7 +106,7 @@ class RolloutLoop:
                 await end_tasks([*self._helpers, *self._generating])
                 self._helpers = []
                 self._generating = {}
-                if self._turns.shared:  # its memory must be free before the learner comes
+                if self._gpu_lock.shared:  # its memory must be free before the learner comes
                     await self._engine.stop(END_S if self._context.pause.rest else None)
 
     async def _step(self) -> None:
@@ -124,7 +124,7 @@ class RolloutLoop:
         if not await self._load_head() and self._has_most_versions():
             await self._fewer_than(len(self._generating))  # a new batch would begin under ever older weights
             return
-        waiting = [row.teaches for row in self._groups.waiting()]
+        waiting = [row.has_advantage for row in self._groups.waiting()]
         num_waiting = num_places(waiting, recipe) + sum(self._generating.values())
         num_groups = min(size, self._num_allowed(num_waiting) - num_waiting)
         if num_groups > 0:
@@ -178,10 +178,10 @@ class RolloutLoop:
     async def _give_way(self) -> None:
         """Leave the GPU when the learner asks for it, and go on with the newest head."""
         while self._engine.on_gpu:
-            await self._turns.asked.wait()
+            await self._gpu_lock.asked.wait()
             async with self._loading:
                 await self._engine.sleep()
-                await self._turns.give_way()
+                await self._gpu_lock.give_way()
                 await self._load(self._versions.head)
 
     async def _follow_head(self) -> None:
@@ -299,9 +299,9 @@ class RolloutLoop:
 
     async def _evaluate(self, trial: Trial) -> None:
         log = self._context.log
-        (head, is_opinion, averaged) = trial
+        (head, is_cross_check, averaged) = trial
         num_completions, num_sets = (
-            (CROSS_CHECK_COMPLETIONS, 0) if is_opinion else (EVAL_COMPLETIONS, len(self._context.recipe.eval.sets))
+            (CROSS_CHECK_COMPLETIONS, 0) if is_cross_check else (EVAL_COMPLETIONS, len(self._context.recipe.eval.sets))
         )
         if head.version != self._engine.version:
             await self._fewer_than(1)  # no completion goes on with older weights

@@ -72,7 +72,7 @@ def restore_moments(policy: Policy, folder: Path) -> tuple[Version | None, list[
     """
     now = policy.version.step
     found, notes = _newest(policy, folder, lambda version: now - MAX_BEHIND <= version.step <= now)
-    if len({*policy.ranks.tell(found and found[0])}) > 1 or found is None:  # all processes take the same, or none
+    if len({*policy.ranks.all_gather(found and found[0])}) > 1 or found is None:  # all processes take the same, or none
         return None, notes
     version, masters, moments = found
     for name, old in masters.items():

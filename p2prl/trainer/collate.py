@@ -21,7 +21,7 @@ from p2prl.trainer.shared_prompt import cheaper_passes
 
 # A row shorter than this share of its micro-batch's longest starts a new one, once that has enough tokens for a pass.
 _MIN_FILL = 0.75
-_MIN_PASS_TOKENS = 2048
+_MIN_MICRO_BATCH_TOKENS = 2048
 
 
 class BadGroups(LearnerError):
@@ -156,7 +156,7 @@ def micro_batches(length: Sequence[int], budget: int, size: Sequence[int] = ()) 
     for row in sorted(range(len(length)), key=lambda row: (-length[row], row)):
         added = size[row] if size else 1
         full = (num_rows + added) * longest > budget
-        uneven = length[row] < _MIN_FILL * longest and num_rows * longest >= _MIN_PASS_TOKENS
+        uneven = length[row] < _MIN_FILL * longest and num_rows * longest >= _MIN_MICRO_BATCH_TOKENS
         if not batches or full or uneven:
             longest = max(length[row], 1)
             num_rows = 0

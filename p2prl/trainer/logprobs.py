@@ -66,4 +66,4 @@ def all_logprobs(policy: Policy, rows: Rows, budget: int) -> Tensor:
     for picked, counts in policy.ranks.deal(policy.micro_batches(rows, budget)):
         logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp.cpu()
         found[picked] = logp if counts else 0.0
-    return torch.stack(policy.ranks.tell(found)).sum(0)
+    return torch.stack(policy.ranks.all_gather(found)).sum(0)

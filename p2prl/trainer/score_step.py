@@ -34,7 +34,9 @@ def scored_step(
     """`sizes`: how many rows of the batch are run at a time; they add up to all. `counts`: else the gradient is 0."""
     ranks = norms.shards.ranks
     pieces = torch.arange(len(batch.reward)).split(list(sizes))
-    idle = [pieces[-1][:1]] * (max(ranks.tell(len(pieces))) - len(pieces))  # while other processes have more pieces
+    idle = [pieces[-1][:1]] * (
+        max(ranks.all_gather(len(pieces))) - len(pieces)
+    )  # while other processes have more pieces
     norm = torch.zeros(len(batch.reward), device=batch.reward.device)
     logp = torch.zeros(batch.mask.shape, device=norm.device)
     entropy = torch.zeros_like(logp)
@@ -57,7 +59,7 @@ def scored_step(
     assert leaf.grad is not None and done is not None
     weight = leaf.grad.sum(1) / batch.length
     is_per_completion = torch.allclose(leaf.grad, weight[:, None] * batch.mask, rtol=1e-4, atol=0.0)
-    if any(ranks.tell(is_per_completion and counts)):
+    if any(ranks.all_gather(is_per_completion and counts)):
         done.gradient(weight[pieces[0]] * is_per_completion)
     left = [(rows, leaf.grad[rows].cpu()) for rows in pieces[is_per_completion:] if counts]
     return TokenLogprobs(logp, entropy), (loss.detach(), metrics), left

@@ -97,10 +97,10 @@ def _with_gradient(
                     return token_logprobs(policy, rows, batch.split(chosen), picked[chosen])
 
                 tokens, loss, own = scored_step(norms, run, batch, [len(piece) for piece in pieces], loss_of, counts)
-                left += chain(*policy.ranks.tell([(picked[chosen], back) for chosen, back in own]))
+                left += chain(*policy.ranks.all_gather([(picked[chosen], back) for chosen, back in own]))
             with policy.ranks.agreeing():
                 found = with_sums(PartialGradient(), batch, tokens, loss, objective)
-            partial_grad = merge([partial_grad, *policy.ranks.tell(found if counts else PartialGradient())])
+            partial_grad = merge([partial_grad, *policy.ranks.all_gather(found if counts else PartialGradient())])
         for (picked, back), counts in policy.ranks.deal(left):
             logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp
             logp.backward(back.to(policy.device) * counts)
@@ -148,7 +148,7 @@ def _measure_equal(
         tokens = token_logprobs(policy, rows, batch, picked)
         with policy.ranks.agreeing():
             found = with_sums(PartialGradient(), batch, tokens, loss_of(batch, tokens.logp), objective)
-        partial_grad = merge([partial_grad, *policy.ranks.tell(found if counts else PartialGradient())])
+        partial_grad = merge([partial_grad, *policy.ranks.all_gather(found if counts else PartialGradient())])
     return partial_grad, rows.only(~equal)
 
 
@@ -169,7 +169,7 @@ def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe
     divisor = max(partial_grad.num_completions if per == "answer" else partial_grad.num_tokens, 1)
     slices = chain.from_iterable(map(slices_of, partial_grad.gradient))
     norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in slices]
-    norm = math.hypot(*policy.ranks.tell(math.hypot(*norms))) / divisor
+    norm = math.hypot(*policy.ranks.all_gather(math.hypot(*norms))) / divisor
     solved_from = section.solved_from(partial_grad.maxima.get("reward_max", 0.0))
     unsolved = unsolved_share(partial_grad.lowest, solved_from) if section.step_unsolved else 1.0
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)

@@ -16,7 +16,7 @@ from typing import TypeVar
 import torch
 
 from p2prl.errors import LearnerError, P2prlError
-from p2prl.planning.trainer import PassSize, long_enough_for
+from p2prl.planning.trainer import MicroBatchSize, long_enough_for
 from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.accelerator import is_out_of_memory
@@ -63,7 +63,7 @@ class Learner:
         enough = long_enough_for(policy.module, policy.work_device.type, recipe_objective(recipe).needs_score_norms)
         most = min(recipe.learner.micro_batch_tokens, pass_tokens or enough)
         self.ranks = policy.ranks
-        self.pass_size = PassSize(checkpoints, policy.work_device.type, most)
+        self.micro_batch_size = MicroBatchSize(checkpoints, policy.work_device.type, most)
         self._repeated = -math.inf  # step of the last version at which the optimiser was the leader's
         self._has_followed = False
         self._clip_note_at = 0  # no note on clipping before this step
@@ -274,17 +274,17 @@ class Learner:
         Several processes can't go on after a pass failed on one: they begin again, with the size that is remembered.
         """
         # Each process probed this by itself: they load one after the other, so they could not compare then.
-        if len(set(self.ranks.tell((self._policy.shares_prompts, self._policy.packs_sequences)))) > 1:
+        if len(set(self.ranks.all_gather((self._policy.shares_prompts, self._policy.packs_sequences)))) > 1:
             self._policy.shares_prompts = False
         while True:
-            size = {"micro_batch_tokens": min(self.ranks.tell(self.pass_size.tokens))}
+            size = {"micro_batch_tokens": min(self.ranks.all_gather(self.micro_batch_size.tokens))}
             recipe = self._recipe.model_copy(update={"learner": self._recipe.learner.model_copy(update=size)})
             with self.ranks.in_step():
                 try:
                     return run(recipe)
                 except (RuntimeError, MemoryError) as error:
                     is_full = is_out_of_memory(error) and not isinstance(error, torch.AcceleratorError)
-                    if not (is_full and self.pass_size.halve()) or self.ranks.count > 1:
+                    if not (is_full and self.micro_batch_size.halve()) or self.ranks.count > 1:
                         raise
                 finally:
                     self._policy.shards.release()

@@ -22,7 +22,7 @@ from p2prl.environments.messages import scoring_item_of
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.scorer import Scorer
 from p2prl.environments.spec import open_environment, spec_of
-from p2prl.evaluation.scores import OPINION_EVERY
+from p2prl.evaluation.scores import CROSS_CHECK_EVERY
 from p2prl.groups import admission
 from p2prl.groups.audits import BATCHES, ONE_IN
 from p2prl.groups.lottery import prompt_index
@@ -125,7 +125,7 @@ def main(name: str, num_rounds: int, num_groups: int = 0) -> None:
     work = sum(seconds[each] for each in WORK)
     seconds["draw by dictated numbers"] -= seconds["draw"]
     seconds["audit"] *= size / ONE_IN / -(-size * BATCHES // ONE_IN)
-    seconds["second opinion"] *= size / usual / found.eval.every / OPINION_EVERY  # of a step of the usual size
+    seconds["second opinion"] *= size / usual / found.eval.every / CROSS_CHECK_EVERY  # of a step of the usual size
     for each in WORK:
         print(f"{each:26} {seconds.pop(each):8.4f} s a version")
     for each, spent in seconds.items():

@@ -23,7 +23,7 @@ from p2prl.models.lora_rule import lora_of
 from p2prl.models.shape import find_shape
 from p2prl.planning.engine import SHARE, Plan
 from p2prl.planning.machine import GPU_OVERHEAD, plan_node
-from p2prl.planning.trainer import PassSize, learner_memory_use
+from p2prl.planning.trainer import MicroBatchSize, learner_memory_use
 from p2prl.recipe import Recipe, find
 from p2prl.recipe.sections import ModelSection, SamplingSection
 from p2prl.records import Group, Trajectory, Version
@@ -169,7 +169,7 @@ class Turn:
         return reply.report
 
     def _of_step(self, report: StepReport) -> dict[str, Any]:
-        passes = PassSize(self._folder / "checkpoints", self._found["learner_device"], self.plan.pass_tokens)
+        passes = MicroBatchSize(self._folder / "checkpoints", self._found["learner_device"], self.plan.pass_tokens)
         return {name: report.metrics[name] for name in ("gradient_s", "optim_s", "publish_s", "loss", "ess_ratio")} | {
             "learned_tokens_s": report.num_tokens / report.metrics["gradient_s"],
             "learner_planned": self.plan.learner_memory.total + GPU_OVERHEAD,  # with what a sleeping engine leaves

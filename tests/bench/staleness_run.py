@@ -208,7 +208,7 @@ class Buffer:
     def next_step(self, parent: Version, now: float, rho_on: float) -> StepInput | None:
         """The batch that replay takes from the waiting groups."""
         entries = [
-            replay.Entry(group_id, group.maker, self._youngest(group), admitted_at, group.teaches)
+            replay.Entry(group_id, group.maker, self._youngest(group), admitted_at, group.has_advantage)
             for group_id, (group, admitted_at) in self._waiting.items()
         ]
         choice = replay.choose(entries, now, self._replay)

@@ -127,7 +127,7 @@ def completion_lengths(groups):
 def with_signal(group):
     """Return the group with unequal rewards. The trainer would skip its backward pass otherwise, which the bound counts."""
     rewarded = (replace(each, reward=float(place % 2)) for place, each in enumerate(group.trajectories))
-    return group if group.teaches else replace(group, trajectories=tuple(rewarded))
+    return group if group.has_advantage else replace(group, trajectories=tuple(rewarded))
 
 
 async def measure(report, recipe, num_versions):

@@ -306,7 +306,7 @@ class LearnerScript:
             lambda path: write_version(path, self._weights), self._folders, step.bases, step.anchor
         )
         metrics = {"age_mean": sum(ages) / len(ages), "age_max": max(ages), "reward_mean": sum(rewards) / len(rewards)}
-        metrics["equal_reward_groups"] = sum(not group.teaches for group in step.groups)
+        metrics["equal_reward_groups"] = sum(not group.has_advantage for group in step.groups)
         if step.parts or step.term > step.parent.term > 0:
             metrics["optimiser_steps"] = self._num_steps
             metrics |= {f"part_begun_{number}": _read_part(part.path)[1] for number, part in enumerate(step.parts[:8])}

@@ -39,7 +39,7 @@ class CommitteeMember:
         self._leadership = leadership
         self._groups = groups
         self._exchange = exchange
-        self._turns = turns
+        self._gpu_lock = turns
         self._parent_id = b""
         self._files: dict[tuple[Lot, Totals], Path | None] = {}  # on that version; None until the work unit is computed
         self._telling: asyncio.Task[bytes] | None = None
@@ -47,7 +47,7 @@ class CommitteeMember:
 
     async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
         """Ask the leader for a work unit, compute it, and offer the partial gradient. Return whether there was one."""
-        reply = await self._call(wire.WORK_UNIT, LotRequest(parent_id, self._turns.shared), wire.WAIT_S + 3)
+        reply = await self._call(wire.WORK_UNIT, LotRequest(parent_id, self._gpu_lock.shared), wire.WAIT_S + 3)
         leader = self._leadership.leader
         signs = asyncio.create_task(self._say_busy(), name="signs of life")
         try:
@@ -63,7 +63,7 @@ class CommitteeMember:
     def say_late(self, parent_id: Hash) -> None:
         """Tell the leader that our trainer is ready but behind, without waiting: it may then keep work for us."""
         if self._telling is None or self._telling.done():
-            call = self._call(wire.WORK_UNIT, LotRequest(parent_id, self._turns.shared))
+            call = self._call(wire.WORK_UNIT, LotRequest(parent_id, self._gpu_lock.shared))
             self._telling = asyncio.create_task(call, name="tell the leader that we are late")
 
     async def _deliver(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
@@ -73,7 +73,7 @@ class CommitteeMember:
         step = StepInput(
             groups, unit.group_ids, unit.ages, parent, term=0, rho_on=1.0, reward_range=usable(unit.reward_range)
         )
-        async with self._turns.learn():
+        async with self._gpu_lock.learn():
             path = await self.gradient_file(parent_id, step, compute)
         file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)
         await self._call(wire.PARTIAL, PartOffer(parent_id, unit.number, *file))

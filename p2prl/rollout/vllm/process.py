@@ -24,8 +24,8 @@ from p2prl.rollout.vllm.engine import EngineDead, VllmEngine
 from p2prl.rollout.vllm.settings import prune_compiled, set_environment
 from p2prl.rollout.vllm.weights import Adapters, Folders, scratch_folder
 
-BEAT_S = 5.0
-RELOAD_S = 100.0  # a large model from a slow disk; after that the engine counts as hung, and gives no more beats
+HEARTBEAT_S = 5.0
+RELOAD_S = 100.0  # a large model from a slow disk; after that the engine counts as hung, and gives no more heartbeats
 
 
 def run(
@@ -90,7 +90,7 @@ class Server:
         await self._pipe.send(
             messages.Ready(engine.name, engine.vocab_size, self._num_completions, engine.context, can_probe=can_probe)
         )
-        helpers = [asyncio.create_task(self._beat()), asyncio.create_task(self._dead.wait())]
+        helpers = [asyncio.create_task(self._send_heartbeats()), asyncio.create_task(self._dead.wait())]
         reading = asyncio.create_task(self._read())
         try:
             await asyncio.wait([reading, helpers[1]], return_when=asyncio.FIRST_COMPLETED)
@@ -154,11 +154,11 @@ class Server:
             case _:
                 raise EngineError(f"a {type(request).__name__} is out of place here")
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         """Give signs of life for as long as tokens come, new weights are read, or the learner has its turn."""
         before = 0
         while True:
-            await asyncio.sleep(BEAT_S)
+            await asyncio.sleep(HEARTBEAT_S)
             paused_at = self.engine.paused_at
             is_reading = paused_at is not None and time.monotonic() - paused_at < RELOAD_S
             if self.engine.is_asleep or (self._working and (self.engine.num_tokens != before or is_reading)):

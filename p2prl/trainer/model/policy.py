@@ -318,7 +318,7 @@ class Policy:
         cache = None
         zero = 0
         begin = first - 1 if shared else 0
-        if self.shares_prompts and any(self.ranks.tell(bool(shared))):  # all processes run equally many passes
+        if self.shares_prompts and any(self.ranks.all_gather(bool(shared))):  # all processes run equally many passes
             cache, zero = run_prompts(self.module, *(shared or (ids[:1, :1], rows[:1] * 0)))
         past = {"past_key_values": cache, "use_cache": True} if shared else {"use_cache": False}
         wanted = torch.arange(first - 1, last, device=ids.device) - begin

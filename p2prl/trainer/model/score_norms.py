@@ -343,7 +343,7 @@ class ScoreNorms:
         heads = list[HeadUse]()
         with nullcontext() if self.unknown else self._hooked(calls, heads):
             logp = logprobs()
-        reason = max(self.shards.ranks.tell(self.unknown or self._obstacle(logp, calls, heads)))
+        reason = max(self.shards.ranks.all_gather(self.unknown or self._obstacle(logp, calls, heads)))
         if reason:
             warnings.warn(f"score norms take one backward pass an answer: {reason}", ScoreNormWarning, stacklevel=2)
             return self._one_by_one(logp, reason)
@@ -443,7 +443,7 @@ class ScoreNorms:
     def _one_by_one(self, logp: Tensor, reason: str) -> ScorePass:
         square = _zeros(logp)
         wanted = [self.shards.in_use(item) for item in self._trained]
-        for turn in range(max(self.shards.ranks.tell(len(logp)))):  # all processes run equally many passes
+        for turn in range(max(self.shards.ranks.all_gather(len(logp)))):  # all processes run equally many passes
             row = turn % len(logp)
             found = torch.autograd.grad(logp[row].sum(), wanted, retain_graph=True, allow_unused=True)
             square[row] = sum(value.to(square.dtype).square().sum() for value in found if value is not None)

@@ -70,7 +70,7 @@ def weights_sample(policy: Policy, unit: StepInput) -> bytes:
         ranks.own(value)[(first - begin) % stride :: stride].bfloat16().cpu().view(torch.int16).numpy().tobytes()
         for value, begin in zip(policy.trained, begins, strict=True)
     ]
-    return digest.update(b"".join(map(b"".join, zip(*ranks.tell(picked), strict=True)))).digest()
+    return digest.update(b"".join(map(b"".join, zip(*ranks.all_gather(picked), strict=True)))).digest()
 
 
 def probe(policy: Policy, unit: StepInput, learner: LearnerSection) -> Ratios:

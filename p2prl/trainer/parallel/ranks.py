@@ -76,16 +76,16 @@ class Ranks:
             place = begin + self.number
             yield passes[min(place, len(passes) - 1)], place < len(passes)
 
-    def tell(self, value: T) -> list[T]:
+    def all_gather(self, value: T) -> list[T]:
         """Return what each process gave."""
-        told = [value]
+        gathered = [value]
         if self.count > 1:
-            told = [value] * self.count
-            dist.all_gather_object(told, value)
-        return told
+            gathered = [value] * self.count
+            dist.all_gather_object(gathered, value)
+        return gathered
 
     def of_first(self, value: T) -> T:
-        return self.tell(value)[0]
+        return self.all_gather(value)[0]
 
     @contextmanager
     def agreeing(self) -> Iterator[None]:
@@ -96,10 +96,10 @@ class Ranks:
             raise  # this process ends, and the others with it
         except Exception as error:  # raised again when the other processes know of it
             known = LearnerError if isinstance(error, P2prlError | OSError) else RuntimeError
-            self.tell((BatchError if isinstance(error, BatchError) else known)(str(error)))
+            self.all_gather((BatchError if isinstance(error, BatchError) else known)(str(error)))
             self._agreed = error if self.count > 1 else None
             raise
-        if failure := next(filter(None, self.tell(None)), None):
+        if failure := next(filter(None, self.all_gather(None)), None):
             self._agreed = failure
             raise failure
 
@@ -219,7 +219,7 @@ class SharedOptimiser(Optimiser):
         )
 
     def usual_square(self) -> float:
-        return sum(self._ranks.tell(super().usual_square()))
+        return sum(self._ranks.all_gather(super().usual_square()))
 
     @torch.no_grad()
     def step(self, gradients: Mapping[str, Tensor], rate: Rate) -> None:

@@ -47,7 +47,7 @@ def test_the_order_of_opinions_does_not_matter(opened: list[Stores]) -> None:
     heard = [opinion(0, 3, 40), opinion(1, 4, 20), opinion(2, 3, 0)]
     for node, order in zip(opened, itertools.permutations(heard), strict=False):
         for each in order:
-            node.opinions._on_opinion(*each)
+            node.cross_check._on_opinion(*each)
         roster = node.context.rosters.newest
         assert roster is not None and roster.go_on_from == bytes([20]) * 32
         assert not node.context.rosters.may_learn(ACCUSED.peer_id)
@@ -61,7 +61,7 @@ def test_going_back_to_an_early_version_makes_no_learner_doubtful(opened: list[S
     scores.measured(Head(bytes(32), Version(1, 90, bytes(32)), ACCUSED.peer_id), Measurement(0.8, 0.02, 90))
     back = make_roster(newest, factories.NOW, go_on_from=bytes(range(32)))
     node.context.rosters.take(codec.seal(back, FOUNDER, RECIPE.swarm_id))
-    node.opinions._conclude()
+    node.cross_check._conclude()
     scores.measured(Head(bytes(32), Version(2, 100, bytes(32)), ACCUSED.peer_id), Measurement(0.1, 0.02, 100))
     assert scores.doubtful == ()
 
@@ -69,18 +69,18 @@ def test_going_back_to_an_early_version_makes_no_learner_doubtful(opened: list[S
 def test_one_learner_that_is_sure_and_one_that_is_not_stop_nobody(opened: list[Stores]) -> None:
     node = opened[0]
     for each in (opinion(0, 9, 40), opinion(1, 2, 20), opinion(0, 9, 20)):
-        node.opinions._on_opinion(*each)
+        node.cross_check._on_opinion(*each)
     assert node.context.rosters.may_learn(ACCUSED.peer_id) and "doubtful_versions" in node.context.log.notices
 
 
 def test_only_learners_have_opinions_and_repeat_those_that_are_sure(opened: list[Stores]) -> None:
     _, sealed = opinion(0, 2, 40)
     with pytest.raises(BadRecord, match="another learner"):
-        opened[0].opinions._on_opinion(JUDGES[1].peer_id, sealed)
+        opened[0].cross_check._on_opinion(JUDGES[1].peer_id, sealed)
     for each in (0, 1):
-        opened[0].opinions._on_opinion(JUDGES[2].peer_id, opinion(each, 3, 40)[1])
+        opened[0].cross_check._on_opinion(JUDGES[2].peer_id, opinion(each, 3, 40)[1])
     assert not opened[0].context.rosters.may_learn(ACCUSED.peer_id)
     stranger = factories.identity(9)
     record = Opinion(stranger.peer_id, ACCUSED.peer_id, 3, 0.1, bytes(32), 0, 0)
     with pytest.raises(BadRecord, match="judges versions"):
-        opened[0].opinions._on_opinion(stranger.peer_id, codec.seal(record, stranger, RECIPE.swarm_id))
+        opened[0].cross_check._on_opinion(stranger.peer_id, codec.seal(record, stranger, RECIPE.swarm_id))

@@ -50,7 +50,7 @@ def test_the_last_version_of_a_learner_is_due_before_those_of_the_next() -> None
     scores.moved(first, last)
     assert (scores.take_due(), scores.take_due(), scores.take_due()) == (last, first, None)
     assert scores.is_last(last.version) and not scores.is_last(first.version)
-    assert scores.needs_opinion(first.version) and not scores.needs_opinion(head(20).version)
+    assert scores.needs_cross_check(first.version) and not scores.needs_cross_check(head(20).version)
 
 
 def test_scores_from_other_nodes_confirm_a_version_but_make_none_doubtful() -> None:

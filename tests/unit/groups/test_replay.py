@@ -15,8 +15,10 @@ from tests.factories import completion, group, version
 RULES = ReplayRules(groups_per_step=4, longest_wait_s=10.0, max_age=5)
 
 
-def entry(number: int, maker: str = "a", age: int | None = 0, admitted_at: float = 0.0, teaches: bool = True) -> Entry:
-    return Entry(bytes([number]) * 32, maker, age, admitted_at, teaches)
+def entry(
+    number: int, maker: str = "a", age: int | None = 0, admitted_at: float = 0.0, has_advantage: bool = True
+) -> Entry:
+    return Entry(bytes([number]) * 32, maker, age, admitted_at, has_advantage)
 
 
 def numbers(ids: tuple[bytes, ...]) -> list[int]:
@@ -79,18 +81,18 @@ def test_with_a_surplus_the_chance_to_be_trained_on_depends_on_neither_length_no
 def test_a_filled_step_has_the_groups_without_a_gradient_on_top() -> None:
     """43 % of all groups are equal: a step of 12 waits for 12 others, and takes about 9 equal ones beside them."""
     limits = ReplayRules(groups_per_step=12, longest_wait_s=10.0, max_age=8, max_beside=84)
-    pool = {number: entry(number, admitted_at=0.0, teaches=number % 7 not in (0, 1, 2)) for number in range(200)}
+    pool = {number: entry(number, admitted_at=0.0, has_advantage=number % 7 not in (0, 1, 2)) for number in range(200)}
     beside = []
     for _ in range(9):
         choice = choose(pool.values(), 0.0, limits)
         batch = [pool.pop(number) for number in numbers(choice.batch)]
-        assert sum(made.teaches for made in batch) == 12
+        assert sum(made.has_advantage for made in batch) == 12
         beside.append(len(batch) - 12)
     assert 7 <= sum(beside) / 9 <= 11
-    equal = [entry(number, teaches=False) for number in range(20)]
+    equal = [entry(number, has_advantage=False) for number in range(20)]
     assert choose([*equal, entry(99)], 9.0, limits).wait_s == 1.0
     assert len(choose([*equal, entry(99)], 10.0, limits).batch) == 21
-    assert len(choose([entry(number, teaches=False) for number in range(200)], 10.0, limits).batch) == 84
+    assert len(choose([entry(number, has_advantage=False) for number in range(200)], 10.0, limits).batch) == 84
     assert len(choose(equal, 0.0, msgspec.structs.replace(limits, max_beside=0)).batch) == 12
 
 

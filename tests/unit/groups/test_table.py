@@ -189,12 +189,14 @@ def test_swarms_of_one_file_have_groups_of_their_own(tmp_path: Path) -> None:
         assert (ids(table.own_waiting()), ids(table.to_train())) == ([waiting], [waiting, admitted])
 
 
-@pytest.mark.parametrize(("rewards", "teaches"), [((0.0, 0.0), False), ((0.05, 0.05), False), ((0.0, 0.1), True)])
-def test_a_group_teaches_when_its_rewards_differ(table: GroupTable, rewards: tuple[float, ...], teaches: bool) -> None:
+@pytest.mark.parametrize(("rewards", "has_advantage"), [((0.0, 0.0), False), ((0.05, 0.05), False), ((0.0, 0.1), True)])
+def test_a_group_teaches_when_its_rewards_differ(
+    table: GroupTable, rewards: tuple[float, ...], has_advantage: bool
+) -> None:
     group = factories.group(1, 1, rewards=rewards)
     group_id, sealed = factories.sealed(group, 1)
     table.save(group, header_of(group, group_id, len(sealed)), sealed, "own", NOW)
-    assert [row.teaches for row in table.to_train()] == [teaches]
+    assert [row.has_advantage for row in table.to_train()] == [has_advantage]
 
 
 def test_a_file_of_an_older_release_is_sorted_by_swarm(tmp_path: Path) -> None:

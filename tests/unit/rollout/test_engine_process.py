@@ -15,7 +15,7 @@ from p2prl.models.builtin import WEIGHTS
 from p2prl.models.char_tokenizer import END_ID, PAD_ID, CharTokenizer
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.rollout.engine import Engine, nothing_between
-from p2prl.rollout.engine_process import BEAT_S, NICENESS, Server
+from p2prl.rollout.engine_process import HEARTBEAT_S, NICENESS, Server
 from p2prl.rollout.messages import (
     Beat,
     Failed,
@@ -211,7 +211,7 @@ def test_an_engine_at_work_gives_signs_of_life(talk) -> None:
         def generate(self, prompts, num_answers, sampling, seed, between=nothing_between):
             nonlocal now
             for _ in range(10):
-                now += BEAT_S / 2
+                now += HEARTBEAT_S / 2
                 between(True)
             return super().generate(prompts, num_answers, sampling, seed, between)
 

@@ -61,7 +61,7 @@ LOAD = Load(7, "weights", factories.version(1))
 async def test_while_weights_are_read_it_gives_signs_of_life_for_as_long_as_that_may_take(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(process, "BEAT_S", 0.01)
+    monkeypatch.setattr(process, "HEARTBEAT_S", 0.01)
     monkeypatch.setattr(process, "RELOAD_S", 0.2)
     ours, theirs = socket.socketpair()
     pipe: AsyncPipe[Any] = await AsyncPipe.open(ours, Reply)

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from p2prl.errors import BatchError
-from p2prl.planning.trainer import PassSize
+from p2prl.planning.trainer import MicroBatchSize
 from p2prl.recipe import Recipe, find
 from p2prl.runtime.codec import content_hash
 from p2prl.step_records import DeltaBase, PartFile, StepInput
@@ -78,11 +78,11 @@ def other_requests(ranks: Ranks, folder: Path) -> dict[str, Any]:
     first = train(learner, step_for(policy))
     unit, path = step_for(policy), folder / "part"
     learner.handle(protocol.Compute(0, unit, str(path)))
-    ranks.tell(None)
+    ranks.all_gather(None)
     learner.handle(protocol.Check(0, unit, str(path)))
     second = train(learner, msgspec.structs.replace(unit, parts=(PartFile(str(path), 5),)))
     learner.handle(protocol.Checkpoint(0))
-    ranks.tell(None)
+    ranks.all_gather(None)
     learner.handle(protocol.Follow(0, first.path, first.version))
     followed = step_for(policy).groups
     learner.handle(protocol.Follow(0, second.path, second.version))
@@ -99,10 +99,10 @@ def checked_part(ranks: Ranks, folder: Path) -> Any:
     unit, path = step_for(policy), str(folder / "part")
     folder.mkdir(parents=True, exist_ok=True)
     learner.handle(protocol.Compute(0, unit, path))
-    ranks.tell(None)
+    ranks.all_gather(None)
     reply = learner.handle(protocol.Check(0, unit, path))
     assert isinstance(reply, protocol.Checked)
-    return ranks.tell(reply.log_ratios)[0]
+    return ranks.all_gather(reply.log_ratios)[0]
 
 
 def bits(ranks: Ranks, folder: Path, objective: dict, changes: dict, *shape: Any) -> bytes:
@@ -133,7 +133,7 @@ def long_prompts(ranks: Ranks, folder: Path) -> list[bytes]:
     with patch("p2prl.trainer.model.policy.distinct_prompts", noted):
         kinds = {}, {"compute": "bfloat16"}, {"training": "lora"}, {"training": "lora", "compute": "bfloat16"}
         found = [bits(ranks, folder, {}, changes, (4, 2, 5, 3, 4), 24) for changes in kinds]
-    assert {*chain(*ranks.tell(shared))} == {False, True}
+    assert {*chain(*ranks.all_gather(shared))} == {False, True}
     return found
 
 
@@ -160,7 +160,7 @@ def everything(ranks: Ranks, folder: Path) -> dict[str, Any]:
     learner, policy = learner_of(ranks, folder / "memory", {}, {})
     found["held"] = sum(held(value).numel() for value in policy.trained)
     if ranks.count > 1:
-        given, learner.pass_size.tokens = step_for(policy), 256
+        given, learner.micro_batch_size.tokens = step_for(policy), 256
         with patch.object(step, "token_logprobs", side_effect=MemoryError), pytest.raises(HalfStep):
             train(learner, given)
     return found
@@ -174,4 +174,4 @@ def test_three_processes_answer_as_one_does(tmp_path: Path) -> None:
     for found in run_ranks(everything, 3, tmp_path):
         assert found.pop("held") < 0.35 * size
         assert [name for name in expected if found[name] != expected[name]] == []
-    assert PassSize(tmp_path / "memory" / "checkpoints", "cpu", 256).tokens == 128
+    assert MicroBatchSize(tmp_path / "memory" / "checkpoints", "cpu", 256).tokens == 128

@@ -107,7 +107,7 @@ def test_a_recipe_that_no_step_could_be_made_with_fails_the_start(
 
 def test_it_keeps_to_the_passes_of_its_nodes_plan(recipe, tmp_path) -> None:
     learner, _ = learner_process.start(msgspec.structs.replace(setup_of(recipe, tmp_path), pass_tokens=100))
-    assert learner.pass_size.tokens == 100 < recipe.learner.micro_batch_tokens
+    assert learner.micro_batch_size.tokens == 100 < recipe.learner.micro_batch_tokens
 
 
 # -- steps that fail -----------------------------------------------------------------------------------------------
@@ -225,7 +225,7 @@ def test_a_step_that_fails_leaves_no_trace(
 
 
 def test_passes_that_need_too_much_memory_are_halved_and_that_is_remembered(learner, policy, recipe, tools) -> None:
-    sizes, before = [], learner.pass_size.tokens
+    sizes, before = [], learner.micro_batch_size.tokens
 
     def limited(_: object, args: object, named: dict[str, torch.Tensor]) -> None:
         sizes.append(named["input_ids"].numel())
@@ -237,7 +237,7 @@ def test_passes_that_need_too_much_memory_are_halved_and_that_is_remembered(lear
     assert isinstance(reply_to(learner, protocol.Train(1, step)), protocol.Trained)
     assert sizes[0] > 100 >= max(sizes[-2:])
     again = Learner(recipe, policy, learner._folders, learner._checkpoints)
-    assert again.pass_size.tokens == learner.pass_size.tokens < before
+    assert again.micro_batch_size.tokens == learner.micro_batch_size.tokens < before
     sizes.clear()
     other = msgspec.structs.replace(other, parent=policy.version)
     assert isinstance(reply_to(again, protocol.Train(2, other)), protocol.Trained)
