@@ -168,7 +168,7 @@ class Group(Wire, frozen=True):
     """One node's completions for one prompt, signed by their worker. Learners train on groups.
 
     All completions start under `versions[0]` with the same sampling parameters. `counter` rises by 1 with each group of the
-    worker, and the lottery gives the prompt index for (worker, versions[0], counter). The id is `codec.Sealed.id`.
+    worker, and the lottery gives the prompt index for (worker, versions[0], counter). The id is `codec.SignedRecord.id`.
     """
 
     maker: PeerId

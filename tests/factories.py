@@ -82,10 +82,10 @@ def group(
     return msgspec.structs.replace(plain, **over)
 
 
-def sealed(record: Any, maker: int = 0) -> tuple[bytes, bytes]:
+def signed(record: Any, maker: int = 0) -> tuple[bytes, bytes]:
     """Return (id, sealed bytes)."""
-    data = codec.seal(record, identity(maker), SWARM)
-    return codec.sealed_id(data), data
+    data = codec.sign_record(record, identity(maker), SWARM)
+    return codec.signed_id(data), data
 
 
 def anchor(step: int = 1) -> Content:

@@ -35,6 +35,6 @@ def sign(parent: Recipe, recipe: Recipe | str, key: Identity, learners: Sequence
     """Return the sealed `Successor`, with a first roster if there are `learners`."""
     roster = b""
     if learners and isinstance(recipe, Recipe):
-        roster = codec.seal(Roster(1, tuple(learners)), key, recipe.swarm_id)
+        roster = codec.sign_record(Roster(1, tuple(learners)), key, recipe.swarm_id)
     text = recipe if isinstance(recipe, str) else text_of(recipe)
-    return codec.seal(Successor(parent=text_of(parent), recipe=text, roster=roster), key, parent.swarm_id)
+    return codec.sign_record(Successor(parent=text_of(parent), recipe=text, roster=roster), key, parent.swarm_id)

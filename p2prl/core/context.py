@@ -86,8 +86,8 @@ class NodeContext:
         """Unix seconds, for timestamps that are stored or sent."""
         return self.clock.unix()
 
-    def seal(self, record: Wire) -> bytes:
-        return codec.seal(record, self.identity, self.swarm)
+    def sign_record(self, record: Wire) -> bytes:
+        return codec.sign_record(record, self.identity, self.swarm)
 
 
 def make_context(

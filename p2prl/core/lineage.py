@@ -28,14 +28,14 @@ NOT_SETTINGS = ("schema", "name", "needs", "parent")
 
 
 class Link(NamedTuple):
-    """A verified successor. `id` is that of the sealed record."""
+    """A verified successor. `id` is that of the signed record."""
 
     parent: Recipe
     recipe: Recipe
     record: Successor
     signer: str
     id: bytes
-    sealed: bytes
+    signed: bytes
 
     @property
     def swarm(self) -> bytes:
@@ -98,18 +98,18 @@ def _brief(value: Any) -> str:
 
 
 def read_link(data: bytes, member: Recipe) -> Link:
-    """Verify a sealed successor against any recipe of the lineage. Raises PeerError."""
+    """Verify a signed successor against any recipe of the lineage. Raises PeerError."""
     swarm = codec.decode(data, codec.Envelope, limit=codec.limit_of(Successor)).swarm
-    sealed = codec.unseal(data, Successor, swarm)
+    signed = codec.verify_record(data, Successor, swarm)
     founder = member.learner.founder
-    if founder and sealed.signer != founder:
-        raise BadSignature(f"a successor that {sealed.signer} signed, not the founder")
+    if founder and signed.signer != founder:
+        raise BadSignature(f"a successor that {signed.signer} signed, not the founder")
     try:
-        parent = recipes.parse(sealed.record.parent, "its parent recipe")
+        parent = recipes.parse(signed.record.parent, "its parent recipe")
         is_ours = parent.swarm_id == swarm and parent.root_id == member.root_id
         if not is_ours:
             raise BadRecord("a successor of another swarm")
-        recipe = recipes.parse(sealed.record.recipe, "its recipe")
+        recipe = recipes.parse(signed.record.recipe, "its recipe")
     except ConfigError as error:
         raise Unreadable(str(error)) from None
     named = recipe.parent
@@ -117,7 +117,7 @@ def read_link(data: bytes, member: Recipe) -> Link:
         raise BadRecord("a successor whose section [parent] does not name its parent")
     if why := incompatibility(member, recipe) or incompatibility(member, parent):
         raise BadRecord(f"a successor that can't continue this run: {why}")
-    return Link(parent=parent, recipe=recipe, record=sealed.record, signer=sealed.signer, id=sealed.id, sealed=data)
+    return Link(parent=parent, recipe=recipe, record=signed.record, signer=signed.signer, id=signed.id, signed=data)
 
 
 class Lineage:
@@ -146,7 +146,7 @@ class Lineage:
         if len(self.links) >= MAX_GENERATIONS:
             raise TooLarge(f"a lineage has at most {MAX_GENERATIONS} successors")
         path = self._folder / f"{link.swarm.hex()[:16]}{SUFFIX}"
-        replace_file(path, link.sealed)
+        replace_file(path, link.signed)
         self._read.add(path)
         self.links[link.swarm] = link
         return True

@@ -41,7 +41,7 @@ class Rosters:
         self.founder = recipe.learner.founder
         self.swarm = recipe.swarm_id
         self.newest: Roster | None = None
-        self.sealed = b""
+        self.signed = b""
         self.mark = b""  # see `mark_of`
         self._twins: dict[bytes, tuple[Roster, bytes]] = {}  # all of the newest number with their bytes, by mark
         self._twins_path = path.with_name(f"{path.name}.twins")
@@ -147,16 +147,16 @@ class Rosters:
 
     def take(self, data: bytes) -> Taken:
         """Verify a roster, and use it if it is newer. Raises PeerError for a false one, StoreError."""
-        sealed = codec.unseal(data, Roster, self.swarm)
-        if sealed.signer != self.founder:
-            raise BadSignature(f"a roster that {sealed.signer} signed, not the founder")
-        mark = mark_of(sealed.record, sealed.id)
+        signed = codec.verify_record(data, Roster, self.swarm)
+        if signed.signer != self.founder:
+            raise BadSignature(f"a roster that {signed.signer} signed, not the founder")
+        mark = mark_of(signed.record, signed.id)
         if mark in self._twins:
             return Taken.KNOWN
-        if sealed.record.number < self.number:
+        if signed.record.number < self.number:
             return Taken.OLDER
-        is_twin = sealed.record.number == self.number
-        found = (self._twins if is_twin else {}) | {mark: (sealed.record, data)}
+        is_twin = signed.record.number == self.number
+        found = (self._twins if is_twin else {}) | {mark: (signed.record, data)}
         twins = dict(sorted(found.items(), reverse=True)[:MAX_TWINS])
         greatest = next(iter(twins))
         if is_twin:
@@ -166,7 +166,7 @@ class Rosters:
         if self.newest is not None and self.newest.since != roster.since:  # the founder chose a version
             self._stopped = frozenset(), b""
         self._twins = twins
-        self.sealed = twins[greatest][1]
+        self.signed = twins[greatest][1]
         self.mark = greatest
         self._founders_start = roster.go_on_from
         self._named = frozenset(learner.peer_id for learner in roster.learners)
@@ -191,8 +191,8 @@ class Rosters:
             taken = self.take(self._path.read_bytes())
         except (OSError, PeerError):
             taken = None
-        if self.sealed and (taken is not Taken.KNOWN or len(self._twins) > 1):
-            write_roster(self._path, self.sealed)
+        if self.signed and (taken is not Taken.KNOWN or len(self._twins) > 1):
+            write_roster(self._path, self.signed)
         self._read_at = _changed_at(self._path)
         return taken
 

@@ -62,13 +62,13 @@ class CrossCheck:
         self._versions = versions
         self._store = store
         self._newest: dict[str, tuple[Opinion, float]] = {}  # by validator, with the time at which it was heard
-        self._sure: dict[tuple[str, str], tuple[Opinion, bytes]] = {}  # by validator and learner, as sealed
+        self._sure: dict[tuple[str, str], tuple[Opinion, bytes]] = {}  # by validator and learner, as signed
         self._good_step = -1  # as it was saved last
         self._scored_since = self._since
         if context.rosters.founder:
             context.transport.subscribe(TOPIC, self._on_opinion)
             for data in self._saved():
-                self._take(codec.unseal(data, Opinion, context.swarm).record, data)
+                self._take(codec.verify_record(data, Opinion, context.swarm).record, data)
             self._conclude()
 
     async def run(self) -> None:
@@ -76,13 +76,13 @@ class CrossCheck:
         context = self._context
         while True:
             if (opinion := self._own()) is not None:
-                self._take(opinion, context.seal(opinion))
+                self._take(opinion, context.sign_record(opinion))
             self._conclude()
             told = (
-                [sealed for _, sealed in self._sure.values()] if context.can_learn else []
+                [signed for _, signed in self._sure.values()] if context.can_learn else []
             )  # their validators may be gone
             if opinion is not None and not opinion.is_sure:
-                told.append(context.seal(opinion))
+                told.append(context.sign_record(opinion))
             for data in told:
                 try:
                     await context.transport.publish(TOPIC, data)
@@ -106,7 +106,7 @@ class CrossCheck:
         return Opinion(context.me, learner, len(scores.doubtful), last.reward, *good, roster.since)
 
     def _on_opinion(self, publisher: str, data: bytes) -> None:
-        opinion = codec.unseal(data, Opinion, self._context.swarm, owner=lambda record: record.judge).record
+        opinion = codec.verify_record(data, Opinion, self._context.swarm, owner=lambda record: record.judge).record
         self._context.rosters.check(publisher, "judges versions")
         if publisher != opinion.judge and not (opinion.is_sure and self._context.rosters.names(opinion.judge)):
             raise BadRecord("sent an opinion of another learner", peer=publisher)  # a replay
@@ -188,7 +188,7 @@ class CrossCheck:
 
     def _save(self) -> None:
         """Save who is sure."""
-        self._set_mark("opinions", msgspec.msgpack.encode([sealed for _, sealed in self._sure.values()]))
+        self._set_mark("opinions", msgspec.msgpack.encode([signed for _, signed in self._sure.values()]))
 
     def _save_good_step(self, step: int) -> None:
         """Save the version that `p2prl export` prefers while newer ones are doubtful; -1: none are."""

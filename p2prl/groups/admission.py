@@ -121,7 +121,7 @@ def rules_of(
 
 
 def max_bytes(rules: AdmissionRules) -> int:
-    """Return the largest size of a sealed group under these rules. Larger groups are not pulled."""
+    """Return the largest size of a signed group under these rules. Larger groups are not pulled."""
     given = rules.turns.max_given_tokens if rules.turns.max_turns > 1 else 0
     completion_bytes = COMPLETION_BYTES + TOKEN_BYTES * (rules.turns.max_turns * rules.sampling.max_new_tokens + given)
     return min(limit_of(Group), PROMPT_BYTES + (rules.hard_group_size or rules.group_size) * completion_bytes)

@@ -74,7 +74,7 @@ BATCH = 64  # groups checked together
 
 
 class Arrived(NamedTuple):
-    sealed: codec.Sealed[Group]
+    signed: codec.SignedRecord[Group]
     data: bytes
 
 
@@ -122,19 +122,19 @@ class AdmissionLoop:
     async def take(self, peer: str, data: bytes) -> None:
         """Queue a group that `peer` sent; waits while the queue is full."""
         try:
-            sealed = await self._groups.unseal(data)
+            signed = await self._groups.verify_record(data)
         except PeerError as error:
             self._context.log.blame(error, peer)
             self._groups.count_refused(error.code)
             return
-        self._groups.arrived(sealed.id)
-        unknown = [version for version in sealed.record.versions if self._versions.age_of(version) is None]
-        if unknown and len(self._held) < MAX_HELD and not self._peers.is_quarantined(sealed.signer):
-            learning = self._learn_first(Arrived(sealed, data), unknown, (peer, sealed.signer))
+        self._groups.arrived(signed.id)
+        unknown = [version for version in signed.record.versions if self._versions.age_of(version) is None]
+        if unknown and len(self._held) < MAX_HELD and not self._peers.is_quarantined(signed.signer):
+            learning = self._learn_first(Arrived(signed, data), unknown, (peer, signed.signer))
             self._held[task := asyncio.create_task(learning, name="a group of unknown versions")] = None
             task.add_done_callback(lambda done: self._held.pop(done, None))
         else:
-            await self._arrived.put(Arrived(sealed, data))
+            await self._arrived.put(Arrived(signed, data))
 
     async def _learn_first(self, arrived: Arrived, unknown: Sequence[Version], peers: tuple[str, ...]) -> None:
         await self._unknown.learn(unknown, tuple(dict.fromkeys(peers)))
@@ -156,25 +156,25 @@ class AdmissionLoop:
         examined: list[Arrived] = []
         for arrived in batch:
             await asyncio.sleep(0)  # examining a large group takes a moment: let other tasks run in between
-            sealed = arrived.sealed
-            if self._peers.is_quarantined(sealed.signer):
+            signed = arrived.signed
+            if self._peers.is_quarantined(signed.signer):
                 reason = "quarantined"
             else:
-                reason = admission.examine(sealed.record, sealed.id, sealed.signer, self._rules, self._known)
-            if reason in ("too_old", "unknown_version") and self._is_behind(sealed.record):
-                self._groups.let_come_again([sealed.id])
+                reason = admission.examine(signed.record, signed.id, signed.signer, self._rules, self._known)
+            if reason in ("too_old", "unknown_version") and self._is_behind(signed.record):
+                self._groups.let_come_again([signed.id])
             elif reason:
-                self._refuse(arrived, admission.refusal(sealed.id, reason))
+                self._refuse(arrived, admission.refusal(signed.id, reason))
             else:
-                self._verdicts.took(sealed.signer, sealed.record.counter, sealed.record.versions[0].step)
+                self._verdicts.took(signed.signer, signed.record.counter, signed.record.versions[0].step)
                 examined.append(arrived)
         if not examined:
             return
         try:
-            results = await self._environment.score_groups([arrived.sealed.record for arrived in examined])
+            results = await self._environment.score_groups([arrived.signed.record for arrived in examined])
             await self._conclude(examined, results)
         except P2prlError as error:  # the environment failed, or the disk
-            self._groups.let_come_again([arrived.sealed.id for arrived in examined])
+            self._groups.let_come_again([arrived.signed.id for arrived in examined])
             if isinstance(error, StoreError):
                 raise
             self._context.log.warning("groups could not be judged; they will be pulled again", why=str(error)[:200])
@@ -192,22 +192,22 @@ class AdmissionLoop:
         for arrived, result in zip(examined, results, strict=True):
             await asyncio.sleep(0)  # saving a large group takes a moment too
             await self._groups.make_room()
-            sealed = arrived.sealed
-            verdict = admission.conclude(sealed.record, sealed.id, result)
-            if reason := admission.already_here(sealed.record, sealed.id, self._known):  # earlier in this batch
-                verdict = admission.refusal(sealed.id, reason)
+            signed = arrived.signed
+            verdict = admission.conclude(signed.record, signed.id, result)
+            if reason := admission.already_here(signed.record, signed.id, self._known):  # earlier in this batch
+                verdict = admission.refusal(signed.id, reason)
             if verdict.admitted:
-                self._groups.admit(sealed.record, sealed.id, arrived.data)
+                self._groups.admit(signed.record, signed.id, arrived.data)
                 self._tell(arrived, verdict)
             else:
                 self._refuse(arrived, verdict)
 
     def _refuse(self, arrived: Arrived, verdict: Verdict) -> None:
         if verdict.reason != "duplicate":
-            self._groups.refuse(arrived.sealed.id, verdict.reason)
+            self._groups.refuse(arrived.signed.id, verdict.reason)
             self._tell(arrived, verdict)
 
     def _tell(self, arrived: Arrived, verdict: Verdict) -> None:
-        lag_s = self._context.unix() - arrived.sealed.record.made_at
+        lag_s = self._context.unix() - arrived.signed.record.made_at
         self._context.measures.record_verdict(verdict.admitted, verdict.reason, lag_s)
-        self._verdicts.record_verdict(arrived.sealed.signer, verdict)
+        self._verdicts.record_verdict(arrived.signed.signer, verdict)

@@ -241,7 +241,7 @@ class GroupExchange:
             try:
                 is_told = delivers and validator not in self._pulling and await self._deliver(validator, record)
                 if not is_told and await self._call(validator, ANNOUNCE, record) is None:
-                    await context.transport.publish(ANNOUNCE, context.seal(record))
+                    await context.transport.publish(ANNOUNCE, context.sign_record(record))
             except PeerError as error:
                 context.log.blame(error, validator)
                 await asyncio.sleep(RETRY_S)
@@ -282,8 +282,8 @@ class GroupExchange:
         self._tell(older, self._validators)
 
     def _on_gossip(self, publisher: str, data: bytes) -> None:
-        sealed = codec.unseal(data, Announcement, self._context.swarm, owner=lambda record: record.maker)
-        self._take(sealed.record)
+        signed = codec.verify_record(data, Announcement, self._context.swarm, owner=lambda record: record.maker)
+        self._take(signed.record)
 
     async def _on_announcement(self, peer: str, body: bytes) -> bytes:
         self._take_from(peer, codec.decode(body, Announcement))

@@ -161,8 +161,8 @@ class SampleReader:
         """Return the leader's first `most` groups for a request, by id."""
         reply = codec.decode(await self._context.transport.call(leader, METHOD, codec.encode(request)), SampleReply)
         ids = reply.ids[:most]
-        sealed = [self._unseal(body) async for body in self._exchange.bodies(leader, ids)] if ids else []
-        found = {each.id: each.record for each in sealed if each.record.versions and each.record.trajectories}
+        signed = [self._verify_record(body) async for body in self._exchange.bodies(leader, ids)] if ids else []
+        found = {each.id: each.record for each in signed if each.record.versions and each.record.trajectories}
         if not self._context.recipe.has_reward_code:
             return found
         records = await self._exchange.rewards.fetch(leader, tuple(found))
@@ -170,10 +170,10 @@ class SampleReader:
 
     def _stored(self, group_id: Hash) -> Group | None:
         body = self._groups.body(group_id)
-        return self._groups.rewarded(group_id, self._unseal(body).record) if body else None
+        return self._groups.rewarded(group_id, self._verify_record(body).record) if body else None
 
-    def _unseal(self, body: bytes) -> codec.Sealed[Group]:
-        return codec.unseal(body, Group, self._context.swarm, owner=lambda group: group.maker)
+    def _verify_record(self, body: bytes) -> codec.SignedRecord[Group]:
+        return codec.verify_record(body, Group, self._context.swarm, owner=lambda group: group.maker)
 
     async def _written(self, groups: Iterable[Group], task: str, limit: int) -> tuple[Written, ...]:
         """Return the first `limit` groups with these texts; an empty `task` fits all."""

@@ -56,8 +56,8 @@ class RewardExchange:
 
     async def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         for group_id in codec.decode(body, RewardsRequest).ids:
-            if sealed := self._groups.sealed_rewards(group_id):
-                yield sealed
+            if signed := self._groups.signed_rewards(group_id):
+                yield signed
 
     async def fetch(self, leader: str, group_ids: Sequence[Hash]) -> dict[Hash, Rewards]:
         """Return the records that `leader` has, and keep those of groups that are here. Raises PeerError.
@@ -69,11 +69,11 @@ class RewardExchange:
             asked = tuple(group_ids[start : start + MAX_ASKED])
             body = codec.encode(RewardsRequest(asked))
             max_bytes = len(asked) * codec.limit_of(Rewards)
-            async for sealed in self._context.transport.stream(leader, METHOD, body, max_bytes=max_bytes):
-                record = codec.unseal(sealed, Rewards, self._context.swarm).record
+            async for signed in self._context.transport.stream(leader, METHOD, body, max_bytes=max_bytes):
+                record = codec.verify_record(signed, Rewards, self._context.swarm).record
                 if record.group_id not in asked or record.group_id in found:
                     raise BadRecord("sent rewards that were not asked for", peer=leader)
-                self._groups.keep_rewards(record, sealed)
+                self._groups.keep_rewards(record, signed)
                 found[record.group_id] = record
         return found
 
@@ -159,7 +159,7 @@ class ScoringLoop:
         self._report(scores)
         if not scores.is_unscored:
             record = Rewards(group_id=row.id, totals=scores.totals, values=scores.values, errors=scores.errors)
-            self._groups.keep_rewards(record, self._context.seal(record))
+            self._groups.keep_rewards(record, self._context.sign_record(record))
             return
         self._failures[row.id] += 1
         if scores.failure and self._failures[row.id] < ATTEMPTS:  # a judge behind an API may answer next time

@@ -114,26 +114,26 @@ class Groups:
         if sum(len(trajectory.completion.token_ids) for trajectory in group.trajectories) <= LARGE_TOKENS:
             return self.made(group)
         await self.make_room()
-        return self.made(group, await asyncio.to_thread(self._context.seal, group))
+        return self.made(group, await asyncio.to_thread(self._context.sign_record, group))
 
-    def made(self, group: Group, sealed: bytes = b"") -> GroupHeader | None:
+    def made(self, group: Group, signed: bytes = b"") -> GroupHeader | None:
         """Keep a group of ours and return its header; None when it is too large for the swarm."""
-        sealed = sealed or self._context.seal(group)
-        if len(sealed) > codec.limit_of(Group):
-            why = f"it has {len(sealed)} bytes, over the limit of {codec.limit_of(Group)}"
+        signed = signed or self._context.sign_record(group)
+        if len(signed) > codec.limit_of(Group):
+            why = f"it has {len(signed)} bytes, over the limit of {codec.limit_of(Group)}"
             fix = "run a recipe with smaller groups or shorter answers"
             self._context.log.warning("a group made here is too large for the swarm and was dropped", why=why, fix=fix)
             return None
-        header = header_of(group, codec.sealed_id(sealed), len(sealed))
-        self._save(group, header, sealed, "own")
+        header = header_of(group, codec.signed_id(signed), len(signed))
+        self._save(group, header, signed, "own")
         self.counts.groups += 1
         self.counts.completions += len(group.trajectories)
         return header
 
-    def _save(self, group: Group, header: GroupHeader, sealed: bytes, state: str) -> None:
-        self._table.save(group, header, sealed, state, self._context.unix())
+    def _save(self, group: Group, header: GroupHeader, signed: bytes, state: str) -> None:
+        self._table.save(group, header, signed, state, self._context.unix())
         self._queue.own(group.maker, header, self._context.now())
-        self._logged_bytes += ROW_BYTES + len(sealed)
+        self._logged_bytes += ROW_BYTES + len(signed)
         self.ready.set()
         self.arrived_unscored.set()
 
@@ -192,10 +192,10 @@ class Groups:
         """Let a slow pull go on until its bodies have arrived, or `not_sent` is called."""
         self._queue.let_finish(group_ids)
 
-    async def unseal(self, data: bytes) -> codec.Sealed[Group]:
+    async def verify_record(self, data: bytes) -> codec.SignedRecord[Group]:
         """Verify and decode a group, while other tasks go on. Raises PeerError."""
         return await _aside(
-            lambda data: codec.unseal(data, Group, self._context.swarm, owner=attrgetter("maker")), data
+            lambda data: codec.verify_record(data, Group, self._context.swarm, owner=attrgetter("maker")), data
         )
 
     def arrived(self, group_id: Hash) -> None:
@@ -222,9 +222,9 @@ class Groups:
         """Return the id of the worker's group with this counter."""
         return self._table.at_counter(worker, counter)
 
-    def admit(self, group: Group, group_id: Hash, sealed: bytes) -> None:
+    def admit(self, group: Group, group_id: Hash, signed: bytes) -> None:
         """Keep a group of a peer for training."""
-        self._save(group, header_of(group, group_id, len(sealed)), sealed, "admitted")
+        self._save(group, header_of(group, group_id, len(signed)), signed, "admitted")
 
     def refuse(self, group_id: Hash, reason: str) -> None:
         """Never train on this group."""
@@ -262,23 +262,23 @@ class Groups:
         trained = [self._trained_unscored.pop() for _ in range(min(limit // 2, len(self._trained_unscored)))]
         return [*dict.fromkeys([*trained, *(row.id for row in self.to_score())])][:limit]
 
-    def keep_rewards(self, record: Rewards, sealed: bytes) -> None:
+    def keep_rewards(self, record: Rewards, signed: bytes) -> None:
         """Keep the rewards of a group, if it is here. Raises BadRecord where they don't fit it."""
         if (row := self._table.get(record.group_id)) is None:
             return
         if not rewards.fits(record, row.num_answers, len(self._context.recipe.reward.functions)):
             raise BadRecord("sent rewards that don't fit their group")
-        self._table.save_rewards(record, sealed)
+        self._table.save_rewards(record, signed)
         self.ready.set()
 
-    def sealed_rewards(self, group_id: Hash) -> bytes | None:
+    def signed_rewards(self, group_id: Hash) -> bytes | None:
         return self._table.rewards(group_id)
 
     def rewarded(self, group_id: Hash, group: Group, record: Rewards | None = None) -> Group:
         """Return the group with the rewards of `record`, else the stored ones; as it is without any. Raises BadRecord."""
         recipe = self._context.recipe
-        if record is None and recipe.has_reward_code and (sealed := self._table.rewards(group_id)):
-            record = codec.unseal(sealed, Rewards, self._context.swarm).record
+        if record is None and recipe.has_reward_code and (signed := self._table.rewards(group_id)):
+            record = codec.verify_record(signed, Rewards, self._context.swarm).record
         if record is None:
             return group
         if not rewards.fits(record, len(group.trajectories), len(recipe.reward.functions)):
@@ -320,7 +320,7 @@ class Groups:
 
     def _read(self, data: bytes | None) -> Group | None:
         try:
-            return codec.unseal(data or b"", Group, self._context.swarm).record
+            return codec.verify_record(data or b"", Group, self._context.swarm).record
         except PeerError:
             return None
 

@@ -82,7 +82,7 @@ class GroupTable:
         unused = self._rows("state IN ('own', 'admitted') AND trained = 0 ORDER BY rowid")
         self._unused = {row.id: row for row in unused}
 
-    def save(self, group: Group, header: GroupHeader, sealed: bytes, state: str, now: float) -> None:
+    def save(self, group: Group, header: GroupHeader, signed: bytes, state: str, now: float) -> None:
         """Save a group; does nothing when it is here already."""
         version = group.versions[0]
         own = state == "own"
@@ -90,7 +90,7 @@ class GroupTable:
             trained = len(self._db.run("SELECT 1 FROM trained WHERE id IN (?, ?)", (header.id, short_id(header.id))))
             values = (
                 header.id, group.maker, group.counter, version.term, version.step, version.hash, own, state, "",
-                header.reward_mean, header.num_answers, group.made_at, now, len(sealed), trained, sealed, self._swarm,
+                header.reward_mean, header.num_answers, group.made_at, now, len(signed), trained, signed, self._swarm,
                 group.has_advantage, reward_variance([trajectory.reward for trajectory in group.trajectories]),
             )  # fmt: skip
             places = ", ".join("?" * len(values))
@@ -98,13 +98,13 @@ class GroupTable:
         if is_added:
             self._look_at((header.id,))
 
-    def save_rewards(self, record: Rewards, sealed: bytes) -> None:
+    def save_rewards(self, record: Rewards, signed: bytes) -> None:
         """Save the rewards of a group that is here. It keeps its place in the order of waiting groups."""
         mean = sum(record.totals) / len(record.totals)
         has_advantage = len(set(record.totals)) > 1
         variance = reward_variance(record.totals)
         with self._db.transaction():
-            self._db.run("INSERT OR REPLACE INTO rewards VALUES (?, ?)", (record.group_id, sealed))
+            self._db.run("INSERT OR REPLACE INTO rewards VALUES (?, ?)", (record.group_id, signed))
             self._db.run(
                 "UPDATE groups SET reward_mean = ?, teaches = ?, reward_variance = ? WHERE id = ?",
                 (mean, has_advantage, variance, record.group_id),
@@ -115,7 +115,7 @@ class GroupTable:
             )
 
     def rewards(self, group_id: bytes) -> bytes | None:
-        """The sealed `Rewards`."""
+        """The signed `Rewards`."""
         rows = self._db.run("SELECT sealed FROM rewards WHERE id = ?", (group_id,))
         return rows[0][0] if rows else None
 
@@ -177,7 +177,7 @@ class GroupTable:
         return found[0] if found else None
 
     def body(self, group_id: bytes) -> bytes | None:
-        """The sealed group."""
+        """The signed group."""
         rows = self._db.run("SELECT body FROM groups WHERE id = ?", (group_id,))
         return rows[0][0] if rows else None
 

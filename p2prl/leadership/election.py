@@ -93,7 +93,7 @@ class Round(msgspec.Struct, frozen=True):
 
     request: VoteRequest
     ends_at: float
-    votes: tuple[tuple[str, bytes], ...] = ()  # (voter, sealed vote)
+    votes: tuple[tuple[str, bytes], ...] = ()  # (voter, signed vote)
     refused: frozenset[str] = frozenset()  # voters
 
 
@@ -146,7 +146,7 @@ class VoteAsked(msgspec.Struct, frozen=True):
 
 
 class VoteGiven(msgspec.Struct, frozen=True):
-    """A voter's reply to our request of `term`: its sealed vote, or None with a reason and the lease that it follows.
+    """A voter's reply to our request of `term`: its signed vote, or None with a reason and the lease that it follows.
 
     A voter that does not answer causes no event: the round ends after `vote_s`.
     """
@@ -168,7 +168,7 @@ class PersistVote(msgspec.Struct, frozen=True):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """Seal a Vote for `request` and reply with it. If we are the candidate, send it back as our own VoteGiven."""
+    """Sign a Vote for `request` and reply with it. If we are the candidate, send it back as our own VoteGiven."""
 
     request: VoteRequest
 
@@ -186,7 +186,7 @@ class AskVotes(msgspec.Struct, frozen=True):
 
 
 class BecomeLeader(msgspec.Struct, frozen=True):
-    """This node leads `term`. `votes` (sealed) go into its first manifest."""
+    """This node leads `term`. `votes` (signed) go into its first manifest."""
 
     term: int
     votes: tuple[bytes, ...]
@@ -197,7 +197,7 @@ class StepDown(msgspec.Struct, frozen=True):
 
 
 class Renew(msgspec.Struct, frozen=True):
-    """Seal and gossip a Lease of this term with the next sequence number; with `resigns`, the last one."""
+    """Sign and gossip a Lease of this term with the next sequence number; with `resigns`, the last one."""
 
     term: int
     sequence: int

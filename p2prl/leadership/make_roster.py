@@ -50,12 +50,12 @@ def make_roster(
     return Roster(number, tuple(RosterLearner(*each) for each in times.items()), start, since)
 
 
-def to_text(sealed: bytes) -> str:
-    return HEAD + base64.urlsafe_b64encode(sealed).decode()
+def to_text(signed: bytes) -> str:
+    return HEAD + base64.urlsafe_b64encode(signed).decode()
 
 
 def from_text(text: str) -> bytes:
-    """Return the sealed roster, not verified yet. Raises ConfigError."""
+    """Return the signed roster, not verified yet. Raises ConfigError."""
     try:
         if text.strip().startswith(HEAD):
             return base64.b64decode(text.strip().removeprefix(HEAD), b"-_", validate=True)

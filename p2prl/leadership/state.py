@@ -61,15 +61,15 @@ class LeaseTopics:
             self._hears_all = True
             self._context.transport.subscribe(VOTERS, self._handler)
 
-    async def publish(self, lease: Lease, sealed: bytes, head: Manifest | None) -> None:
+    async def publish(self, lease: Lease, signed: bytes, head: Manifest | None) -> None:
         """Publish our lease. A failure is logged. After a head that `is_quick`, nodes ask each other for newer ones."""
-        topics = {VOTERS: sealed}
+        topics = {VOTERS: signed}
         now = self._context.now()
         if self._context.rosters.founder and (self._told is None or is_news(*self._told, lease, now, self._pause_s)):
             is_new = self._told is None or self._told[0].manifest_id != lease.manifest_id
             self._pause_s = REPEAT_S if is_quick(head) and is_new else PAUSE_S
             self._told = lease, now
-            topics[EVERYBODY] = compressed(sealed, self._context.swarm, self._context.me)
+            topics[EVERYBODY] = compressed(signed, self._context.swarm, self._context.me)
         for topic, data in topics.items():
             try:
                 await self._context.transport.publish(topic, data)
@@ -77,13 +77,13 @@ class LeaseTopics:
                 self._context.log.blame(error)
 
 
-def compressed(sealed: bytes, swarm: bytes, publisher: str) -> bytes:
+def compressed(signed: bytes, swarm: bytes, publisher: str) -> bytes:
     writer = zlib.compressobj(wbits=-9, zdict=swarm + publisher.encode())
-    return writer.compress(sealed) + writer.flush()
+    return writer.compress(signed) + writer.flush()
 
 
 def decompressed(data: bytes, swarm: bytes, publisher: str) -> bytes:
-    """Return a sealed lease, cut off where it is too long. Raises BadRecord."""
+    """Return a signed lease, cut off where it is too long. Raises BadRecord."""
     try:
         return zlib.decompressobj(-9, swarm + publisher.encode()).decompress(data, codec.limit_of(Lease) + 1)
     except zlib.error as error:
@@ -162,7 +162,7 @@ class Leadership:
         )
         self._tasks: dict[asyncio.Task, None] = {}
         self._logged = (0, "")  # the term and leader that were logged last
-        self._sealed_lease = b""  # the newest lease heard or sent
+        self._signed_lease = b""  # the newest lease heard or sent
         self._lease: Lease | None = None  # the newest one of the leader that we follow
         self._withheld = Withheld()
         self._barred_from = b""  # our head when a leader was barred last
@@ -198,7 +198,7 @@ class Leadership:
     @property
     def lease(self) -> bytes:
         """The newest lease of the leader as it signed it; b"" while none is known."""
-        return self._sealed_lease if self.leader else b""
+        return self._signed_lease if self.leader else b""
 
     @property
     def newest(self) -> Version:
@@ -369,9 +369,9 @@ class Leadership:
             case ballot.Grant(request) if request.candidate == self._context.me:
                 self._decide(ballot.VoteGiven(request.term, self._context.me, self._vote(request)))
             case ballot.AskVotes(request, voters):
-                sealed = self._context.seal(request)
+                signed = self._context.sign_record(request)
                 for voter in voters:
-                    self._start(self._ask(voter, request, sealed), f"ask {voter} for a vote")
+                    self._start(self._ask(voter, request, signed), f"ask {voter} for a vote")
             case ballot.BecomeLeader(_, votes):
                 self.votes = votes
             case ballot.Renew(term, sequence, resigns):
@@ -389,7 +389,7 @@ class Leadership:
             sequence=sequence,
             head=versions.head,
             manifest_id=versions.head_id,
-            manifest_bytes=len(versions.sealed(versions.head_id) or b""),
+            manifest_bytes=len(versions.signed(versions.head_id) or b""),
             num_groups=versions.num_groups,
             standby=self._election.standby,
             resigns=resigns,
@@ -399,9 +399,9 @@ class Leadership:
             members=self.members,
             signed_at=max(0, int(self._context.unix())),
         )
-        self._sealed_lease = self._context.seal(lease)
+        self._signed_lease = self._context.sign_record(lease)
         head = versions.manifest(versions.head_id)
-        self._start(self._topics.publish(lease, self._sealed_lease, head), "renew the lease")
+        self._start(self._topics.publish(lease, self._signed_lease, head), "renew the lease")
 
     def _save_voted_term(self, term: int) -> None:
         """Write the term to the disk, unless a higher one is there."""
@@ -412,7 +412,7 @@ class Leadership:
     # -- leases and votes of peers ----------------------------------------------------------------------------------
 
     def on_lease(self, publisher: str, data: bytes) -> None:
-        lease = self._unsealed(data)
+        lease = self._verified(data)
         if publisher != lease.leader:
             raise BadRecord("sent a lease of another leader", peer=publisher)  # a replay
         self._context.rosters.check(publisher, "claims to lead")
@@ -428,7 +428,7 @@ class Leadership:
         )  # its newest may come faster than we fetch them
         self._decide(ballot.LeaseHeard(lease, is_proven))
         if (self.term, self.leader, self._election.sequence) != before and self.leader == lease.leader:
-            self._sealed_lease = data
+            self._signed_lease = data
             self._lease = lease
             self._lease_age_s = age_s
             if age_s <= OLD_LEASE_S:
@@ -438,11 +438,13 @@ class Leadership:
             self._peers.num_told = lease.num_nodes
         self._versions.heard_of(lease.manifest_id, lease.leader)
 
-    def _unsealed(self, data: bytes) -> Lease:
-        return codec.unseal(data, Lease, self._context.swarm, owner=lambda lease: lease.leader).record
+    def _verified(self, data: bytes) -> Lease:
+        return codec.verify_record(data, Lease, self._context.swarm, owner=lambda lease: lease.leader).record
 
     async def on_vote_request(self, peer: str, body: bytes) -> bytes:
-        request = codec.unseal(body, VoteRequest, self._context.swarm, owner=lambda request: request.candidate).record
+        request = codec.verify_record(
+            body, VoteRequest, self._context.swarm, owner=lambda request: request.candidate
+        ).record
         if request.candidate != peer:
             raise BadRecord("sent a vote request of another candidate", peer=peer)  # a replay
         self._context.rosters.check(peer, "asks for a vote")
@@ -453,29 +455,29 @@ class Leadership:
             why = str(error)[:200]
             fix = "free some disk space and check the disk"
             self._context.log.error("can't vote for a leader: the vote could not be saved", why=why, fix=fix)
-            return codec.encode(VoteReply(b"", str(ballot.Refusal.NOT_READY), self._sealed_lease))
+            return codec.encode(VoteReply(b"", str(ballot.Refusal.NOT_READY), self._signed_lease))
         for action in actions:
             match action:
                 case ballot.Grant(request):
-                    return codec.encode(VoteReply(self._vote(request), "", self._sealed_lease))
+                    return codec.encode(VoteReply(self._vote(request), "", self._signed_lease))
                 case ballot.Refuse(_, reason):
-                    return codec.encode(VoteReply(b"", str(reason), self._sealed_lease))
+                    return codec.encode(VoteReply(b"", str(reason), self._signed_lease))
         raise BadRecord("the request was not decided", peer=peer)
 
-    async def _ask(self, voter: str, request: VoteRequest, sealed: bytes) -> None:
+    async def _ask(self, voter: str, request: VoteRequest, signed: bytes) -> None:
         context = self._context
         try:
-            body = await context.transport.call(voter, "vote", sealed, timeout_s=self._election.rules.vote_s)
+            body = await context.transport.call(voter, "vote", signed, timeout_s=self._election.rules.vote_s)
             reply = codec.decode(body, VoteReply)
             self._peers.answered(voter)
             vote = lease = None
             if reply.vote:
-                granted = codec.unseal(reply.vote, Vote, context.swarm, owner=lambda vote: vote.voter).record
+                granted = codec.verify_record(reply.vote, Vote, context.swarm, owner=lambda vote: vote.voter).record
                 if (granted.term, granted.candidate, granted.voter) != (request.term, context.me, voter):
                     raise BadRecord("sent a vote for another request", peer=voter)
                 vote = reply.vote
             elif reply.lease:
-                lease = self._unsealed(reply.lease)
+                lease = self._verified(reply.lease)
                 if not context.rosters.may_learn(lease.leader) or self._withheld.is_barred(lease.leader, context.now()):
                     lease = None  # it may have learnt until now
         except PeerError as error:
@@ -486,7 +488,7 @@ class Leadership:
         self._decide(ballot.VoteGiven(request.term, voter, vote, reply.reason, lease))
 
     def _vote(self, request: VoteRequest) -> bytes:
-        return self._context.seal(Vote(request.term, self._context.me, request.candidate, request.electorate))
+        return self._context.sign_record(Vote(request.term, self._context.me, request.candidate, request.electorate))
 
     def _start(self, call: Coroutine[None, None, None], name: str) -> None:
         self._tasks[task := asyncio.create_task(call, name=name)] = None

@@ -68,7 +68,7 @@ class Credits:
     def _back(self, manifest_id: bytes, until: bytes, after: dict[bytes, bytes]) -> tuple[list[Manifest], bytes]:
         """Return the manifests back to `until` or to a missing one, and the id at which they end."""
         found = list[Manifest]()
-        while manifest_id not in (ZERO_HASH, until) and (sealed := self._versions.sealed(manifest_id)):
-            found.append(stored(sealed))
+        while manifest_id not in (ZERO_HASH, until) and (signed := self._versions.signed(manifest_id)):
+            found.append(stored(signed))
             manifest_id = after.get(manifest_id, found[-1].parent_id)
         return found, manifest_id

@@ -43,5 +43,5 @@ class Curve:
         return {"reward": empty, "eval_reward": empty, **found}
 
     def _rows(self, manifest_id: bytes) -> curves.Rows:
-        sealed = self._versions.sealed(manifest_id)  # None where the chain was pruned meanwhile
-        return curves.rows_of(stored(sealed)) if sealed else {}
+        signed = self._versions.signed(manifest_id)  # None where the chain was pruned meanwhile
+        return curves.rows_of(stored(signed)) if signed else {}

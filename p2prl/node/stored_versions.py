@@ -115,7 +115,7 @@ class Versions:
         on_chain = {manifest.version for manifest in self.chain}
         with _reading(self.home.database) as connection:
             rows = connection.execute("SELECT sealed FROM manifests WHERE step >= ?", (floor,)).fetchall()
-        found = (_unseal(data, self.recipe.swarm_id) for (data,) in rows)
+        found = (_verify_record(data, self.recipe.swarm_id) for (data,) in rows)
         return tuple(each for each in found if isinstance(each, Manifest) and each.version not in on_chain)
 
     def num_unread(self) -> int:
@@ -123,8 +123,8 @@ class Versions:
         if not self.home.database.is_file():
             return 0
         with _reading(self.home.database) as connection:
-            sealed = connection.execute("SELECT sealed FROM manifests")
-            found = [_unseal(data, self.recipe.swarm_id) for (data,) in sealed]
+            signed = connection.execute("SELECT sealed FROM manifests")
+            found = [_verify_record(data, self.recipe.swarm_id) for (data,) in signed]
         return sum(isinstance(each, PeerError) and not isinstance(each, WrongSwarm) for each in found)
 
     def state_of(self, version: Version, folder: Path, base: Callable[[], Path]) -> Path:
@@ -259,12 +259,12 @@ def read_versions(home: Home, name: str = "") -> Versions:
 def versions_of(home: Home, recipe: Recipe, text: str) -> Versions:
     """Read a home for one recipe. Raises StoreError."""
     found = list(_read_chain(home.database, recipe.swarm_id)) if home.database.is_file() else []
-    ids = {sealed.record.version.step: sealed.id for sealed in found[::-1]}
+    ids = {signed.record.version.step: signed.id for signed in found[::-1]}
     return Versions(
         home=home.of(recipe.swarm_id),
         recipe=recipe,
         recipe_text=text,
-        chain=tuple(sealed.record for sealed in found[::-1]),
+        chain=tuple(signed.record for signed in found[::-1]),
         ids=ids,
     )
 
@@ -312,14 +312,14 @@ def _reading(database: Path) -> Iterator[sqlite3.Connection]:
         ) from None
 
 
-def _unseal(data: bytes, swarm: bytes) -> Manifest | PeerError:
+def _verify_record(data: bytes, swarm: bytes) -> Manifest | PeerError:
     try:
-        return codec.unseal(data, Manifest, swarm, owner=lambda manifest: manifest.learner).record
+        return codec.verify_record(data, Manifest, swarm, owner=lambda manifest: manifest.learner).record
     except PeerError as error:
         return error
 
 
-def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.Sealed[Manifest]]:
+def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.SignedRecord[Manifest]]:
     """Read the manifests from the head down."""
     try:
         with _reading(database) as connection:
@@ -330,11 +330,11 @@ def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.Sealed[Manifest]
                 row = connection.execute("SELECT sealed, parent FROM manifests WHERE id = ?", (manifest_id,)).fetchone()
                 if row is None:
                     raise StoreError(f"the store {database} lacks a version of its chain; start the node to fetch it")
-                sealed = codec.unseal(row[0], Manifest, swarm, owner=lambda manifest: manifest.learner)
-                if sealed.id != manifest_id:
+                signed = codec.verify_record(row[0], Manifest, swarm, owner=lambda manifest: manifest.learner)
+                if signed.id != manifest_id:
                     raise StoreError(f"the store {database} has a version under a wrong id; check the disk")
-                yield sealed
-                manifest_id = row[1] or sealed.record.parent_id
+                yield signed
+                manifest_id = row[1] or signed.record.parent_id
     except PeerError as error:
         raise StoreError(
             f"the store {database} has a version that can't be read ({error}); another release may have made it"

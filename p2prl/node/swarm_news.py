@@ -69,9 +69,9 @@ def serve_news(stores: "Stores") -> None:
     async def handle(peer: str, body: bytes) -> bytes:
         if body != context.swarm:
             return b""
-        manifest = stores.versions.sealed(stores.versions.head_id) or b""
+        manifest = stores.versions.signed(stores.versions.head_id) or b""
         manifest = manifest if len(manifest) <= MAX_MANIFEST_BYTES else b""
-        return codec.encode(News(context.rosters.sealed, stores.leadership.lease, manifest, stores.peers.num_members()))
+        return codec.encode(News(context.rosters.signed, stores.leadership.lease, manifest, stores.peers.num_members()))
 
     context.transport.serve(METHOD, handle)
 
@@ -92,7 +92,7 @@ async def _ask_for_head(stores: "Stores", peer: str) -> None:
     try:
         news = codec.decode(await context.transport.call(peer, METHOD, context.swarm, timeout_s=PATIENCE_S), News)
         if news.lease:  # passed on, it says nothing of who leads now
-            lease = codec.unseal(news.lease, Lease, context.swarm, owner=lambda lease: lease.leader).record
+            lease = codec.verify_record(news.lease, Lease, context.swarm, owner=lambda lease: lease.leader).record
             stores.versions.heard_of(lease.manifest_id, peer)
     except PeerError as error:
         context.log.debug("a peer does not name the swarm's head", peer=peer, why=str(error)[:200])
@@ -151,17 +151,17 @@ def assess(listed: Listed, text: str, news: News, now: float, successor: bytes =
     if recipe.learner.founder != listed.founder:
         raise BadSignature("the card is not by the founder of this swarm")
     swarm = successor or listed.swarm
-    sealed = codec.unseal(news.roster, Roster, swarm)
-    if sealed.signer != listed.founder:
+    signed = codec.verify_record(news.roster, Roster, swarm)
+    if signed.signer != listed.founder:
         raise BadSignature("the node there has a roster that is not by the founder")
-    until = {each.peer_id: each.expires_at for each in sealed.record.learners}
+    until = {each.peer_id: each.expires_at for each in signed.record.learners}
     found = Found(listed, num_nodes=news.num_nodes, num_learners=sum(each > now for each in until.values()))
     if news.lease:
-        lease = codec.unseal(news.lease, Lease, swarm, owner=lambda lease: lease.leader).record
+        lease = codec.verify_record(news.lease, Lease, swarm, owner=lambda lease: lease.leader).record
         is_led = until.get(lease.leader, 0) > now
         found = msgspec.structs.replace(found, is_led=is_led, step=lease.head.step)
     if news.manifest:
-        manifest = codec.unseal(news.manifest, Manifest, swarm, owner=lambda manifest: manifest.learner).record
+        manifest = codec.verify_record(news.manifest, Manifest, swarm, owner=lambda manifest: manifest.learner).record
         if manifest.learner not in until or not math.isfinite(manifest.published_at):
             raise BadSignature("its newest version is not by a learner of the roster")
         rewards = [reward for reward in manifest.group_rewards if math.isfinite(reward)]

@@ -49,12 +49,12 @@ class CardExchange:
     async def _use_directory(self) -> None:
         context = self._context
         rosters = self._context.rosters
-        for peer, sealed in (await context.transport.get(KEY)).items():
+        for peer, signed in (await context.transport.get(KEY)).items():
             if rosters.may_learn(peer):
-                self._keep(peer, [sealed])
+                self._keep(peer, [signed])
         for listed in self._cards.all(context.unix()) if rosters.may_learn(context.me) else ():
             if (listed.swarm, listed.founder) == (context.recipe.root_id, rosters.founder) and is_for_strangers(listed):
-                await context.transport.put(KEY, listed.sealed, ttl_s=TTL_S)
+                await context.transport.put(KEY, listed.signed, ttl_s=TTL_S)
 
     async def ask(self, peer: str) -> None:
         """Take the cards of a peer."""
@@ -66,9 +66,9 @@ class CardExchange:
 
     def _keep(self, peer: str, passed: Iterable[bytes]) -> None:
         try:
-            for sealed in passed:
+            for signed in passed:
                 with contextlib.suppress(Stale):
-                    if is_for_strangers(listed := read_card(sealed, self._context.unix())):
+                    if is_for_strangers(listed := read_card(signed, self._context.unix())):
                         self._cards.add(listed)
         except PeerError as error:
             self._context.log.blame(error, peer)
@@ -78,4 +78,4 @@ class CardExchange:
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         """Return the newest cards, that of this swarm first; none that shows addresses of our own network."""
         cards = list(filter(is_for_strangers, self._cards.all(self._context.unix())))
-        return msgspec.msgpack.encode([each.sealed for each in cards[:MAX_PASSED]])
+        return msgspec.msgpack.encode([each.signed for each in cards[:MAX_PASSED]])

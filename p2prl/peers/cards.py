@@ -31,7 +31,7 @@ _TEXT = re.compile(HEAD + r"([A-Za-z0-9_=-]{1,4000})")
 
 
 class Card(Wire, frozen=True):
-    """Introduces a swarm to people who look for one. Sealed by its founder, with the swarm's id in the envelope.
+    """Introduces a swarm to people who look for one. Signed by its founder, with the swarm's id in the envelope.
 
     `memory_bytes` is what a node needs that only generates rollouts. Times are unix seconds.
     """
@@ -52,7 +52,7 @@ class Listed(msgspec.Struct, frozen=True):
     card: Card
     founder: str
     swarm: bytes
-    sealed: bytes
+    signed: bytes
 
     @property
     def name(self) -> str:
@@ -61,13 +61,13 @@ class Listed(msgspec.Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        return HEAD + base64.urlsafe_b64encode(self.sealed).decode()
+        return HEAD + base64.urlsafe_b64encode(self.signed).decode()
 
 
-def read_card(sealed: bytes, now: float) -> Listed:
+def read_card(signed: bytes, now: float) -> Listed:
     """Verify a card. Raises PeerError, whose text says what is wrong with the card."""
-    swarm = codec.decode(sealed, codec.Envelope, limit=MAX_CARD_BYTES).swarm
-    found = codec.unseal(sealed, Card, swarm)
+    swarm = codec.decode(signed, codec.Envelope, limit=MAX_CARD_BYTES).swarm
+    found = codec.verify_record(signed, Card, swarm)
     card = found.record
     if not all(text.isprintable() for text in (card.task, card.model)):
         raise BadRecord("the card holds control characters", peer=found.signer)
@@ -78,7 +78,7 @@ def read_card(sealed: bytes, now: float) -> Listed:
             check(address)
     except ConfigError as error:
         raise BadRecord(str(error), peer=found.signer) from None
-    return Listed(card, found.signer, swarm, sealed)
+    return Listed(card, found.signer, swarm, signed)
 
 
 def cards_in(text: str, now: float) -> list[Listed]:
@@ -115,7 +115,7 @@ class Cards:
                 return
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         staged = path.with_name(f".{os.getpid()}")
-        staged.write_bytes(listed.sealed)
+        staged.write_bytes(listed.signed)
         staged.replace(path)
         for old in self._files()[:-MAX_CARDS]:
             old.unlink(missing_ok=True)

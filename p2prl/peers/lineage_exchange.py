@@ -34,7 +34,7 @@ MAX_SKIPPED = 16
 class LineageRequest(Wire, frozen=True):
     """Asks for the successors that descend from `root`, without those whose record ids begin with one of `known`.
 
-    The reply is the id of the swarm that the peer is in, then the sealed successors, the newest first. A peer of another
+    The reply is the id of the swarm that the peer is in, then the signed successors, the newest first. A peer of another
     lineage sends nothing.
     """
 
@@ -88,7 +88,7 @@ class LineageExchange:
         yield self._context.swarm
         for link in sorted(self._lineage.links.values(), key=lambda link: -link.recipe.parent.generation):
             if link.id[:8] not in theirs:
-                yield link.sealed
+                yield link.signed
 
     async def ask_those_ahead(self) -> None:
         """Ask a few of the peers that named a successor which is unknown here."""
@@ -140,5 +140,5 @@ class LineageExchange:
                 self._context.log.info("successor", recipe=link.recipe.name, swarm=link.swarm.hex()[:8])
             if self._lineage.links[link.swarm].id == link.id:
                 return
-        self._skipped[codec.sealed_id(data)[:8]] = None
+        self._skipped[codec.signed_id(data)[:8]] = None
         self._skipped = dict.fromkeys(list(self._skipped)[-MAX_SKIPPED:])

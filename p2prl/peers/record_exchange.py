@@ -95,19 +95,19 @@ class RecordExchange:
     async def publish(self) -> None:
         """Renew our directory record; one that nobody took is put there again in the next round."""
         works = self._context.pause.rest is None
-        sealed = self._sealed()
+        signed = self._signed()
         transport = self._context.transport
         try:
-            if await transport.put(DIRECTORY, sealed, ttl_s=TTL_S):
+            if await transport.put(DIRECTORY, signed, ttl_s=TTL_S):
                 self._published_at = self._context.now()
                 if self._told != works and self._context.can_learn:
-                    await transport.publish(RECORD, sealed)
+                    await transport.publish(RECORD, signed)
                 self._told = works
         except PeerError as error:
             self._context.log.blame(error)
 
-    def _sealed(self) -> bytes:
-        return self._context.seal(self._peers.describe(self.held(), self.sequence))
+    def _signed(self) -> bytes:
+        return self._context.sign_record(self._peers.describe(self.held(), self.sequence))
 
     async def ask(self, peer: str) -> None:
         """Take the record of a new peer. Raises PeerError."""
@@ -120,10 +120,10 @@ class RecordExchange:
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         self._peers.heard(peer)
-        return self._sealed()
+        return self._signed()
 
     def _on_gossip(self, publisher: str, data: bytes) -> None:
-        self._peers.record(self._unsealed(publisher, data))
+        self._peers.record(self._verified(publisher, data))
 
     async def _read(self) -> None:
         context = self._context
@@ -145,14 +145,14 @@ class RecordExchange:
             except PeerError as error:
                 context.log.blame(error, peer)
 
-    def _unsealed(self, peer: str, data: bytes) -> PeerInfo:
-        info = codec.unseal(data, PeerInfo, self._context.swarm, owner=lambda info: info.peer_id).record
+    def _verified(self, peer: str, data: bytes) -> PeerInfo:
+        info = codec.verify_record(data, PeerInfo, self._context.swarm, owner=lambda info: info.peer_id).record
         if info.peer_id != peer:
             raise BadRecord("the record is another peer's", peer=peer)
         return info
 
     async def _take(self, peer: str, data: bytes) -> None:
-        info = self._unsealed(peer, data)
+        info = self._verified(peer, data)
         if self._peers.record(info) is Recorded.CLASH:
             await self._check_clash(info)
 

@@ -33,7 +33,7 @@ class RosterExchange:
         context.transport.serve(TWINS, self._on_twins)
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
-        return self._rosters.sealed
+        return self._rosters.signed
 
     async def _on_twins(self, peer: str, body: bytes) -> bytes:
         return codec.encode(Twins(self._rosters.twins))

@@ -1,6 +1,6 @@
 """Encode and decode records: signed envelopes, size limits, content hashes.
 
-Invariants: whatever the bytes, `decode` and `unseal` return a valid record or raise a `PeerError`. Sizes are checked
+Invariants: whatever the bytes, `decode` and `verify_record` return a valid record or raise a `PeerError`. Sizes are checked
 before decoding. A signature covers the record's kind, the swarm and the payload, so that no record can pass for another
 kind or be carried into another swarm. It is made in the same way in every release, so that releases trust each other.
 """
@@ -48,7 +48,7 @@ class Envelope(records.Wire, frozen=True):
     signature: bytes
 
 
-class Sealed(msgspec.Struct, Generic[T], frozen=True):
+class SignedRecord(msgspec.Struct, Generic[T], frozen=True):
     """A record whose signature was verified. `id` is the blake3 of its payload."""
 
     record: T
@@ -84,7 +84,7 @@ def _decoder(kind: type) -> msgspec.msgpack.Decoder[Any]:
     return msgspec.msgpack.Decoder(kind)
 
 
-def seal(record: records.Wire, key: Identity, swarm: bytes) -> bytes:
+def sign_record(record: records.Wire, key: Identity, swarm: bytes) -> bytes:
     """Return the record in a signed envelope, ready for the wire."""
     payload = encode(record)
     kind = type(record).__name__
@@ -92,12 +92,14 @@ def seal(record: records.Wire, key: Identity, swarm: bytes) -> bytes:
     return encode(Envelope(kind=kind, swarm=swarm, signer=key.peer_id, payload=payload, signature=signature))
 
 
-def sealed_id(data: bytes) -> bytes:
+def signed_id(data: bytes) -> bytes:
     """Return the id of a record that this node signed itself."""
     return content_hash(decode(data, Envelope, limit=2**26).payload)
 
 
-def unseal(data: bytes, kind: type[T], swarm: bytes, *, owner: Callable[[T], str] | None = None) -> Sealed[T]:
+def verify_record(
+    data: bytes, kind: type[T], swarm: bytes, *, owner: Callable[[T], str] | None = None
+) -> SignedRecord[T]:
     """Verify, then decode. `owner` returns the peer that the record names, which must be the signer.
 
     Raises TooLarge, BadRecord, WrongSwarm or BadSignature, and UnknownKind for a record that a newer release added. The
@@ -119,7 +121,7 @@ def unseal(data: bytes, kind: type[T], swarm: bytes, *, owner: Callable[[T], str
         raise
     if owner is not None and owner(record) != envelope.signer:
         raise BadSignature(f"the {kind.__name__} names another peer than its signer", peer=envelope.signer)
-    return Sealed(record, envelope.signer, content_hash(envelope.payload))
+    return SignedRecord(record, envelope.signer, content_hash(envelope.payload))
 
 
 def _signed_bytes(kind: str, swarm: bytes, payload: bytes) -> bytes:

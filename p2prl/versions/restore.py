@@ -34,10 +34,10 @@ def _take_up_chain(context: NodeContext, versions: Versions) -> int:
     after = versions.table.after()
     for manifest_id, data in versions.table.all():
         try:
-            sealed = codec.unseal(data, Manifest, context.swarm)
-            if sealed.id != manifest_id:
+            signed = codec.verify_record(data, Manifest, context.swarm)
+            if signed.id != manifest_id:
                 continue
-            versions.restore_manifest(manifest_id, sealed.record, data, after.get(manifest_id, b""))
+            versions.restore_manifest(manifest_id, signed.record, data, after.get(manifest_id, b""))
         except (WrongSwarm, MissingParent):
             continue  # it is another recipe's, or its parent is gone: fetched again when needed
         except PeerError:

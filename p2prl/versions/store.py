@@ -119,10 +119,10 @@ MAX_BRANCH_BYTES = 256 * 2**20  # for the manifests of one followed branch
 
 
 class Known(NamedTuple):
-    """A manifest in memory, decoded and sealed."""
+    """A manifest in memory, decoded and signed."""
 
     manifest: Manifest
-    sealed: bytes
+    signed: bytes
 
 
 class HeadMove(NamedTuple):
@@ -303,10 +303,10 @@ class Versions:
 
     # -- for `restore` and `sync` -----------------------------------------------------------------------------------
 
-    def restore_manifest(self, manifest_id: bytes, manifest: Manifest, sealed: bytes, after: bytes) -> None:
+    def restore_manifest(self, manifest_id: bytes, manifest: Manifest, signed: bytes, after: bytes) -> None:
         """Take a manifest that an earlier run has checked and saved. Raises BadRecord, or MissingParent."""
         self.tree.add(manifest_id, manifest, after)
-        self.known[manifest_id] = Known(manifest, sealed)
+        self.known[manifest_id] = Known(manifest, signed)
 
     def restore_head(self, manifest_id: bytes) -> None:
         self.head_id = manifest_id
@@ -349,10 +349,10 @@ class Versions:
         """Return all manifests in memory. May be called from a thread."""
         return tuple(known.manifest for known in tuple(self.known.values()))
 
-    def sealed(self, manifest_id: bytes) -> bytes | None:
-        """Return the sealed manifest, from memory or disk."""
+    def signed(self, manifest_id: bytes) -> bytes | None:
+        """Return the signed manifest, from memory or disk."""
         found = self.known.get(manifest_id)
-        return self.table.get(manifest_id) if found is None else found.sealed
+        return self.table.get(manifest_id) if found is None else found.signed
 
     def is_of(self, manifest_id: bytes, term: int, learner: str) -> bool:
         """Whether this manifest is known (and so verified), and has this term and learner."""
@@ -370,7 +370,7 @@ class Versions:
         if not math.isfinite(manifest.published_at):
             raise BadRecord("the time of a manifest is not a finite number", peer=manifest.learner)
 
-    def keep(self, manifest_id: bytes, manifest: Manifest, sealed: bytes, after: bytes = b"") -> None:
+    def keep(self, manifest_id: bytes, manifest: Manifest, signed: bytes, after: bytes = b"") -> None:
         """Check a manifest and keep it. Raises BadRecord, or MissingParent.
 
         `after` is an older version of the chain, when learners have confirmed the chain without those in between.
@@ -381,11 +381,11 @@ class Versions:
         if not is_same_term and not after:
             check_mandate(manifest, self._context.swarm)
         if self.tree.add(manifest_id, manifest, after):
-            self.known[manifest_id] = Known(manifest, sealed)
+            self.known[manifest_id] = Known(manifest, signed)
             term = manifest.version.term
             if term > max((known for known, _ in self.term_changes), default=0):
                 self.term_changes = [*self.term_changes[-99:], (term, self._context.unix())]
-            self.table.save(manifest_id, sealed, term, manifest.version.step, after)
+            self.table.save(manifest_id, signed, term, manifest.version.step, after)
 
     def publish(
         self,
@@ -418,9 +418,9 @@ class Versions:
             strikes,
             screened_out,
         )
-        sealed = context.seal(manifest)
-        manifest_id = codec.sealed_id(sealed)
-        self.keep(manifest_id, manifest, sealed)
+        signed = context.sign_record(manifest)
+        manifest_id = codec.signed_id(signed)
+        self.keep(manifest_id, manifest, signed)
         self.adopt(manifest_id)
 
     def settle(self) -> None:
@@ -429,7 +429,7 @@ class Versions:
             version = manifest.version
             before = self.tree.link(manifest_id).parent_id
             after = b"" if before == manifest.parent_id else before
-            self.table.save(manifest_id, self.known[manifest_id].sealed, version.term, version.step, after)
+            self.table.save(manifest_id, self.known[manifest_id].signed, version.term, version.step, after)
             self._tell(HeadMove(trained=manifest.group_ids, screened_out=manifest.screened_out))
         self.table.save_head(self.head_id)
 
@@ -437,7 +437,7 @@ class Versions:
         """Forget old side branches, and drop manifests from memory. Not for use while a branch is followed."""
         max_age = self._context.recipe.learner.max_age
         self.table.forget(self.tree.prune(self.head_id, max_age + SETTLED))
-        sizes = {name: len(known.sealed) for name, known in self.known.items()}
+        sizes = {name: len(known.signed) for name, known in self.known.items()}
         kept = newest(list(self.history()), sizes, max_age, self.uploads.now(self._context.now()))
         for name in list(self.known):
             if name not in self.tree or (name not in kept and self.tree.is_on_chain(self.head_id, name)):
@@ -449,7 +449,7 @@ class Versions:
         beside: dict[bytes, Beside] = {}
         for name, known in self.known.items():
             if name in self.tree and not self.tree.is_on_chain(self.head_id, name):
-                beside[name] = Beside(self.tree.link(name).parent_id, self.tree.key(name), len(known.sealed))
+                beside[name] = Beside(self.tree.link(name).parent_id, self.tree.key(name), len(known.signed))
         spared: set[bytes] = set()
         for head in self.following & beside.keys():
             branch = {name for name in self.tree.ancestors(head) if name in beside}

@@ -123,7 +123,7 @@ class Siege:
     def sign(self, give_to: int = 0, **changes) -> bytes:
         """Sign the next roster as the founder, and give it to one node, as `p2prl swarm` does."""
         self.newest = make_roster(self.newest, self.clock.unix(), **changes)
-        self.rosters.append(codec.seal(self.newest, self.founder, self.recipe.swarm_id))
+        self.rosters.append(codec.sign_record(self.newest, self.founder, self.recipe.swarm_id))
         write_roster(self.places[give_to].home.of(self.recipe.swarm_id).roster, self.rosters[-1])
         return self.rosters[-1]
 
@@ -141,7 +141,7 @@ class Siege:
             rho_on=1.0, metrics={"age_mean": 0.0, "age_max": 0.0}, num_answers=1, num_tokens=1, wall_s=1.0, log_ratios=(),
         )  # fmt: skip
         invented = [codec.content_hash(b"never made %d %d" % (parent.step, number)) for number in range(num_groups)]
-        vote = life.context.seal(Vote(term, me, me, (me,)))
+        vote = life.context.sign_record(Vote(term, me, me, (me,)))
         versions.tree._max_batch = max(num_groups, GROUPS_PER_STEP)  # its own node checks nothing
         life.loops.follower.weights.register(report)
         versions.publish(report, [Trained(each, 1.0, 8, "") for each in invented], (vote,))
@@ -153,8 +153,8 @@ class Siege:
         head, head_id, num_groups = versions.head, versions.head_id, versions.num_groups
         for number in range(int(for_s)):
             lease = Lease(head.term, life.context.me, 1000 + number, head, head_id, 900, num_groups)
-            await life.context.transport.publish(VOTERS, sealed := life.context.seal(lease))
-            await life.context.transport.publish(EVERYBODY, compressed(sealed, life.context.swarm, life.context.me))
+            await life.context.transport.publish(VOTERS, signed := life.context.sign_record(lease))
+            await life.context.transport.publish(EVERYBODY, compressed(signed, life.context.swarm, life.context.me))
             await asyncio.sleep(1.0)
 
     async def stranger(self, number: int, roster: bytes = b"", mark: bytes = b"") -> tuple[Identity, MemoryTransport]:

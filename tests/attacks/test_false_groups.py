@@ -142,7 +142,7 @@ async def test_37_and_38_a_group_counts_once_and_with_all_its_tokens(siege: Sieg
     hidden = replace(first, completion=replace(first.completion, segments=parts))
     old = replace(kept[1], versions=(*kept[1].versions, judge.stores.versions.base), trajectories=(hidden, *others))
     for group in (*copies, old):
-        await judge.loops.admission.take(cheat.context.me, cheat.context.seal(group))
+        await judge.loops.admission.take(cheat.context.me, cheat.context.sign_record(group))
     await siege.until(lambda: judge.stores.groups.counts.refused_here == {"counter_reused": 2, "too_old": 1}, 5)
 
 

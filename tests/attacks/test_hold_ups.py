@@ -120,12 +120,12 @@ def test_48_no_false_version_hides_among_many_true_old_ones(
         learner, cheat, newcomer = place.learner, place.node(1), place.node(2)
         await place.connect(cheat, newcomer)
         await lengthen(learner, 12)
-        true = {each.version.step: learner.versions.sealed(name) for name, each in learner.versions.history()}
-        first = codec.unseal(true[1] or b"", Manifest, learner.context.swarm).record
-        false = cheat.context.seal(msgspec.structs.replace(first, learner=cheat.context.me))
+        true = {each.version.step: learner.versions.signed(name) for name, each in learner.versions.history()}
+        first = codec.verify_record(true[1] or b"", Manifest, learner.context.swarm).record
+        false = cheat.context.sign_record(msgspec.structs.replace(first, learner=cheat.context.me))
         if steps:  # the parent of a false version 1 is a true, later one: these would take its place in a checkpoint
-            later = codec.sealed_id(true[steps[0]] or b"")
-            false = cheat.context.seal(msgspec.structs.replace(first, learner=cheat.context.me, parent_id=later))
+            later = codec.signed_id(true[steps[0]] or b"")
+            false = cheat.context.sign_record(msgspec.structs.replace(first, learner=cheat.context.me, parent_id=later))
         sent = [*map(true.get, (12, 11, 10, 8, 7, 6, 5, 4, 3, 2)), false, *map(true.get, steps)]
 
         async def manifests(*request: object, **limits: object) -> AsyncIterator[bytes | None]:
@@ -134,10 +134,10 @@ def test_48_no_false_version_hides_among_many_true_old_ones(
 
         monkeypatch.setattr(newcomer.context.transport, "stream", manifests)
         newcomer.context.rosters.may_learn = lambda peer: peer == learner.context.me
-        newcomer.context.rosters.goes_on_from = lambda manifest_id: manifest_id == codec.sealed_id(true[11] or b"")
+        newcomer.context.rosters.goes_on_from = lambda manifest_id: manifest_id == codec.signed_id(true[11] or b"")
         with pytest.raises(BadRecord if steps else Stale, match="not older" if steps else "0 of 1 learners"):
             await newcomer.follower.manifests.fetch(learner.versions.head_id, (learner.context.me,))
-        assert codec.sealed_id(false) not in newcomer.versions.tree
+        assert codec.signed_id(false) not in newcomer.versions.tree
         place.close()
 
     run(attack)
@@ -153,9 +153,9 @@ def test_49_a_leader_cannot_feed_its_standby_groups_that_break_the_rules(
         group = msgspec.structs.replace(
             factories.group(counter=FALSE), maker=context.me, versions=(audits._versions.head,)
         )
-        sealed, body_of = context.seal(group), groups.body
-        lent.append(name := codec.sealed_id(sealed))
-        monkeypatch.setattr(groups, "body", lambda wanted: sealed if wanted == name else body_of(wanted))
+        signed, body_of = context.sign_record(group), groups.body
+        lent.append(name := codec.signed_id(signed))
+        monkeypatch.setattr(groups, "body", lambda wanted: signed if wanted == name else body_of(wanted))
         return codec.encode(Lot(0, (name,)))
 
     def evidence(script: LearnerScript, group: Group, has_weights: bool) -> tuple[float, ...]:

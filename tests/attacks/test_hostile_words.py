@@ -34,7 +34,7 @@ version = "{version}"
 
 
 def card(founder: int, **words: str) -> Listed:
-    return read_card(factories.sealed(factories.card(**words), founder)[1], NOW)
+    return read_card(factories.signed(factories.card(**words), founder)[1], NOW)
 
 
 def test_29_no_word_of_a_card_makes_its_founder_one_that_the_user_knows() -> None:
@@ -57,16 +57,16 @@ def test_36_new_keys_bring_no_cards_of_invented_swarms(memory_path: Path, monkey
     async def attack(siege: Siege) -> None:
         now = siege.clock.unix()
 
-        def sealed(founder: int) -> bytes:
-            return factories.sealed(factories.card(made_at=int(now), expires_at=int(now + TIME_S)), founder)[1]
+        def signed(founder: int) -> bytes:
+            return factories.signed(factories.card(made_at=int(now), expires_at=int(now + TIME_S)), founder)[1]
 
         async def invented(peer: str, body: bytes) -> bytes:
-            return msgspec.msgpack.encode([sealed(THIEF)])
+            return msgspec.msgpack.encode([signed(THIEF)])
 
         for number in range(8):
             _, transport = await siege.stranger(number)
             transport.serve(card_exchange.METHOD, invented)
-        Cards(siege.life(0).context.home.passed_cards).add(read_card(sealed(ADA), now))
+        Cards(siege.life(0).context.home.passed_cards).add(read_card(signed(ADA), now))
         member = Cards(siege.life(3).context.home.passed_cards)
         await siege.until(lambda: member.all(now), 60)
         await asyncio.sleep(30)
@@ -84,8 +84,8 @@ def test_36_the_dht_brings_the_cards_of_learners_alone(memory_path: Path, monkey
     async def attack(siege: Siege) -> None:
         now, (key, transport) = siege.clock.unix(), await siege.stranger(0)
         card = factories.card(made_at=int(now), expires_at=int(now + TIME_S))
-        assert await transport.put(card_exchange.KEY, codec.seal(card, key, bytes(32)), ttl_s=600)
-        true = read_card(codec.seal(card, siege.founder, siege.recipe.swarm_id), now)
+        assert await transport.put(card_exchange.KEY, codec.sign_record(card, key, bytes(32)), ttl_s=600)
+        true = read_card(codec.sign_record(card, siege.founder, siege.recipe.swarm_id), now)
         Cards(siege.life(0).context.home.passed_cards).add(true)
         member = Cards(siege.life(2).context.home.passed_cards)
         await siege.until(lambda: member.all(now), 30)

@@ -150,8 +150,8 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_lie(
         for turn in itertools.count():
             ids = [codec.content_hash(b"%d %d %d" % (number, turn, each)) for each in range(8)]
             headers = tuple(GroupHeader(each, 900, Version(9, 10**6, bytes(32)), 2, 0.5) for each in ids)
-            sealed = codec.seal(Announcement(key.peer_id, headers), key, siege.recipe.swarm_id)
-            await transport.publish("announce", sealed)
+            signed = codec.sign_record(Announcement(key.peer_id, headers), key, siege.recipe.swarm_id)
+            await transport.publish("announce", signed)
             await asyncio.sleep(2.0)
 
     async def attack() -> None:

@@ -42,11 +42,11 @@ def sign_twins(swarm: Swarm, **changes: object) -> tuple[bytes, bytes]:
     rosters, now = swarm.lives[0].context.rosters, swarm.world.clock.unix()
 
     def signed(until: float, **more: object) -> bytes:
-        return codec.seal(make_roster(rosters.newest, now, until=until, **more), founder_of(1), rosters.swarm)
+        return codec.sign_record(make_roster(rosters.newest, now, until=until, **more), founder_of(1), rosters.swarm)
 
     first = signed(now + LEARNERS_S, **changes)
     plain = (signed(now + LEARNERS_S + number) for number in itertools.count())
-    return first, next(each for each in plain if codec.sealed_id(each) > codec.sealed_id(first))
+    return first, next(each for each in plain if codec.signed_id(each) > codec.signed_id(first))
 
 
 def all_have_twins(swarm: Swarm) -> bool:
@@ -82,7 +82,7 @@ def test_50_a_later_roster_from_a_backup_loses_only_the_versions_of_the_learner_
     async def program(swarm: Swarm) -> None:
         await swarm.until(lambda: len(swarm.chain()) > 3, 60)
         rosters = swarm.lives[0].context.rosters
-        third = codec.seal(replace(rosters.newest, number=3), founder_of(1), rosters.swarm)
+        third = codec.sign_record(replace(rosters.newest, number=3), founder_of(1), rosters.swarm)
         rosters.take(sign_twins(swarm, add=[swarm.places[2].peer])[0])
         await lead_by_node_2(swarm)
         kept = list(itertools.takewhile(lambda version: version.node != 2, swarm.chain()))
@@ -124,15 +124,15 @@ def junk(template: Group, key: Identity, versions: tuple[Version, ...]) -> Group
 async def send(swarm: Swarm, key: Identity, group: Group) -> None:
     """Join with the key, announce the group to node 0, and serve its body."""
     transport = swarm.world.network.transport(key.peer_id)
-    sealed = codec.seal(group, key, swarm.world.recipe.swarm_id)
+    signed = codec.sign_record(group, key, swarm.world.recipe.swarm_id)
 
     async def serve(peer: str, body: bytes) -> AsyncIterator[bytes]:
-        yield b"\x01" + sealed
+        yield b"\x01" + signed
 
     transport.serve_stream("group", serve)
     await transport.start()
     await transport.join([swarm.places[0].address])
-    announcement = Announcement(key.peer_id, (header_of(group, codec.sealed_id(sealed), len(sealed)),))
+    announcement = Announcement(key.peer_id, (header_of(group, codec.signed_id(signed), len(signed)),))
     await transport.call(swarm.places[0].peer, ANNOUNCE, codec.encode(announcement))
     await asyncio.sleep(0.5)
     await transport.stop()

@@ -60,7 +60,7 @@ def test_3_a_huge_term_is_refused_and_the_next_election_works(memory_path: Path,
         liar = siege.life(number)
         for sequence in range(5):
             lease = Lease(2**41, liar.context.me, sequence, Version(2**41, 1, bytes(32)), bytes(range(32)), 900, 10**6)
-            await liar.context.transport.publish("lease", liar.context.seal(lease))
+            await liar.context.transport.publish("lease", liar.context.sign_record(lease))
             await asyncio.sleep(0.2)
         leader = siege.leader()
         assert leader is not None and all(life.stores.leadership.term < 2**20 for life in siege.lives)
@@ -99,7 +99,7 @@ async def test_6_two_hundred_keys_that_claim_to_lead_change_nothing(siege: Siege
         key, transport = await siege.stranger(number)
         lease = Lease(9, key.peer_id, 1, siege.life(2).stores.versions.head, bytes(32), 900, 10**6)
         await transport.publish(
-            "news", compressed(codec.seal(lease, key, swarm := siege.recipe.swarm_id), swarm, key.peer_id)
+            "news", compressed(codec.sign_record(lease, key, swarm := siege.recipe.swarm_id), swarm, key.peer_id)
         )
         await transport.stop()
     assert siege.leader() is leader
@@ -151,8 +151,8 @@ async def test_9_a_forged_roster_is_refused_and_its_sender_blamed(siege: Siege) 
     key = siege.places[4].identity
     assert siege.newest is not None
     forged = msgspec.structs.replace(siege.newest, number=99)
-    data = codec.seal(forged, key, siege.recipe.swarm_id)
-    sender, _ = await siege.stranger(1, data, mark_of(forged, codec.sealed_id(data)))
+    data = codec.sign_record(forged, key, siege.recipe.swarm_id)
+    sender, _ = await siege.stranger(1, data, mark_of(forged, codec.signed_id(data)))
     await siege.until(lambda: all(life.context.log.faults.of(sender.peer_id) for life in siege.lives), 60)
     assert all(life.context.rosters.number == 1 for life in siege.lives)
 

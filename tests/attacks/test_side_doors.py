@@ -49,10 +49,10 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
         first = replace(versions.base, term=term)
         won = replace(admission._known, lottery=lambda *ticket: kept[0].prompt_index)  # as after enough tries
         monkeypatch.setattr(admission, "_known", won)
-        sealed = cheat.context.seal(begun_under(first, kept[0]))
-        await admission.take(cheat.context.me, sealed)
+        signed = cheat.context.sign_record(begun_under(first, kept[0]))
+        await admission.take(cheat.context.me, signed)
         await siege.until(lambda: judge.stores.groups.counts.refused_here.get(reason), 2)
-        assert judge.stores.groups.body(codec.sealed_id(sealed)) is None
+        assert judge.stores.groups.body(codec.signed_id(signed)) is None
 
     attack(memory_path)
 
@@ -80,10 +80,10 @@ async def test_42_keys_that_a_thief_named_as_makers_are_new_again_after_one_rost
 async def test_43_invented_cards_neither_displace_nor_hide_the_swarms_own(siege: Siege) -> None:
     life, now, swarm = siege.life(0), siege.clock.unix(), siege.recipe.swarm_id
     card = factories.card(made_at=int(now), expires_at=int(now + TIME_S))
-    true = codec.seal(card, siege.founder, swarm)
+    true = codec.sign_record(card, siege.founder, swarm)
     Cards(life.context.home.passed_cards).add(read_card(true, now))
     _, transport = await siege.stranger(0)
-    invented = [codec.seal(card, identity_of(78, number), swarm) for number in range(2 * MAX_CARDS)]
+    invented = [codec.sign_record(card, identity_of(78, number), swarm) for number in range(2 * MAX_CARDS)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(life.context.transport, "serve", lambda *served: None)
         card_exchange.CardExchange(life.context, life.stores.peers)._keep("a proven member", invented)

@@ -75,10 +75,10 @@ class Round:
             for name, sampler in (kinds if number % 2 else reversed(kinds))
         }
         groups = [group for group, _ in drawn["draw by dictated numbers"]]
-        sealed = self.timed(
-            "sign", lambda: [codec.seal(group, factories.identity(0), self.recipe.swarm_id) for group in groups]
+        signed = self.timed(
+            "sign", lambda: [codec.sign_record(group, factories.identity(0), self.recipe.swarm_id) for group in groups]
         )
-        self.timed("admit", lambda: self.admit(sealed))
+        self.timed("admit", lambda: self.admit(signed))
         audited = step_of(groups[: -(-size * BATCHES // ONE_IN)], version)
         self.timed("audit", lambda: check_sampling(self.learner.policy, audited, self.recipe, self.recipe.swarm_id))
         if number == 1:
@@ -87,7 +87,7 @@ class Round:
         made = self.timed("publish", lambda: self.learner.policy.write_weights(self.weights))
         self.learner.policy.version = Version(TERM, version.step + 1, made)
 
-    def admit(self, sealed: Sequence[bytes]) -> None:
+    def admit(self, signed: Sequence[bytes]) -> None:
         """Check signatures, rules and rewards, as a learner does with each group."""
         known = admission.Knowledge(
             age_of=lambda version: 0,
@@ -95,8 +95,8 @@ class Round:
             group_at=lambda maker, counter: None,
             lottery=lambda maker, version, counter: prompt_index(maker, version, counter, self.num_prompts),
         )
-        for data in sealed:
-            found = codec.unseal(data, Group, self.recipe.swarm_id)
+        for data in signed:
+            found = codec.verify_record(data, Group, self.recipe.swarm_id)
             assert not admission.examine(found.record, found.id, found.record.maker, self.rules, known)
             assert admission.conclude(found.record, found.id, self.scorer.check(scoring_item_of(found.record))).admitted
 

@@ -77,7 +77,7 @@ def founded() -> Recipe:
 def name_as_learner(stores: Stores, *others: str) -> None:
     context = stores.context
     roster = make_roster(None, context.unix(), until=context.unix() + 3600, add=[context.me, *others])
-    write_roster(context.home.of(context.swarm).roster, codec.seal(roster, FOUNDER, context.swarm))
+    write_roster(context.home.of(context.swarm).roster, codec.sign_record(roster, FOUNDER, context.swarm))
     context.rosters.look()
     assert context.rosters.may_learn(context.me)
 
@@ -97,7 +97,7 @@ def fill(stores: Stores) -> None:
         stores.groups.admit(
             group,
             codec.content_hash(b"admitted %d" % number),
-            codec.seal(group, factories.identity(0), stores.context.swarm),
+            codec.sign_record(group, factories.identity(0), stores.context.swarm),
         )
 
 
@@ -168,7 +168,7 @@ def large_calls(stores: Stores) -> dict[str, Callable[[], object]]:
     rules = msgspec.structs.replace(factories.RULES, sampling=sampling, group_size=16, vocab_size=151_936)
     answer = Trajectory(factories.completion(*range(70_000, 74_095), factories.END_ID), 1.0)
     group = factories.group(trajectories=(answer,) * 16, sampling=sampling)
-    group_id, data = factories.sealed(group)
+    group_id, data = factories.signed(group)
     known = admission.Knowledge(lambda _: 0, lambda _: False, lambda *_: None, lambda *_: group.prompt_index)
     assert not (reason := admission.examine(group, group_id, group.maker, rules, known)), reason
     ids = (codec.content_hash(b"large %d" % number) for number in itertools.count())

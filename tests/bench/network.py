@@ -45,8 +45,8 @@ class Member:
         self.transport.serve(PING, self._on_ping)
 
     def _on_announcement(self, publisher: str, data: bytes) -> None:
-        sealed = codec.unseal(data, Announcement, SWARM, owner=lambda record: record.maker)
-        self.heard[sealed.id] = time.monotonic()
+        signed = codec.verify_record(data, Announcement, SWARM, owner=lambda record: record.maker)
+        self.heard[signed.id] = time.monotonic()
         self.anything.set()
 
     async def _on_ping(self, peer: str, body: bytes) -> bytes:
@@ -56,9 +56,9 @@ class Member:
         """Publish an announcement of four groups; returns its id."""
         version = Version(1, 1, os.urandom(32))
         headers = tuple(GroupHeader(os.urandom(32), 4000, version, 8, 0.5) for _ in range(4))
-        data = codec.seal(Announcement(self.identity.peer_id, headers), self.identity, SWARM)
+        data = codec.sign_record(Announcement(self.identity.peer_id, headers), self.identity, SWARM)
         await self.transport.publish(TOPIC, data)
-        return codec.sealed_id(data)
+        return codec.signed_id(data)
 
 
 async def measure(folder: Path) -> dict[str, Any]:

@@ -91,13 +91,13 @@ class Attacker:
         await asyncio.sleep(0.2)
         writer.close()
 
-    def seal(self, record, swarm: bytes = b"") -> bytes:
-        return codec.seal(record, self.key, swarm or self.swarm)
+    def sign_record(self, record, swarm: bytes = b"") -> bytes:
+        return codec.sign_record(record, self.key, swarm or self.swarm)
 
 
 def variants(attacker: Attacker, record, victim: str) -> dict[str, bytes]:
     """One record in every way in which it must not be taken."""
-    whole = attacker.seal(record)
+    whole = attacker.sign_record(record)
     envelope = codec.decode(whole, codec.Envelope)
     flipped = bytearray(whole)
     flipped[-1] ^= 1
@@ -111,9 +111,9 @@ def variants(attacker: Attacker, record, victim: str) -> dict[str, bytes]:
         "in another's name": codec.encode(replace(envelope, signer=victim)),
         "of another kind": codec.encode(replace(envelope, kind="Manifest")),
         "of an unknown kind": codec.encode(replace(envelope, kind="Zebra")),
-        "of another swarm": attacker.seal(record, OTHER_SWARM),
+        "of another swarm": attacker.sign_record(record, OTHER_SWARM),
         "moved to this swarm": codec.encode(
-            replace(codec.decode(attacker.seal(record, OTHER_SWARM), codec.Envelope), swarm=SWARM)
+            replace(codec.decode(attacker.sign_record(record, OTHER_SWARM), codec.Envelope), swarm=SWARM)
         ),
         "signer is no peer": codec.encode(replace(envelope, signer="1" * 46)),
     }

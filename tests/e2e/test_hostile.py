@@ -105,15 +105,15 @@ async def test_records_that_must_not_be_taken_are_refused_and_attributed(make_no
     num_bad = 0
     for topic, record in messages.items():
         bad = [*variants(attacker, record, victim).values(), *(data for data in GARBAGE if data)]
-        bad.append(attacker.seal(record) + bytes(2**16))  # far over a kilobyte
+        bad.append(attacker.sign_record(record) + bytes(2**16))  # far over a kilobyte
         other = "lease" if topic == "announce" else "announce"
-        bad.append(attacker.seal(messages[other]))  # a good record on the wrong topic
+        bad.append(attacker.sign_record(messages[other]))  # a good record on the wrong topic
         bad += attacker.heard[topic][:3]  # the victim's own, replayed: already known, of no effect
         for data in bad:
             await attacker.publish(topic, data)
         num_bad += len(bad)
     request = VoteRequest(1, me, (me, victim), BASE, 0)
-    bodies = [*GARBAGE, *variants(attacker, request, victim).values(), attacker.seal(Vote(1, me, me, (me,)))]
+    bodies = [*GARBAGE, *variants(attacker, request, victim).values(), attacker.sign_record(Vote(1, me, me, (me,)))]
     hello = Hello(victim, bytes(8), SWARM, "addition", WIRE_SCHEMAS, "p2prl", float("nan"))
     bodies += [codec.encode(hello), codec.encode(GroupsRequest((bytes(32),) * 2000))]
     for method in CALLS:
@@ -131,14 +131,14 @@ async def test_groups_that_must_not_be_trained_on_are_refused_and_attributed(mak
     victim = await attacker.join(await started(node))
     header = await _first_offer(attacker, victim)
     stolen = await _pull(attacker, victim, header)
-    group = codec.unseal(stolen, Group, SWARM).record
+    group = codec.verify_record(stolen, Group, SWARM).record
     mine = msgspec.structs.replace(group, maker=attacker.key.peer_id)
     served = [
         *variants(attacker, mine, victim).values(),
         *(data for data in GARBAGE if data),
-        attacker.seal(mine),  # another's work, signed as its own: the lottery does not fit
-        attacker.seal(group),  # signed by one who is not its maker
-        attacker.seal(mine) + bytes(2**20),  # more than was announced
+        attacker.sign_record(mine),  # another's work, signed as its own: the lottery does not fit
+        attacker.sign_record(group),  # signed by one who is not its maker
+        attacker.sign_record(mine) + bytes(2**20),  # more than was announced
         stolen,
     ]
     for number, data in enumerate(served):
@@ -169,7 +169,7 @@ async def test_28_a_flood_holds_nobody_up_and_costs_no_memory(make_node, attacke
         while not over.is_set():
             ids = [codec.content_hash(b"%d" % (number + i)) for i in range(8)]
             headers = tuple(msgspec.structs.replace(header, id=group_id) for group_id in ids)
-            await attacker.publish("announce", attacker.seal(Announcement(attacker.key.peer_id, headers)))
+            await attacker.publish("announce", attacker.sign_record(Announcement(attacker.key.peer_id, headers)))
             number += 8
 
     async def ask() -> None:
@@ -198,7 +198,7 @@ async def test_a_peer_that_claims_the_lead_changes_nothing(make_node, attacker: 
         while not over.is_set():
             for term in (2, 40, 2**39, 2**40):
                 record = Lease(term, attacker.key.peer_id, sequence, BASE, bytes(32), 0, 2**40)
-                await attacker.publish("lease", attacker.seal(record))
+                await attacker.publish("lease", attacker.sign_record(record))
             sequence += 1
             await asyncio.sleep(0.5)
 
@@ -236,7 +236,7 @@ async def test_a_peer_that_answers_nothing_holds_nobody_up(make_node, attacker: 
         number = 0
         while not over.is_set():
             header = GroupHeader(codec.content_hash(b"never %d" % number), 1000, BASE, 8, 1.0)
-            await attacker.publish("announce", attacker.seal(Announcement(attacker.key.peer_id, (header,))))
+            await attacker.publish("announce", attacker.sign_record(Announcement(attacker.key.peer_id, (header,))))
             number += 1
             await asyncio.sleep(0.5)
 
@@ -355,8 +355,8 @@ async def test_a_token_outside_the_vocabulary_never_reaches_the_learner(make_nod
             tuple(Trajectory(answer, reward) for _ in range(recipe.sampling.group_size)), recipe.sampling.record(),
             "x", time.time(),
         )  # fmt: skip
-        data = attacker.seal(group)
-        group_id = codec.sealed_id(data)
+        data = attacker.sign_record(group)
+        group_id = codec.signed_id(data)
         attacker.bodies[group_id] = data
         header = GroupHeader(group_id, len(data), head, len(group.trajectories), reward)
         await attacker.call(victim, "announce", codec.encode(Announcement(me, (header,))))

@@ -49,23 +49,23 @@ class Lies:
         transport.serve("digest", serve(lambda: codec.encode(DigestReply((), self._version, self.evil, 2**40))))
         transport.serve_stream("manifests", self._manifests)
 
-    def claim(self, roster: Roster, sealed: bytes = b"") -> None:
+    def claim(self, roster: Roster, signed: bytes = b"") -> None:
         """Serve a roster, as the newest one: forged, or an old one of the founder's."""
-        self.roster = sealed or self._attacker.seal(roster)
-        self._mark = mark_of(roster, codec.sealed_id(self.roster))
+        self.roster = signed or self._attacker.sign_record(roster)
+        self._mark = mark_of(roster, codec.signed_id(self.roster))
 
     def publish(self, num_groups: int) -> None:
         """Serve a version that was trained on invented groups."""
-        me, seal = self._me, self._attacker.seal
+        me, sign_record = self._me, self._attacker.sign_record
         base = Version(0, 0, bytes.fromhex(find("addition")[0].model.hash))
         groups = tuple(codec.content_hash(b"never made %d" % number) for number in range(num_groups))
         manifest = msgspec.structs.replace(
             factories.manifest(), version=Version(1, 1, bytes(range(32))), parent=base, learner=me,
-            votes=(seal(Vote(1, me, me, (me,))),), group_ids=groups, group_rewards=(1.0,) * num_groups,
+            votes=(sign_record(Vote(1, me, me, (me,))),), group_ids=groups, group_rewards=(1.0,) * num_groups,
             group_answers=(8,) * num_groups, num_groups=num_groups, roster=99,
         )  # fmt: skip
-        self._version, self._sealed = manifest.version, seal(manifest)
-        self.evil = codec.sealed_id(self._sealed)
+        self._version, self._signed = manifest.version, sign_record(manifest)
+        self.evil = codec.signed_id(self._signed)
 
     def _hello(self) -> bytes:
         hello = Hello(self._me, bytes(8), self._attacker.swarm, "sums", WIRE_SCHEMAS, "", time.time(), self._mark)
@@ -79,7 +79,7 @@ class Lies:
 
     async def _manifests(self, peer: str, question: bytes) -> AsyncIterator[bytes]:
         self._attacker.asked += 1
-        yield self._sealed
+        yield self._signed
 
 
 def found_swarm(make_node: Callable[[str], Running]) -> tuple[Running, Invite]:
@@ -102,7 +102,7 @@ async def test_1_3_5_to_7_and_9_what_a_stranger_tries_changes_nothing(make_node,
         for number in range(10**6):
             for term in (2, 2**41):
                 lease = Lease(term, attacker.key.peer_id, number, Version(term, 1, bytes(32)), evil, 900, 2**40)
-                await attacker.publish("lease", attacker.seal(lease))
+                await attacker.publish("lease", attacker.sign_record(lease))
             for data in attacker.heard["lease"][:3]:  # the victim's own
                 await attacker.publish("lease", data)
             await asyncio.sleep(0.5)
@@ -158,7 +158,7 @@ async def test_2_4_and_8_who_has_a_learners_key_gains_little_and_after_its_time_
     async def claim() -> None:
         for number in range(10**6):
             lease = Lease(1, thief, number, Version(1, 1, bytes(32)), lies.evil, 900, 2**40)
-            await attacker.publish("lease", attacker.seal(lease))
+            await attacker.publish("lease", attacker.sign_record(lease))
             await asyncio.sleep(0.5)
 
     claiming = asyncio.create_task(claim())
@@ -185,7 +185,7 @@ async def test_46_who_asks_for_long_work_without_end_is_refused_and_the_node_tra
     card, cards = factories.card(expires_at=2**40), Cards(Home.locate(host.home).passed_cards)
     card = msgspec.structs.replace(card, addresses=card.addresses[:1] * 8)
     for number in range(MAX_CARDS):
-        cards.add(read_card(codec.seal(card, identity_of(78, number), invite.swarm_id), 0.0))
+        cards.add(read_card(codec.sign_record(card, identity_of(78, number), invite.swarm_id), 0.0))
     attacker, refusals = Attacker(tmp_path, "attacker", invite.swarm_id), list[str]()
     victim = await attacker.join(invite.peers[0])
 

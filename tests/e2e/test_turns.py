@@ -58,7 +58,7 @@ def groups(node, swarm: bytes) -> list[Group]:
     """Groups in a node's database that went into versions."""
     with closing(sqlite3.connect(f"file:{node.home / 'state' / 'node.db'}?mode=ro", uri=True)) as database:
         bodies = database.execute("SELECT body FROM groups WHERE trained = 1").fetchall()
-    return [codec.unseal(body, Group, swarm).record for (body,) in bodies]
+    return [codec.verify_record(body, Group, swarm).record for (body,) in bodies]
 
 
 def test_two_nodes_learn_a_task_of_two_turns(make_node, echo: str) -> None:

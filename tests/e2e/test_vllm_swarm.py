@@ -144,7 +144,7 @@ def test_turns_of_vllm_are_trained_on_and_have_the_log_probs_of_their_version(
     swarm = parse(text, "two-turns").swarm_id
     with closing(sqlite3.connect(f"file:{leader.home / 'state' / 'node.db'}?mode=ro", uri=True)) as database:
         sql = "SELECT body FROM groups WHERE trained = 1 AND maker = ? AND step = 0"
-        groups = [codec.unseal(body, Group, swarm).record for (body,) in database.execute(sql, (maker,))]
+        groups = [codec.verify_record(body, Group, swarm).record for (body,) in database.execute(sql, (maker,))]
     module, num_given = load_module(f"folder:{folder}", cache, torch.float32), 0
     for group in (group for group in groups if len(group.versions) == 1):
         for answer in (trajectory.completion for trajectory in group.trajectories):

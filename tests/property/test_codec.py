@@ -67,9 +67,9 @@ def grown(value: object) -> object:
 @QUICK
 @given(wire(records.Group))
 def test_a_sealed_record_survives_the_trip_with_its_signer(group: records.Group) -> None:
-    data = codec.seal(group, factories.identity(1), SWARM)
-    sealed = codec.unseal(data, records.Group, SWARM)
-    assert (sealed.record, sealed.signer, sealed.id) == (group, factories.identity(1).peer_id, codec.sealed_id(data))
+    data = codec.sign_record(group, factories.identity(1), SWARM)
+    signed = codec.verify_record(data, records.Group, SWARM)
+    assert (signed.record, signed.signer, signed.id) == (group, factories.identity(1).peer_id, codec.signed_id(data))
 
 
 @settings(max_examples=300, deadline=None)
@@ -80,7 +80,7 @@ def test_any_bytes_are_refused_or_decoded(data: bytes, kind: type) -> None:
     except PeerError:
         hypothesis.event("refused")
     with pytest.raises(PeerError):
-        codec.unseal(data, kind, SWARM)
+        codec.verify_record(data, kind, SWARM)
 
 
 json_like = st.recursive(
@@ -108,25 +108,25 @@ def test_deep_nesting_is_refused() -> None:
 @QUICK
 @given(st.data())
 def test_one_changed_byte_is_refused(data: st.DataObject) -> None:
-    sent = bytearray(codec.seal(factories.group(), factories.identity(0), SWARM))
+    sent = bytearray(codec.sign_record(factories.group(), factories.identity(0), SWARM))
     position = data.draw(st.integers(0, len(sent) - 1))
     sent[position] ^= data.draw(st.integers(1, 255))
     with pytest.raises(PeerError):
-        codec.unseal(bytes(sent), records.Group, SWARM)
+        codec.verify_record(bytes(sent), records.Group, SWARM)
 
 
 def test_a_kind_that_only_a_newer_release_knows_is_skipped() -> None:
-    data = codec.seal(type("Later", (records.Verdict,), {})(bytes(32), True, ""), factories.identity(0), SWARM)
+    data = codec.sign_record(type("Later", (records.Verdict,), {})(bytes(32), True, ""), factories.identity(0), SWARM)
     with pytest.raises(UnknownKind) as skipped:
-        codec.unseal(data, records.Lease, SWARM)
+        codec.verify_record(data, records.Lease, SWARM)
     assert skipped.value.code in ORDINARY
 
 
 def test_a_record_of_another_swarm_kind_or_owner_is_refused() -> None:
-    data = codec.seal(factories.group(maker=1), factories.identity(0), SWARM)
+    data = codec.sign_record(factories.group(maker=1), factories.identity(0), SWARM)
     with pytest.raises(WrongSwarm):
-        codec.unseal(data, records.Group, bytes(32))
+        codec.verify_record(data, records.Group, bytes(32))
     with pytest.raises(BadRecord):
-        codec.unseal(data, records.Manifest, SWARM)
+        codec.verify_record(data, records.Manifest, SWARM)
     with pytest.raises(BadSignature):
-        codec.unseal(data, records.Group, SWARM, owner=lambda group: group.maker)
+        codec.verify_record(data, records.Group, SWARM, owner=lambda group: group.maker)

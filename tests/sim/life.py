@@ -187,8 +187,8 @@ class Life:
         versions = self.stores.versions
         made, give_up, publish, add_state = groups.made, groups._give_up, versions.publish, versions.files.add_state
 
-        def on_made(group: Group, sealed: bytes = b"") -> GroupHeader | None:
-            if header := made(group, sealed):
+        def on_made(group: Group, signed: bytes = b"") -> GroupHeader | None:
+            if header := made(group, signed):
                 recorder.made[header.id] = Made(now(), number, header.version.step, self.context.swarm)
             return header
 

@@ -241,8 +241,8 @@ class Swarm:
         """Give the founder's roster to the first node, from which the others get it."""
         world, now = self.world, self.world.clock.unix()
         roster = make_roster(None, now, until=now + LEARNERS_S, add=[place.peer for place in learners])
-        sealed = codec.seal(roster, founder_of(world.seed), world.recipe.swarm_id)
-        write_roster(self.places[0].home.of(world.recipe.swarm_id).roster, sealed)
+        signed = codec.sign_record(roster, founder_of(world.seed), world.recipe.swarm_id)
+        write_roster(self.places[0].home.of(world.recipe.swarm_id).roster, signed)
         for place in learners if self.scenario.knows_workers else ():
             rows = [(other.peer, float(NEW_GROUPS), 0.0, now) for other in self.places]
             place.database.run_each("INSERT INTO standings (peer, good, bad, at) VALUES (?, ?, ?, ?)", rows)
@@ -400,8 +400,8 @@ class Swarm:
         assert context.rosters.newest is not None
         shutil.copyfile(versions.state_path(versions.head), self.world.folder / versions.head.hash.hex())
         recipe = successor_of(context.recipe, versions.head, learner={"learning_rate": 1e-4})
-        sealed = sign(context.recipe, recipe, founder_of(self.scenario.seed), context.rosters.newest.learners)
-        context.lineage.add(read_link(sealed, context.recipe))
+        signed = sign(context.recipe, recipe, founder_of(self.scenario.seed), context.rosters.newest.learners)
+        context.lineage.add(read_link(signed, context.recipe))
         context.lineage.choose(recipe.swarm_id, by_owner=True)
         self.swarm_id = recipe.swarm_id
 
@@ -522,8 +522,10 @@ class Swarm:
     def _steps(self) -> tuple[tuple[Step, ...], dict[bytes, int]]:
         """Every version known to a living node; how far each on the best chain is behind its head."""
         living = [place.life.stores.versions for place in self.places if place.life is not None]
-        sealed = {id: data for versions in living for id, data in versions.table.all()}
-        manifests = {id: codec.unseal(data, Manifest, self.world.recipe.swarm_id).record for id, data in sealed.items()}
+        signed = {id: data for versions in living for id, data in versions.table.all()}
+        manifests = {
+            id: codec.verify_record(data, Manifest, self.world.recipe.swarm_id).record for id, data in signed.items()
+        }
         behind: dict[bytes, int] = {}
         if living:
             # The best of all heads, as any node that knows them all would choose.

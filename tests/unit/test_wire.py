@@ -36,7 +36,7 @@ KINDS = {kind.__name__: kind for kind in wire_records()}
 NEWEST = {name.partition(" ")[0]: name for name in sorted(GOLDEN["sealed"])}
 
 
-def sealed() -> dict[str, msgspec.Struct]:
+def signed() -> dict[str, msgspec.Struct]:
     """One of each signed record, by a fixed key, so that the bytes are always the same."""
     me, other = identity(0).peer_id, identity(1).peer_id
     header = GroupHeader(bytes(32), 1234, version(5), 8, 0.75)
@@ -62,14 +62,14 @@ def sealed() -> dict[str, msgspec.Struct]:
 
 @pytest.mark.parametrize("name", sorted(NEWEST))
 def test_sealing_gives_the_same_bytes(name: str) -> None:
-    assert codec.seal(sealed()[name], identity(0), SWARM).hex() == GOLDEN["sealed"][NEWEST[name]]
+    assert codec.sign_record(signed()[name], identity(0), SWARM).hex() == GOLDEN["sealed"][NEWEST[name]]
 
 
 @pytest.mark.parametrize("name", sorted(GOLDEN["sealed"]))
 def test_sealed_records_of_older_peers_decode(name: str) -> None:
     kind = name.partition(" ")[0]
-    found = codec.unseal(bytes.fromhex(GOLDEN["sealed"][name]), KINDS[kind], SWARM)
-    assert found.record == sealed()[kind] and found.signer == identity(0).peer_id
+    found = codec.verify_record(bytes.fromhex(GOLDEN["sealed"][name]), KINDS[kind], SWARM)
+    assert found.record == signed()[kind] and found.signer == identity(0).peer_id
 
 
 @pytest.mark.parametrize("name", sorted(GOLDEN["plain"]))

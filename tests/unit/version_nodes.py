@@ -118,18 +118,18 @@ class Swarm:
             contents = tell(step, parent, version, contents) if tell is not None else contents
             plain = factories.manifest(step, version=version, parent=parent, parent_id=versions.head_id)
             manifest = msgspec.structs.replace(plain, contents=tuple(contents))
-            sealed = context.seal(manifest)
-            self.manifests.append((codec.sealed_id(sealed), sealed, manifest))
+            signed = context.sign_record(manifest)
+            self.manifests.append((codec.signed_id(signed), signed, manifest))
             self.teach(self.learner, len(self.manifests))
             versions.head_id = self.manifests[-1][0]
             versions.files.open()
 
     def teach(self, node: Node, num: int | None = None) -> None:
         """Manifests of the chain, as if they had come."""
-        for manifest_id, sealed, manifest in self.manifests[:num]:
+        for manifest_id, signed, manifest in self.manifests[:num]:
             if node.versions.tree.add(manifest_id, manifest):
-                node.versions.known[manifest_id] = Known(manifest, sealed)
-                node.versions.table.save(manifest_id, sealed, manifest.version.term, manifest.version.step)
+                node.versions.known[manifest_id] = Known(manifest, signed)
+                node.versions.table.save(manifest_id, signed, manifest.version.term, manifest.version.step)
 
     def version(self, step: int) -> Version:
         return self.base if step == 0 else self.manifests[step - 1][2].version

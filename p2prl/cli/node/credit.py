@@ -136,7 +136,7 @@ def _check_counts(manifests: Sequence[Manifest], max_groups: int) -> None:
             )
 
 
-def _proven(versions: Versions, proof: Path) -> Iterator[codec.Sealed[Manifest]]:
+def _proven(versions: Versions, proof: Path) -> Iterator[codec.SignedRecord[Manifest]]:
     """Yield the manifests of a proof that are older than our head, and signed by a learner of our chain or roster."""
     if not proof.is_file():
         raise ConfigError(f"there is no file {proof}. Ask the receipt's owner for it")
@@ -144,8 +144,10 @@ def _proven(versions: Versions, proof: Path) -> Iterator[codec.Sealed[Manifest]]
     learners |= {*Rosters(versions.recipe, versions.home.roster, SystemClock()).learners()}
     for row in Journal(proof).rows():
         try:
-            sealed = codec.unseal(row.sealed, Manifest, versions.recipe.swarm_id, owner=lambda each: each.learner)
+            signed = codec.verify_record(
+                row.signed, Manifest, versions.recipe.swarm_id, owner=lambda each: each.learner
+            )
         except PeerError as error:
             raise ConfigError(f"the proof is not valid here: {error}") from None
-        if sealed.signer in learners and 1 < sealed.record.version.step < versions.head.step:
-            yield sealed
+        if signed.signer in learners and 1 < signed.record.version.step < versions.head.step:
+            yield signed

@@ -321,13 +321,13 @@ def _sign(
         learners = tuple(each for each in before.learners if each.expires_at > time.time()) if before else ()
         if not learners:
             raise ConfigError(f"the roster has no learner whose time lasts. First: {home.command} swarm roster --renew")
-        roster = codec.seal(Roster(number=1, learners=learners), signer, recipe.swarm_id)
+        roster = codec.sign_record(Roster(number=1, learners=learners), signer, recipe.swarm_id)
     rows = curves.thinned({step: values for step, values in holder.curves().items() if step <= recipe.start.step})
     named = [(name, tuple(column)) for name, column in curves.columns(rows).items() if name != "t"]
     record = Successor(
         parent=versions.recipe_text, recipe=text, roster=roster, steps=tuple(rows), curves=dict(named[:MAX_CURVES])
     )
-    return read_link(codec.seal(record, signer, parent.swarm_id), parent)
+    return read_link(codec.sign_record(record, signer, parent.swarm_id), parent)
 
 
 def _write_back(path: Path, text: str) -> None:

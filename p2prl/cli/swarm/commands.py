@@ -202,7 +202,7 @@ def _newest(rosters: Rosters) -> Roster:
 def _sign(rosters: Rosters, founder: Identity, out: Path | None, **changes: Any) -> None:
     """Sign the next roster into the home, and write it to `out`."""
     made = make_roster(rosters.newest, time.time(), **changes)
-    rosters.take(codec.seal(made, founder, rosters.swarm))
+    rosters.take(codec.sign_record(made, founder, rosters.swarm))
     if out is not None:
         _write(rosters, out)
     echo(f"Signed roster {made.number}. This home's node takes it within seconds and tells the others.", err=True)
@@ -210,7 +210,7 @@ def _sign(rosters: Rosters, founder: Identity, out: Path | None, **changes: Any)
 
 def _write(rosters: Rosters, out: Path) -> None:
     _newest(rosters)
-    out.write_text(to_text(rosters.sealed) + "\n")
+    out.write_text(to_text(rosters.signed) + "\n")
     echo(f"Wrote {out}. On a node of the swarm: p2prl swarm roster {shlex.quote(out.name)}", err=True)
 
 

@@ -325,7 +325,9 @@ async def check_learners(transport: Transport, peer: str, way: Way) -> None:
 
     swarm = way.invite.swarm_id
     try:
-        roster = codec.unseal(codec.decode(await transport.call(peer, METHOD, swarm), News).roster, Roster, swarm)
+        roster = codec.verify_record(
+            codec.decode(await transport.call(peer, METHOD, swarm), News).roster, Roster, swarm
+        )
     except PeerError:
         return  # the node asks other peers too
     until = max((learner.expires_at for learner in roster.record.learners), default=0)

@@ -63,7 +63,7 @@ def card(
         expires_at=int(now + days * DAY_S),
     )
     try:
-        listed = read_card(codec.seal(made, founder, recipe.root_id), now)
+        listed = read_card(codec.sign_record(made, founder, recipe.root_id), now)
     except PeerError as error:
         raise ConfigError(f"no such card can be made: {error}") from None
     Cards(home.passed_cards).add(listed)

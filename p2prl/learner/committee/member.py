@@ -126,13 +126,14 @@ class CommitteeMember:
         lacking = [name for name in group_ids if name not in found]
         for begin in range(0, len(lacking), GROUPS_AT_ONCE):
             async for data in self._exchange.bodies(leader, tuple(lacking[begin : begin + GROUPS_AT_ONCE])):
-                found[codec.sealed_id(data)] = data
+                found[codec.signed_id(data)] = data
         if found.keys() != {*group_ids}:
             raise Unreachable("did not send the groups of a step", peer=leader)
-        sealed = (
-            codec.unseal(found[name], Group, self._context.swarm, owner=lambda one: one.maker) for name in group_ids
+        signed = (
+            codec.verify_record(found[name], Group, self._context.swarm, owner=lambda one: one.maker)
+            for name in group_ids
         )
-        groups = tuple(each.record for each in sealed)
+        groups = tuple(each.record for each in signed)
         return await self._with_rewards(leader, group_ids, groups) if self._context.recipe.has_reward_code else groups
 
     async def _with_rewards(self, leader: str, group_ids: GroupIds, groups: tuple[Group, ...]) -> tuple[Group, ...]:

@@ -60,14 +60,14 @@ def names(manifest: Manifest, peer: str) -> bool:
     return helped or tag_of(peer) in manifest.makers
 
 
-def stored(sealed: bytes) -> Manifest:
+def stored(signed: bytes) -> Manifest:
     """Decode a manifest that this node verified before storing it."""
-    return codec.decode(codec.decode(sealed, codec.Envelope, limit=codec.limit_of(Manifest)).payload, Manifest)
+    return codec.decode(codec.decode(signed, codec.Envelope, limit=codec.limit_of(Manifest)).payload, Manifest)
 
 
 def kept_in(path: Path) -> Iterator[Manifest]:
     """Yield the old manifests that `history` kept for this node."""
-    return (stored(row.sealed) for row in Journal(path).rows())
+    return (stored(row.signed) for row in Journal(path).rows())
 
 
 def credit_of(manifests: Iterable[Manifest], peer: str, since: float = 0.0) -> Credit:
@@ -94,17 +94,17 @@ def midnight(unix: float) -> float:
 
 
 def write_receipt(manifest_id: Hash, credit: Credit, key: Identity, swarm: bytes) -> str:
-    sealed = codec.seal(Receipt(manifest_id, credit.groups, credit.of_groups), key, swarm)
-    return HEAD + base64.urlsafe_b64encode(sealed).decode()
+    signed = codec.sign_record(Receipt(manifest_id, credit.groups, credit.of_groups), key, swarm)
+    return HEAD + base64.urlsafe_b64encode(signed).decode()
 
 
-def read_receipt(text: str, swarm: bytes) -> codec.Sealed[Receipt]:
+def read_receipt(text: str, swarm: bytes) -> codec.SignedRecord[Receipt]:
     """Verify the signature. Raises PeerError, also for a receipt of another swarm."""
     try:
-        sealed = base64.b64decode(text.strip().removeprefix(HEAD), altchars=b"-_", validate=True)
+        signed = base64.b64decode(text.strip().removeprefix(HEAD), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
         raise BadRecord(f"this is no receipt: it must begin with {HEAD}") from None
-    return codec.unseal(sealed, Receipt, swarm)
+    return codec.verify_record(signed, Receipt, swarm)
 
 
 # Return the row of a version for the page's table of steps, and who computed its gradient.

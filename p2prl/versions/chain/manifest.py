@@ -43,24 +43,24 @@ def is_quick(manifest: Manifest | None) -> bool:
     return manifest is not None and any(map(is_short, manifest.group_ids[:1]))
 
 
-def compressed(sealed: bytes, before: bytes) -> bytes:
+def compressed(signed: bytes, before: bytes) -> bytes:
     """Return a manifest without what the one `before` it has said already: keys, the names of metrics, most workers."""
     writer = zlib.compressobj(zdict=before)
-    return writer.compress(sealed) + writer.flush()
+    return writer.compress(signed) + writer.flush()
 
 
 def decompressed(data: bytes, before: bytes = b"") -> bytes:
-    """Return a manifest as it was sealed. Releases before 0.2 send it like that."""
+    """Return a manifest as it was signed. Releases before 0.2 send it like that."""
     if data[:1] != COMPRESSED:
         return data
     reader = zlib.decompressobj(zdict=before)
     try:
-        sealed = reader.decompress(data, codec.limit_of(Manifest) + 1)
+        signed = reader.decompress(data, codec.limit_of(Manifest) + 1)
     except zlib.error as error:
         raise BadRecord(f"sent a damaged manifest: {error}") from None
-    if len(sealed) > codec.limit_of(Manifest):
+    if len(signed) > codec.limit_of(Manifest):
         raise TooLarge("sent a manifest over the limit")
-    return sealed
+    return signed
 
 
 # Check that a learner won its term, by the votes in the first manifest of the term.
@@ -72,7 +72,7 @@ def check_mandate(manifest: Manifest, swarm: bytes) -> None:
     electorate: tuple[str, ...] | None = None
     for data in manifest.votes:
         try:
-            vote = codec.unseal(data, Vote, swarm, owner=lambda vote: vote.voter).record
+            vote = codec.verify_record(data, Vote, swarm, owner=lambda vote: vote.voter).record
         except PeerError as error:
             raise BadRecord(f"the manifest has an invalid vote: {error}", peer=manifest.learner) from None
         if (vote.term, vote.candidate) != (manifest.version.term, manifest.learner):

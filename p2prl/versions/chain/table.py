@@ -32,7 +32,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
     """A row of the table `manifests`."""
 
     id: bytes
-    sealed: bytes
+    signed: bytes
     term: int
     step: int
     parent: bytes
@@ -145,10 +145,10 @@ class ManifestTable:
                 database.run_each(INSERT, rows)
                 database.notice += f" {len(rows)} versions were restored from the journal."
 
-    def save(self, manifest_id: bytes, sealed: bytes, term: int, step: int, after: bytes = b"") -> None:
+    def save(self, manifest_id: bytes, signed: bytes, term: int, step: int, after: bytes = b"") -> None:
         """Save a manifest. `after` is the next older one that is here, unless that is its parent."""
         if self.get(manifest_id) is None:
-            self._unsaved[manifest_id] = Row(manifest_id, sealed, term, step, after)
+            self._unsaved[manifest_id] = Row(manifest_id, signed, term, step, after)
         self._flush()
 
     def _flush(self) -> None:
@@ -159,12 +159,12 @@ class ManifestTable:
             del self._unsaved[row.id]
 
     def get(self, manifest_id: bytes) -> bytes | None:
-        """Return the sealed manifest."""
+        """Return the signed manifest."""
         rows = self._database.run("SELECT sealed FROM manifests WHERE id = ?", (manifest_id,))
         return rows[0][0] if rows else None
 
     def all(self) -> list[tuple[bytes, bytes]]:
-        """Return (id, sealed) of all recipes' manifests, parents before children."""
+        """Return (id, signed) of all recipes' manifests, parents before children."""
         return [
             (row[0], row[1]) for row in self._database.run("SELECT id, sealed FROM manifests ORDER BY step, term, id")
         ]
@@ -206,7 +206,7 @@ class ManifestTable:
         self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (mark("head", self._swarm), manifest_id))
 
     def checkpoints(self) -> dict[str, bytes]:
-        """Return the sealed checkpoints of the chain, by signer."""
+        """Return the signed checkpoints of the chain, by signer."""
         rows = self._database.run("SELECT value FROM marks WHERE name = ?", (mark("signed_chain", self._swarm),))
         return msgspec.msgpack.decode(rows[0][0], type=dict[str, bytes]) if rows else {}
 

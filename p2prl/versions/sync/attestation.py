@@ -66,7 +66,7 @@ class ChainCheck:
         self._versions = versions
         self.validators: Callable[[], Set[str]] = frozenset  # the leader and the standby
         self._signed = versions.table.checkpoints()
-        self._signed_step = 0  # sealed, by signer
+        self._signed_step = 0  # signed, by signer
         context.transport.serve(METHOD, self._handle)
         context.transport.serve(SIGNED, self._serve_signed)
         context.transport.subscribe(SIGNED, self._on_signed)
@@ -101,10 +101,10 @@ class ChainCheck:
         step = self._versions.head.step
         if step - self._signed_step in range(SIGN_EVERY) or context.me not in self.validators():
             return
-        self._signed_step, sealed = step, context.seal(checkpoint_of(self._chain(), step))
-        self._keep({context.me: sealed})
+        self._signed_step, signed = step, context.sign_record(checkpoint_of(self._chain(), step))
+        self._keep({context.me: signed})
         try:
-            await context.transport.publish(SIGNED, sealed)
+            await context.transport.publish(SIGNED, signed)
         except PeerError as error:
             context.log.blame(error)
 
@@ -116,7 +116,10 @@ class ChainCheck:
         return rosters.may_learn(peer) and (bool(rosters.founder) or peer in self.validators())
 
     def _on_signed(self, publisher: str, data: bytes) -> None:
-        if len(data) > MAX_SIGNED_BYTES or codec.unseal(data, ChainCheckpoint, self._context.swarm).signer != publisher:
+        if (
+            len(data) > MAX_SIGNED_BYTES
+            or codec.verify_record(data, ChainCheckpoint, self._context.swarm).signer != publisher
+        ):
             raise BadRecord("sent a checkpoint that is too long, or another peer's", peer=publisher)
         if self._may_sign(publisher):
             self._keep({publisher: data})
@@ -140,10 +143,10 @@ class ChainCheck:
             for data in codec.decode(
                 await context.transport.call(peer, SIGNED, b"", timeout_s=ASK_S), Signed
             ).checkpoints:
-                sealed = codec.unseal(data, ChainCheckpoint, context.swarm)
-                fits = sealed.record.step in newest and sealed.record == checkpoint_of(chain, sealed.record.step)
-                if fits and self._may_sign(sealed.signer):
-                    found[sealed.signer] = data
+                signed = codec.verify_record(data, ChainCheckpoint, context.swarm)
+                fits = signed.record.step in newest and signed.record == checkpoint_of(chain, signed.record.step)
+                if fits and self._may_sign(signed.signer):
+                    found[signed.signer] = data
         except PeerError as error:
             context.log.debug("a peer sends no checkpoints of the chain", peer=peer, why=str(error)[:200])
         return found

@@ -66,7 +66,7 @@ class History:
         """Yield the versions of the chain that may go, the oldest first."""
         versions = self._versions
         rosters = self._context.rosters
-        mean_bytes = fmean([len(known.sealed) for known in versions.known.values()] or [1])
+        mean_bytes = fmean([len(known.signed) for known in versions.known.values()] or [1])
         num_whole = max(min(MAX_WHOLE, WHOLE_BYTES / mean_bytes), self._context.recipe.learner.max_age + SETTLED + 1)
         good = versions.pins().manifest_id  # learners may go back to this one
         for link in versions.tree.chain(versions.head_id) if versions.head_counts else ():
@@ -85,9 +85,9 @@ class History:
 
         def keep() -> None:
             for link in links:
-                sealed = table.get(link.id)
-                if sealed and (context.config.learner.keep == "all" or names(stored(sealed), context.me)):
-                    self._own.append(Row(link.id, sealed, link.version.term, link.version.step, b""))
+                signed = table.get(link.id)
+                if signed and (context.config.learner.keep == "all" or names(stored(signed), context.me)):
+                    self._own.append(Row(link.id, signed, link.version.term, link.version.step, b""))
             self._own.sync()
 
         if links:

@@ -55,7 +55,7 @@ class ManifestsRequest(Wire, frozen=True):
 class Branch(NamedTuple):
     """Manifests with their ids, the newest first. Each of the `num_whole` newest is the parent of the one before."""
 
-    sealed: list[bytes]
+    signed: list[bytes]
     ids: list[bytes]
     steps: list[int]
     num_whole: int
@@ -195,15 +195,15 @@ class ManifestExchange:
 
     async def _keep(self, branch: Branch, request: ManifestsRequest) -> None:
         before = b""  # the manifest kept last
-        for number, data in enumerate(reversed(branch.sealed)):
+        for number, data in enumerate(reversed(branch.signed)):
             if number % YIELD_EVERY == 0:
                 await asyncio.sleep(0)  # a node that joins late gets thousands: let other tasks run
-            sealed = self._unsealed(data)
-            after = b"" if sealed.record.parent_id in self._versions.tree else before
-            self._versions.keep(sealed.id, sealed.record, data, after)
-            before = sealed.id
+            signed = self._verified(data)
+            after = b"" if signed.record.parent_id in self._versions.tree else before
+            self._versions.keep(signed.id, signed.record, data, after)
+            before = signed.id
             if request.version is None:
-                self._versions.follows(self._followed, sealed.id)
+                self._versions.follows(self._followed, signed.id)
 
     async def _take(self, peer: str, request: ManifestsRequest, is_vouched: bool, is_upstream: bool) -> Branch:
         """Return the manifests of `peer`, back to one whose parent is known here, or to its oldest one.
@@ -232,26 +232,26 @@ class ManifestExchange:
                 if self._context.now() > deadline:
                     raise Unreachable("sends its manifests too slowly", peer=peer)
                 item = decompressed(data, found[-1] if len(found) > num_before else self._common(request))
-                sealed = self._unsealed(item)
-                version = sealed.record.version
-                is_past = is_past or rosters.goes_on_from(sealed.id)
-                if found and parent_id != sealed.id:
-                    stays = is_milestone(version.step, self._versions.base.step) or rosters.goes_on_from(sealed.id)
+                signed = self._verified(item)
+                version = signed.record.version
+                is_past = is_past or rosters.goes_on_from(signed.id)
+                if found and parent_id != signed.id:
+                    stays = is_milestone(version.step, self._versions.base.step) or rosters.goes_on_from(signed.id)
                     if not (request.may_skip and stays and milestone_before(step) <= version.step < step):
                         raise BadRecord("sent a manifest that is not the parent of the one before", peer=peer)
                     num_whole = num_whole or len(found)
                 if found and version.step >= step:
                     raise BadRecord("sent a manifest that is not older than the one before", peer=peer)
-                if not found and request.version is None and not request.after and request.head != sealed.id:
+                if not found and request.version is None and not request.after and request.head != signed.id:
                     raise BadRecord("sent a manifest that was not requested", peer=peer)
-                self._versions.check(sealed.record)
+                self._versions.check(signed.record)
                 if not is_past:
-                    rosters.check_version(sealed.record, is_vouched or bool(found))
+                    rosters.check_version(signed.record, is_vouched or bool(found))
                 found.append(item)
-                ids.append(sealed.id)
+                ids.append(signed.id)
                 steps.append(version.step)
                 left = left - len(item)
-                parent_id = sealed.record.parent_id
+                parent_id = signed.record.parent_id
                 step = version.step
                 if len(found) - num_before > MAX_MANIFESTS:
                     raise BadRecord("sent more manifests than the limit", peer=peer)
@@ -275,8 +275,8 @@ class ManifestExchange:
         except Truncated:
             yield None
 
-    def _unsealed(self, data: bytes) -> codec.Sealed[Manifest]:
-        return codec.unseal(data, Manifest, self._context.swarm, owner=lambda manifest: manifest.learner)
+    def _verified(self, data: bytes) -> codec.SignedRecord[Manifest]:
+        return codec.verify_record(data, Manifest, self._context.swarm, owner=lambda manifest: manifest.learner)
 
     async def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         request = codec.decode(body, ManifestsRequest)
@@ -297,15 +297,15 @@ class ManifestExchange:
         wanted = self._wanted(head, request)
         before = self._common(request)
         for manifest_id in wanted if len(wanted) <= (request.within or len(wanted)) else ():
-            sealed = self._versions.sealed(manifest_id)
-            if sealed is None:
+            signed = self._versions.signed(manifest_id)
+            if signed is None:
                 raise Unreachable("this node lost a manifest of that chain")
-            yield compressed(sealed, before) if request.may_pack else sealed
-            before = sealed if request.may_refer else b""
+            yield compressed(signed, before) if request.may_pack else signed
+            before = signed if request.may_refer else b""
 
     def _common(self, request: ManifestsRequest) -> bytes:
         """Return a manifest that both sides have, against which the first one is compressed; or b""."""
-        return (self._versions.sealed(request.known[0]) or b"") if request.after and request.known else b""
+        return (self._versions.signed(request.known[0]) or b"") if request.after and request.known else b""
 
     def _wanted(self, head: bytes, request: ManifestsRequest) -> list[bytes]:
         """Return the manifests to send: all back to a known one, or the newest and milestones where that is far."""

@@ -63,8 +63,8 @@ def add_versions(
             contents=(content_of(path, kind, base),),
             **over(step),
         )
-        data = codec.seal(made, factories.identity(0), RECIPE.swarm_id)
-        parent_id = codec.sealed_id(data)
+        data = codec.sign_record(made, factories.identity(0), RECIPE.swarm_id)
+        parent_id = codec.signed_id(data)
         table.save(parent_id, data, 1, step)
         chain.append(made)
         if step in held:

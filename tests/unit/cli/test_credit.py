@@ -84,10 +84,10 @@ def test_a_proof_only_fills_gaps_and_only_by_learners(homes, step: int, signer: 
     forget(mine, 2, 3)
     key, proof = Identity.load(other.identity), mine.state / "proof"
     manifest = factories.manifest(step, signer, makers=(tag_of(key.peer_id),))
-    sealed = codec.seal(manifest, factories.identity(signer), RECIPE.swarm_id)
-    Journal(proof).write([Row(b"", sealed, 1, step, b"")] * 2)
+    signed = codec.sign_record(manifest, factories.identity(signer), RECIPE.swarm_id)
+    Journal(proof).write([Row(b"", signed, 1, step, b"")] * 2)
     for claimed in (1, 2):
-        receipt = write_receipt(codec.sealed_id(sealed), Credit(claimed, step), key, RECIPE.swarm_id)
+        receipt = write_receipt(codec.signed_id(signed), Credit(claimed, step), key, RECIPE.swarm_id)
         result = p2prl(mine, "credit", "--check", receipt, "--proof", str(proof))
         assert ("is true" in result.output) == (is_true and claimed == 1)
 
@@ -97,7 +97,7 @@ def test_a_learner_cant_prove_more_groups_than_a_gap_has(homes: tuple[Home, Home
     forget(mine, 2, 3)
     key, proof = Identity.load(other.identity), mine.state / "proof"
     manifest = factories.manifest(3, makers=(tag_of(key.peer_id),) * 3, group_ids=(bytes(32),) * 3)
-    Journal(proof).write([Row(b"", codec.seal(manifest, factories.identity(0), RECIPE.swarm_id), 1, 3, b"")])
+    Journal(proof).write([Row(b"", codec.sign_record(manifest, factories.identity(0), RECIPE.swarm_id), 1, 3, b"")])
     receipt = write_receipt(read_versions(mine).ids[4], Credit(3, 4), key, RECIPE.swarm_id)
     assert "the proof is false" in p2prl(mine, "credit", "--check", receipt, "--proof", str(proof)).stderr
 

@@ -32,7 +32,7 @@ def test_a_volunteer_reads_who_rules_the_swarm_and_what_it_gets(tmp_path: Path) 
 
 def join(*until: int, signer: int = 0) -> None:
     roster = Roster(1, tuple(RosterLearner(identity(2 + place).peer_id, each) for place, each in enumerate(until)))
-    news = codec.encode(News(codec.seal(roster, identity(signer), SWARM), b"", b"", 1))
+    news = codec.encode(News(codec.sign_record(roster, identity(signer), SWARM), b"", b"", 1))
 
     async def answer(peer: str, body: bytes) -> bytes:
         return news

@@ -37,8 +37,8 @@ def founded(founder: str = FOUNDER.peer_id) -> Recipe:
 RECIPE = founded()
 
 
-def sealed(roster: Roster, key=FOUNDER, swarm: bytes = RECIPE.swarm_id) -> bytes:
-    return codec.seal(roster, key, swarm)
+def signed(roster: Roster, key=FOUNDER, swarm: bytes = RECIPE.swarm_id) -> bytes:
+    return codec.sign_record(roster, key, swarm)
 
 
 def naming(*peers: str, number: int = 1, for_s: float = DAY_S) -> Roster:
@@ -59,7 +59,7 @@ def test_only_the_roster_says_who_learns_and_for_how_long(rosters: Rosters, cloc
     assert not rosters.may_learn(ANN.peer_id)
     with pytest.raises(Stale, match="no roster of the swarm's learners yet"):
         rosters.check(ANN.peer_id, "claims to lead")
-    assert rosters.take(sealed(naming(ANN.peer_id))) is Taken.NEW
+    assert rosters.take(signed(naming(ANN.peer_id))) is Taken.NEW
     assert rosters.may_learn(ANN.peer_id) and not rosters.may_learn(BOB.peer_id)
     with pytest.raises(BadRecord, match="claims to lead, but the founder did not name it") as failure:
         rosters.check(BOB.peer_id, "claims to lead")
@@ -71,7 +71,7 @@ def test_only_the_roster_says_who_learns_and_for_how_long(rosters: Rosters, cloc
 
 
 def test_a_restart_keeps_the_newest_roster_and_a_damaged_file_is_none(rosters: Rosters, clock: HandClock) -> None:
-    rosters.take(sealed(naming(ANN.peer_id, number=3)))
+    rosters.take(signed(naming(ANN.peer_id, number=3)))
     path = rosters._path
     assert Rosters(RECIPE, path, clock).mark == rosters.mark
     path.write_bytes(b"damaged")
@@ -80,7 +80,7 @@ def test_a_restart_keeps_the_newest_roster_and_a_damaged_file_is_none(rosters: R
 
 
 def test_an_older_roster_is_refused_also_in_the_file(rosters: Rosters, clock: HandClock) -> None:
-    old, new = sealed(naming(ANN.peer_id)), sealed(naming(BOB.peer_id, number=2))
+    old, new = signed(naming(ANN.peer_id)), signed(naming(BOB.peer_id, number=2))
     assert (rosters.take(old), rosters.take(new), rosters.take(old)) == (Taken.NEW, Taken.NEW, Taken.OLDER)
     rosters._path.write_bytes(old)
     assert rosters.look() is Taken.OLDER and rosters.may_learn(BOB.peer_id)
@@ -90,10 +90,10 @@ def test_an_older_roster_is_refused_also_in_the_file(rosters: Rosters, clock: Ha
 @pytest.mark.parametrize(
     "data, error",
     [
-        (sealed(naming(ANN.peer_id), ANN), BadSignature),
-        (sealed(naming(ANN.peer_id), swarm=bytes(32)), WrongSwarm),
-        (sealed(naming(ANN.peer_id))[:-1] + b"x", BadSignature),
-        (codec.seal(factories.manifest(), FOUNDER, RECIPE.swarm_id), BadRecord),
+        (signed(naming(ANN.peer_id), ANN), BadSignature),
+        (signed(naming(ANN.peer_id), swarm=bytes(32)), WrongSwarm),
+        (signed(naming(ANN.peer_id))[:-1] + b"x", BadSignature),
+        (codec.sign_record(factories.manifest(), FOUNDER, RECIPE.swarm_id), BadRecord),
         (b"", BadRecord),
     ],
     ids=["another key", "another swarm", "changed", "another record", "nothing"],
@@ -105,7 +105,7 @@ def test_a_false_roster_is_refused(rosters: Rosters, data: bytes, error: type[Pe
 
 
 def test_of_two_rosters_with_one_number_all_nodes_choose_the_same(tmp_path: Path, clock: HandClock) -> None:
-    twins = [sealed(naming(ANN.peer_id)), sealed(naming(BOB.peer_id))]
+    twins = [signed(naming(ANN.peer_id)), signed(naming(BOB.peer_id))]
     nodes = [Rosters(RECIPE, tmp_path / str(number), clock) for number in range(2)]
     for node, order in zip(nodes, (twins, twins[::-1]), strict=True):
         assert [node.take(data) for data in order] == [Taken.NEW, Taken.TWIN]
@@ -116,8 +116,8 @@ def test_of_two_rosters_with_one_number_all_nodes_choose_the_same(tmp_path: Path
 def test_a_new_roster_is_told_to_the_parts_after_it_is_on_disk(rosters: Rosters, clock: HandClock) -> None:
     seen: list[int] = []
     rosters.on_change = lambda: seen.append(Rosters(RECIPE, rosters._path, clock).number)
-    rosters.take(sealed(naming(ANN.peer_id)))
-    rosters.take(sealed(naming(ANN.peer_id)))
+    rosters.take(signed(naming(ANN.peer_id)))
+    rosters.take(signed(naming(ANN.peer_id)))
     assert seen == [1]
 
 
@@ -126,7 +126,7 @@ def test_a_recipe_without_a_founder_goes_by_itself(tmp_path: Path, clock: HandCl
     rosters = Rosters(friends, tmp_path / "roster", clock)
     assert rosters.may_learn("anybody") and rosters.mark == b""
     with pytest.raises(BadSignature):
-        rosters.take(sealed(naming(ANN.peer_id), swarm=friends.swarm_id))
+        rosters.take(signed(naming(ANN.peer_id), swarm=friends.swarm_id))
 
 
 # -- what the founder signs ---------------------------------------------------------------------------------------------
@@ -165,13 +165,13 @@ def test_going_back_to_a_version_forgets_past_learners_and_all_versions_after_it
 def test_a_roster_has_a_limited_size_and_fits_its_record() -> None:
     peers = [factories.identity(number).peer_id for number in range(MAX_LEARNERS)]
     full = make_roster(None, factories.NOW, until=factories.NOW + DAY_S, add=peers)
-    assert codec.unseal(sealed(full), Roster, RECIPE.swarm_id).record == full
+    assert codec.verify_record(signed(full), Roster, RECIPE.swarm_id).record == full
     with pytest.raises(ConfigError, match="a roster can name 64 learners"):
         make_roster(full, factories.NOW, until=factories.NOW + DAY_S, add=[factories.identity(99).peer_id])
 
 
 def test_a_roster_travels_as_text() -> None:
-    data = sealed(naming(ANN.peer_id))
+    data = signed(naming(ANN.peer_id))
     assert from_text(f"  {to_text(data)}\n") == data
     for text in ("", "p2prl-roster:%%%", to_text(data)[1:]):
         with pytest.raises(ConfigError, match="the whole text that begins with p2prl-roster:"):

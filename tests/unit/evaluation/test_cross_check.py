@@ -31,7 +31,7 @@ def opened(tmp_path: Path) -> Iterator[list[Stores]]:
         for number, database in enumerate(databases)
     ]
     for node in nodes:
-        node.context.rosters.take(codec.seal(roster, FOUNDER, RECIPE.swarm_id))
+        node.context.rosters.take(codec.sign_record(roster, FOUNDER, RECIPE.swarm_id))
     yield nodes
     for database in databases:
         database.close()
@@ -40,7 +40,7 @@ def opened(tmp_path: Path) -> Iterator[list[Stores]]:
 def opinion(judge: int, num_doubtful: int, step: int) -> tuple[str, bytes]:
     key = JUDGES[judge]
     record = Opinion(key.peer_id, ACCUSED.peer_id, num_doubtful, 0.1, bytes([step]) * 32, step, 0)
-    return key.peer_id, codec.seal(record, key, RECIPE.swarm_id)
+    return key.peer_id, codec.sign_record(record, key, RECIPE.swarm_id)
 
 
 def test_the_order_of_opinions_does_not_matter(opened: list[Stores]) -> None:
@@ -60,7 +60,7 @@ def test_going_back_to_an_early_version_makes_no_learner_doubtful(opened: list[S
     assert newest is not None
     scores.measured(Head(bytes(32), Version(1, 90, bytes(32)), ACCUSED.peer_id), Measurement(0.8, 0.02, 90))
     back = make_roster(newest, factories.NOW, go_on_from=bytes(range(32)))
-    node.context.rosters.take(codec.seal(back, FOUNDER, RECIPE.swarm_id))
+    node.context.rosters.take(codec.sign_record(back, FOUNDER, RECIPE.swarm_id))
     node.cross_check._conclude()
     scores.measured(Head(bytes(32), Version(2, 100, bytes(32)), ACCUSED.peer_id), Measurement(0.1, 0.02, 100))
     assert scores.doubtful == ()
@@ -74,13 +74,13 @@ def test_one_learner_that_is_sure_and_one_that_is_not_stop_nobody(opened: list[S
 
 
 def test_only_learners_have_opinions_and_repeat_those_that_are_sure(opened: list[Stores]) -> None:
-    _, sealed = opinion(0, 2, 40)
+    _, signed = opinion(0, 2, 40)
     with pytest.raises(BadRecord, match="another learner"):
-        opened[0].cross_check._on_opinion(JUDGES[1].peer_id, sealed)
+        opened[0].cross_check._on_opinion(JUDGES[1].peer_id, signed)
     for each in (0, 1):
         opened[0].cross_check._on_opinion(JUDGES[2].peer_id, opinion(each, 3, 40)[1])
     assert not opened[0].context.rosters.may_learn(ACCUSED.peer_id)
     stranger = factories.identity(9)
     record = Opinion(stranger.peer_id, ACCUSED.peer_id, 3, 0.1, bytes(32), 0, 0)
     with pytest.raises(BadRecord, match="judges versions"):
-        opened[0].cross_check._on_opinion(stranger.peer_id, codec.seal(record, stranger, RECIPE.swarm_id))
+        opened[0].cross_check._on_opinion(stranger.peer_id, codec.sign_record(record, stranger, RECIPE.swarm_id))

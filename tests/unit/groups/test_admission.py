@@ -182,7 +182,7 @@ def test_verdicts_do_not_depend_on_the_order_of_arrival(source: random.Random) -
     held: dict[tuple[str, int], bytes] = {}
     given_ids: set[bytes] = set()
     for found in arriving:
-        group_id, _ = factories.sealed(found)
+        group_id, _ = factories.signed(found)
         known = knowledge(seen=given_ids.__contains__, group_at=lambda maker, counter: held.get((maker, counter)))
         assert examine(found, group_id, PEER, RULES, known) == expected[found.counter]
         given_ids.add(group_id)

@@ -37,7 +37,7 @@ async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_databas
         group = factories.group(counter=counter, trajectories=(answer,) * 16)
         header = await groups.keep(group)
         assert header and header.content_bytes > 500_000
-    assert (await groups.unseal(groups.body(header.id) or b"")).record == group
+    assert (await groups.verify_record(groups.body(header.id) or b"")).record == group
     assert await groups.load_one(header.id) == {header.id: group}
     assert log.stat().st_size < 3_500_000
 

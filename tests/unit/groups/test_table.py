@@ -37,8 +37,8 @@ def table() -> Iterator[GroupTable]:
 
 def keep(table: GroupTable, counter: int, state: str = "admitted", *, maker: int = 1) -> bytes:
     group = factories.group(maker, counter)
-    group_id, sealed = factories.sealed(group, maker)
-    table.save(group, header_of(group, group_id, len(sealed)), sealed, state, NOW)
+    group_id, signed = factories.signed(group, maker)
+    table.save(group, header_of(group, group_id, len(signed)), signed, state, NOW)
     return group_id
 
 
@@ -50,7 +50,7 @@ def test_a_group_is_kept_once_with_its_body(table: GroupTable) -> None:
     group_id = keep(table, 7)
     keep(table, 7, "own")
     found, group = table.get(group_id), factories.group(1, 7)
-    assert found is not None and table.body(group_id) == factories.sealed(group, 1)[1]
+    assert found is not None and table.body(group_id) == factories.signed(group, 1)[1]
     assert (found.maker, found.counter, found.version, found.state) == (group.maker, 7, group.versions[0], "admitted")
     assert (found.reward_mean, found.num_answers, found.own) == (0.5, 2, False)
     assert table.knows(group_id) and not table.knows(bytes(32))
@@ -84,7 +84,7 @@ CHANGES = st.sampled_from(["own", "admitted", "refused", "trained", "returned", 
 def test_rows_in_memory_are_those_on_the_disk(changes: list[tuple[str, int]]) -> None:
     with table_at(MEMORY) as table:
         for change, counter in changes:
-            group_id = factories.sealed(factories.group(1, counter), 1)[0]
+            group_id = factories.signed(factories.group(1, counter), 1)[0]
             match change:
                 case "own" | "admitted":
                     keep(table, counter, change)
@@ -108,7 +108,7 @@ def test_what_loops_ask_all_the_time_reads_no_disk(table: GroupTable, monkeypatc
 
 
 def test_a_manifest_may_come_before_the_groups_it_lists(table: GroupTable) -> None:
-    group_id, _ = factories.sealed(factories.group(1, 5), 1)
+    group_id, _ = factories.signed(factories.group(1, 5), 1)
     table.mark_trained([group_id], NOW)
     assert table.knows(group_id)
     keep(table, 5)
@@ -194,8 +194,8 @@ def test_a_group_teaches_when_its_rewards_differ(
     table: GroupTable, rewards: tuple[float, ...], has_advantage: bool
 ) -> None:
     group = factories.group(1, 1, rewards=rewards)
-    group_id, sealed = factories.sealed(group, 1)
-    table.save(group, header_of(group, group_id, len(sealed)), sealed, "own", NOW)
+    group_id, signed = factories.signed(group, 1)
+    table.save(group, header_of(group, group_id, len(signed)), signed, "own", NOW)
     assert [row.has_advantage for row in table.to_train()] == [has_advantage]
 
 
@@ -204,8 +204,8 @@ def test_a_file_of_an_older_release_is_sorted_by_swarm(tmp_path: Path) -> None:
     with contextlib.closing(sqlite3.connect(path)) as old:
         old.executescript(f"{MIGRATIONS[0]}; PRAGMA user_version = 1;")
         group = factories.group(1, 1)
-        group_id, sealed = factories.sealed(group, 1)
-        row = (group_id, group.maker, 1, 0, 0, bytes(32), 1, "own", "", 0.5, 2, NOW, NOW, len(sealed), 0, sealed)
+        group_id, signed = factories.signed(group, 1)
+        row = (group_id, group.maker, 1, 0, 0, bytes(32), 1, "own", "", 0.5, 2, NOW, NOW, len(signed), 0, signed)
         old.execute(f"INSERT INTO groups VALUES ({', '.join('?' * len(row))})", row)
         old.commit()
     with table_at(path) as table:
@@ -238,7 +238,7 @@ def test_the_newest_of_the_sample_stay_when_there_is_no_room_for_all(table: Grou
 
 
 def test_a_short_id_stands_for_its_group_whether_that_comes_before_or_after(table: GroupTable) -> None:
-    early, late = keep(table, 0), factories.sealed(factories.group(1, 1), 1)[0]
+    early, late = keep(table, 0), factories.signed(factories.group(1, 1), 1)[0]
     listed = [short_id(early), short_id(late)]
     table.mark_trained(table.whole_ids(listed), NOW)
     assert table.knows(late) and keep(table, 1) == late and table.to_train() == []

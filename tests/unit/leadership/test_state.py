@@ -23,7 +23,9 @@ from tests.sim.trace import Recorder
 
 def test_a_lease_that_another_peer_recorded_is_refused(stores: Stores) -> None:
     key = factories.identity(3)
-    lease = codec.seal(Lease(1, key.peer_id, 0, stores.versions.base, bytes(32), 0, 0), key, stores.context.swarm)
+    lease = codec.sign_record(
+        Lease(1, key.peer_id, 0, stores.versions.base, bytes(32), 0, 0), key, stores.context.swarm
+    )
     with pytest.raises(BadRecord, match="a lease of another leader") as failure:
         stores.leadership.on_lease(factories.identity(4).peer_id, lease)
     assert failure.value.peer == factories.identity(4).peer_id and stores.leadership.leader == ""
@@ -36,7 +38,7 @@ def test_a_node_takes_the_size_of_the_swarm_from_its_leader(stores: Stores) -> N
     key = factories.identity(3)
     lease = Lease(1, key.peer_id, 0, stores.versions.base, bytes(32), 0, 0, num_nodes=3000)
     assert stores.peers.num_members() == 1
-    stores.leadership.on_lease(key.peer_id, codec.seal(lease, key, stores.context.swarm))
+    stores.leadership.on_lease(key.peer_id, codec.sign_record(lease, key, stores.context.swarm))
     assert stores.peers.num_members() == 3000
 
 

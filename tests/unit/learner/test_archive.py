@@ -24,7 +24,7 @@ def step_of(step: int, term: int = 1) -> tuple[StepReport, StepInput]:
     group = factories.group(counter=step, step=step - 1, rewards=(step / 100, 0.0))
     parent, path = factories.version(step - 1), "/states/1"
     given = StepInput(
-        (group,), (factories.sealed(group)[0],), ((0,),), parent, term, 0.0, (group,), (DeltaBase(parent, path),)
+        (group,), (factories.signed(group)[0],), ((0,),), parent, term, 0.0, (group,), (DeltaBase(parent, path),)
     )
     return StepReport(factories.version(step, term), path, (), 0.75, {}, 2, 6, 1.0, ((0.0, 0.0),)), given
 

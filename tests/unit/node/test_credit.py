@@ -18,13 +18,13 @@ def test_credit_follows_the_chain_of_the_head(tmp_path: Path) -> None:
     def grow(parent_id: bytes, maker: str, at: float) -> bytes:
         step = stored(store[parent_id]).version.step + 1 if parent_id in store else 1
         made = factories.manifest(step, parent_id=parent_id, makers=(tag_of(maker),), published_at=at)
-        sealed = codec.seal(made, factories.identity(0), factories.SWARM)
-        store[codec.sealed_id(sealed)] = sealed
-        return codec.sealed_id(sealed)
+        signed = codec.sign_record(made, factories.identity(0), factories.SWARM)
+        store[codec.signed_id(signed)] = signed
+        return codec.signed_id(signed)
 
     reads: list[bytes] = []
     versions: Any = SimpleNamespace(
-        head_id=codec.ZERO_HASH, sealed=lambda name: (reads.append(name), store.get(name))[1]
+        head_id=codec.ZERO_HASH, signed=lambda name: (reads.append(name), store.get(name))[1]
     )
     versions.table = SimpleNamespace(after=dict)
     credits, now = Credits(versions, "me", tmp_path / "none"), factories.NOW

@@ -21,11 +21,11 @@ def say(swarm: Swarm, stranger: Node, step: int, contents: Sequence[Content]) ->
     """Let the stranger publish that version too, with its own vote; return the id of its manifest, which it serves."""
     me = stranger.context.me
     term = swarm.version(step).term
-    vote = codec.seal(Vote(term, me, me, (me,)), stranger.context.identity, swarm.recipe.swarm_id)
+    vote = codec.sign_record(Vote(term, me, me, (me,)), stranger.context.identity, swarm.recipe.swarm_id)
     honest = swarm.manifests[step - 1][2]
     made = msgspec.structs.replace(honest, learner=me, contents=tuple(contents), votes=(vote,))
-    data = codec.seal(made, stranger.context.identity, swarm.recipe.swarm_id)
-    name = codec.sealed_id(data)
+    data = codec.sign_record(made, stranger.context.identity, swarm.recipe.swarm_id)
+    name = codec.signed_id(data)
     stranger.versions.tree.add(name, made)
     stranger.versions.known[name] = Known(made, data)
     return name

@@ -38,7 +38,7 @@ class Attacker:
         assert (await self.transport.join([address]))[0].peer
 
     async def gossip(self, topic: str, record: Lease | Announcement) -> None:
-        await self.transport.publish(topic, codec.seal(record, self.key, self.world.recipe.swarm_id))
+        await self.transport.publish(topic, codec.sign_record(record, self.key, self.world.recipe.swarm_id))
 
 
 def beside_an_attacker(folder: Path, check: Check, *, step_s: float = 0.5) -> None:
@@ -88,16 +88,16 @@ async def drip(peer: str, body: bytes) -> AsyncIterator[bytes]:
 def test_heads_that_never_come_keep_nobody_from_the_leaders(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         follower = lives[1].stores.versions
-        sealed: list[bytes] = []
+        signed: list[bytes] = []
 
         async def endless_manifests(peer: str, body: bytes) -> AsyncIterator[bytes]:
             while True:  # each is well signed and the parent of the one before as far as anybody can tell
-                yield sealed[0]
+                yield signed[0]
                 await asyncio.sleep(9.0)
 
-        real = follower.sealed(follower.head_id)
+        real = follower.signed(follower.head_id)
         assert real is not None
-        sealed.append(real)
+        signed.append(real)
         attacker.transport.serve_stream("manifests", endless_manifests)
         before = follower.head.step
         for number in range(300):

@@ -78,8 +78,8 @@ def meet(folder, recipe, records, check, *, config=None, peer_runs=None):
         network = MemoryNetwork(0)
         peer = Member(folder, network, 0, peer_runs or recipe)
         member = Member(folder, network, 1, recipe, config)
-        for number, sealed in enumerate(records):
-            stand_in = SimpleNamespace(recipe=SLOWER, id=bytes([number]) * 32, sealed=sealed)
+        for number, signed in enumerate(records):
+            stand_in = SimpleNamespace(recipe=SLOWER, id=bytes([number]) * 32, signed=signed)
             peer.context.lineage.links[bytes([number])] = stand_in  # pyright: ignore[reportArgumentType]
         for each in (peer, member):
             await each.context.transport.start()
@@ -113,7 +113,7 @@ def test_a_member_that_was_away_goes_to_the_last_successor_within_a_minute(tmp_p
 
 
 @pytest.mark.parametrize(
-    "sealed, error, cause",
+    "signed, error, cause",
     [
         (sign(PUBLIC, SLOWER, factories.identity(0)), BadSignature, "not the founder"),
         (sign(PUBLIC, successor_of(PUBLIC, TRAINED, model={"hash": "a" * 64}), FOUNDER), BadRecord, "another model"),
@@ -124,16 +124,16 @@ def test_a_member_that_was_away_goes_to_the_last_successor_within_a_minute(tmp_p
     ],
     ids=["key", "architecture", "tokenizer", "founder", "generation", "lineage"],
 )  # fmt: skip
-def test_a_false_successor_is_refused_and_its_sender_blamed(tmp_path, sealed, error, cause):
+def test_a_false_successor_is_refused_and_its_sender_blamed(tmp_path, signed, error, cause):
     with pytest.raises(error, match=cause):
-        read_link(sealed, PUBLIC)
+        read_link(signed, PUBLIC)
 
     async def check(member, peer):
         await asyncio.sleep(10)
         assert not member.has_switched and not member.context.lineage.links and not member.context.pause.rest
         assert member.context.log.faults.of(peer.context.me)
 
-    meet(tmp_path, PUBLIC, [sealed], check)
+    meet(tmp_path, PUBLIC, [signed], check)
 
 
 @pytest.mark.parametrize("runs", [PUBLIC, FASTER])

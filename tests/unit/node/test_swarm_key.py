@@ -33,5 +33,5 @@ def test_swarms_of_strangers_see_different_peers(tmp_path: Path) -> None:
     assert open_identity(home, sums)[0].peer_id == key.peer_id
 
     roster = Roster(1, (RosterLearner(own, 2**40),))
-    write_roster(home.of(sums.swarm_id).roster, codec.seal(roster, FOUNDER, sums.swarm_id))
+    write_roster(home.of(sums.swarm_id).roster, codec.sign_record(roster, FOUNDER, sums.swarm_id))
     assert open_identity(home, sums)[0].peer_id == own

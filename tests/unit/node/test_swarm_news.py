@@ -24,8 +24,8 @@ SWARM = recipe.parse(TEXT, "x").swarm_id
 
 def listed(founder: int = 0, peer: str = "host") -> Listed:
     """A card, whose address is one of the simulated network."""
-    found = read_card(codec.seal(factories.card(), identity(founder), SWARM), NOW)
-    return Listed(factories.card(addresses=(f"/memory/p2p/{peer}",)), found.founder, SWARM, found.sealed)
+    found = read_card(codec.sign_record(factories.card(), identity(founder), SWARM), NOW)
+    return Listed(factories.card(addresses=(f"/memory/p2p/{peer}",)), found.founder, SWARM, found.signed)
 
 
 def news(roster_by: int = 0, learner: int = 1, expires_at: float = NOW + 9, **manifest: Any) -> News:
@@ -34,9 +34,9 @@ def news(roster_by: int = 0, learner: int = 1, expires_at: float = NOW + 9, **ma
     lease = Lease(1, maker.peer_id, 5, version(7), bytes(32), 0, 0)
     made = factories.manifest(7, learner=learner, group_rewards=(0.25, 0.75), published_at=NOW - 3, **manifest)
     return News(
-        codec.seal(roster, identity(roster_by), SWARM),
-        codec.seal(lease, maker, SWARM),
-        codec.seal(made, maker, SWARM),
+        codec.sign_record(roster, identity(roster_by), SWARM),
+        codec.sign_record(lease, maker, SWARM),
+        codec.sign_record(made, maker, SWARM),
         4,
     )
 

@@ -17,16 +17,16 @@ from tests import factories
 from tests.factories import NOW, SWARM
 
 
-def sealed(founder: int = 0, swarm: bytes = SWARM, **over: Any) -> bytes:
-    return codec.seal(factories.card(**over), factories.identity(founder), swarm)
+def signed(founder: int = 0, swarm: bytes = SWARM, **over: Any) -> bytes:
+    return codec.sign_record(factories.card(**over), factories.identity(founder), swarm)
 
 
 def listed(founder: int = 0, swarm: bytes = SWARM, **over: Any) -> Listed:
-    return read_card(sealed(founder, swarm, **over), NOW)
+    return read_card(signed(founder, swarm, **over), NOW)
 
 
 def forged() -> bytes:
-    envelope = codec.decode(sealed(), codec.Envelope)
+    envelope = codec.decode(signed(), codec.Envelope)
     return codec.encode(
         codec.Envelope(envelope.kind, SWARM, factories.identity(5).peer_id, envelope.payload, b"x" * 64)
     )
@@ -35,17 +35,17 @@ def forged() -> bytes:
 @pytest.mark.parametrize(
     "data, why",
     [
-        (sealed(task="good\x1b[2J"), "control characters"),
-        (sealed(model="a\u202eb"), "control characters"),
-        (sealed(name="Ada's"), "not a Card"),
-        (sealed(name="sums\n"), "not a Card"),
-        (sealed(page="file:///etc/passwd"), "not a Card"),
-        (sealed(page="https://a/\n"), "not a Card"),
-        (sealed(addresses=("/unix/home/ann/secret",)), "can't use the address"),
-        (sealed(expires_at=int(NOW) - 1), "the card of sums is out of date since 2026-09-21"),
-        (sealed(addresses=factories.card().addresses * 8, task="x" * 200) * 40, "over the limit of 2048"),
+        (signed(task="good\x1b[2J"), "control characters"),
+        (signed(model="a\u202eb"), "control characters"),
+        (signed(name="Ada's"), "not a Card"),
+        (signed(name="sums\n"), "not a Card"),
+        (signed(page="file:///etc/passwd"), "not a Card"),
+        (signed(page="https://a/\n"), "not a Card"),
+        (signed(addresses=("/unix/home/ann/secret",)), "can't use the address"),
+        (signed(expires_at=int(NOW) - 1), "the card of sums is out of date since 2026-09-21"),
+        (signed(addresses=factories.card().addresses * 8, task="x" * 200) * 40, "over the limit of 2048"),
         (forged(), "is not signed by"),
-        (codec.seal(factories.manifest(), factories.identity(0), SWARM), "expected a Card"),
+        (codec.sign_record(factories.manifest(), factories.identity(0), SWARM), "expected a Card"),
     ],
 )
 def test_a_bad_card_is_refused_in_words(data: bytes, why: str) -> None:

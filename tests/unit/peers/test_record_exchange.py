@@ -52,7 +52,7 @@ async def test_a_record_that_nobody_took_is_put_again(stores: Stores, monkeypatc
 
     async def taken(key: str, value: bytes, *, ttl_s: float) -> bool:
         nonlocal num_put
-        codec.unseal(value, PeerInfo, context.swarm, owner=lambda info: info.peer_id)
+        codec.verify_record(value, PeerInfo, context.swarm, owner=lambda info: info.peer_id)
         num_put += 1
         return answers[num_put - 1]
 

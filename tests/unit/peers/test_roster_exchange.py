@@ -39,7 +39,7 @@ def notice(stores: Stores) -> tuple[str, str]:
 def sign(stores: Stores, *peers: str, days: float, number: int = 1) -> None:
     now = factories.NOW
     made = make_roster(None, now, until=now + days * DAY_S, add=peers)
-    data = codec.seal(Roster(number, made.learners), FOUNDER, RECIPE.swarm_id)
+    data = codec.sign_record(Roster(number, made.learners), FOUNDER, RECIPE.swarm_id)
     stores.context.rosters.take(data)
 
 
@@ -71,7 +71,7 @@ def test_a_roster_signed_by_a_clock_that_is_hours_off_works(stores: Stores, cloc
 def test_a_learner_hears_that_its_own_time_ends(stores: Stores) -> None:
     times = {ME: 9 * DAY_S, OTHER: 90 * DAY_S}
     learners = tuple(RosterLearner(peer, int(factories.NOW + for_s)) for peer, for_s in times.items())
-    stores.context.rosters.take(codec.seal(Roster(1, learners), FOUNDER, RECIPE.swarm_id))
+    stores.context.rosters.take(codec.sign_record(Roster(1, learners), FOUNDER, RECIPE.swarm_id))
     RosterExchange(stores.context).look()
     assert notice(stores) == ("warning", "this node's time as a learner ends on 2026-09-30")
 
@@ -81,11 +81,11 @@ def test_two_rosters_with_one_number_are_told(stores: Stores) -> None:
     rosters = stores.context.rosters
     for peer in (ME, OTHER):
         made = make_roster(None, factories.NOW, until=factories.NOW + 90 * DAY_S, add=[peer])
-        exchange._took(rosters.take(codec.seal(made, FOUNDER, RECIPE.swarm_id)))
+        exchange._took(rosters.take(codec.sign_record(made, FOUNDER, RECIPE.swarm_id)))
     assert "two different rosters with number 1" in stores.context.log.notices["roster_twice"].message
     sign(stores, ME, days=90, number=2)
     exchange.look()
-    exchange._took(rosters.take(codec.seal(Roster(3, ()), FOUNDER, RECIPE.swarm_id)))
+    exchange._took(rosters.take(codec.sign_record(Roster(3, ()), FOUNDER, RECIPE.swarm_id)))
     assert "roster_twice" not in stores.context.log.notices
 
 

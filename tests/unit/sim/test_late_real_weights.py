@@ -114,7 +114,7 @@ def test_its_groups_pass_their_audits_under_rebuilt_weights_and_are_trained_on(m
         world = World(recipe, builtin.WEIGHTS, Pace(), 1, *shared, cache_bytes=cache_bytes)
         places = [Place(world, number) for number in range(2)]
         roster = make_roster(None, world.clock.unix(), until=world.clock.unix() + 1e7, add=[places[0].peer])
-        write_roster(places[0].home.of(recipe.swarm_id).roster, codec.seal(roster, founder, recipe.swarm_id))
+        write_roster(places[0].home.of(recipe.swarm_id).roster, codec.sign_record(roster, founder, recipe.swarm_id))
         leader = start(world, places[0], places[0], Pace(generate_s=1.0))
         await asyncio.sleep(135)  # so that the worker begins under a version that is not kept whole
         worker = start(world, places[1], places[0], Pace(generate_s=LATE_S))

@@ -17,7 +17,7 @@ from p2prl.trainer import protocol as learning
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
 from p2prl.versions.weight_files import path_of
-from tests.factories import group, sealed
+from tests.factories import group, signed
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_ports import (
     WEIGHTS_BYTES,
@@ -50,7 +50,7 @@ def trained(script: LearnerScript, given: StepInput) -> StepReport:
 
 def step(*counters: int, parent: Version = BASE, term: int = 1) -> StepInput:
     groups = tuple(group(counter=counter) for counter in counters)
-    ids = tuple(sealed(record)[0] for record in groups)
+    ids = tuple(signed(record)[0] for record in groups)
     return StepInput(groups, ids, tuple((0,) for _ in groups), parent, term, 0.0)
 
 

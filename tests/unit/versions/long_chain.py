@@ -21,7 +21,7 @@ DELTA_BYTES = 500
 async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "") -> None:
     """Publish versions as `node`, up to the step `until`."""
     versions, context = node.versions, node.context
-    vote = context.seal(Vote(1, context.me, context.me, (context.me,)))
+    vote = context.sign_record(Vote(1, context.me, context.me, (context.me,)))
     has_files = until - versions.head.step <= WITH_FILES and versions.has_state(versions.head)
     for step in range(versions.head.step + 1, until + 1):
         history = (manifest for _, manifest in versions.history())

@@ -13,7 +13,7 @@ from p2prl.versions.chain.table import Journal, Row
 rows = st.builds(
     Row,
     id=st.binary(min_size=32, max_size=32),
-    sealed=st.binary(max_size=300),
+    signed=st.binary(max_size=300),
     term=st.integers(0, 2**53),
     step=st.integers(0, 2**53),
     parent=st.binary(max_size=32),

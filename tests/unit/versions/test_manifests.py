@@ -39,11 +39,11 @@ def grow(stores: Stores, num: int, *, parent: bytes = bytes(32), salt: str = "",
         made = msgspec.structs.replace(
             plain, version=version, parent=before.version, parent_id=parent, contents=contents, num_groups=step
         )
-        sealed = stores.context.seal(made)
-        parent = codec.sealed_id(sealed)
+        signed = stores.context.sign_record(made)
+        parent = codec.signed_id(signed)
         versions.tree.add(parent, made)
-        versions.known[parent] = Known(made, sealed)
-        versions.table.save(parent, sealed, 1, step)
+        versions.known[parent] = Known(made, signed)
+        versions.table.save(parent, signed, 1, step)
         ids.append(parent)
     return ids
 
@@ -73,7 +73,7 @@ def test_the_newest_of_the_chain_are_in_memory_and_all_of_it_in_the_store(stores
     assert len(stores.versions.table.all()) == 300
     assert all(stores.versions.age_of(stores.versions.tree.link(ids[-1 - age]).version) == age for age in range(300))
     assert [manifest.version.step for _, manifest in stores.versions.history()] == list(range(300, 300 - kept, -1))
-    assert stores.versions.sealed(ids[0]) is not None
+    assert stores.versions.signed(ids[0]) is not None
     stores.versions.prune()
     assert len(stores.versions.known) == kept
 
@@ -118,7 +118,7 @@ def test_memory_goes_back_to_the_anchors_but_never_without_bound(
 ) -> None:
     ids = grow(stores, 300, anchors=range(100, 300, 1000))
     stores.versions.head_id = ids[-1]
-    sizes = [len(stores.versions.known[manifest_id].sealed) for manifest_id in reversed(ids)]
+    sizes = [len(stores.versions.known[manifest_id].signed) for manifest_id in reversed(ids)]
     monkeypatch.setattr(store, "MAX_CHAIN_BYTES", sum(sizes[:250]))
     stores.versions.prune()
     assert len(stores.versions.known) == 250
@@ -135,7 +135,7 @@ def test_an_anchor_that_somebody_takes_slowly_stays_however_many_versions_come(s
 
 
 def total(stores: Stores, ids: list[bytes]) -> int:
-    return sum(len(stores.versions.known[manifest_id].sealed) for manifest_id in ids)
+    return sum(len(stores.versions.known[manifest_id].signed) for manifest_id in ids)
 
 
 @pytest.mark.parametrize("bound", ["bytes", "count"])
@@ -173,7 +173,7 @@ class Giver:
 def stranger(stores: Stores, num: int, salt: str = "", **over: object) -> list[bytes]:
     """A branch from the base that another peer signed, oldest first; nothing of it is here."""
     key, before, parent, made = factories.identity(2), stores.versions.base, bytes(32), []
-    vote = codec.seal(Vote(1, key.peer_id, key.peer_id, (key.peer_id,)), key, stores.context.swarm)
+    vote = codec.sign_record(Vote(1, key.peer_id, key.peer_id, (key.peer_id,)), key, stores.context.swarm)
     for step in range(1, num + 1):
         digest = codec.content_hash(f"{salt} {step}".encode())
         manifest = factories.manifest(
@@ -181,8 +181,8 @@ def stranger(stores: Stores, num: int, salt: str = "", **over: object) -> list[b
             contents=(factories.content(digest, 10, before),), group_ids=(digest,), group_rewards=(0.5,),
             group_answers=(2,), num_groups=step, votes=(vote,),
         )  # fmt: skip
-        made.append(codec.seal(msgspec.structs.replace(manifest, **over), key, stores.context.swarm))
-        before, parent = manifest.version, codec.sealed_id(made[-1])
+        made.append(codec.sign_record(msgspec.structs.replace(manifest, **over), key, stores.context.swarm))
+        before, parent = manifest.version, codec.signed_id(made[-1])
     return made
 
 
@@ -196,7 +196,7 @@ async def test_what_the_recipe_forbids_is_refused_at_its_first_manifest(
     giver = Giver(exchange, monkeypatch)
     giver.given = branch[::-1]
     with pytest.raises(BadRecord, match="does not let this peer learn"):
-        await exchange.fetch(codec.sealed_id(branch[-1]), ("giver",))
+        await exchange.fetch(codec.signed_id(branch[-1]), ("giver",))
     assert (giver.num_given, len(stores.versions.known)) == (1, 0)
 
 
@@ -210,10 +210,10 @@ async def test_a_false_manifest_is_refused_before_the_next_one_comes(
         await exchange.fetch(bytes([7]) * 32, ("giver",))
     giver.given = stranger(stores, 5, contents=(factories.content(b"large", 2**41),))[::-1]
     with pytest.raises(BadRecord, match="announces a content of"):
-        await exchange.fetch(codec.sealed_id(giver.given[0]), ("giver",))
+        await exchange.fetch(codec.signed_id(giver.given[0]), ("giver",))
     giver.given = stranger(stores, 5, published_at=math.nan)[::-1]
     with pytest.raises(BadRecord, match="not a finite number"):
-        await exchange.fetch(codec.sealed_id(giver.given[0]), ("giver",))
+        await exchange.fetch(codec.signed_id(giver.given[0]), ("giver",))
     assert (giver.num_given, len(stores.versions.known)) == (3, 0)
 
 
@@ -239,19 +239,19 @@ async def test_what_is_followed_stays_until_another_head_is(stores: Stores, monk
     giver = Giver(exchange, monkeypatch)
     followed, other, next_one = (stranger(stores, 100, salt) for salt in ("followed", "other", "next"))
     giver.given = followed[::-1]
-    await exchange.fetch(codec.sealed_id(followed[-1]), ("giver",))
+    await exchange.fetch(codec.signed_id(followed[-1]), ("giver",))
     assert len(stores.versions.known) == 100
     giver.given = other[::-1]
     await exchange.learn(("giver",), Version(1, 100, codec.content_hash(b"other 100")))
-    assert len(stores.versions.known) == 110 and codec.sealed_id(followed[-1]) in stores.versions.tree
+    assert len(stores.versions.known) == 110 and codec.signed_id(followed[-1]) in stores.versions.tree
     giver.given = next_one[::-1]
-    await exchange.fetch(codec.sealed_id(next_one[-1]), ("giver",))
-    assert len(stores.versions.known) == 110 and codec.sealed_id(next_one[-1]) in stores.versions.tree
-    assert codec.sealed_id(followed[-1]) not in stores.versions.tree
+    await exchange.fetch(codec.signed_id(next_one[-1]), ("giver",))
+    assert len(stores.versions.known) == 110 and codec.signed_id(next_one[-1]) in stores.versions.tree
+    assert codec.signed_id(followed[-1]) not in stores.versions.tree
     monkeypatch.setattr(store, "MAX_BRANCH_BYTES", sum(map(len, followed)) - 1)
     giver.given = followed[::-1]
     with pytest.raises(BadRecord, match="have more than"):
-        await exchange.fetch(codec.sealed_id(followed[-1]), ("giver",))
+        await exchange.fetch(codec.signed_id(followed[-1]), ("giver",))
     assert len(stores.versions.known) <= 110
 
 
@@ -274,7 +274,7 @@ def test_side_branches_that_are_too_old_to_win_are_forgotten(stores: Stores) -> 
 
 async def served(exchange: ManifestExchange, head: bytes, known: tuple[bytes, ...]) -> list[bytes]:
     request = codec.encode(ManifestsRequest(head, known))
-    return [codec.sealed_id(item) async for item in exchange._serve("somebody", request)]
+    return [codec.signed_id(item) async for item in exchange._serve("somebody", request)]
 
 
 async def test_a_late_joiner_gets_also_what_is_only_in_the_store(stores: Stores) -> None:
@@ -297,7 +297,7 @@ async def test_a_short_question_is_answered_only_if_few_manifests_are_missing(st
     for known, answer in ((ids[25], ids[:25:-1]), (ids[3], [])):
         request = ManifestsRequest(ids[-1], (known,), may_skip=True, may_pack=True, within=10)
         items = [decompressed(item) async for item in exchange._serve("peer", codec.encode(request))]
-        assert [codec.sealed_id(item) for item in items] == answer
+        assert [codec.signed_id(item) for item in items] == answer
 
 
 async def test_a_manifest_is_sent_without_what_the_one_before_it_said(stores: Stores) -> None:
@@ -305,7 +305,7 @@ async def test_a_manifest_is_sent_without_what_the_one_before_it_said(stores: St
     requests = (ManifestsRequest(ids[-1], (), may_pack=True, may_refer=may_refer) for may_refer in (False, True))
     alone, together = [[item async for item in exchange._serve("peer", codec.encode(each))] for each in requests]
     assert (
-        decompressed(together[1], decompressed(together[0])) == decompressed(alone[1]) == stores.versions.sealed(ids[0])
+        decompressed(together[1], decompressed(together[0])) == decompressed(alone[1]) == stores.versions.signed(ids[0])
     )
     assert len(together[1]) < len(alone[1]) - 100
     with pytest.raises(BadRecord, match="damaged"):
@@ -330,7 +330,7 @@ async def test_a_branch_forgotten_while_it_is_served_ends_quietly(stores: Stores
     side = grow(stores, 10, parent=ids[0], salt="side")
     stores.versions.head_id = ids[-1]
     items = exchange._serve("somebody", codec.encode(ManifestsRequest(side[-1], ())))
-    assert codec.sealed_id(await anext(items)) == side[-1]
+    assert codec.signed_id(await anext(items)) == side[-1]
     stores.versions.prune()
     with pytest.raises(Unreachable, match="this node lost a manifest"):
         await asyncio.wait_for(anext(items), 5)
@@ -379,7 +379,7 @@ async def test_a_peer_that_is_asked_for_its_newest_version_can_only_add_true_one
     stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     exchange, branch = ManifestExchange(stores.context, stores.versions), stranger(stores, 6)
-    giver, ids = Giver(exchange, monkeypatch), [*map(codec.sealed_id, branch)]
+    giver, ids = Giver(exchange, monkeypatch), [*map(codec.signed_id, branch)]
     giver.given = branch[1::-1]
     await exchange.fetch(ids[1], ("giver",))
     for given, newest, is_blamed in (

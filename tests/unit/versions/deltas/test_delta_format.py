@@ -51,7 +51,7 @@ def assert_same(found: list[Changes], chunks: list[Changes]) -> None:
         assert all((part == wanted).all() for part, wanted in zip(one, other, strict=True))
 
 
-def sealed(path: Path, content: bytes) -> Path:
+def signed(path: Path, content: bytes) -> Path:
     """With a right hash at the end."""
     path.write_bytes(content + blake3(content).digest())
     return path
@@ -92,7 +92,7 @@ def test_a_header_with_a_false_number_of_changes_is_refused(tmp_path: Path) -> N
     content = bytearray((tmp_path / "delta").read_bytes()[:-32])
     content[80:88] = struct.pack("<Q", changes(0).num_changes + 1)
     with pytest.raises(BadRecord, match="more or fewer changes than its header says"):
-        read(sealed(tmp_path / "forged", bytes(content)), 1)
+        read(signed(tmp_path / "forged", bytes(content)), 1)
 
 
 @pytest.mark.parametrize("content", [b"", b"short", bytes(HEADER_BYTES), b"p2prlD02" + bytes(200)])
@@ -101,7 +101,7 @@ def test_another_file_is_no_delta(tmp_path: Path, content: bytes) -> None:
     with pytest.raises(BadRecord):
         read_header(tmp_path / "delta")
     with pytest.raises(BadRecord):
-        read(sealed(tmp_path / "sealed", content), 1)
+        read(signed(tmp_path / "sealed", content), 1)
 
 
 @pytest.mark.parametrize("frame", [(1, 2**32 - 1), (2**32 - 1, 100), (0, 100), (1, 10**6), (2, 100)])
@@ -109,7 +109,7 @@ def test_a_frame_that_announces_too_much_is_refused_before_it_is_read(tmp_path: 
     write(tmp_path / "delta", [changes(0)])
     content = (tmp_path / "delta").read_bytes()[:HEADER_BYTES] + struct.pack("<II", *frame) + bytes(5000)
     with pytest.raises(BadRecord, match="announces"):
-        read(sealed(tmp_path / "forged", content), 1)
+        read(signed(tmp_path / "forged", content), 1)
 
 
 def test_a_bomb_of_changes_is_refused_before_memory_is_allocated() -> None:
