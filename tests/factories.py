@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from p2prl.groups.admission import AdmissionRules, Knowledge
+from p2prl.groups.admission import AdmissionLookups, AdmissionRules
 from p2prl.groups.lottery import prompt_index
 from p2prl.models.char_tokenizer import END_ID, VOCAB_SIZE, CharTokenizer
 from p2prl.peers.cards import Card
@@ -38,9 +38,9 @@ def version(step: int, term: int = 1) -> Version:
     return BASE if step == 0 else Version(term, step, codec.content_hash(b"version %d %d" % (term, step)))
 
 
-def knowledge(**over: Any) -> Knowledge:
+def knowledge(**over: Any) -> AdmissionLookups:
     """Every version is known, with an age of 10 minus its step. No group was seen before."""
-    known = Knowledge(
+    known = AdmissionLookups(
         age_of=lambda version: max(0, 10 - version.step),
         seen=lambda group_id: False,
         group_at=lambda maker, counter: None,

@@ -22,7 +22,7 @@ from p2prl.runtime.clock import Clock
 MAX_TWINS = 4  # with the greatest hashes; they fit into one call
 
 
-class Taken(StrEnum):
+class RosterOutcome(StrEnum):
     """Result of `Rosters.take`."""
 
     NEW = "new"
@@ -145,16 +145,16 @@ class Rosters:
 
     # -- new rosters ------------------------------------------------------------------------------------------------
 
-    def take(self, data: bytes) -> Taken:
+    def take(self, data: bytes) -> RosterOutcome:
         """Verify a roster, and use it if it is newer. Raises PeerError for a false one, StoreError."""
         signed = codec.verify_record(data, Roster, self.swarm)
         if signed.signer != self.founder:
             raise BadSignature(f"a roster that {signed.signer} signed, not the founder")
         mark = mark_of(signed.record, signed.id)
         if mark in self._twins:
-            return Taken.KNOWN
+            return RosterOutcome.KNOWN
         if signed.record.number < self.number:
-            return Taken.OLDER
+            return RosterOutcome.OLDER
         is_twin = signed.record.number == self.number
         found = (self._twins if is_twin else {}) | {mark: (signed.record, data)}
         twins = dict(sorted(found.items(), reverse=True)[:MAX_TWINS])
@@ -172,7 +172,7 @@ class Rosters:
         self._named = frozenset(learner.peer_id for learner in roster.learners)
         self._use(roster)
         self.on_change()
-        return Taken.TWIN if is_twin else Taken.NEW
+        return RosterOutcome.TWIN if is_twin else RosterOutcome.NEW
 
     def _read_twins(self) -> None:
         """Take the twins of earlier runs. Peers have them too, so a damaged file is ignored."""
@@ -180,7 +180,7 @@ class Rosters:
             for data in msgspec.msgpack.decode(self._twins_path.read_bytes(), type=list[bytes]) if self.founder else ():
                 self.take(data)
 
-    def look(self) -> Taken | None:
+    def look(self) -> RosterOutcome | None:
         """Take the roster in the file if the file has changed; None if there is nothing new to read.
 
         A damaged, false or older file is replaced by the newest roster known, which peers have too.
@@ -191,7 +191,7 @@ class Rosters:
             taken = self.take(self._path.read_bytes())
         except (OSError, PeerError):
             taken = None
-        if self.signed and (taken is not Taken.KNOWN or len(self._twins) > 1):
+        if self.signed and (taken is not RosterOutcome.KNOWN or len(self._twins) > 1):
             write_roster(self._path, self.signed)
         self._read_at = _changed_at(self._path)
         return taken

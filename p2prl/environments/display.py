@@ -146,7 +146,7 @@ def _shown(trajectory: Trajectory, texts: Sequence[str]) -> ShownCompletion:
     )
 
 
-class Written(msgspec.Struct, frozen=True):
+class TrainedSample(msgspec.Struct, frozen=True):
     """A group that the model was trained on. `version` sampled its first tokens; `at` is unix seconds, its worker's clock."""
 
     version: str = ""
@@ -163,7 +163,7 @@ class Reading(msgspec.Struct, frozen=True):
 
     source: str = ""
     note: str = ""
-    groups: tuple[Written, ...] = ()
+    groups: tuple[TrainedSample, ...] = ()
 
 
 def cut_middle(text: str, max_characters: int) -> str:

@@ -78,12 +78,12 @@ class CrossCheck:
             if (opinion := self._own()) is not None:
                 self._take(opinion, context.sign_record(opinion))
             self._conclude()
-            told = (
+            announced = (
                 [signed for _, signed in self._sure.values()] if context.can_learn else []
             )  # their validators may be gone
             if opinion is not None and not opinion.is_sure:
-                told.append(context.sign_record(opinion))
-            for data in told:
+                announced.append(context.sign_record(opinion))
+            for data in announced:
                 try:
                     await context.transport.publish(TOPIC, data)
                 except PeerError as error:

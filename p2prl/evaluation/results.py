@@ -113,5 +113,7 @@ def _rewards(name: str, score: Score) -> dict[str, float]:
 
 def scores_by_step(manifests: Iterable[Manifest]) -> dict[int, float]:
     """Return the reward on held-out prompts of each version of which the manifests tell it."""
-    told = ((each.metrics.get("eval_step", math.nan), each.metrics.get("eval_reward", math.nan)) for each in manifests)
-    return {int(step): reward for step, reward in told if math.isfinite(step) and math.isfinite(reward)}
+    published = (
+        (each.metrics.get("eval_step", math.nan), each.metrics.get("eval_reward", math.nan)) for each in manifests
+    )
+    return {int(step): reward for step, reward in published if math.isfinite(step) and math.isfinite(reward)}

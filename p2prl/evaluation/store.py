@@ -42,10 +42,10 @@ class EvaluationStore:
 
     def _read(self, manifest: Manifest) -> None:
         self.results.read(manifest.metrics)
-        if (told := self.results.newest) is not None:
+        if (published := self.results.newest) is not None:
             own = manifest.metrics.get("eval_own", math.nan)
-            reward, learner = (own, manifest.learner) if math.isfinite(own) else (told.score.reward, "")
-            self.scores.published(Measurement(reward, told.score.error, told.step), learner)
+            reward, learner = (own, manifest.learner) if math.isfinite(own) else (published.score.reward, "")
+            self.scores.published(Measurement(reward, published.score.error, published.step), learner)
 
     def _head(self, manifest_id: Hash) -> Head:
         link = self._versions.tree.link(manifest_id)

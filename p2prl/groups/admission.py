@@ -80,7 +80,7 @@ class AdmissionRules(msgspec.Struct, frozen=True):
     hard_group_size: int = 0
 
 
-class Knowledge(msgspec.Struct, frozen=True):
+class AdmissionLookups(msgspec.Struct, frozen=True):
     """Functions that look up this node's knowledge.
 
     `age_of(version)`: age in optimiser steps, None for an unknown version. `seen(id)`: whether the group is here already.
@@ -127,7 +127,7 @@ def max_bytes(rules: AdmissionRules) -> int:
     return min(limit_of(Group), PROMPT_BYTES + (rules.hard_group_size or rules.group_size) * completion_bytes)
 
 
-def examine(group: Group, group_id: bytes, signer: str, rules: AdmissionRules, known: Knowledge) -> str:
+def examine(group: Group, group_id: bytes, signer: str, rules: AdmissionRules, known: AdmissionLookups) -> str:
     """Return the reason to refuse the group, "" when its rewards can be recomputed. Cheap checks come first."""
     return (
         _wrong_terms(group, signer, rules)
@@ -185,14 +185,14 @@ def _wrong_terms(group: Group, signer: str, rules: AdmissionRules) -> str:
     return "" if _in_vocabulary(group.prompt_ids, rules) and group.prompt_ids else "bad_tokens"
 
 
-def already_here(group: Group, group_id: bytes, known: Knowledge) -> str:
+def already_here(group: Group, group_id: bytes, known: AdmissionLookups) -> str:
     if known.seen(group_id):
         return "duplicate"
     held = known.group_at(group.maker, group.counter)
     return "counter_reused" if held is not None and held != group_id else ""
 
 
-def _wrong_age(group: Group, rules: AdmissionRules, known: Knowledge) -> str:
+def _wrong_age(group: Group, rules: AdmissionRules, known: AdmissionLookups) -> str:
     ages = [age for version in group.versions if (age := known.age_of(version)) is not None]
     if len(ages) < len(group.versions):
         return "unknown_version"
@@ -202,7 +202,7 @@ def _wrong_age(group: Group, rules: AdmissionRules, known: Knowledge) -> str:
     return "too_old" if hides_tokens or min(ages) > rules.max_age else ""
 
 
-def _wrong_lottery(group: Group, rules: AdmissionRules, known: Knowledge) -> str:
+def _wrong_lottery(group: Group, rules: AdmissionRules, known: AdmissionLookups) -> str:
     size = known.group_size(group.versions[0], group.prompt_index) if known.group_size else rules.group_size
     if size is None:
         return "unknown_version"

@@ -73,7 +73,7 @@ MAX_HELD = 1024  # groups that wait for the manifests of their versions
 BATCH = 64  # groups checked together
 
 
-class Arrived(NamedTuple):
+class ArrivedGroup(NamedTuple):
     signed: codec.SignedRecord[Group]
     data: bytes
 
@@ -99,7 +99,7 @@ class AdmissionLoop:
         self._verdicts = verdicts
         self._environment = environment
         self._rules = rules
-        self._known = admission.Knowledge(
+        self._known = admission.AdmissionLookups(
             age_of=versions.age_of,
             seen=groups.has_verdict,
             group_at=groups.at_counter,
@@ -109,7 +109,7 @@ class AdmissionLoop:
         self.max_bytes = admission.max_bytes(rules)
         self._unknown = UnknownVersions(context, learn)
         self._held: dict[asyncio.Task, None] = {}
-        self._arrived: asyncio.Queue[Arrived] = asyncio.Queue(MAX_ARRIVED)
+        self._arrived: asyncio.Queue[ArrivedGroup] = asyncio.Queue(MAX_ARRIVED)
 
     def _lottery(self, worker: str, version: Version, counter: int) -> int:
         return prompt_index(worker, version, counter, self._rules.num_prompts, self._groups.difficulty(version).tickets)
@@ -130,13 +130,13 @@ class AdmissionLoop:
         self._groups.arrived(signed.id)
         unknown = [version for version in signed.record.versions if self._versions.age_of(version) is None]
         if unknown and len(self._held) < MAX_HELD and not self._peers.is_quarantined(signed.signer):
-            learning = self._learn_first(Arrived(signed, data), unknown, (peer, signed.signer))
+            learning = self._learn_first(ArrivedGroup(signed, data), unknown, (peer, signed.signer))
             self._held[task := asyncio.create_task(learning, name="a group of unknown versions")] = None
             task.add_done_callback(lambda done: self._held.pop(done, None))
         else:
-            await self._arrived.put(Arrived(signed, data))
+            await self._arrived.put(ArrivedGroup(signed, data))
 
-    async def _learn_first(self, arrived: Arrived, unknown: Sequence[Version], peers: tuple[str, ...]) -> None:
+    async def _learn_first(self, arrived: ArrivedGroup, unknown: Sequence[Version], peers: tuple[str, ...]) -> None:
         await self._unknown.learn(unknown, tuple(dict.fromkeys(peers)))
         await self._arrived.put(arrived)
 
@@ -152,8 +152,8 @@ class AdmissionLoop:
         await end_tasks(self._held)
         await self._unknown.stop()
 
-    async def _validate(self, batch: Sequence[Arrived]) -> None:
-        examined: list[Arrived] = []
+    async def _validate(self, batch: Sequence[ArrivedGroup]) -> None:
+        examined: list[ArrivedGroup] = []
         for arrived in batch:
             await asyncio.sleep(0)  # examining a large group takes a moment: let other tasks run in between
             signed = arrived.signed
@@ -188,7 +188,7 @@ class AdmissionLoop:
             return any(map(versions.is_better, filter(None, map(versions.tree.find, group.versions))))
         return max(each.step for each in group.versions) > versions.head.step
 
-    async def _conclude(self, examined: Sequence[Arrived], results: Sequence[ScoringResult]) -> None:
+    async def _conclude(self, examined: Sequence[ArrivedGroup], results: Sequence[ScoringResult]) -> None:
         for arrived, result in zip(examined, results, strict=True):
             await asyncio.sleep(0)  # saving a large group takes a moment too
             await self._groups.make_room()
@@ -198,16 +198,16 @@ class AdmissionLoop:
                 verdict = admission.refusal(signed.id, reason)
             if verdict.admitted:
                 self._groups.admit(signed.record, signed.id, arrived.data)
-                self._tell(arrived, verdict)
+                self._notify(arrived, verdict)
             else:
                 self._refuse(arrived, verdict)
 
-    def _refuse(self, arrived: Arrived, verdict: Verdict) -> None:
+    def _refuse(self, arrived: ArrivedGroup, verdict: Verdict) -> None:
         if verdict.reason != "duplicate":
             self._groups.refuse(arrived.signed.id, verdict.reason)
-            self._tell(arrived, verdict)
+            self._notify(arrived, verdict)
 
-    def _tell(self, arrived: Arrived, verdict: Verdict) -> None:
+    def _notify(self, arrived: ArrivedGroup, verdict: Verdict) -> None:
         lag_s = self._context.unix() - arrived.signed.record.made_at
         self._context.measures.record_verdict(verdict.admitted, verdict.reason, lag_s)
         self._verdicts.record_verdict(arrived.signed.signer, verdict)

@@ -68,7 +68,7 @@ class Audits:
         is_scored = any(group_id in table for table in (self._passed, self._disputed, self._vouched))
         return self._is_watched(worker) and not self._is_suspect(worker) and not is_scored
 
-    def told(self, auditor: str, worker: str, group_id: Hash, bet: float) -> None:
+    def record_finding(self, auditor: str, worker: str, group_id: Hash, bet: float) -> None:
         """Take another learner's finding. A lost bet passes the group; with any other, the group is due here."""
         if auditor in self.barred:
             return

@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
-from p2prl.environments.display import Shown, ShownCompletion, Turn, Written, cut_middle, shown_completions
+from p2prl.environments.display import Shown, ShownCompletion, TrainedSample, Turn, cut_middle, shown_completions
 from p2prl.errors import P2prlError, PeerError
 from p2prl.network.transport import MAX_ITEM_BYTES
 from p2prl.records import Group, Name, PeerId, Version, Wire
@@ -37,12 +37,12 @@ class Evaluated(Wire, frozen=True):
     at: Annotated[float, Meta(ge=0, le=2**40)]
     groups: Annotated[tuple[Shown, ...], Meta(max_length=MAX_PROMPTS)]
 
-    def written(self) -> list[Written]:
+    def written(self) -> list[TrainedSample]:
         """Return the groups that can be shown."""
         about = str(self.version), self.version.step, self.maker, self.name, self.at
         groups = (each for each in self.groups if 0 < len(each.answers) <= MAX_COMPLETIONS)
         means = ((sum(one.reward for one in each.answers) / len(each.answers), each) for each in groups)
-        return [Written(*about, mean, each) for mean, each in means if math.isfinite(mean)]
+        return [TrainedSample(*about, mean, each) for mean, each in means if math.isfinite(mean)]
 
 
 async def keep_evaluated(

@@ -105,7 +105,7 @@ class Digests:
         self._peers.heard(peer)
         for offer in reply.offers:
             if offer.header.content_bytes <= max_bytes:
-                self._groups.told(peer, offer.maker, offer.header)
+                self._groups.announced(peer, offer.maker, offer.header)
         versions = self._versions
         if reply.head is not None and versions.may_be_better(reply.manifest_id, reply.num_groups, reply.head):
             versions.heard_of(reply.manifest_id, peer)
@@ -226,9 +226,9 @@ class GroupExchange:
         """Announce groups of this node to the peers that validate them, the leader and the standby."""
         self._again_s = AGAIN_S
         self._groups.announce_at = min(self._groups.announce_at, self._context.now() + AGAIN_S)
-        self._tell(headers, self._validators if validators is None else validators, are_new=validators is None)
+        self._announce_to(headers, self._validators if validators is None else validators, are_new=validators is None)
 
-    def _tell(self, headers: Sequence[GroupHeader], validators: AbstractSet[str], are_new: bool = False) -> None:
+    def _announce_to(self, headers: Sequence[GroupHeader], validators: AbstractSet[str], are_new: bool = False) -> None:
         for validator in sorted(validators):
             self._start(self._announce(validator, headers, are_new), f"announce groups to {validator}")
 
@@ -239,8 +239,8 @@ class GroupExchange:
         for start in range(0, len(headers), HEADERS_PER_ANNOUNCEMENT):
             record = Announcement(context.me, tuple(headers[start : start + HEADERS_PER_ANNOUNCEMENT]))
             try:
-                is_told = delivers and validator not in self._pulling and await self._deliver(validator, record)
-                if not is_told and await self._call(validator, ANNOUNCE, record) is None:
+                is_delivered = delivers and validator not in self._pulling and await self._deliver(validator, record)
+                if not is_delivered and await self._call(validator, ANNOUNCE, record) is None:
                     await context.transport.publish(ANNOUNCE, context.sign_record(record))
             except PeerError as error:
                 context.log.blame(error, validator)
@@ -279,7 +279,7 @@ class GroupExchange:
         """Announce the waiting groups but those of the last `fresh_s` seconds, which were announced when they were made."""
         now = self._context.unix()  # a group from the future means that the clock was set back
         older = [row.header for row in self._groups.waiting() if not now - fresh_s < row.made_at <= now]
-        self._tell(older, self._validators)
+        self._announce_to(older, self._validators)
 
     def _on_gossip(self, publisher: str, data: bytes) -> None:
         signed = codec.verify_record(data, Announcement, self._context.swarm, owner=lambda record: record.maker)

@@ -172,7 +172,9 @@ class PullQueue:
         """Take an announcement; return the headers that are new."""
         return self._learn(announcement.maker, announcement.headers, now, announcement.maker)
 
-    def told(self, holder: str, worker: str, headers: Iterable[GroupHeader], now: float) -> tuple[GroupHeader, ...]:
+    def announced(
+        self, holder: str, worker: str, headers: Iterable[GroupHeader], now: float
+    ) -> tuple[GroupHeader, ...]:
         """Take `worker`'s groups that `holder` offered in a digest exchange, as a source in case the worker fails."""
         return self._learn(worker, headers, now, holder)
 

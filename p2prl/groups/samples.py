@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
-from p2prl.environments.display import Reading, Written, readable
+from p2prl.environments.display import Reading, TrainedSample, readable
 from p2prl.errors import PeerError
 from p2prl.groups.eval_samples import MAX_BYTES, Evaluated, read_evaluated, shown_group
 from p2prl.groups.exchange import GroupExchange
@@ -175,7 +175,7 @@ class SampleReader:
     def _verify_record(self, body: bytes) -> codec.SignedRecord[Group]:
         return codec.verify_record(body, Group, self._context.swarm, owner=lambda group: group.maker)
 
-    async def _written(self, groups: Iterable[Group], task: str, limit: int) -> tuple[Written, ...]:
+    async def _written(self, groups: Iterable[Group], task: str, limit: int) -> tuple[TrainedSample, ...]:
         """Return the first `limit` groups with these texts; an empty `task` fits all."""
         names = self._names()
         found = []
@@ -193,5 +193,5 @@ class SampleReader:
             version = group.versions[0]
             name = names.get(group.maker) or friendly_name(group.maker)
             at = group.made_at if math.isfinite(group.made_at) else 0.0
-            found.append(Written(str(version), version.step, group.maker, name, at, reward_mean(group), shown))
+            found.append(TrainedSample(str(version), version.step, group.maker, name, at, reward_mean(group), shown))
         return tuple(found)

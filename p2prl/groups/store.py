@@ -181,9 +181,9 @@ class Groups:
         """Take an announcement; return how many of its groups were known before."""
         return len(announcement.headers) - len(self._queue.heard(announcement, self._context.now()))
 
-    def told(self, holder: str, worker: str, header: GroupHeader) -> None:
+    def announced(self, holder: str, worker: str, header: GroupHeader) -> None:
         """Take a group that a peer other than its worker offers."""
-        self._queue.told(holder, worker, (header,), self._context.now())
+        self._queue.announced(holder, worker, (header,), self._context.now())
 
     def to_pull(self, limit: int, is_new: IsNew, owner_of: Owner, busy: Container[str] = ()) -> tuple[Pull, ...]:
         return self._queue.to_pull(self._context.now(), limit, is_new, owner_of, busy)

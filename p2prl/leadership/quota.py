@@ -58,7 +58,7 @@ class Quota(NamedTuple):
         return proven, new
 
 
-class Found(msgspec.Struct, frozen=True):
+class Supply(msgspec.Struct, frozen=True):
     """The supply of groups that a learner found when it was free for a step.
 
     `spare` is the number of groups beyond the `wanted` ones of a step, below 0 where some were missing, and `before` that
@@ -87,7 +87,7 @@ def with_floor(allowance: Quota, learner: LearnerSection, num_workers: int) -> Q
     return Quota(max(allowance.proven, share), max(allowance.new, share / NEWCOMER_ONE_IN))
 
 
-def after_step(each: float, found: Found, max_age: int) -> float:
+def after_step(each: float, found: Supply, max_age: int) -> float:
     """Return what one worker may have in flight from now on.
 
     A change has its effect after about `age` versions. So it is made in parts, and it is smaller while the groups to spare
@@ -117,7 +117,7 @@ class Demand:
         self._expired = set[bytes]()
         self._challengers = 0.0
         self._waits_since: float | None = None
-        self._told = deque[Quota](maxlen=1 + learner.max_age)  # under the last versions, the newest first
+        self._announced = deque[Quota](maxlen=1 + learner.max_age)  # under the last versions, the newest first
 
     def free(self, num_proven: int, num_new: int) -> None:
         """Take the numbers of groups that a step may use. Only the first call after a step counts, before any waiting."""
@@ -159,7 +159,7 @@ class Demand:
         self._before = found
         learner = self._learner
         wanted = self._learner.groups_per_step
-        supply = Found(
+        supply = Supply(
             spare=found.proven - self._challengers,
             before=last.proven - self._challengers,
             wanted=wanted,
@@ -170,17 +170,19 @@ class Demand:
         )
         self._expired = set()
         proven = after_step(before.proven, supply, learner.max_age)
-        new = after_step(before.new, Found(found.new, last.new, wanted / NEWCOMER_ONE_IN, age, waited), learner.max_age)
+        new = after_step(
+            before.new, Supply(found.new, last.new, wanted / NEWCOMER_ONE_IN, age, waited), learner.max_age
+        )
         # Groups are missing because of the quota under which they were sampled: a rise since then is still on its way.
-        self._told.appendleft(before)
-        then = self._told[min(round(age), len(self._told) - 1)]
+        self._announced.appendleft(before)
+        then = self._announced[min(round(age), len(self._announced) - 1)]
         least = 1 / THOUSANDTHS
         proven = min(proven, max(before.proven, MAX_AHEAD * then.proven))
         proven = max(least, min(proven, learner.max_quota))
         return Quota(proven, max(least, min(new, proven, learner.max_in_flight)))
 
 
-class Places:
+class InFlightSlots:
     """Turns a quota into whole groups. With 2.4 a worker has 2 in flight all the time, and a third 40 % of the time.
 
     `chance` (0 to 1) differs between workers, so that they don't all begin at once.

@@ -46,7 +46,7 @@ class LeaseTopics:
         self._context = context
         self._handler = handler
         self._hears_all = False
-        self._told: tuple[Lease, float] | None = None  # the last lease for everybody, and when it was sent
+        self._announced: tuple[Lease, float] | None = None  # the last lease for everybody, and when it was sent
         self._pause_s = PAUSE_S
         if context.rosters.founder:
             context.transport.subscribe(
@@ -65,10 +65,12 @@ class LeaseTopics:
         """Publish our lease. A failure is logged. After a head that `is_quick`, nodes ask each other for newer ones."""
         topics = {VOTERS: signed}
         now = self._context.now()
-        if self._context.rosters.founder and (self._told is None or is_news(*self._told, lease, now, self._pause_s)):
-            is_new = self._told is None or self._told[0].manifest_id != lease.manifest_id
+        if self._context.rosters.founder and (
+            self._announced is None or is_news(*self._announced, lease, now, self._pause_s)
+        ):
+            is_new = self._announced is None or self._announced[0].manifest_id != lease.manifest_id
             self._pause_s = REPEAT_S if is_quick(head) and is_new else PAUSE_S
-            self._told = lease, now
+            self._announced = lease, now
             topics[EVERYBODY] = compressed(signed, self._context.swarm, self._context.me)
         for topic, data in topics.items():
             try:
@@ -90,11 +92,11 @@ def decompressed(data: bytes, swarm: bytes, publisher: str) -> bytes:
         raise BadRecord(f"sent a damaged lease: {error}", peer=publisher) from None
 
 
-def is_news(told: Lease, told_at: float, lease: Lease, now: float, pause_s: float = PAUSE_S) -> bool:
-    """Whether everybody should hear this lease, after the one that they were told at `told_at`."""
-    if lease.resigns or (lease.term, lease.standby) != (told.term, told.standby):
+def is_news(announced: Lease, announced_at: float, lease: Lease, now: float, pause_s: float = PAUSE_S) -> bool:
+    """Whether everybody should hear this lease, after the one that they were told at `announced_at`."""
+    if lease.resigns or (lease.term, lease.standby) != (announced.term, announced.standby):
         return True
-    return now - told_at >= (REPEAT_S if lease.manifest_id == told.manifest_id else pause_s)
+    return now - announced_at >= (REPEAT_S if lease.manifest_id == announced.manifest_id else pause_s)
 
 
 STARVED_S = 60.0  # without a byte of a version that the leader names
@@ -262,12 +264,12 @@ class Leadership:
         began = self._context.now()
         while True:
             self._decide(ballot.Tick(self._facts()))
-            self._tell_of_silence(began)
+            self._warn_of_silence(began)
             self._look_for_versions()
             self._topics.look()
             await asyncio.sleep(TICK_S)
 
-    def _tell_of_silence(self, began: float) -> None:
+    def _warn_of_silence(self, began: float) -> None:
         """Say that no learner is heard. Peers that show a newcomer an old swarm can't sign its learners' leases."""
         heard_at = self._fresh_at
         rosters = self._context.rosters
@@ -381,7 +383,7 @@ class Leadership:
 
     def _renew(self, term: int, sequence: int, resigns: bool) -> None:
         versions = self._versions
-        self._peers.num_told = 0  # we lead: we count
+        self._peers.num_by_leader = 0  # we lead: we count
         allowance, new_allowance = self.allowance().in_lease()
         lease = Lease(
             term=term,
@@ -435,7 +437,7 @@ class Leadership:
                 self._fresh_at = self._context.now()
             self.members = lease.members
             self._quota = Quota.of(lease)
-            self._peers.num_told = lease.num_nodes
+            self._peers.num_by_leader = lease.num_nodes
         self._versions.heard_of(lease.manifest_id, lease.leader)
 
     def _verified(self, data: bytes) -> Lease:

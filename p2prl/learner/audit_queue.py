@@ -122,7 +122,7 @@ class AuditQueue:
             leads = self._versions.leader == self._context.me
             for group_id in self._due - set(self._waiting(self._due) if leads else ()):
                 self._forget(group_id)
-            self._tell_owner()
+            self._warn_owner()
             if not (await self._rebuild_next() or await self._roll()):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_S):
@@ -159,7 +159,7 @@ class AuditQueue:
     def _is_spent(self, is_cheap: bool) -> bool:
         return self._context.now() < self._spent_until[is_cheap]
 
-    def _tell_owner(self) -> None:
+    def _warn_owner(self) -> None:
         if len(self._postponed) >= NOTICE_FROM:
             text = "groups of new members fail their audits or are expensive to audit, so all new members wait longer"
             self._context.log.notice(NOTICE, text, "training goes on; `p2prl peers` shows whose groups are refused")

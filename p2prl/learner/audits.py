@@ -31,7 +31,7 @@ from p2prl.trainer.protocol import Audited
 from p2prl.versions.store import Versions
 
 ASK = "to_audit"
-TELL = "audited"
+REPORT = "audited"
 MAX_SEARCHED = 1024  # waiting groups, in one call
 
 
@@ -60,7 +60,7 @@ class DelegatedAudits:
         self._asked_at = b""  # a head
         self.in_step: Collection[Hash] = ()  # groups that this node trains on now
         context.transport.serve(ASK, self._on_ask)
-        context.transport.serve(TELL, self._on_findings)
+        context.transport.serve(REPORT, self._on_findings)
 
     async def help(self, score: Callable[[StepInput], Awaitable[object]]) -> None:
         """Audit some groups for the leader, once for each head. The trainer process must hold the head."""
@@ -91,8 +91,8 @@ class DelegatedAudits:
             if isinstance(reply, Audited) and not reply.missing:
                 findings = Findings(tuple(zip(groups, map(log_bet, reply.evidence), strict=True)))
                 for group_id, bet in findings.bets:  # this node may lead next
-                    self._verdicts.audits.told(context.me, groups[group_id].maker, group_id, bet)
-                await context.transport.call(leader, TELL, codec.encode(findings), timeout_s=2.0)
+                    self._verdicts.audits.record_finding(context.me, groups[group_id].maker, group_id, bet)
+                await context.transport.call(leader, REPORT, codec.encode(findings), timeout_s=2.0)
         except PeerError as error:
             if error.code != "unknown_method":
                 context.log.blame(error, leader)
@@ -118,7 +118,7 @@ class DelegatedAudits:
         delegated = self._delegated.pop(peer, {})
         for group_id, bet in codec.decode(body, Findings).bets:
             if worker := delegated.pop(group_id, ""):
-                self._verdicts.audits.told(peer, worker, group_id, bet)
+                self._verdicts.audits.record_finding(peer, worker, group_id, bet)
         return b""
 
 
@@ -137,7 +137,7 @@ class WorkerSuspicion:
     def __init__(self, me: str, verdicts: Verdicts) -> None:
         self._me = me
         self._verdicts = verdicts
-        self._told = LogprobCheck()
+        self._claimed = LogprobCheck()
         self._watched: dict[str, int] = {}  # workers, with the groups that are left
         self._suspect: set[Hash] = set()  # groups of this round
         self._scored: dict[Hash, Sequence[float]] = {}
@@ -146,10 +146,10 @@ class WorkerSuspicion:
         self._suspect = set()
         self._scored = {}
 
-    def is_to_score(self, unit: StepInput, told: Ratios) -> bool:
+    def is_to_score(self, unit: StepInput, claimed: Ratios) -> bool:
         """Take the log ratios that a partial gradient tells, and return whether the leader must have its own."""
-        for group, group_id, ratios in zip(unit.groups, unit.group_ids, told, strict=False):
-            if self._told.is_implausible(group.maker, ratios):
+        for group, group_id, ratios in zip(unit.groups, unit.group_ids, claimed, strict=False):
+            if self._claimed.is_implausible(group.maker, ratios):
                 self._suspect.add(group_id)
         return not self._suspect.isdisjoint(unit.group_ids) or any(
             group.maker in self._watched for group in unit.groups
@@ -162,9 +162,9 @@ class WorkerSuspicion:
         """Test the workers of a step that was made. Without receipts, the leader computed all of it."""
         ours = [each.member == self._me for each in receipts for _ in range(each.num_groups)] or [True] * len(reported)
         suspects = []
-        for group, group_id, told, is_ours in zip(step.groups, step.group_ids, reported, ours, strict=True):
+        for group, group_id, claimed, is_ours in zip(step.groups, step.group_ids, reported, ours, strict=True):
             worker = group.maker
-            ratios = told if is_ours else self._scored.get(group_id, ())
+            ratios = claimed if is_ours else self._scored.get(group_id, ())
             if is_ours or worker in self._watched or after(-math.inf, ratios) > LOG_LIMIT:
                 self._verdicts.check_logprobs(worker, group_id, ratios)
             if worker in self._watched:

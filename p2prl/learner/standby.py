@@ -177,19 +177,19 @@ class Standby:
         max_bytes = SIZE * self._versions.max_bytes
         if context.pause.disk_full or not (reply := await context.transport.call(leader, CHECKPOINT, b"")):
             return False
-        told = codec.decode(reply, protocol.Manifest)
-        if self._versions.age_of(told.version) is None or told.version.step > self._versions.head.step:
+        offered = codec.decode(reply, protocol.Manifest)
+        if self._versions.age_of(offered.version) is None or offered.version.step > self._versions.head.step:
             return False  # the learner would make the steps up to a later checkpoint twice
-        data, manifest = protocol.paths_of(context.home.checkpoints, told.version)
-        items = context.transport.stream(leader, OPTIMISER, codec.encode(told.version), max_bytes=max_bytes)
+        data, manifest = protocol.paths_of(context.home.checkpoints, offered.version)
+        items = context.transport.stream(leader, OPTIMISER, codec.encode(offered.version), max_bytes=max_bytes)
         data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        await receive(items, leader, told.data_hash, data)
+        await receive(items, leader, offered.data_hash, data)
         await asyncio.to_thread(
-            manifest.write_bytes, msgspec.json.encode(msgspec.structs.replace(told, data=data.name))
+            manifest.write_bytes, msgspec.json.encode(msgspec.structs.replace(offered, data=data.name))
         )
         await asyncio.to_thread(protocol.prune, data.parent)
-        self._newest, self.copied = told.version, None if self._is_alone else told.version
-        context.log.info("copied the leader's optimiser", version=str(told.version))
+        self._newest, self.copied = offered.version, None if self._is_alone else offered.version
+        context.log.info("copied the leader's optimiser", version=str(offered.version))
         return True
 
     # -- the leader -------------------------------------------------------------------------------------------------

@@ -247,7 +247,7 @@ class Node:
         self._server = Server(app, self._web_socket)
         await self._server.start()
         write_node_file(context.home, self.url)
-        context.log.tell_found()
+        context.log.log_found()
         self.loops.supervisor.start("limits", self._sensors.run)
         self.loops.supervisor.start("share", self._throttle.run)
         await self.loops.start()

@@ -29,7 +29,7 @@ from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape, quote
 from p2prl.versions.sync.model_files import fetch_files, fetch_list
-from p2prl.versions.transfer.transfer import Surroundings
+from p2prl.versions.transfer.transfer import DownloadContext
 from p2prl.versions.weight_files import wrong_state
 
 METHOD = "p2prl/data"
@@ -203,7 +203,7 @@ async def _take_model(
         size = files.num_bytes
         check_needs([(home.models, size), versions_need(home.cache, size)])
         say(f"downloading the model {recipe.model.source} from peers: {size / 1e6:,.0f} MB")
-        paths = await fetch_files(transport, files, peers, parts, Surroundings(blame=blame, progress=_progress(say)))
+        paths = await fetch_files(transport, files, peers, parts, DownloadContext(blame=blame, progress=_progress(say)))
     except PeerError as error:
         say(f"the model does not come from peers ({str(error)[:200]}); trying its source")
         return False
@@ -225,7 +225,7 @@ async def _take_start(
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.parent.files), lambda error: None)
         check_needs([(home.cache, files.num_bytes)])
         say(f"downloading version {recipe.start.step}, where this recipe starts: {files.num_bytes / 1e6:,.0f} MB")
-        paths = await fetch_files(transport, files, peers, parts, Surroundings(blame=blame, progress=_progress(say)))
+        paths = await fetch_files(transport, files, peers, parts, DownloadContext(blame=blame, progress=_progress(say)))
     except PeerError as error:
         blame(error)
         return

@@ -207,8 +207,8 @@ class Versions:
 
     def start_score(self) -> float | None:
         """Return the held-out reward of the version that the recipe starts from."""
-        told = self.chain[-1].metrics.get("eval_base", math.nan) if self.chain else math.nan
-        return told if math.isfinite(told) else self.scores().get(self.base.step)
+        published = self.chain[-1].metrics.get("eval_base", math.nan) if self.chain else math.nan
+        return published if math.isfinite(published) else self.scores().get(self.base.step)
 
     def best(self) -> tuple[int, float]:
         """Return the step with the highest reward on held-out prompts, among those whose weights are here, and the reward."""

@@ -91,12 +91,12 @@ class Succession:
         self._demands: dict[bytes, str] = {}  # results of `needs_consent`, by swarm
 
     async def run(self) -> None:
-        told = set(self._context.lineage.links)
+        announced = set(self._context.lineage.links)
         while True:
             await self._listen()
             target = await self._target()
-            if told != (known := set(self._context.lineage.links)):
-                told = known
+            if announced != (known := set(self._context.lineage.links)):
+                announced = known
                 await self.exchange.tell()
             if target is not None:
                 await self._linger(target)

@@ -27,7 +27,7 @@ FIRST_RELEASE = "0.3.0"  # that can follow a successor
 MAX_BYTES = 128 * 2**20
 PATIENCE_S = 20.0  # for one peer; what it has sent by then is kept
 ITEM_S = 3.0
-MAX_TOLD = 64
+MAX_NOTIFIED = 64
 MAX_SKIPPED = 16
 
 
@@ -83,7 +83,7 @@ class LineageExchange:
         if request.root != self._context.recipe.root_id:
             return
         theirs = set(request.known)
-        if theirs.difference(self._known()) and len(self._ahead) < MAX_TOLD:
+        if theirs.difference(self._known()) and len(self._ahead) < MAX_NOTIFIED:
             self._ahead[peer] = None
         yield self._context.swarm
         for link in sorted(self._lineage.links.values(), key=lambda link: -link.recipe.parent.generation):
@@ -105,7 +105,7 @@ class LineageExchange:
     async def tell(self) -> None:
         """Show our successors to the swarm's live peers, which then ask for those that they lack."""
         peers = self._able(self._peers.others())
-        await self.ask(self._random.sample(peers, min(MAX_TOLD, len(peers))))
+        await self.ask(self._random.sample(peers, min(MAX_NOTIFIED, len(peers))))
 
     def _able(self, peers: Iterable[str]) -> list[str]:
         infos = self._peers.infos()

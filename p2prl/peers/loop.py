@@ -74,7 +74,7 @@ MAX_SORTED = 1024  # unknown peers; their order only makes simulations repeatabl
 WELL_KNOWN = 64
 FEW_GREETED = 2  # a voter that knows so many peers meets few more in a round, unless they vote
 MAX_OTHER_SWARMS = 1024
-TOLD = 6  # peers that a node tells of a new roster
+NUM_NOTIFIED = 6  # peers that a node tells of a new roster
 
 
 class Pong(Wire, frozen=True):
@@ -103,7 +103,7 @@ class PeersLoop:
         self.reports: list[JoinReport] = []
         self._rosters = RosterExchange(context)
         self._random = random.Random(context.me)
-        self._told_roster = context.rosters.mark
+        self._announced_roster = context.rosters.mark
         self._news = b""  # the mark of a roster of which peers are told
         self._met: dict[str, bool] = {}  # peers that had our hello; False: their release knows no pings
         context.transport.serve(HELLO, self.on_hello)
@@ -243,9 +243,9 @@ class PeersLoop:
         if "clock_skew" in context.log.notices and self._round % REMEASURE_EVERY == 0:
             # The wrong clock may be a peer's, which is right or gone by now, and which no round calls.
             greeted = (*greeted, *[*self._offsets, *self._peers.others()][:1])
-        if self._tells_roster():
+        if self._announces_roster():
             others = self._peers.others()
-            greeted = (*greeted, *self._random.sample(others, min(TOLD, len(others))))
+            greeted = (*greeted, *self._random.sample(others, min(NUM_NOTIFIED, len(others))))
         self._round += 1
         return greeted
 
@@ -270,11 +270,11 @@ class PeersLoop:
             ]
         return (*new, *self._peers.to_greet(self._round))[:MAX_GREETED]
 
-    def _tells_roster(self) -> bool:
+    def _announces_roster(self) -> bool:
         """Whether this node has a new roster, of which a few peers are told in this round."""
-        before = self._told_roster
-        self._told_roster = self._context.rosters.mark
-        self._news = self._told_roster if before != self._told_roster else b""
+        before = self._announced_roster
+        self._announced_roster = self._context.rosters.mark
+        self._news = self._announced_roster if before != self._announced_roster else b""
         return bool(self._news)
 
     async def _greet(self, peer: str) -> Hello | None:

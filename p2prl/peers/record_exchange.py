@@ -52,7 +52,7 @@ class RecordExchange:
         self._about: PeerInfo | None = None  # what our record says, without the version held, which pings tell
         self.sequence = 0  # rises when that changes
         self._published_at = -math.inf
-        self._told = True  # whether this node was at work
+        self._was_working = True  # whether this node was at work
         self._records: dict[str, bytes] = {}  # as last read from the directory
         self._read_at = -math.inf
         self._read_pause_s = FIRST_PAUSE_S
@@ -68,7 +68,7 @@ class RecordExchange:
             self._about, self.sequence = about, self.sequence + 1
         if context.now() - self._read_at >= self._pause_s():
             await self._read()
-        is_news = context.can_learn and self._told != (context.pause.rest is None)
+        is_news = context.can_learn and self._was_working != (context.pause.rest is None)
         if self._is_listed() and is_due(context.now(), self._published_at, is_news):
             await self.publish()
 
@@ -100,9 +100,9 @@ class RecordExchange:
         try:
             if await transport.put(DIRECTORY, signed, ttl_s=TTL_S):
                 self._published_at = self._context.now()
-                if self._told != works and self._context.can_learn:
+                if self._was_working != works and self._context.can_learn:
                     await transport.publish(RECORD, signed)
-                self._told = works
+                self._was_working = works
         except PeerError as error:
             self._context.log.blame(error)
 

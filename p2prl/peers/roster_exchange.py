@@ -9,7 +9,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from p2prl.core.context import NodeContext
-from p2prl.core.roster import MAX_TWINS, Taken
+from p2prl.core.roster import MAX_TWINS, RosterOutcome
 from p2prl.errors import BadRecord
 from p2prl.records import Wire
 from p2prl.runtime import codec
@@ -63,14 +63,14 @@ class RosterExchange:
             self._took(self._rosters.look())
             self._remind()
 
-    def _took(self, taken: Taken | None) -> None:
+    def _took(self, taken: RosterOutcome | None) -> None:
         log = self._context.log
         rosters = self._rosters
-        if taken in (Taken.NEW, Taken.TWIN):
+        if taken in (RosterOutcome.NEW, RosterOutcome.TWIN):
             log.info("roster", number=rosters.number, learners=len(rosters.learners()))
-        if taken is Taken.NEW:
+        if taken is RosterOutcome.NEW:
             log.clear("roster_twice")
-        elif taken is Taken.TWIN:
+        elif taken is RosterOutcome.TWIN:
             text = f"the founder signed two different rosters with number {rosters.number}; all nodes merge them"
             log.notice("roster_twice", text, "the founder should look at it (p2prl swarm roster) and sign another")
 

@@ -45,7 +45,7 @@ class Peers:
         self._reputations = Reputations({peer: Standing(*rest) for peer, *rest in rows})
         self.joined = False
         self.num_listed = 0  # members of the swarm, as the directory tells
-        self.num_told = 0  # the same as the leader counts them; 0 while we lead
+        self.num_by_leader = 0  # the same as the leader counts them; 0 while we lead
         self.skew_s = 0.0  # this machine's clock minus the swarm's
         self.reachability = "unknown"  # of this node's port from outside: yes or no
 
@@ -65,7 +65,7 @@ class Peers:
 
     def num_members(self) -> int:
         """Return the size of the swarm, this node included: an estimate where it is large."""
-        return self.num_told or max(len(self.live()), self.num_listed)
+        return self.num_by_leader or max(len(self.live()), self.num_listed)
 
     def heard(self, peer: str) -> None:
         self._members.heard(peer, self._context.now())

@@ -26,7 +26,7 @@ from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.replay import num_places
 from p2prl.groups.store import Groups
-from p2prl.leadership.quota import Places
+from p2prl.leadership.quota import InFlightSlots
 from p2prl.leadership.state import REPEAT_S, Leadership
 from p2prl.records import Group, Prompt, Version
 from p2prl.rollout import sampler
@@ -78,7 +78,7 @@ class RolloutLoop:
         self._loaded_at = -math.inf
         self._max_versions = MAX_AUDITED_VERSIONS if context.recipe.sampling.is_verifiable else MAX_FREE_VERSIONS
         self._batch_s = math.inf  # that the last batch took the engine
-        self._places = Places(blake3(context.me.encode()).digest()[0] / 256)
+        self._places = InFlightSlots(blake3(context.me.encode()).digest()[0] / 256)
         self._heard_by = context.now() + 1.5 * REPEAT_S  # a leader, if there is one
         self.waiting = ""  # why nothing is sampled, for the status
         self.num_tokens = 0  # sampled since the start

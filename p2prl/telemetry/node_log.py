@@ -68,10 +68,10 @@ class NodeLog:
         self.notices[code] = Notice(level, message, fix, known.since if known else self._clock.unix())
 
     def found(self, code: str, message: str, fix: str) -> None:
-        """Keep a notice that comes before the log file is open; `tell_found` logs it later."""
+        """Keep a notice that comes before the log file is open; `log_found` logs it later."""
         self.notices[code] = Notice("warning", as_typed(message), as_typed(fix), self._clock.unix())
 
-    def tell_found(self) -> None:
+    def log_found(self) -> None:
         for code, notice in self.notices.items():
             self._write(notice.level, notice.message, {"code": code, "fix": notice.fix})
 

@@ -48,7 +48,7 @@ MAX_BESIDE = 4096
 MAX_BESIDE_BYTES = 16 * 2**20  # for all side branches except the followed one
 
 
-class Beside(msgspec.Struct, frozen=True):
+class SideManifest(msgspec.Struct, frozen=True):
     """A manifest that is not on the head's chain."""
 
     parent_id: bytes
@@ -69,7 +69,7 @@ def milestone_before(step: int) -> int:
     return max(last - last % MILESTONE_EVERY, 1 << last.bit_length() >> 1)
 
 
-def surplus(beside: Mapping[bytes, Beside], spared: AbstractSet[bytes]) -> list[bytes]:
+def surplus(beside: Mapping[bytes, SideManifest], spared: AbstractSet[bytes]) -> list[bytes]:
     """Return the worst manifests over the limits, leaf by leaf, so that the other branches stay connected.
 
     `spared` are always kept. This set must include the ancestors of its members.
@@ -118,7 +118,7 @@ def newest(
 MAX_BRANCH_BYTES = 256 * 2**20  # for the manifests of one followed branch
 
 
-class Known(NamedTuple):
+class KnownManifest(NamedTuple):
     """A manifest in memory, decoded and signed."""
 
     manifest: Manifest
@@ -153,7 +153,7 @@ class Versions:
         self.base = recipe.start
         self._base_path = base_path
         self.tree = VersionTree(self.base, max_batch=recipe.learner.max_groups)
-        self.known: dict[bytes, Known] = {}  # the newest manifests of the chain, and side branches
+        self.known: dict[bytes, KnownManifest] = {}  # the newest manifests of the chain, and side branches
         self.head_id = ZERO_HASH
         self.following: set[bytes] = set()  # heads being followed: their branches are not dropped
         self.max_bytes = routes.MAX_VERSION_BYTES
@@ -233,13 +233,13 @@ class Versions:
             counting = filter(
                 self.tree.counts, () if self._context.rosters.has_stopped else self.tree.ancestors(self.head_id)
             )
-            self.candidates.told(next(counting, roster.go_on_from), "", self.leader)
+            self.candidates.announced(next(counting, roster.go_on_from), "", self.leader)
             self.news.set()
 
     def heard_of(self, manifest_id: bytes, holder: str) -> None:
         """Note that a peer has this head; it is followed if it is better than ours."""
         if holder != self._context.me and manifest_id not in (ZERO_HASH, self.head_id):
-            self.candidates.told(manifest_id, holder, self.leader)
+            self.candidates.announced(manifest_id, holder, self.leader)
             self.news.set()
 
     def prefer(self, leader: str) -> None:
@@ -269,7 +269,7 @@ class Versions:
             workers=[tag for manifest in counted for tag in manifest.makers],
             is_reset=is_reset,
         )
-        self._tell(move)
+        self._notify(move)
         self.table.save_head(manifest_id)
         if self.head_counts:
             self._context.log.clear("going_back")
@@ -284,7 +284,7 @@ class Versions:
         """Call `on_move` with each new head, before that is saved and after earlier subscribers."""
         self._subscribers.append(on_move)
 
-    def _tell(self, move: HeadMove) -> None:
+    def _notify(self, move: HeadMove) -> None:
         for on_move in self._subscribers:
             on_move(move)
 
@@ -306,7 +306,7 @@ class Versions:
     def restore_manifest(self, manifest_id: bytes, manifest: Manifest, signed: bytes, after: bytes) -> None:
         """Take a manifest that an earlier run has checked and saved. Raises BadRecord, or MissingParent."""
         self.tree.add(manifest_id, manifest, after)
-        self.known[manifest_id] = Known(manifest, signed)
+        self.known[manifest_id] = KnownManifest(manifest, signed)
 
     def restore_head(self, manifest_id: bytes) -> None:
         self.head_id = manifest_id
@@ -381,7 +381,7 @@ class Versions:
         if not is_same_term and not after:
             check_mandate(manifest, self._context.swarm)
         if self.tree.add(manifest_id, manifest, after):
-            self.known[manifest_id] = Known(manifest, signed)
+            self.known[manifest_id] = KnownManifest(manifest, signed)
             term = manifest.version.term
             if term > max((known for known, _ in self.term_changes), default=0):
                 self.term_changes = [*self.term_changes[-99:], (term, self._context.unix())]
@@ -430,7 +430,7 @@ class Versions:
             before = self.tree.link(manifest_id).parent_id
             after = b"" if before == manifest.parent_id else before
             self.table.save(manifest_id, self.known[manifest_id].signed, version.term, version.step, after)
-            self._tell(HeadMove(trained=manifest.group_ids, screened_out=manifest.screened_out))
+            self._notify(HeadMove(trained=manifest.group_ids, screened_out=manifest.screened_out))
         self.table.save_head(self.head_id)
 
     def prune(self) -> None:
@@ -446,10 +446,10 @@ class Versions:
 
     def limit_branches(self) -> None:
         """Drop the weakest side branches over the memory limit."""
-        beside: dict[bytes, Beside] = {}
+        beside: dict[bytes, SideManifest] = {}
         for name, known in self.known.items():
             if name in self.tree and not self.tree.is_on_chain(self.head_id, name):
-                beside[name] = Beside(self.tree.link(name).parent_id, self.tree.key(name), len(known.signed))
+                beside[name] = SideManifest(self.tree.link(name).parent_id, self.tree.key(name), len(known.signed))
         spared: set[bytes] = set()
         for head in self.following & beside.keys():
             branch = {name for name in self.tree.ancestors(head) if name in beside}

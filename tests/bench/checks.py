@@ -89,7 +89,7 @@ class Round:
 
     def admit(self, signed: Sequence[bytes]) -> None:
         """Check signatures, rules and rewards, as a learner does with each group."""
-        known = admission.Knowledge(
+        known = admission.AdmissionLookups(
             age_of=lambda version: 0,
             seen=lambda group_id: False,
             group_at=lambda maker, counter: None,

@@ -147,7 +147,7 @@ def group_calls(stores: Stores) -> dict[str, Callable[[], object]]:
     def take_offers() -> None:
         offered = offers.pop()
         for header in offered.headers:
-            groups.told(offered.maker, offered.maker, header)
+            groups.announced(offered.maker, offered.maker, header)
 
     return {
         "groups to pull": lambda: groups.to_pull(next(limits), peers.is_new, peers.limit_key),
@@ -169,7 +169,7 @@ def large_calls(stores: Stores) -> dict[str, Callable[[], object]]:
     answer = Trajectory(factories.completion(*range(70_000, 74_095), factories.END_ID), 1.0)
     group = factories.group(trajectories=(answer,) * 16, sampling=sampling)
     group_id, data = factories.signed(group)
-    known = admission.Knowledge(lambda _: 0, lambda _: False, lambda *_: None, lambda *_: group.prompt_index)
+    known = admission.AdmissionLookups(lambda _: 0, lambda _: False, lambda *_: None, lambda *_: group.prompt_index)
     assert not (reason := admission.examine(group, group_id, group.maker, rules, known)), reason
     ids = (codec.content_hash(b"large %d" % number) for number in itertools.count())
     payload = codec.encode(group)

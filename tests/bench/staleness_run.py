@@ -186,7 +186,7 @@ class Buffer:
         self._chain, self._head = VersionTree(base), BASE_ID
         self._waiting: dict[bytes, tuple[Group, float]] = {}
         self._counters: dict[tuple[str, int], bytes] = {}
-        self._known = admission.Knowledge(
+        self._known = admission.AdmissionLookups(
             age_of=lambda version: self._chain.age(self._head, version),
             seen=lambda group_id: group_id in self._waiting or group_id in self._chain.trained(self._head),
             group_at=lambda maker, counter: self._counters.get((maker, counter)),

@@ -20,7 +20,7 @@ from p2prl.network.addresses import peer_of
 from p2prl.records import PIECE_BYTES, Content
 from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import HAVE, HaveRequest
-from p2prl.versions.transfer.transfer import Surroundings, fetch
+from p2prl.versions.transfer.transfer import DownloadContext, fetch
 from tests.bench import bare_hivemind
 from tests.bench.measuring import read_plan, run, say
 from tests.bench.processes import cost
@@ -51,11 +51,11 @@ class Fetcher:
         for peer in peers:
             await self.transport.call(peer, BEHAVE, msgspec.json.encode(behaviour))
 
-    async def timed(self, count: int, node: Surroundings | None = None) -> float:
+    async def timed(self, count: int, node: DownloadContext | None = None) -> float:
         """MiB a second from the first `count` holders."""
         started = time.perf_counter()
         path = await fetch(
-            self.transport, self._content, lambda: self.peers[:count], self.folder, node=node or Surroundings()
+            self.transport, self._content, lambda: self.peers[:count], self.folder, node=node or DownloadContext()
         )
         took_s = time.perf_counter() - started
         if path.stat().st_size != self._content.content_bytes:
@@ -139,7 +139,7 @@ async def faults(fetcher: Fetcher, pid: int) -> Faults:
             killed = True
             os.kill(pid, signal.SIGKILL)
 
-    rate = await fetcher.timed(4, Surroundings(blame=blamed.append, progress=progress))
+    rate = await fetcher.timed(4, DownloadContext(blame=blamed.append, progress=progress))
     return Faults(rate, tuple(sorted({fetcher.peers.index(error.peer) for error in blamed})), killed)
 
 

@@ -63,7 +63,7 @@ class _Swarm:
         self._demand = quota.Demand(recipe.learner)
         self._screener = Screener(recipe.learner)
         self._allowance = quota.first(recipe.learner, num_workers + 1)
-        self._places = {str(number): quota.Places(self._random.random()) for number in range(num_workers)}
+        self._places = {str(number): quota.InFlightSlots(self._random.random()) for number in range(num_workers)}
         self._in_flight: dict[bytes, str] = {}  # the worker of each group
         self._groups: dict[bytes, Group] = {}
         self._num_begun = 0

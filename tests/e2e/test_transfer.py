@@ -18,7 +18,7 @@ from p2prl.network.metered_transport import MeteredTransport
 from p2prl.records import PIECE_BYTES
 from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import HAVE, HaveRequest
-from p2prl.versions.transfer.transfer import Options, Surroundings, fetch
+from p2prl.versions.transfer.transfer import DownloadContext, Options, fetch
 from tests.bench.processes import Processes
 from tests.bench.transfer_holder import content_in, make_transport
 from tests.bench.transfers import BEHAVE, VERSION, Behaviour, Holder
@@ -81,7 +81,7 @@ async def test_what_seven_holders_do_in_mid_transfer_is_survived(processes: Proc
             pings.append(time.perf_counter() - began)
             await asyncio.sleep(0.05)
 
-    node = Surroundings(blame=blamed.append, progress=progress)
+    node = DownloadContext(blame=blamed.append, progress=progress)
     try:
         await transport.start()
         reports = await transport.join(addresses)
@@ -130,7 +130,7 @@ async def test_a_fetcher_that_is_killed_goes_on_where_it_was(processes: Processe
         await transport.join([address])
         await behave(transport, holder, 4 * UP)
         fetching = asyncio.create_task(
-            fetch(transport, content, lambda: [holder], tmp_path, node=Surroundings(progress=progress))
+            fetch(transport, content, lambda: [holder], tmp_path, node=DownloadContext(progress=progress))
         )
         await enough.wait()
         fetching.cancel()

@@ -19,7 +19,7 @@ from p2prl.runtime.clock import Clock, SystemClock
 from p2prl.runtime.database import Database
 from p2prl.step_records import DeltaBase
 from p2prl.trainer.version_files import Folders, store_version
-from p2prl.versions.store import Known, Versions
+from p2prl.versions.store import KnownManifest, Versions
 from p2prl.versions.sync.follower import Follower
 from p2prl.versions.sync.weights import WeightsFetcher
 from p2prl.versions.weight_files import path_of
@@ -128,7 +128,7 @@ class Swarm:
         """Manifests of the chain, as if they had come."""
         for manifest_id, signed, manifest in self.manifests[:num]:
             if node.versions.tree.add(manifest_id, manifest):
-                node.versions.known[manifest_id] = Known(manifest, signed)
+                node.versions.known[manifest_id] = KnownManifest(manifest, signed)
                 node.versions.table.save(manifest_id, signed, manifest.version.term, manifest.version.step)
 
     def version(self, step: int) -> Version:

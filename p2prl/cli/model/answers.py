@@ -7,7 +7,7 @@ import msgspec
 
 from p2prl.cli.options import daemon_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
-from p2prl.environments.display import Reading, Written
+from p2prl.environments.display import Reading, TrainedSample
 
 
 class Titled(msgspec.Struct, frozen=True):
@@ -53,7 +53,7 @@ def answers(
         echo(found.note or "no such answers yet")
 
 
-def title_of(group: Written) -> str:
+def title_of(group: TrainedSample) -> str:
     try:
         at = datetime.fromtimestamp(group.at).strftime("%Y-%m-%d %H:%M")
     except (ValueError, OverflowError, OSError):  # a worker's clock may say anything

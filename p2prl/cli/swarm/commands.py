@@ -21,7 +21,7 @@ from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import DAY_S, days_option, describe, founded, founder_key, key_option, recipe_option, table
 from p2prl.cli.swarm.join import check_reach, create_home, peers_outside
 from p2prl.cli.swarm.publish import card, page
-from p2prl.core.roster import Rosters, Taken
+from p2prl.core.roster import RosterOutcome, Rosters
 from p2prl.errors import ConfigError, PeerError
 from p2prl.leadership.make_roster import from_text, make_roster, to_text
 from p2prl.node.node import open_identity
@@ -138,9 +138,9 @@ def roster(
             taken = rosters.take(from_text(Path(text).read_text() if Path(text[:255]).is_file() else text))
         except PeerError as error:
             raise ConfigError(f"this roster is not of the founder of {recipe.name}: {error}") from None
-        text = "Took" if taken in (Taken.NEW, Taken.TWIN) else "This roster is not newer than"
+        text = "Took" if taken in (RosterOutcome.NEW, RosterOutcome.TWIN) else "This roster is not newer than"
         echo(f"{text} roster {rosters.number}.", err=True)
-        if taken is Taken.TWIN:
+        if taken is RosterOutcome.TWIN:
             echo(
                 "The founder signed two different rosters with that number. All nodes merge them as shown here; to be "
                 f"sure what counts, sign another: {home.command} swarm roster --renew",

@@ -36,7 +36,7 @@ from p2prl.runtime.tempdir import OwnedFolder
 from p2prl.telemetry.status import SwarmRow
 
 
-class Way(msgspec.Struct, frozen=True):
+class JoinTarget(msgspec.Struct, frozen=True):
     """A way into a swarm. `founder` is the key that the recipe must name, "" where only an invite is known."""
 
     invite: Invite
@@ -158,10 +158,10 @@ def check_swarm(home: Home, name: str) -> None:
         choose_recipe(home, name)
 
 
-def find_way(home: Home, name: str) -> Way | None:
+def find_way(home: Home, name: str) -> JoinTarget | None:
     """Return the way into the swarm that the user means; None for a recipe of this machine."""
     if is_invite(name):
-        return Way(parse_invite(name))
+        return JoinTarget(parse_invite(name))
     if "@" in name and not Path(name).is_file():
         from p2prl.cli.swarm.swarms import known_cards
         from p2prl.peers.cards import choose
@@ -171,7 +171,7 @@ def find_way(home: Home, name: str) -> Way | None:
         listed = _ask_user(home)
     else:
         return None
-    return listed and Way(Invite(listed.swarm, listed.card.addresses), listed.founder)
+    return listed and JoinTarget(Invite(listed.swarm, listed.card.addresses), listed.founder)
 
 
 def _ask_user(home: Home):
@@ -210,7 +210,7 @@ def create_home(home: Home) -> None:
         )
 
 
-def join_swarm(home: Home, way: Way, settings: NodeConfig, *, may_ask: bool = False) -> str:
+def join_swarm(home: Home, way: JoinTarget, settings: NodeConfig, *, may_ask: bool = False) -> str:
     """Return the file of the swarm's recipe. Before the first join, say what the user gets into."""
     invite = way.invite
     reach = "not known yet"
@@ -260,7 +260,7 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> s
     )
 
 
-async def _fetch(file: Path, way: Way, settings: NodeConfig) -> tuple[str, str, Recipe | None, list[Link]]:
+async def _fetch(file: Path, way: JoinTarget, settings: NodeConfig) -> tuple[str, str, Recipe | None, list[Link]]:
     """Return the recipe's text, whether its sender can reach this machine, the recipe that it runs, and its successors."""
     from p2prl.node.node import make_transport
 
@@ -278,7 +278,7 @@ async def _fetch(file: Path, way: Way, settings: NodeConfig) -> tuple[str, str, 
             raise WrongSwarm("changed its recipe", peer=peer)
         current, links = await fetch_lineage(transport, peer, recipe)
         if way.founder:
-            await check_learners(transport, peer, Way(Invite(current.swarm_id, way.invite.peers), way.founder))
+            await check_learners(transport, peer, JoinTarget(Invite(current.swarm_id, way.invite.peers), way.founder))
         reach = await describe_reach(transport, peer)
 
     text = await recipe_exchange.fetch_recipe(transport, way.invite, lambda text: echo(text, err=True), then=ask)
@@ -319,7 +319,7 @@ def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
         return f"This machine's port was not tried: {error}. {later}"
 
 
-async def check_learners(transport: Transport, peer: str, way: Way) -> None:
+async def check_learners(transport: Transport, peer: str, way: JoinTarget) -> None:
     """Raise ConfigError where nobody may train the swarm's model any more."""
     from p2prl.node.swarm_news import METHOD, News
 

@@ -144,7 +144,7 @@ HELD_S = 1.0  # that a new leader waits to hear which work units the members hav
 Check = Callable[[StepInput], Awaitable[protocol.Reply]]  # compute the work unit of a partial gradient again
 
 
-class Gathered(msgspec.Struct, frozen=True):
+class GatheredPartial(msgspec.Struct, frozen=True):
     """A partial gradient that counts, with its groups."""
 
     receipt: PartReceipt
@@ -212,9 +212,9 @@ class Committee:
             self._membership.strikes.clear()
         head = self._versions.manifest(self._versions.head_id)
         if head is not None and head.roster == self._roster:
-            told = Counter(head.strikes)
+            published = Counter(head.strikes)
             self._membership.strikes = (
-                self._membership.strikes | told if self._leadership.leads or not self._roster else told
+                self._membership.strikes | published if self._leadership.leads or not self._roster else published
             )
         if not (barred := self._membership.barred):
             context.log.clear(NOTICE)
@@ -279,7 +279,7 @@ class Committee:
             self._context.log.blame(error, peer)
             return ()
 
-    async def gather(self, step: StepInput, compute: Compute, check: Check) -> tuple[Gathered, ...]:
+    async def gather(self, step: StepInput, compute: Compute, check: Check) -> tuple[GatheredPartial, ...]:
         """Return the partial gradients of a step: of all groups but those of liars; () when the round came to nothing."""
         sizes = dict(zip(step.group_ids, map(_num_tokens, step.groups), strict=True))
         self._scheduler.begin(sizes, self._inherited, self._context.now())
@@ -322,7 +322,7 @@ class Committee:
                 return False
         return True
 
-    async def _gathered(self, unit: StepInput, peer: str) -> Gathered:
+    async def _gathered(self, unit: StepInput, peer: str) -> GatheredPartial:
         path = self._files[unit.group_ids]
         size = len(unit.groups)
         is_stranger = not self._context.rosters.may_learn(peer)
@@ -330,9 +330,9 @@ class Committee:
         chance = 0.0 if is_suspect else self._random.random()
         checked = peer != self._context.me and self._membership.is_to_check(peer, is_stranger, chance)
         receipt = PartReceipt(peer, bytes.fromhex(path.name), size, self._scheduler.speeds().get(peer, 0), checked)
-        return Gathered(receipt, unit.group_ids, PartFile(str(path), size))
+        return GatheredPartial(receipt, unit.group_ids, PartFile(str(path), size))
 
-    async def _fault(self, step: StepInput, partial_grad: Gathered, check: Check) -> str:
+    async def _fault(self, step: StepInput, partial_grad: GatheredPartial, check: Check) -> str:
         """Compute a partial gradient again, and return what is wrong with it."""
         match await check(unit := with_partials(step, [partial_grad])):
             case protocol.Checked(_, log_ratios, looks_old):
@@ -349,7 +349,7 @@ class Committee:
             case other:
                 raise LearnerError(f"the learner answered a check with {type(other).__name__}")
 
-    def refuse(self, partial_grads: Sequence[Gathered], faults: dict[int, str]) -> tuple[Gathered, ...]:
+    def refuse(self, partial_grads: Sequence[GatheredPartial], faults: dict[int, str]) -> tuple[GatheredPartial, ...]:
         """Blame the members whose partial gradients are at fault, and return the partial gradients of the others."""
         liars = {partial_grads[number].receipt.member: why for number, why in faults.items()}
         for peer, why in liars.items():
@@ -433,7 +433,7 @@ class Committee:
             self._scheduler.drop(peer)
 
 
-def with_partials(step: StepInput, partial_grads: Sequence[Gathered]) -> StepInput:
+def with_partials(step: StepInput, partial_grads: Sequence[GatheredPartial]) -> StepInput:
     """Return the step of these partial gradients, with its groups in their order."""
     picked = [group_id for partial_grad in partial_grads for group_id in partial_grad.group_ids]
     return msgspec.structs.replace(

@@ -203,7 +203,7 @@ class Libp2pTransport:
                 self._settings = replace(self._settings, port=0)
             raise
         await self.join(list(self._good.values()))
-        self._tell(True)
+        self._notify(True)
         return session
 
     async def _down(self) -> None:
@@ -211,7 +211,7 @@ class Libp2pTransport:
         direct = [address for address in self._announced if "/p2p-circuit" not in address]
         if direct and self._may_change_port and not self._settings.address:
             self._settings = replace(self._settings, port=address_text.tcp_endpoint(direct[0])[1])
-        self._tell(False)
+        self._notify(False)
         await self._close()
 
     async def _close(self) -> None:
@@ -230,6 +230,6 @@ class Libp2pTransport:
                 await self._directory.refresh()
             self._num_refreshed += 1
 
-    def _tell(self, is_up: bool) -> None:
+    def _notify(self, is_up: bool) -> None:
         for handler in self._state_handlers:
             handler(is_up)

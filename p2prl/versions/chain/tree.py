@@ -53,7 +53,7 @@ def order_key(num_groups: int, version: Version, counts: bool = True) -> OrderKe
     return counts, num_groups, version.term, version.step, -int.from_bytes(version.hash, "big")
 
 
-class Counted:
+class ValidVersions:
     """The versions that count: the one that the roster goes on from, and what the roster's learners made of it.
 
     All count where there is no roster.
@@ -152,7 +152,7 @@ class VersionTree:
         self._max_batch = max_batch
         root = Link(BASE_ID, base, BASE_ID, "", 0)
         self._links: dict[bytes, Link] = {BASE_ID: root}
-        self._counted = Counted()
+        self._counted = ValidVersions()
         self._by_version: dict[Version, tuple[bytes, ...]] = {base: (BASE_ID,)}
         self._chain: dict[bytes, None] = {BASE_ID: None}  # ids of the chain in focus, the oldest first
         self._tip = BASE_ID  # of the chain in focus

@@ -34,7 +34,7 @@ class HeadCandidates:
     """Holds no clock."""
 
     def __init__(self) -> None:
-        self._told: OrderedDict[str, bytes] = OrderedDict()  # the longest waiting first
+        self._announced: OrderedDict[str, bytes] = OrderedDict()  # the longest waiting first
         self._pauses: OrderedDict[str, _Pause] = OrderedDict()
         self._asks: list[float] = []  # when to ask for NEWEST
 
@@ -42,34 +42,34 @@ class HeadCandidates:
         """Offer NEWEST a few times until the next lease for everybody. All nodes do so at about the same moments."""
         self._asks = [now + REPEAT_S * (1 + number) / (1 + NUM_ASKS) for number in range(NUM_ASKS)]
 
-    def told(self, manifest_id: bytes, holder: str, leader: str) -> None:
+    def announced(self, manifest_id: bytes, holder: str, leader: str) -> None:
         """Remember the head of `holder`. A full table drops the head that has waited longest, but not the leader's."""
-        self._told[holder] = manifest_id
-        if len(self._told) > MAX_HOLDERS:
-            del self._told[next(known for known in self._told if known not in (leader, holder))]
+        self._announced[holder] = manifest_id
+        if len(self._announced) > MAX_HOLDERS:
+            del self._announced[next(known for known in self._announced if known not in (leader, holder))]
 
     def next(self, leader: str, now: float) -> Candidate | None:
         """Remove and return the head to try now."""
-        ready = [holder for holder in self._told if self._ready_at(holder) <= now]
+        ready = [holder for holder in self._announced if self._ready_at(holder) <= now]
         if leader not in ready and self._asks and self._asks[0] <= now:
             self._asks = [at for at in self._asks if at > now and leader]
             return Candidate(NEWEST, leader) if leader else self.next(leader, now)
         if not ready:
             return None
         holder = leader if leader in ready else ready[0]
-        return Candidate(self._told.pop(holder), holder)
+        return Candidate(self._announced.pop(holder), holder)
 
     def any_ready(self, now: float) -> bool:
         """Whether `next` would return a head."""
-        return any(self._ready_at(holder) <= now for holder in self._told)
+        return any(self._ready_at(holder) <= now for holder in self._announced)
 
     def is_ready(self, holder: str, now: float) -> bool:
         """Whether `next` could return a head of this holder."""
-        return holder in self._told and self._ready_at(holder) <= now
+        return holder in self._announced and self._ready_at(holder) <= now
 
     def wait_s(self, now: float) -> float | None:
         """Seconds until a failed head may be tried again, or NEWEST is due; None when there is none."""
-        times = [*map(self._ready_at, self._told), *self._asks]
+        times = [*map(self._ready_at, self._announced), *self._asks]
         return max(MIN_S, min(times) - now) if times else None
 
     def failed(self, candidate: Candidate, leader: str, now: float) -> None:
@@ -85,8 +85,8 @@ class HeadCandidates:
 
     def resume(self, candidate: Candidate, leader: str) -> None:
         """Offer a head again, unless its holder has named another one since."""
-        if candidate.holder not in self._told:
-            self.told(candidate.manifest_id, candidate.holder, leader)
+        if candidate.holder not in self._announced:
+            self.announced(candidate.manifest_id, candidate.holder, leader)
 
     def done(self, candidate: Candidate) -> None:
         """Clear the pause of a holder that delivered."""

@@ -21,7 +21,7 @@ from p2prl.records import Content, Hash, Name, Wire
 from p2prl.runtime import codec
 from p2prl.versions.chain.contents import check_content, content_of
 from p2prl.versions.sync.serve import ServedFile, ServedFiles
-from p2prl.versions.transfer.transfer import MAX_CONTENT_BYTES, Surroundings, fetch
+from p2prl.versions.transfer.transfer import MAX_CONTENT_BYTES, DownloadContext, fetch
 
 METHOD = "p2prl/model"
 LIST_NAME = "files.msgpack"
@@ -133,7 +133,7 @@ async def _fetch_list(transport: MeteredTransport, peer: str, name: Hash) -> Mod
 
 
 async def fetch_files(
-    transport: MeteredTransport, files: ModelList, peers: Sequence[str], folder: Path, node: Surroundings
+    transport: MeteredTransport, files: ModelList, peers: Sequence[str], folder: Path, node: DownloadContext
 ) -> dict[str, Path]:
     """Download all files into `folder`, where an earlier attempt may have left some; return their paths by name."""
     smallest_first = sorted(files.files, key=lambda file: file.content.content_bytes)

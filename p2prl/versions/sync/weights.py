@@ -25,7 +25,7 @@ from p2prl.versions.deltas import delta
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.serve import ServedFiles
 from p2prl.versions.transfer.piece_scheduler import PATIENCE_S
-from p2prl.versions.transfer.transfer import Options, Surroundings, fetch
+from p2prl.versions.transfer.transfer import DownloadContext, Options, fetch
 from p2prl.versions.weight_files import WeightStore, wrong_content, wrong_state
 
 MAX_REWRITES = 4  # times that one pass may change all weights, which a small delta can do
@@ -171,7 +171,7 @@ class WeightsFetcher:
         self.served = ServedFiles(context, versions)
         base_path = versions.state_path(versions.base)
         self._applier = Applier(versions.files, versions.base, base_path, self._refuse, self.served.made)
-        self._surroundings = Surroundings(
+        self._surroundings = DownloadContext(
             clock=context.clock, blame=context.log.blame, partials=self.served.partials, running=versions.transfers
         )
 

@@ -67,7 +67,7 @@ class Options(msgspec.Struct, frozen=True):
     giver: str = ""  # probably has it: a small content is requested there at once, and others are asked if that fails
 
 
-class Surroundings(msgspec.Struct):
+class DownloadContext(msgspec.Struct):
     """Shared by all downloads of a node."""
 
     clock: Clock = msgspec.field(default_factory=SystemClock)
@@ -86,7 +86,7 @@ async def fetch(
     folder: Path,
     *,
     options: Options | None = None,
-    node: Surroundings | None = None,
+    node: DownloadContext | None = None,
 ) -> Path:
     """Download a content into `folder`; `holders` returns the peers that may have it, the likeliest first.
 
@@ -94,7 +94,7 @@ async def fetch(
     when our disk fails.
     """
     options = options or Options()
-    node = node or Surroundings()
+    node = node or DownloadContext()
     check_content(content, MAX_CONTENT_BYTES)
     target = content_path(folder, content.content_hash)
     name = content.content_hash
@@ -117,7 +117,7 @@ async def fetch(
 
 class _Download:
     def __init__(
-        self, transport: MeteredTransport, partial: Partial, holders: Holders, options: Options, node: Surroundings
+        self, transport: MeteredTransport, partial: Partial, holders: Holders, options: Options, node: DownloadContext
     ) -> None:
         self._transport = transport
         self._partial = partial

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2prl import recipe
-from p2prl.cli.swarm.join import Way, check_learners, introduce
+from p2prl.cli.swarm.join import JoinTarget, check_learners, introduce
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
 from p2prl.node.swarm_news import METHOD, News
@@ -44,7 +44,7 @@ def join(*until: int, signer: int = 0) -> None:
         await host.start()
         await guest.start()
         await guest.join(["/memory/p2p/host"])
-        await check_learners(guest, "host", Way(Invite(SWARM, ()), FOUNDER.peer_id))
+        await check_learners(guest, "host", JoinTarget(Invite(SWARM, ()), FOUNDER.peer_id))
 
     asyncio.run(program())
 

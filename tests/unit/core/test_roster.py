@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from p2prl import recipe
-from p2prl.core.roster import Rosters, Taken
+from p2prl.core.roster import RosterOutcome, Rosters
 from p2prl.errors import BadRecord, BadSignature, ConfigError, PeerError, Stale, WrongSwarm
 from p2prl.leadership.make_roster import MAX_LEARNERS, from_text, make_roster, to_text
 from p2prl.recipe import Recipe
@@ -59,7 +59,7 @@ def test_only_the_roster_says_who_learns_and_for_how_long(rosters: Rosters, cloc
     assert not rosters.may_learn(ANN.peer_id)
     with pytest.raises(Stale, match="no roster of the swarm's learners yet"):
         rosters.check(ANN.peer_id, "claims to lead")
-    assert rosters.take(signed(naming(ANN.peer_id))) is Taken.NEW
+    assert rosters.take(signed(naming(ANN.peer_id))) is RosterOutcome.NEW
     assert rosters.may_learn(ANN.peer_id) and not rosters.may_learn(BOB.peer_id)
     with pytest.raises(BadRecord, match="claims to lead, but the founder did not name it") as failure:
         rosters.check(BOB.peer_id, "claims to lead")
@@ -81,9 +81,13 @@ def test_a_restart_keeps_the_newest_roster_and_a_damaged_file_is_none(rosters: R
 
 def test_an_older_roster_is_refused_also_in_the_file(rosters: Rosters, clock: HandClock) -> None:
     old, new = signed(naming(ANN.peer_id)), signed(naming(BOB.peer_id, number=2))
-    assert (rosters.take(old), rosters.take(new), rosters.take(old)) == (Taken.NEW, Taken.NEW, Taken.OLDER)
+    assert (rosters.take(old), rosters.take(new), rosters.take(old)) == (
+        RosterOutcome.NEW,
+        RosterOutcome.NEW,
+        RosterOutcome.OLDER,
+    )
     rosters._path.write_bytes(old)
-    assert rosters.look() is Taken.OLDER and rosters.may_learn(BOB.peer_id)
+    assert rosters.look() is RosterOutcome.OLDER and rosters.may_learn(BOB.peer_id)
     assert Rosters(RECIPE, rosters._path, clock).number == 2
 
 
@@ -108,7 +112,7 @@ def test_of_two_rosters_with_one_number_all_nodes_choose_the_same(tmp_path: Path
     twins = [signed(naming(ANN.peer_id)), signed(naming(BOB.peer_id))]
     nodes = [Rosters(RECIPE, tmp_path / str(number), clock) for number in range(2)]
     for node, order in zip(nodes, (twins, twins[::-1]), strict=True):
-        assert [node.take(data) for data in order] == [Taken.NEW, Taken.TWIN]
+        assert [node.take(data) for data in order] == [RosterOutcome.NEW, RosterOutcome.TWIN]
     assert nodes[0].mark == nodes[1].mark
     assert Rosters(RECIPE, tmp_path / "0", clock).mark == nodes[1].mark
 

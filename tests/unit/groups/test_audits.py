@@ -98,8 +98,8 @@ def test_a_learner_that_passes_false_groups_is_found_and_its_word_is_void() -> N
     known, names = Audits(b"secret"), [bytes([number]) * 32 for number in range(40)]
     makers = {name: f"key {name[0] // 10}" for name in names}
     for name in names:
-        known.told("liar", makers[name], name, -99.0)
+        known.record_finding("liar", makers[name], name, -99.0)
     due = [name for name in names if known.is_due(makers[name], name, b"")]
     assert 0 < len(due) < 20 and known.audited(makers[due[0]], due[0], [2.0] * 8) == "undrawn"
-    known.told("liar", "key 3", b"later", -99.0)
+    known.record_finding("liar", "key 3", b"later", -99.0)
     assert all(known.is_due(makers.get(name, "key 3"), name, b"") for name in (*names, b"later"))

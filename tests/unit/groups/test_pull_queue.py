@@ -60,7 +60,7 @@ def test_requests_are_cut_into_batches():
 def test_after_a_failure_another_holder_is_asked_then_back_off_then_given_up():
     queue = PullQueue(PullRules(max_attempts=3, backoff_s=1.0))
     announce(queue, "a", header(1))
-    queue.told("b", "a", (header(1),), 0.0)
+    queue.announced("b", "a", (header(1),), 0.0)
     assert pulled(queue.to_pull(0.0, 1)) == [("a", [1])]
     assert not queue.failed(header(1).id, "b", 0.1)  # not the one that was asked
     assert not queue.failed(header(1).id, "a", 0.1)
@@ -70,7 +70,7 @@ def test_after_a_failure_another_holder_is_asked_then_back_off_then_given_up():
     assert pulled(queue.to_pull(2.2, 1)) == [("a", [1])]
     assert queue.failed(header(1).id, "a", 2.3)
     assert queue.to_pull(99.0, 1) == () and queue.num_waiting() == 0
-    queue.told("c", "a", [header(1)], 100.0)  # somebody turns up who has it
+    queue.announced("c", "a", [header(1)], 100.0)  # somebody turns up who has it
     assert pulled(queue.to_pull(100.0, 1)) == [("c", [1])]
 
 
@@ -78,7 +78,7 @@ def test_a_pull_without_an_end_fails_by_itself():
     queue = PullQueue(PullRules(pull_s=15.0))
     announce(queue, "a", header(1))
     queue.to_pull(0.0, 1)
-    queue.told("b", "a", (header(1),), 0.0)
+    queue.announced("b", "a", (header(1),), 0.0)
     assert queue.to_pull(14.9, 1) == ()
     assert pulled(queue.to_pull(15.0, 1)) == [("b", [1])]
 
@@ -122,19 +122,19 @@ def test_one_maker_cant_push_out_the_others():
 def test_nobody_can_push_out_a_makers_groups_in_its_name():
     queue = PullQueue(PullRules(max_per_announcer=3))
     announce(queue, "maker", header(1))
-    queue.told("liar", "maker", [header(2)], 0.0)  # a group of the maker's that we had not heard of
+    queue.announced("liar", "maker", [header(2)], 0.0)  # a group of the maker's that we had not heard of
     announce(queue, "maker", header(2))
     for i in range(10, 60):
-        queue.told("liar", "maker", [header(i)], 1.0)
+        queue.announced("liar", "maker", [header(i)], 1.0)
     assert [h for _, h in known(queue)][:2] == [header(1), header(2)] and len(queue) == 5
 
 
 def test_a_makers_own_header_counts_whatever_was_told_before():
     queue = PullQueue()
     lie = header(1, step=99)
-    queue.told("liar", "maker", [lie], 0.0)
+    queue.announced("liar", "maker", [lie], 0.0)
     announce(queue, "maker", header(1))
-    queue.told("liar", "maker", [lie], 1.0)
+    queue.announced("liar", "maker", [lie], 1.0)
     assert known(queue) == (("maker", header(1)),)
 
 

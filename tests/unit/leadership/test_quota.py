@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.leadership.quota import Demand, Found, Places, Quota, after_step, first
+from p2prl.leadership.quota import Demand, InFlightSlots, Quota, Supply, after_step, first
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Lease, Version
 from tests import factories
@@ -43,7 +43,7 @@ def test_a_small_swarm_has_what_the_recipe_allows() -> None:
 
 @given(st.floats(-32, 5000), st.floats(-32, 5000), st.floats(0, 64), st.integers(1, 1000))
 def test_it_falls_only_where_groups_are_to_spare(spare: float, before: float, age: float, max_age: int) -> None:
-    after = after_step(1.0, Found(spare, before, 32, age), max_age)
+    after = after_step(1.0, Supply(spare, before, 32, age), max_age)
     assert 0.5 <= after <= 1.5
     assert after >= 1.0 or spare > 0
 
@@ -57,12 +57,12 @@ def test_it_falls_where_groups_come_in_bursts_and_never_run_out() -> None:
 
 
 def test_expired_groups_lower_it_unless_the_learner_lacks_groups() -> None:
-    assert after_step(1.0, Found(17, 17, 32, 3, expired=8), 16) < 0.95 < after_step(1.0, Found(17, 17, 32, 3), 16)
-    assert after_step(1.0, Found(-1, -1, 32, 3, expired=1000), 16) >= 1.0
+    assert after_step(1.0, Supply(17, 17, 32, 3, expired=8), 16) < 0.95 < after_step(1.0, Supply(17, 17, 32, 3), 16)
+    assert after_step(1.0, Supply(-1, -1, 32, 3, expired=1000), 16) >= 1.0
 
 
 def test_it_rises_fast_while_the_learner_waits_unless_groups_grow_too_old() -> None:
-    waits = Found(-32, -32, 32, age=3, waited=2.0)
+    waits = Supply(-32, -32, 32, age=3, waited=2.0)
     assert (
         after_step(1.0, waits, max_age=64) > 1.4 > after_step(1.0, msgspec.structs.replace(waits, waited=0.0), 64) > 1
     )
@@ -113,7 +113,7 @@ def test_new_keys_change_only_their_own_allowance() -> None:
 def test_a_maker_has_as_many_in_flight_on_average_as_it_is_allowed(allowed: float) -> None:
     draw = random.Random(7)
 
-    def mean_in_flight(places: Places) -> float:
+    def mean_in_flight(places: InFlightSlots) -> float:
         ends: list[float] = []
         seen = []
         for tenths in range(20_000):
@@ -123,7 +123,7 @@ def test_a_maker_has_as_many_in_flight_on_average_as_it_is_allowed(allowed: floa
             seen.append(len(ends))
         return fmean(seen)
 
-    found = fmean(mean_in_flight(Places(draw.random())) for _ in range(10))
+    found = fmean(mean_in_flight(InFlightSlots(draw.random())) for _ in range(10))
     assert found == pytest.approx(allowed, rel=0.1)
 
 

@@ -11,7 +11,7 @@ from p2prl.errors import BadRecord
 from p2prl.records import Content, Vote
 from p2prl.runtime import codec
 from p2prl.versions.chain.contents import content_of
-from p2prl.versions.store import Known
+from p2prl.versions.store import KnownManifest
 from p2prl.versions.transfer.partial import Partial, part_bytes
 from p2prl.versions.weight_files import path_of
 from tests.unit.version_nodes import Node, Swarm, holds, obtain
@@ -27,7 +27,7 @@ def say(swarm: Swarm, stranger: Node, step: int, contents: Sequence[Content]) ->
     data = codec.sign_record(made, stranger.context.identity, swarm.recipe.swarm_id)
     name = codec.signed_id(data)
     stranger.versions.tree.add(name, made)
-    stranger.versions.known[name] = Known(made, data)
+    stranger.versions.known[name] = KnownManifest(made, data)
     return name
 
 

@@ -11,7 +11,7 @@ from p2prl.node.stores import Stores
 from p2prl.records import PeerInfo, Version
 from p2prl.runtime import codec
 from p2prl.telemetry.status import Status, StepRow, encode
-from p2prl.versions.store import Known, step_row
+from p2prl.versions.store import KnownManifest, step_row
 from p2prl.versions.transfer.transfer import Progress
 from tests import factories
 from tests.sim.scripted_ports import write_version
@@ -29,7 +29,7 @@ def follow(stores: Stores, num: int, held: tuple[int, ...]) -> None:
         made = factories.manifest(step, version=version, parent=before, parent_id=parent, contents=(content,))
         parent, before = codec.content_hash(b"manifest %d" % step), version
         versions.tree.add(parent, made)
-        versions.known[parent], versions.head_id = Known(made, b""), parent
+        versions.known[parent], versions.head_id = KnownManifest(made, b""), parent
         if step in held:
             path = versions.files.state_path(version.hash)
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -104,7 +104,7 @@ def test_nan_and_infinity_in_a_manifest_do_not_break_the_status(stores: Stores) 
     manifest = versions.known[versions.head_id].manifest
     metrics = {"age_p50": math.nan, "age_p95": math.inf, "wall_s": -math.inf, "loss": 0.5}
     diverged = msgspec.structs.replace(manifest, metrics=metrics)
-    versions.known[versions.head_id] = Known(diverged, b"")
+    versions.known[versions.head_id] = KnownManifest(diverged, b"")
     for last in ({}, metrics):
         made = status_of(stores, last)
         shown = decode(encode(made), Status)

@@ -9,17 +9,17 @@ def head(number: int) -> bytes:
 
 def test_the_leaders_newest_head_comes_first_then_the_longest_waiting() -> None:
     candidates = HeadCandidates()
-    candidates.told(head(1), "a", "leader")
-    candidates.told(head(2), "b", "leader")
-    candidates.told(head(3), "leader", "leader")
-    candidates.told(head(4), "leader", "leader")
+    candidates.announced(head(1), "a", "leader")
+    candidates.announced(head(2), "b", "leader")
+    candidates.announced(head(3), "leader", "leader")
+    candidates.announced(head(4), "leader", "leader")
     order = [candidates.next("leader", 0.0) for _ in range(4)]
     assert order == [Candidate(head(4), "leader"), Candidate(head(1), "a"), Candidate(head(2), "b"), None]
 
 
 def test_who_fails_waits_longer_each_time_and_the_leader_a_second() -> None:
     candidates, now, waits = HeadCandidates(), 0.0, []
-    candidates.told(head(1), "liar", "leader")
+    candidates.announced(head(1), "liar", "leader")
     for _ in range(12):
         candidate = candidates.next("leader", now)
         assert candidate is not None
@@ -39,9 +39,9 @@ def test_who_fails_waits_longer_each_time_and_the_leader_a_second() -> None:
 
 def test_nobody_fills_the_table_for_others() -> None:
     candidates = HeadCandidates()
-    candidates.told(head(0), "leader", "leader")
+    candidates.announced(head(0), "leader", "leader")
     for number in range(1000):
-        candidates.told(head(number), f"peer {number}", "leader")
+        candidates.announced(head(number), f"peer {number}", "leader")
     assert candidates.next("leader", 0.0) == Candidate(head(0), "leader")
     found = []
     while (candidate := candidates.next("leader", 0.0)) is not None:

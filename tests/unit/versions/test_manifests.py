@@ -17,7 +17,7 @@ from p2prl.runtime import codec
 from p2prl.versions import store
 from p2prl.versions.chain.manifest import COMPRESSED, decompressed
 from p2prl.versions.chain.tree import MAX_TERM, MAX_TERM_STEP
-from p2prl.versions.store import SETTLED, Known, Versions
+from p2prl.versions.store import SETTLED, KnownManifest, Versions
 from p2prl.versions.sync.manifests import ManifestExchange, ManifestsRequest
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from tests import factories
@@ -42,7 +42,7 @@ def grow(stores: Stores, num: int, *, parent: bytes = bytes(32), salt: str = "",
         signed = stores.context.sign_record(made)
         parent = codec.signed_id(signed)
         versions.tree.add(parent, made)
-        versions.known[parent] = Known(made, signed)
+        versions.known[parent] = KnownManifest(made, signed)
         versions.table.save(parent, signed, 1, step)
         ids.append(parent)
     return ids

@@ -22,7 +22,7 @@ from p2prl.versions.sync.model_files import (
     serve_model,
 )
 from p2prl.versions.transfer.messages import PIECES, PieceHead, PieceRequest, piece_bytes
-from p2prl.versions.transfer.transfer import Surroundings
+from p2prl.versions.transfer.transfer import DownloadContext
 from tests.unit.test_wire import GOLDEN
 from tests.unit.version_nodes import Node, Swarm
 
@@ -71,7 +71,9 @@ async def test_a_newcomer_has_the_same_files(swarm: Swarm, tmp_path: Path) -> No
     found = await fetch_list(transport, [swarm.learner.context.me, host.context.me], files.hash, errors.append)
     assert found == files
     assert len(errors) == 1, "the learner serves no model"
-    paths = await fetch_files(transport, found, [host.context.me], tmp_path / "new", Surroundings(blame=errors.append))
+    paths = await fetch_files(
+        transport, found, [host.context.me], tmp_path / "new", DownloadContext(blame=errors.append)
+    )
     for name, path in paths.items():
         assert path.read_bytes() == (tmp_path / "model" / name).read_bytes()
 
@@ -122,7 +124,7 @@ async def test_a_false_piece_is_refused_and_its_peer_blamed(swarm: Swarm, tmp_pa
     liar.context.transport.serve_stream(PIECES, lie)
     errors: list[PeerError] = []
     transport, peers = newcomer.context.transport, [liar.context.me, host.context.me]
-    paths = await fetch_files(transport, files, peers, tmp_path / "new", Surroundings(blame=errors.append))
+    paths = await fetch_files(transport, files, peers, tmp_path / "new", DownloadContext(blame=errors.append))
     assert paths["model.safetensors"].read_bytes() == (tmp_path / "model" / "model.safetensors").read_bytes()
     assert errors and {error.peer for error in errors} == {liar.context.me}
 

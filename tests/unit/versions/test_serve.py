@@ -9,7 +9,7 @@ import pytest
 
 from p2prl.step_records import StepReport
 from p2prl.versions.chain.contents import name_of_file
-from p2prl.versions.store import Known
+from p2prl.versions.store import KnownManifest
 from tests import factories
 from tests.unit.version_nodes import Node, Swarm, holds, obtain
 
@@ -139,7 +139,9 @@ async def test_a_state_is_read_once_for_all_the_anchors_that_manifests_name_of_i
     honest = swarm.manifests[1][2]
     false = [factories.content(b"false %d" % number, 1000) for number in range(20)]
     for number, content in enumerate(false):
-        holder.versions.known[bytes([number]) * 32] = Known(msgspec.structs.replace(honest, contents=(content,)), b"")
+        holder.versions.known[bytes([number]) * 32] = KnownManifest(
+            msgspec.structs.replace(honest, contents=(content,)), b""
+        )
     assert [served.find(content.content_hash) for content in false] == [None] * 20
     path = holder.versions.state_path(swarm.version(2))
     assert served.find(swarm.content(2, "anchor").content_hash) == path and read == [path]

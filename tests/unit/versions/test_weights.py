@@ -16,7 +16,7 @@ from p2prl.step_records import DeltaBase, StepReport
 from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
-from p2prl.versions.store import Known
+from p2prl.versions.store import KnownManifest
 from p2prl.versions.transfer.partial import part_paths
 from p2prl.versions.weight_files import path_of
 from tests import factories
@@ -166,7 +166,7 @@ async def test_a_good_delta_under_a_false_name_stays_good_under_its_own(swarm: S
     honest = swarm.manifests[0][2]
     liar = Version(1, 1, b"\x07" * 32)
     false = msgspec.structs.replace(honest, version=liar, learner=factories.identity(7).peer_id)
-    node.versions.known[b"\x07" * 32] = Known(false, b"")
+    node.versions.known[b"\x07" * 32] = KnownManifest(false, b"")
     with pytest.raises(BadRecord) as failure:
         await asyncio.wait_for(node.fetcher.obtain(liar, lambda: (swarm.learner.context.me,)), 60)
     assert failure.value.peer == false.learner

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from p2prl.config.limits import Facts, Limits, changed, decide, paused, resumed
 from p2prl.core.pause import report
-from p2prl.environments.display import Piece, Reading, Shown, ShownCompletion, Turn, Written
+from p2prl.environments.display import Piece, Reading, Shown, ShownCompletion, TrainedSample, Turn
 from p2prl.errors import ConfigError
 from p2prl.telemetry import figures
 from p2prl.telemetry import status as s
@@ -212,7 +212,7 @@ class Node:
         )
         shown = Shown(7, f"2 + 2 = {HOSTILE}", answers)
         steps = (41,) if beside is None else (beside, 41)
-        groups = (Written(f"1.{each}.cafecafe", each, PEER, HOSTILE, STARTED_AT, 0.5, shown) for each in steps)
+        groups = (TrainedSample(f"1.{each}.cafecafe", each, PEER, HOSTILE, STARTED_AT, 0.5, shown) for each in steps)
         return Reading(PEER, "", tuple(groups))
 
     async def credit(self) -> dict[str, Credit]:

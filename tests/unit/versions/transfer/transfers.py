@@ -16,7 +16,7 @@ from p2prl.runtime.clock import LoopClock
 from p2prl.versions.chain.contents import content_name
 from p2prl.versions.transfer.partial import Partial, content_path
 from p2prl.versions.transfer.serve import PieceServer
-from p2prl.versions.transfer.transfer import Options, Surroundings, fetch
+from p2prl.versions.transfer.transfer import DownloadContext, Options, fetch
 from tests.factories import identity
 from tests.sim.memory_transport import Conditions, MemoryNetwork
 
@@ -65,7 +65,7 @@ class Node:
             item_bytes=self.transport.up_item_bytes,
         )
         self.blamed: list[PeerError] = []
-        self.surroundings = Surroundings(
+        self.surroundings = DownloadContext(
             clock=swarm.clock,
             blame=self.blamed.append,
             partials=self.server.partials,
