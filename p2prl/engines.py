@@ -113,7 +113,7 @@ def precision_of(engine: str) -> str:
 
 
 def without_numbers(kind: EngineKind) -> str:
-    return f"{kind.name} can't draw by the random numbers that this recipe dictates; set rollout.engine = transformers"
+    return f"{kind.name} lacks the verifiable sampling that this recipe requires; set rollout.engine = transformers"
 
 
 def not_installed(kind: EngineKind) -> str:

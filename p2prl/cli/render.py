@@ -157,7 +157,7 @@ def learner_lines(status: Status, names: Mapping[str, str] | None = None) -> lis
     names = names or {status.node.peer_id: "this node"}
     return [
         f"{plain(names.get(peer) or short(peer))}: {row.share:.0%} of the groups, {row.tokens_per_s} tokens/s, "
-        f"{row.checked} of {_count(row.parts, 'part')} checked"
+        f"{row.checked} of {_count(row.parts, 'partial gradient')} checked"
         for peer, row in status.training.learners.items()
         if row.parts
     ]

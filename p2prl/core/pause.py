@@ -104,7 +104,7 @@ class Pause:
         return report(self.limits, self.facts, self.rest)
 
     async def until(self, rests: bool) -> None:
-        """Return when the node rests by its limits, or when it does not."""
+        """Return when the node is paused by its limits, or when it does not."""
         while (self.rest is not None) != rests:
             await self._changed.wait()
 
@@ -120,7 +120,7 @@ class Pause:
             return
         if self.rest is not None:
             self._rests_since = self._clock.monotonic()
-            self._log.info("the node rests", why=self.rest.why)
+            self._log.info("the node is paused", why=self.rest.why)
         else:
             self._log.info("the node works again")
         changed = self._changed

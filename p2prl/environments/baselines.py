@@ -19,7 +19,7 @@ TOLERATED = 0.1  # by which a copy may beat the best constant
 MAX_ALTERED = 0.5
 MAX_SAME = 0.9
 _AFTER = {"9": "0", "z": "a", "Z": "A"}
-_FREE = {EMPTY: "an empty answer", COPY: "a copy of the prompt", EVERY: "a list of other prompts' right answers"}
+_FREE = {EMPTY: "an empty completion", COPY: "a copy of the prompt", EVERY: "a list of other prompts' right answers"}
 _ADVICE = "a model learns that instead of the task. Take a stricter grader, or a stricter option of this one"
 _MARKUP = re.compile(r"(</?\w+>|\\[A-Za-z]+)")  # tags and LaTeX commands
 

@@ -152,7 +152,7 @@ class EnvironmentClient:
                 runs=item.runs[one],
             )
             if num_deadly == MAX_SLOW_COMPLETIONS:
-                why = f"not judged: {num_deadly} answers of this group ended the environment process"
+                why = f"not graded: {num_deadly} completions of this group ended the environment process"
                 found = _unscored(alone, why)
             elif left_s <= 0:
                 return too_slow(count)
@@ -164,7 +164,7 @@ class EnvironmentClient:
                     if self._stopped:
                         raise
                     num_deadly += 1
-                    found = _unscored(alone, f"judging it ended the environment process: {error}")
+                    found = _unscored(alone, f"grading it ended the environment process: {error}")
             if found.refused:  # then the other completions don't matter
                 return _refused_group(found, place, count)
             results.append(found)
@@ -200,12 +200,12 @@ def _batches(items: Sequence[T]) -> list[tuple[T, ...]]:
 def _unscored(alone: ScoringItem, why: str) -> ScoringResult:
     """Give 0 to a completion that can't be scored, and refuse it if it has environment tokens, which are then unchecked."""
     if any(len(runs) > 1 for runs in alone.runs):
-        return zero_rewards(1, f"answer 0: what it was given can't be compared: {why}", bad_turns=0)
+        return zero_rewards(1, f"completion 0: the environment's turns can't be compared: {why}", bad_turns=0)
     return zero_rewards(1, why)
 
 
 def _refused_group(alone: ScoringResult, place: int, count: int) -> ScoringResult:
     """Refuse a group for its completion at `place`, which was scored alone."""
-    detail = alone.details[0].replace("answer 0:", f"answer {place}:", 1)
+    detail = alone.details[0].replace("completion 0:", f"completion {place}:", 1)
     places: dict[str, Any] = {name: place for name in ("bad_finish", "bad_turns") if getattr(alone, name) >= 0}
     return zero_rewards(count, detail, too_slow=alone.too_slow, **places)

@@ -133,7 +133,7 @@ def replies(task: Guarded, index: int, answers: Sequence[str]) -> tuple[str, ...
         if response is not None:
             found.append(response)
         elif number < len(answers):
-            raise ConfigError(f"it is over after {number} of the {len(answers)} answers; give no more than that")
+            raise ConfigError(f"it is over after {number} of the {len(answers)} turns; give no more than that")
     return tuple(found)
 
 
@@ -226,7 +226,7 @@ def check(question: CheckQuestion) -> CheckReply:
         lambda place, text: earned_by(indices[place], text),
     )
     if converses(environment) and max_turns == 1:
-        problems["it replies to answers, and the recipe gives it no second turn: set [environment] max_turns"] = None
+        problems["it is multi-turn, and the recipe gives it no second turn: set [environment] max_turns"] = None
     if prompts != [tried([], task.prompt, index) for index in indices]:
         problems["a prompt changed when it was asked for again: receivers would refuse its groups"] = None
     if len(set(prompts)) < NUM_CHECKED // 10:
@@ -268,7 +268,7 @@ def fewest_tokens(text: str) -> int:
 def changes(task: Guarded, indices: Sequence[int], max_turns: int) -> list[str]:
     """Return which replies and rewards change when the same completions are scored again."""
     found = []
-    again = "when the same answers were judged again: receivers would refuse its groups"
+    again = "when the same completions were scored again: receivers would refuse its groups"
     for index in indices:
         try:
             answers = repeated(task, index, WRONG[0], max_turns)

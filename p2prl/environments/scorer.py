@@ -83,7 +83,7 @@ def zero_rewards(num_completions: int, why: str, *, prompt_ok: bool = True, **fl
 
 def too_slow(num_completions: int) -> ScoringResult:
     """Refuse the group instead of giving 0: a machine's speed must not decide a reward."""
-    why = f"not judged: its answers took longer than {group_s(num_completions):g} s together"
+    why = f"not graded: its completions took longer than {group_s(num_completions):g} s together"
     return zero_rewards(num_completions, why, too_slow=True)
 
 
@@ -179,7 +179,7 @@ class Scorer:
         ):  # rewards for another prompt's completions mean nothing, and a peer must not make us spend time on them
             return zero_rewards(count, wrong, prompt_ok=False)
         if (place := self._bad_finish(item)) >= 0:
-            return zero_rewards(count, "not judged: an answer doesn't end as it says", bad_finish=place)
+            return zero_rewards(count, "not graded: a completion has a wrong finish reason", bad_finish=place)
         ends_at = self._clock() + group_s(count)
         with self._within(group_s(count)):
             result = self._score_item(item)
@@ -204,7 +204,7 @@ class Scorer:
                 detail = str(error)
                 num_slow += isinstance(error, RanTooLong)
             except TurnMismatch as error:
-                return zero_rewards(len(item.completions), f"answer {place}: {error}", bad_turns=place)
+                return zero_rewards(len(item.completions), f"completion {place}: {error}", bad_turns=place)
             rewards.append(reward)
             details.append(_clean(name + detail)[:MAX_DETAIL_CHARACTERS])
         return ScoringResult(True, tuple(rewards), tuple(details))
@@ -214,7 +214,7 @@ class Scorer:
         parts = split_turns(item.completions[place], item.runs[place] if item.runs else ())
         try:
             if num_slow >= MAX_SLOW_COMPLETIONS:
-                raise RewardFailed(f"not judged: {num_slow} answers of this group ran too long")
+                raise RewardFailed(f"not graded: {num_slow} completions of this group ran too long")
             texts = self._turn_texts(parts)
             self._compare(item.index, parts, texts)
         except RewardFailed as error:

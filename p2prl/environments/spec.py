@@ -103,7 +103,7 @@ def open_environment(spec: Spec, python: str = "", *, strict: bool = True) -> En
     made = Mixture(opened, weights, sets) if spec.mixed or sets else opened[0]
     if spec.rules.max_turns > 1 and not converses(made):
         raise ConfigError(
-            f"{made.name} never replies to answers, but the recipe has max_turns = {spec.rules.max_turns}; take it out"
+            f"{made.name} is single-turn, but the recipe has max_turns = {spec.rules.max_turns}; take it out"
         )
     return made
 

@@ -34,31 +34,31 @@ REASONS: dict[str, str] = {
     "wrong_environment": "It was made in a different environment, or a different version of it, than the recipe's.",
     "wrong_tokenizer": "Its tokenizer or chat template is not the recipe's.",
     "wrong_sampling": "It was sampled with different parameters than the recipe's.",
-    "wrong_precision": "It was drawn in a precision that the recipe does not take.",
-    "wrong_size": "It has more or fewer answers than the recipe's group size.",
+    "wrong_precision": "It was sampled in a precision that the recipe does not take.",
+    "wrong_size": "It has more or fewer completions than the recipe's group size.",
     "bad_clock": "The time at which it was made is not a finite number.",
-    "bad_lottery": "Its prompt is not the one that the lottery gives for its maker, version and counter.",
+    "bad_lottery": "Its prompt is not the one that the lottery gives for its worker, version and counter.",
     "bad_segments": "Its version segments do not cover its tokens, or do not begin with its first version.",
-    "too_long": "An answer is longer than the recipe allows.",
+    "too_long": "A completion is longer than the recipe allows.",
     "bad_tokens": "It has token ids that are not in the model's vocabulary.",
-    "bad_finish": "An answer does not end at its first end token or stop string, or at the recipe's longest length.",
+    "bad_finish": "A completion does not end at its first end token or stop string, or at the recipe's longest length.",
     "bad_turns": "It has more turns, or more text from the environment between them, than the recipe allows.",
     "bad_logprobs": "Its log-probs are missing, not finite, above 0, or not 0 for the environment's tokens.",
-    "unknown_version": "It was drawn under weights that this node does not know.",
+    "unknown_version": "It was sampled under weights that this node does not know.",
     "too_old": "Its tokens are older than the recipe's max age, or later ones are older than its first.",
-    "weights_gone": "The learner no longer has the weights that drew it, and can't check its draws.",
+    "weights_gone": "The learner no longer has the weights that sampled it, and can't audit it.",
     "duplicate": "The group is here already.",
-    "counter_reused": "Its maker used this counter for another group before.",
+    "counter_reused": "Its worker used this counter for another group before.",
     "wrong_prompt": "Its prompt differs from the one that the environment gives here.",
     "wrong_turns": "The environment replies differently to its turns here.",
     "too_slow": "Computing its rewards takes longer than the limit for a group.",
     "wrong_reward": "Its rewards differ from those that the environment gives here.",
     "unscored": "The swarm's reward code gave none of its completions a reward. That is no fault of its worker.",
-    "unlikely_draws": "Its maker's log-probs are false: such unlikely answers can't be drawn so often.",
-    "undrawn": "Its answers were not drawn by the recipe's random numbers, or not with the log-probs that it reports.",
-    "undrawn_maker": "Its maker does not draw answers by the recipe's random numbers, or reports false log-probs.",
+    "unlikely_draws": "Its worker's log-probs are false: such unlikely completions can't be sampled so often.",
+    "undrawn": "Its completions were not sampled by the recipe's random numbers, or not with the log-probs that it reports.",
+    "undrawn_maker": "Its worker does not sample by the recipe's random numbers, or reports false log-probs.",
     "breaks_step": "A training step with this group fails.",
-    "quarantined": "Too many groups of its maker were refused here lately; its groups are taken again in a few hours.",
+    "quarantined": "Too many groups of its worker were refused here lately; its groups are taken again in a few hours.",
 }
 
 
@@ -146,14 +146,14 @@ def conclude(group: Group, group_id: bytes, result: ScoringResult) -> Verdict:
     if result.too_slow:
         return refusal(group_id, "too_slow", result.details[0] if result.details else "")
     if result.bad_finish >= 0:
-        return refusal(group_id, "bad_finish", f"answer {result.bad_finish}")
+        return refusal(group_id, "bad_finish", f"completion {result.bad_finish}")
     if result.bad_turns >= 0:
         return refusal(group_id, "wrong_turns", result.details[0] if result.details else "")
     if len(result.rewards) != len(group.trajectories):
-        return refusal(group_id, "wrong_reward", "The numbers of rewards and answers differ.")
+        return refusal(group_id, "wrong_reward", "The numbers of rewards and completions differ.")
     for position, (trajectory, reward) in enumerate(zip(group.trajectories, result.rewards, strict=True)):
         if not abs(trajectory.reward - reward) <= REWARD_TOLERANCE:  # also false for nan
-            return refusal(group_id, "wrong_reward", f"answer {position}: {trajectory.reward:g}, here {reward:g}")
+            return refusal(group_id, "wrong_reward", f"completion {position}: {trajectory.reward:g}, here {reward:g}")
     return Verdict(group_id, True, "")
 
 

@@ -63,7 +63,7 @@ class UnknownVersions:
                     if attempt + 1 < ATTEMPTS:
                         await asyncio.sleep(RETRY_S)
         except StoreError as error:
-            self._context.log.error("can't fetch the versions that a group was drawn under", why=str(error)[:200])
+            self._context.log.error("can't fetch the versions that a group was sampled under", why=str(error)[:200])
         finally:
             del self._asked[version]
 
@@ -177,7 +177,7 @@ class AdmissionLoop:
             self._groups.let_come_again([arrived.signed.id for arrived in examined])
             if isinstance(error, StoreError):
                 raise
-            self._context.log.warning("groups could not be judged; they will be pulled again", why=str(error)[:200])
+            self._context.log.warning("groups could not be validated; they will be pulled again", why=str(error)[:200])
             return
         self._peers.save_reputations()
 

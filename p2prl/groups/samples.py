@@ -145,7 +145,7 @@ class SampleReader:
                 sent = (codec.decode(item, Evaluated, limit=MAX_BYTES) for item in items[:1])
                 found += [each for each in sent if each.maker == leader]
             except (PeerError, TimeoutError) as error:  # it may be of an older release
-                context.log.debug("the leader sent no evaluated answers", why=str(error)[:200])
+                context.log.debug("the leader sent no evaluated completions", why=str(error)[:200])
         return min(filter(None, found), key=lambda each: abs(each.version.step - step), default=None)
 
     async def _serve_evaluated(self, peer: str, body: bytes) -> AsyncIterator[bytes]:

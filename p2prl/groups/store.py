@@ -121,7 +121,7 @@ class Groups:
         signed = signed or self._context.sign_record(group)
         if len(signed) > codec.limit_of(Group):
             why = f"it has {len(signed)} bytes, over the limit of {codec.limit_of(Group)}"
-            fix = "run a recipe with smaller groups or shorter answers"
+            fix = "run a recipe with smaller groups or shorter completions"
             self._context.log.warning("a group made here is too large for the swarm and was dropped", why=why, fix=fix)
             return None
         header = header_of(group, codec.signed_id(signed), len(signed))

@@ -112,7 +112,7 @@ class Verdicts:
             self._refuse_all(worker, reason)
         if reason == "weights_gone" and self._groups.counts.refused_here[reason] % WARN_EVERY == 0:
             fix = "if this goes on, raise storage.cache: audits need room for three states and the deltas of max_age versions"
-            self._context.log.warning("groups are dropped: the weights that drew them are not here", fix=fix)
+            self._context.log.warning("groups are dropped: the weights that sampled them are not here", fix=fix)
 
     def _refuse_all(self, worker: str, reason: str) -> None:
         """Refuse the worker's pending groups."""

@@ -283,7 +283,7 @@ class Leadership:
         fix = "it goes on by itself when one is heard; if it lasts, ask another member for an invite"
         if is_replayed:
             text = (
-                f"the leader's signs of life are {self._lease_age_s / 60:.0f} minutes old by this clock: either peers replay "
+                f"the leader's heartbeats are {self._lease_age_s / 60:.0f} minutes old by this clock: either peers replay "
                 "old ones, and this node has an old version of the model, or one of the two clocks is wrong"
             )
             fix = "check this machine's clock; if it is right, ask the founder for an invite"

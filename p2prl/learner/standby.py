@@ -65,7 +65,7 @@ class Standby:
         Versions and partial gradients for the leader go before the standby's copies: a round waits for them.
         """
         if not self._context.rosters.may_learn(peer):
-            raise Unreachable("only learners get parts")
+            raise Unreachable("only learners get partial gradients")
         spare_s = MAX_YIELD_S
         is_first = True
         async for item in serve_partial(self._context, body):

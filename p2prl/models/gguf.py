@@ -39,7 +39,7 @@ def fetch_wheel(package: str, folder: Path, progress: Callable[[str], None]) -> 
         done = subprocess.run(command, capture_output=True, text=True, timeout=_FETCH_S, check=False)
     except subprocess.TimeoutExpired as error:
         raise ConfigError(
-            f"pip did not fetch {package} within {_FETCH_S:.0f} s: the line is too slow or stuck; try again"
+            f"pip did not fetch {package} within {_FETCH_S:.0f} s: the connection is too slow or stuck; try again"
         ) from error
     wheels = sorted(folder.glob("*.whl"))
     if done.returncode or not wheels:

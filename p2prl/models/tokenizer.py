@@ -139,7 +139,7 @@ def _after_completion(template: ChatTemplate, text: str) -> str:
         ) from None
     before, _, after = whole.partition(_COMPLETION)
     if before == whole:
-        raise ConfigError("the model's chat template leaves earlier answers out: no turns; use another model")
+        raise ConfigError("the model's chat template leaves earlier completions out: no turns; use another model")
     return after
 
 

@@ -30,7 +30,7 @@ WHY = REASONS | {
 }
 REMEDIES = {
     PASSED_OVER: "nothing is wrong here; new members share a quarter of each batch until 10 of their groups are used",
-    "too_old": f"this machine or its line is too slow for the swarm's versions: let it work without limits, {SLOW_LINE}, "
+    "too_old": f"this machine or its connection is too slow for the swarm's versions: let it work without limits, {SLOW_LINE}, "
     "or ask the founder for a higher learner.max_age",
     "weights_gone": "nothing is wrong here; if it lasts, the founder should raise the learners' storage.cache",
     "unknown_version": "it ends by itself once this node follows the leader's versions",
@@ -131,8 +131,10 @@ class Standstill:
             fix = "the tasks are solved: take harder ones, or stop here"
             reward = metrics.get("reward_mean", 0.0)
             if reward < CLEARLY_SOLVED or self._context.recipe.has_reward_code:
-                fix = f"the reward is {reward:.2f}. If no answer can earn more, {fix}; if one can, take easier tasks"
-        log.notice("standstill", "nothing is learned: all answers to a task get the same reward", fix)
+                fix = (
+                    f"the reward is {reward:.2f}. If no completion can earn more, {fix}; if one can, take easier tasks"
+                )
+        log.notice("standstill", "nothing is learned: all completions of a prompt get the same reward", fix)
 
 
 class Contribution:

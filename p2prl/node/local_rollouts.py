@@ -167,7 +167,7 @@ class LocalRollouts:
             return Shown(prompt.index, prompt.text, error=result.details[0] if result.details else "")
         trajectories = list(trajectories_of(group.completions, result))
         for place in {result.bad_finish, result.bad_turns} - {-1}:
-            detail = f"{trajectories[place].detail} (other peers would refuse this answer)"
+            detail = f"{trajectories[place].detail} (other peers would refuse this completion)"
             trajectories[place] = msgspec.structs.replace(trajectories[place], detail=detail)
         return Shown(prompt.index, prompt.text, await shown_completions(self._environment, trajectories))
 

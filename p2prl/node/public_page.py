@@ -121,7 +121,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) 
         },
         costs={
             "Memory": f"About {card.memory_bytes / 1e9:.1f} GB without a GPU." if card.memory_bytes else "",
-            "Disk": "1.6 GB for p2prl, or 5.5 GB with an NVIDIA card; the model; and by default up to "
+            "Disk": "1.6 GB for p2prl, or 5.5 GB with an NVIDIA GPU; the model; and by default up to "
             f"{StorageSection().cache / 1e9:.0f} GB of its versions.",
             "Traffic": _traffic(chain[-RECENT_VERSIONS:]),
         },

@@ -216,7 +216,7 @@ class Versions:
         found = [(reward, step) for step, reward in self.scores().items() if step in here]
         if not found:
             raise StoreError(
-                "no version whose weights are here was tried on held-out tasks; choose one with --version. There are: "
+                "no version whose weights are here was evaluated on held-out prompts; choose one with --version. There are: "
                 + _ranges(sorted(here))
             )
         reward, step = max(found)

@@ -110,7 +110,7 @@ async def ask_swarms(transport: Transport, cards: Sequence[Listed], now: float) 
         for task in late:
             task.cancel()
         await asyncio.wait(asking)
-    found = {each: Found(each, f"no answer within {PATIENCE_S:g} s") for each in cards}
+    found = {each: Found(each, f"no reply within {PATIENCE_S:g} s") for each in cards}
     for task, each in asking.items():
         if not task.cancelled() and _rank(handle := task.result()) >= _rank(found[each]):
             found[each] = handle

@@ -110,7 +110,7 @@ class Batch:
     def _check(self) -> None:
         shape = tuple(self.mask.shape)
         if len(shape) != 2:
-            raise BatchError(f"a batch's mask is [answers, tokens], not {list(shape)}")
+            raise BatchError(f"a batch's mask is [completions, tokens], not {list(shape)}")
         for names, wanted in (
             (("behavior_logp", "age", "prox_logp"), shape),
             (("group", "reward", "score_norm", "log_expectation", "advantage"), shape[:1]),
@@ -133,7 +133,7 @@ def require_whole_groups(batch: Batch) -> None:
     number, index = group_index(batch.group)
     here = group_sum(live.long(), index, number)[index]
     if bool((here != batch.group_size)[live].any()):
-        raise BatchError("the minimum-variance baseline needs whole groups; this part of the batch cuts one")
+        raise BatchError("the minimum-variance baseline needs whole groups; this micro-batch cuts one")
 
 
 def checked_logp(batch: Batch, logp: Tensor) -> Tensor:

@@ -66,7 +66,7 @@ async def describe_reach(transport: Transport, peer: str) -> str:
         return "not known yet"
     if reached:
         return "yes" if address == first else "yes, your router opened a port for it"
-    mend = f"To mend it, switch on UPnP in your router, or let TCP port {tcp_endpoint(first)[1]} in"
+    mend = f"To fix it, switch on UPnP in your router, or let TCP port {tcp_endpoint(first)[1]} in"
     return f"not directly. It works by relays, but slower. {mend}"
 
 

@@ -181,7 +181,7 @@ def _obstacle(kind: EngineKind, dtype: str, wish: Wish, machine: Machine, model:
     if kind.needs_native_dtype and dtype not in machine.dtypes:
         return f"{kind.name} can't generate in {dtype} on this GPU, which is too old for it; set rollout.dtype = auto"
     if kind.on and dtype not in wish.precisions:
-        return f"this recipe takes no answers drawn in {dtype}; set rollout.dtype to {' or '.join(wish.precisions)}"
+        return f"this recipe takes no rollouts sampled in {dtype}; set rollout.dtype to {' or '.join(wish.precisions)}"
     return ""
 
 

@@ -89,7 +89,9 @@ def check_request(
 ) -> None:
     """Raise EngineError for a request that no engine can serve; `stop`: the stop strings it was set up for."""
     if not all(prompts) or num_answers < 1:
-        raise EngineError("a prompt without tokens, or no answers, were asked for; the environment must give a text")
+        raise EngineError(
+            "a prompt without tokens, or no completions, were asked for; the environment must give a text"
+        )
     if sampling.stop != stop:
         raise EngineError("the engine was set up for other stop strings than these; restart it")
 

@@ -251,7 +251,7 @@ class EngineClient:
             staged.replace(staged.with_suffix(".json"))
         except OSError as error:
             self._log.warning("the engine's memory bound was not saved", why=str(error)[:200])
-        self._log.warning("the engine works on less at once from now on", plan=str(plan))
+        self._log.warning("the engine uses smaller batches from now on", plan=str(plan))
 
 
 # The engines of several GPUs, which the rollout loop uses as one.

@@ -129,7 +129,7 @@ class RolloutLoop:
         num_groups = min(size, self._num_allowed(num_waiting) - num_waiting)
         if num_groups > 0:
             self.waiting = ""
-            task = asyncio.create_task(self._generate(num_groups), name="draw")
+            task = asyncio.create_task(self._generate(num_groups), name="generate")
             self._loads_before = {each: self._loads_before[each] for each in self._generating} | {task: self._num_loads}
             self._generating[task] = num_groups
         elif self._generating:
@@ -350,8 +350,8 @@ class RolloutLoop:
             reward, _ = _score(await self._complete_from(SETS_FROM + place * SET_SIZE, EVAL_COMPLETIONS))
         except P2prlError as error:
             title = self._context.recipe.eval.sets[place].title
-            text = f"this node can't try versions on the evaluation set {quote(title)}: {str(error)[:200]}"
-            log.notice(code, text, "mend it and start the node again; all the rest goes on without it")
+            text = f"this node can't score versions on the evaluation set {quote(title)}: {str(error)[:200]}"
+            log.notice(code, text, "fix it and start the node again; all the rest goes on without it")
             return None
         log.clear(code)
         return reward

@@ -113,7 +113,7 @@ def make_group(
     if not result.prompt_ok or prompt.index != choice.prompt_index:
         raise EngineError(f"prompt {choice.prompt_index} is not what the environment makes of it; restart the node")
     if not len(completions) == len(result.rewards) == len(result.details):
-        raise EngineError(f"{len(completions)} answers but {len(result.rewards)} rewards; restart the node")
+        raise EngineError(f"{len(completions)} completions but {len(result.rewards)} rewards; restart the node")
     used = sorted({segment.version for each in completions for segment in each.segments})
     trajectories = trajectories_of([_renumbered(completion, used) for completion in completions], result)
     return Group(

@@ -189,7 +189,7 @@ class TransformersEngine(Engine):
         longest = max(map(len, prompts))
         if longest + sampling.max_new_tokens > self.context:
             raise EngineError(
-                f"a prompt of {longest} tokens and an answer of {sampling.max_new_tokens} are over the {self.context} "
+                f"a prompt of {longest} tokens and a completion of {sampling.max_new_tokens} are over the {self.context} "
                 "that this model was made for; run a recipe with shorter ones"
             )
         request = Request(

@@ -88,9 +88,9 @@ FIGURES: tuple[Figure, ...] = (
            "bytes/s", source="rates.down_bytes_per_s", pages=(OVERVIEW, WEIGHTS)),
     Figure("peers", "Peers", "peers", "Other nodes that are in touch with this one.",
            "count", source="swarm.peers_alive", pages=(OVERVIEW,)),
-    Figure("log_ratio_mean", "", "", "Mean log-ratio to the sampling policy, last step's answers",
+    Figure("log_ratio_mean", "", "", "Mean log-ratio to the sampling policy, last step's completions",
            metric="train_log_ratio"),
-    Figure("age_mean", "", "", "Mean age of the last step's tokens, versions", metric="train_age_versions"),
+    Figure("age_mean", "", "", "Mean staleness of the last step's tokens, versions", metric="train_age_versions"),
     Figure("equal_reward_groups", "", "", "Groups of the last step whose rewards were equal: nothing to learn from them",
            metric="train_equal_reward_groups"),
 )  # fmt: skip

@@ -66,7 +66,7 @@ def check_sampling(
     """Return the evidence against each completion, by group. `recipe` may have smaller passes than that of `swarm`, an id."""
     rows = collate(step, ANY_AGE, policy.vocab_size)
     old = old or OldWeights(policy)
-    assert not rows.num_dropped, "admission refuses answers whose parts contradict each other"
+    assert not rows.num_dropped, "admission refuses completions whose fields contradict each other"
     limits = max(LIMITS[precision] for precision in recipe.sampling.precisions)
     numbers, masks = _random_numbers(step, rows, swarm, old)
     odds = torch.ones(numbers.shape)

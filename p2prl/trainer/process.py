@@ -60,7 +60,7 @@ def start(setup: protocol.Setup) -> tuple[Learner, protocol.Ready]:
     if setup.was_killed and not setup.rank:  # the others take its size
         learner.micro_batch_size.halve()
     unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""
-    notes = (f"steps are slow: score norms take one backward pass an answer, since {unknown}",) if unknown else ()
+    notes = (f"steps are slow: score norms take one backward pass per completion, since {unknown}",) if unknown else ()
     return learner, protocol.Ready(policy.version, device, (*policy.notes, *notes))
 
 

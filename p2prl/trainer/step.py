@@ -200,9 +200,11 @@ def _reason_to_skip(partial_grad: PartialGradient, rho: float, norm: float) -> s
     if partial_grad.faults:
         return f"step skipped: {partial_grad.faults[0]}"
     if not partial_grad.num_completions:
-        return "step skipped: none of its groups has an answer with a usable token"
+        return "step skipped: none of its groups has a completion with a usable token"
     if not math.isfinite(rho):
-        return f"step skipped: the effective sample size of its {partial_grad.num_completions} answers is not finite"
+        return (
+            f"step skipped: the effective sample size of its {partial_grad.num_completions} completions is not finite"
+        )
     if not math.isfinite(norm):
-        return f"step skipped: the gradient of its {partial_grad.num_completions} answers is not finite"
+        return f"step skipped: the gradient of its {partial_grad.num_completions} completions is not finite"
     return ""

@@ -295,7 +295,7 @@ class Learner:
             return ""
         self._clip_note_at = step + CLIP_NOTE_STEPS
         return (
-            f"{share:.0%} of the fresh answers were clipped, so nothing is learned from them; "
+            f"{share:.0%} of the fresh completions were clipped, so nothing is learned from them; "
             "if it goes on, a wider objective.clip in the recipe may learn more"
         )
 

@@ -30,7 +30,7 @@ def test_a_recipes_answers_are_shown_with_what_they_earn(tmp_path: Path) -> None
     assert result.returncode == 0, result.stderr
     assert "transformers on cpu in float32" in result.stderr
     assert result.stdout.count("mean reward") == 3 and " 1.000  right" in result.stdout
-    assert "over 16 answers to 2 of 2 prompts" in result.stdout
+    assert "over 16 completions for 2 of 2 prompts" in result.stdout
 
 
 @pytest.mark.slow
@@ -91,7 +91,7 @@ def test_a_task_that_raises_is_shown_and_no_answer_at_all_is_a_failure(tmp_path:
             assert "the environment raised ValueError: never \\x1b[31m again" in " ".join(result.stdout.split())
         else:
             assert "! " in result.stdout and "no prompt" in result.stdout
-            assert "error: no prompt could be answered" in result.stderr
+            assert "error: no prompt got a completion" in result.stderr
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

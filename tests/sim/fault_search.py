@@ -55,11 +55,11 @@ HISTORY = {  # tables that grow with the run, and their limits
     "VersionTree._by_version": 4096,
     "VersionTree._chain": 4096,
     "VersionTree._trained": 65536,
-    "Counted._ids": 4096,
+    "ValidVersions._ids": 4096,
     "Supervisor.lags": 300,
     "Groups._trained_unscored": 1024,
     "GroupExchange._delivered": 512,
-    "Demand._told": 257,
+    "Demand._announced": 257,
     "WeightStore._content_bytes": 1024,
     "WeightStore._state_bytes": 1024,
 }

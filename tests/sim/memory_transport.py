@@ -416,7 +416,7 @@ class MemoryTransport:
         if walled:
             await asyncio.sleep(max(0.0, deadline - loop.time()))
         if walled or latency_s > left_s:
-            raise Unreachable(f"no answer to {method} in time", peer=target.peer_id)
+            raise Unreachable(f"no reply to {method} in time", peer=target.peer_id)
 
     async def _result(
         self, target: "MemoryTransport", work: Awaitable[T], method: str, deadline: float, *, started: bool = False
@@ -438,7 +438,7 @@ class MemoryTransport:
                 task.cancel()
                 await asyncio.wait((task,))
         if is_late:
-            raise Unreachable(f"no answer to {method} in time", peer=peer)
+            raise Unreachable(f"no reply to {method} in time", peer=peer)
         if task.cancelled():
             raise _broken(peer, method, started)
         if isinstance(error := task.exception(), PeerError):

@@ -244,6 +244,6 @@ def with_committee(text: str, size: int) -> str:
 def summary_text(summary: dict[str, Any]) -> str:
     return (
         f"The mean reward rose from {summary['reward_first']:.2f} to {summary['reward_last']:.2f} in "
-        f"{summary['versions']} versions and {summary['wall_s']:.0f} s, with {summary['groups']['admitted']} groups of "
-        "answers.\nTo teach a model something of your own, with your friends: p2prl recipe new"
+        f"{summary['versions']} versions and {summary['wall_s']:.0f} s, with {summary['groups']['admitted']} rollout "
+        "groups.\nTo teach a model something of your own, with your friends: p2prl recipe new"
     )

@@ -65,13 +65,13 @@ class Lines:
         if seen.elapsed_s < self._next_s:
             return
         if self._next_s == 0.0:
-            self.say("For each node: its version of the model and the groups of answers it made; * leads.")
+            self.say("For each node: its version of the model and the rollout groups it generated; * leads.")
         self._next_s = seen.elapsed_s + LINES_EVERY_S
         if seen.page != self._page:  # a login code works once, for a minute
             self._page = seen.page
             self.say(f"The swarm's page: {seen.page}")
         parts = [
-            "no answer yet"
+            "no reply yet"
             if status == SILENT
             else f"{'*' if status.swarm.role == 'leader' else ' '}v{status.training.step:<4}{status.given.groups:>5}g"
             for status in seen.statuses
@@ -125,7 +125,7 @@ def table_of(seen: Seen) -> "Table":
         table.add_column(name, justify="left" if name in LEFT else "right", no_wrap=True)
     for index, status in enumerate(seen.statuses):
         if status == SILENT:
-            table.add_row(f"  node{index}", "no answer yet", style="dim")
+            table.add_row(f"  node{index}", "no reply yet", style="dim")
             continue
         leads = status.swarm.role == "leader"
         table.add_row(

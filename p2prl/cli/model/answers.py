@@ -17,21 +17,21 @@ class Titled(msgspec.Struct, frozen=True):
 @click.command()
 @click.option("--best", "order", flag_value="best", help="Show the groups with the highest mean reward first.")
 @click.option("--worst", "order", flag_value="worst", help="Show those with the lowest first.")
-@click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="Only answers of version N.")
+@click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="Only completions of version N.")
 @click.option("--beside", type=click.IntRange(min=0), metavar="N", help="Compare with version N on held-out prompts.")
-@click.option("--peer", default="", metavar="PEER", help="Only those of the peer whose id or name begins so.")
-@click.option("--task", default="", metavar="TEXT", help="Only groups with this in the task or an answer.")
+@click.option("--peer", default="", metavar="PEER", help="Only those of the peer with this prefix of its id or name.")
+@click.option("--task", default="", metavar="TEXT", help="Only groups with this in the prompt or a completion.")
 @click.option("--count", default=4, show_default=True, type=click.IntRange(1, 64), help="How many prompts.")
 @reading
 def answers(
     ctx: click.Context, order: str | None, step: int | None, beside: int | None, peer: str, task: str, count: int,
     as_json: bool,
 ) -> None:  # fmt: skip
-    """Read answers that the model was trained on, the newest first, and what each one was worth.
+    """Read completions that the model was trained on, with their rewards, the newest first.
 
     Learners keep up to 64 groups of each version, for as long as there is room. Your node shows its own and the leader's.
 
-    --beside 0 shows what the model answered before the training, and what it answers now, prompt by prompt.
+    --beside 0 shows the model's completions before the training and now, prompt by prompt.
     """
     if beside is not None and (order or peer):
         raise click.UsageError("--beside shows fixed prompts: leave out --best, --worst and --peer", ctx)
@@ -50,7 +50,7 @@ def answers(
         for group in found.groups:
             show(group.shown, title_of(group))
     if found.note or not found.groups:
-        echo(found.note or "no such answers yet")
+        echo(found.note or "no such completions yet")
 
 
 def title_of(group: TrainedSample) -> str:

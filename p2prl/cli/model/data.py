@@ -25,7 +25,7 @@ WHY_MISSING = "a node keeps only the steps that it led itself with learner.keep=
 
 @click.group()
 def data() -> None:
-    """Take the answers that the model was trained on elsewhere, for research.
+    """Export the rollouts that the model was trained on, for research.
 
     A node that learns keeps them all with keep = "all" in the section [learner] of its settings, up to the space that
     archive in [storage] gives: p2prl run RECIPE --set learner.keep=all --set storage.archive=50GB
@@ -40,22 +40,22 @@ def data() -> None:
 @click.option("--recipe", default="", metavar="RECIPE", help="Of another swarm than the last one.")
 @reading
 def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
-    """Write a row for each answer that this node's learner trained on.
+    """Write a row for each completion that this node's learner trained on.
 
     \b
-    step, version       the version that the answer helped to make
-    group, maker        the answers to one task have the same group; maker is a peer id
-    prompt, text        the task and the answer
-    prompt_ids          the task, as tokens
-    token_ids           the answer, as tokens
-    logprobs            of each token, under the model that drew it
-    drawn               false for tokens that the task gave between two turns
-    token_steps         the version that drew each token
-    token_ages          how many versions old it was when it was trained on
-    reward, detail      what the answer was worth, and why
+    step, version       the version that was trained on the completion
+    group, maker        one group for each prompt; maker is the worker's peer id
+    prompt, text        the prompt and the completion
+    prompt_ids          the prompt, as tokens
+    token_ids           the completion, as tokens
+    logprobs            of each token, under the policy that sampled it
+    drawn               false for tokens that the environment gave between two turns
+    token_steps         the version that sampled each token
+    token_ages          its staleness, in versions, when it was trained on
+    reward, detail      the completion's reward, and the reason
 
     Read it with pyarrow.parquet.read_table(FILE), or with pandas. The file's metadata has the recipe. `bin/bench
-    replay` trains on the same answers again.
+    replay` trains on the same rollouts again.
     """
     from p2prl.learner.archive import list_steps, read_steps
     from p2prl.node.stored_versions import read_versions
@@ -71,7 +71,7 @@ def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
         about = {"file": str(file), "steps": num_steps, "answers": num_rows, "num_bytes": file.stat().st_size}
         print_json({"schema": 1, **about, "missing_steps": num_missing})
         return
-    echo(f"{file} has {num_rows} answers from {num_steps} training steps, {size(file.stat().st_size)}")
+    echo(f"{file} has {num_rows} completions from {num_steps} training steps, {size(file.stat().st_size)}")
     if num_missing:
         echo(f"{num_missing} of the swarm's {versions.head.step} steps are not in it: {WHY_MISSING}", err=True)
 
@@ -79,9 +79,9 @@ def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
 def no_archive(versions: "Versions") -> str:
     """Say that a swarm's completions were not kept, and what to do."""
     others = versions.home.archive.parent
-    elsewhere = ". There are answers of another swarm: name its recipe with --recipe" if others.is_dir() else ""
+    elsewhere = ". There are rollouts of another swarm: name its recipe with --recipe" if others.is_dir() else ""
     return (
-        f"no answers of the swarm {versions.recipe.name} are kept here. A node keeps them while it trains with these "
+        f"no rollouts of the swarm {versions.recipe.name} are kept here. A node keeps them while it trains with these "
         f"settings: {versions.home.command} run --set learner.keep=all{elsewhere}"
     )
 

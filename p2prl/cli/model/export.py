@@ -50,7 +50,7 @@ class ExportReply(msgspec.Struct, frozen=True):
 @click.option(
     "--best",
     is_flag=True,
-    help="The version with the highest reward on held-out tasks, which nodes that measure it keep.",
+    help="The version with the highest reward on held-out prompts, which nodes that measure it keep.",
 )
 @click.option(
     "--average",
@@ -83,7 +83,7 @@ def export(
         if step is not None or average > 1:
             raise ConfigError("--best chooses the version by itself: leave out --version and --average")
         step, reward = versions.best()
-        echo(f"version {step} is the best one here: reward {reward:.3f} on held-out tasks", err=True)
+        echo(f"version {step} is the best one here: reward {reward:.3f} on held-out prompts", err=True)
         if warning := worse_than_start(versions, reward):
             echo(f"! {warning}", err=True)
     elif step is None and (step := versions.preferred()) < versions.head.step:

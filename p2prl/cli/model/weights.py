@@ -86,7 +86,7 @@ def _list(ctx: click.Context, as_json: bool) -> None:
         if warning := worse_than_start(versions, best.reward):
             echo(f"! {warning}")
     for each in here:
-        score = f", reward {scores[each.version.step]:.3f} on held-out tasks" if each.version.step in scores else ""
+        score = f", reward {scores[each.version.step]:.3f} on held-out prompts" if each.version.step in scores else ""
         state = [f"state {size(each.state_bytes)}"] if each.state_bytes else []
         deltas = [part for part in each.parts if part.is_held and part.kind == "delta"]
         files = ", ".join([*state, *(f"delta from {part.base_step} {size(part.num_bytes)}" for part in deltas)])

@@ -25,7 +25,7 @@ from p2prl.versions.chain.table import Journal
 
 
 @click.command()
-@click.option("--receipt", is_flag=True, help="Print a signed receipt of all that you gave.")
+@click.option("--receipt", is_flag=True, help="Print a signed receipt of your contribution.")
 @click.option("--check", "text", metavar="RECEIPT", help="Check a member's receipt: its text, or a file that holds it.")
 @click.option(
     "--proof",
@@ -34,9 +34,9 @@ from p2prl.versions.chain.table import Journal
 )
 @reading
 def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | None, as_json: bool) -> None:
-    """Show how many of your groups of answers the model learned from, today and ever, and your share of the swarm's work.
+    """Show how many of your rollout groups the model learned from, today and ever, and your share of the swarm's work.
 
-    Learners sign who made the answers of each version. So any member of the swarm can check a receipt. Nodes forget old
+    Learners sign who generated the rollouts of each version. So any member of the swarm can check a receipt. Nodes forget old
     versions that they had no part in, so the receipt of a long run needs its --proof.
     """
     if proof and not receipt and text is None:
@@ -53,7 +53,7 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
     if receipt:
         ever = credit_over([versions], key.peer_id)  # members can check only the chain that they are on
         if not ever.groups:
-            raise ConfigError("the model has learned from none of your answers yet, so there is nothing to sign")
+            raise ConfigError("the model has learned from none of your rollouts yet, so there is nothing to sign")
         if proof:
             Journal(proof).write(versions.rows())
         all_groups = msgspec.structs.replace(ever, of_groups=versions.chain[-1].num_groups)
@@ -78,10 +78,10 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
 
 def _words(found: Credit) -> str:
     if not found.groups:
-        return "the model learned from none of your answers"
+        return "the model learned from none of your rollouts"
     share = found.groups / found.of_groups
     return (
-        f"the model learned from {found.groups} of your groups of answers, in {found.versions} versions: "
+        f"the model learned from {found.groups} of your rollout groups, in {found.versions} versions: "
         f"{share:.1%} of the swarm's work"
     )
 
@@ -119,7 +119,7 @@ def _check(versions: Versions, text: str, proof: Path | None) -> None:
             f"{groups} of {of_groups}"
         )
     echo(
-        f"The receipt is true: up to version {step}, the model learned from {claimed.groups} groups of answers of "
+        f"The receipt is true: up to version {step}, the model learned from {claimed.groups} rollout groups of "
         f"{name} ({found.signer}), {claimed.groups / of_groups:.1%} of the swarm's work."
     )
     if added := [each for each in before if each.version.step not in versions.ids]:

@@ -136,7 +136,7 @@ def _wsl(home: Home) -> list[Check]:
     ]
     for folder in (home.state, Path(sys.prefix)):
         if re.match(r"/mnt/[a-z]/", str(folder)):
-            text = f"{folder} is on a drive of Windows, which is slow and has no rights of files"
+            text = f"{folder} is on a drive of Windows, which is slow and has no file permissions"
             checks.append(Check(level="warn", name="wsl disk", message=text, fix="Keep p2prl and its home below ~"))
     return checks
 
@@ -203,7 +203,7 @@ def _config(home: Home, *, running: bool) -> list[Check]:
         loaded, _ = config.load(home.config_file, os.environ)
     except ConfigError as error:
         return [Check(level="fail", name="config", message=str(error))]
-    text = str(home.config_file) if home.config_file.exists() else "no config.toml, so the defaults count"
+    text = str(home.config_file) if home.config_file.exists() else "no config.toml, so the defaults apply"
     ports = [] if running else [("swarm.port", loaded.swarm), ("web.port", loaded.web)]
     return [Check(name="config", message=text), *(_port(key, section.host, section.port) for key, section in ports)]
 

@@ -35,7 +35,7 @@ def pause(ctx: click.Context, time: tuple[str, ...], as_json: bool) -> None:
 @click.command()
 @reading
 def resume(ctx: click.Context, as_json: bool) -> None:
-    """End the pause. The limits of `p2prl limits` still count."""
+    """End the pause. The limits of `p2prl limits` still apply."""
     now = _tell(ctx, "resume", {}, rules.resumed)
     _show(ctx, now, as_json, "Your pause is over, but a limit still pauses the node: {}.", "The node works again.")
 
@@ -51,7 +51,7 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
 @_options
 @reading
 def limits(ctx: click.Context, as_json: bool, **options: str | None) -> None:
-    """Show the node's limits, or set some of them: they count at once, and after a restart. `off` takes one away."""
+    """Show the node's limits, or set some of them: they apply at once, and after a restart. `off` takes one away."""
     changes = {name: text for name, text in options.items() if text is not None}
     now = _tell(ctx, "limits", changes or None, lambda found: rules.changed(found, changes))
     if wants_json(ctx, as_json):
@@ -82,7 +82,7 @@ def _tell(
         if body is not None:
             home.create()
             save_limits(home.limits_file, made)
-            echo("No node is running now. This counts from its next start.", err=True)
+            echo("No node is running now. This applies from its next start.", err=True)
         return report(made, rest=rules.decide(made, rules.Facts(), clock.time()))
 
 

@@ -67,7 +67,7 @@ def run(
 
     RECIPE is an invite (p2prl://...), a swarm of `p2prl swarms` (NAME@FOUNDER), the name of a recipe (`p2prl recipe show`
     lists them), or a recipe file. Without it, the node goes on with the recipe that it ran last. At its first start, it
-    shows the public swarms that live, and you choose one. The variable P2PRL_INVITE can stand for RECIPE.
+    shows the public swarms that are online, and you choose one. The variable P2PRL_INVITE can stand for RECIPE.
     """
     from p2prl.cli.node.vllm_offer import offer_vllm
     from p2prl.cli.swarm.join import set_up

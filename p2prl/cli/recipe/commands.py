@@ -130,7 +130,7 @@ def _warnings(found: "Recipe", home: "Home") -> list[str]:
             "from `p2prl recipe new --model folder:PATH` from their peers"
         )
     if found.learner.training == "lora" and found.learner.committee > 1 and found.learner.part_share < 1:
-        warnings.append("adapters learn less from thinned gradients: write part_share = 1.0 into [learner]")
+        warnings.append("adapters learn less from sparsified gradients: write part_share = 1.0 into [learner]")
     for member in found.environment.members:
         kind, colon, rest = member.name.partition(":")
         if not colon and member.name != "addition":

@@ -34,7 +34,7 @@ set_option = click.option(
 
 @click.group()
 def env() -> None:
-    """List environments, show their prompts, score answers."""
+    """List environments, show their prompts, score completions."""
 
 
 @env.command("list")
@@ -57,7 +57,7 @@ def show_all(ctx: click.Context, as_json: bool) -> None:
 @set_option
 @reading
 def show(ctx: click.Context, name: str, count: int, given: tuple[str, ...], as_json: bool) -> None:
-    """Show some prompts of NAME with right answers, its parameters, and a data file's hash."""
+    """Show some prompts of NAME with reference answers, its parameters, and a data file's hash."""
     from p2prl.environments import inspection
 
     found = ask(ctx, inspection.ShowQuestion(_spec(ctx, name, given), count), inspection.ShowReply)
@@ -67,7 +67,7 @@ def show(ctx: click.Context, name: str, count: int, given: tuple[str, ...], as_j
     prompts = "any number of prompts" if found.num_prompts is None else f"{found.num_prompts} training prompts"
     echo(f"{found.name}  {found.version}  {prompts}")
     if found.turns:
-        echo("it replies to answers: a recipe sets [environment] max_turns")
+        echo("it is multi-turn: a recipe sets [environment] max_turns")
     if found.unsafe:
         echo(f"not the same everywhere: {found.unsafe}; a recipe needs same_python")
     if found.data_hash:
@@ -78,8 +78,8 @@ def show(ctx: click.Context, name: str, count: int, given: tuple[str, ...], as_j
         kind = "" if prompt in found.prompts else " (held out)"
         echo(f"\n--- {prompt.index}{kind}\n{prompt.prompt}")
         for turn, answer in enumerate(prompt.answers):
-            worth = f", worth {prompt.reward}" if turn == len(prompt.answers) - 1 else ""
-            echo(f"--- right answer{worth}\n{answer}")
+            worth = f", reward {prompt.reward}" if turn == len(prompt.answers) - 1 else ""
+            echo(f"--- reference answer{worth}\n{answer}")
             if turn < len(prompt.said):
                 echo(f"--- reply\n{prompt.said[turn]}")
     if found.parameters:
@@ -95,7 +95,7 @@ def show(ctx: click.Context, name: str, count: int, given: tuple[str, ...], as_j
 def score(
     ctx: click.Context, name: str, index: int, answer: tuple[str, ...], given: tuple[str, ...], as_json: bool
 ) -> None:
-    """Score ANSWER to prompt INDEX of NAME. Give one ANSWER per turn if NAME replies to answers.
+    """Score ANSWER, a completion of prompt INDEX of NAME. Give one ANSWER per turn if NAME is multi-turn.
 
     Write -- before an ANSWER that begins with a minus: env score chain_sum 0 -- -5.
     """
@@ -114,9 +114,9 @@ def score(
 @click.argument("recipe")
 @reading
 def check(ctx: click.Context, recipe: str, as_json: bool) -> None:
-    """Draw 100 prompts of RECIPE's environment, score right and wrong answers, and time it.
+    """Sample 100 prompts of RECIPE's environment, score right and wrong answers, and time it.
 
-    "for nothing" is what answers earn that never read the task, such as a copy of the prompt. A model learns to give them.
+    "baselines" are the rewards of trivial completions, such as a copy of the prompt. High ones invite reward hacking.
 
     The exit code is 1 if there is a problem.
     """
@@ -148,11 +148,11 @@ def check_text(found: "CheckReply") -> str:
     counts = "  ".join(f"{name} {number}" for name, number in sorted(found.members.items()))
     rows = [
         ("environment", f"{found.name}  {found.version}"),
-        ("drawn", counts),
+        ("sampled", counts),
         ("prompts", f"{found.num_distinct} different, the longest of {found.longest_characters} characters"),
         ("right answers", known),
         ("wrong answers", f"{found.wrong:.3f} on average"),
-        ("for nothing", ",  ".join(f"{kind} {reward:.3f}" for kind, reward in found.for_nothing.items())),
+        ("baselines", ",  ".join(f"{kind} {reward:.3f}" for kind, reward in found.for_nothing.items())),
         ("time", f"{span(found.prompt_s)} a prompt, {span(found.reward_s)} a reward, slowest {span(found.slowest_s)}"),
     ]
     if found.has_reward_code:
@@ -184,9 +184,9 @@ def ask(ctx: click.Context, question: msgspec.Struct, kind: type[T]) -> T:
         reply = msgspec.json.decode(done.stdout, type=kind | Failed)  # pyright: ignore[reportArgumentType]
     except msgspec.MsgspecError:
         last = done.stderr.decode("utf-8", "replace").strip().splitlines()[-1:]
-        words = f"; its last words: {quote(last[0])}" if last else ""
+        words = f"; its last output: {quote(last[0])}" if last else ""
         raise P2prlError(
-            f"the environment's process gave no answer ({describe_exit_code(done.returncode)}){words}"
+            f"the environment's process gave no reply ({describe_exit_code(done.returncode)}){words}"
         ) from None
     if isinstance(reply, Failed):
         raise ConfigError(reply.message) if done.returncode == ConfigError.exit_code else P2prlError(reply.message)

@@ -34,10 +34,12 @@ Show = Callable[["Shown", int], None]
 @click.option("--count", default=4, show_default=True, type=click.IntRange(1, 1000), help="How many prompts.")
 @click.option("--engine", type=click.Choice(engines.names()), help="What generates; default: as config.toml says.")
 @click.option(
-    "--seed", default=0, show_default=True, type=click.IntRange(0, 2**53), help="Other prompts, other answers."
+    "--seed", default=0, show_default=True, type=click.IntRange(0, 2**53), help="Seed of the prompts and the sampling."
 )
 @click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
-@click.option("--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time: one answer a prompt.")
+@click.option(
+    "--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time: one completion per prompt."
+)
 @trust_option
 @reading
 def generate(
@@ -51,9 +53,9 @@ def generate(
     is_greedy: bool,
     trust_code: bool | None,
 ) -> None:
-    """Answer some of RECIPE's training prompts here, and show what each answer is worth.
+    """Sample completions of some of RECIPE's training prompts here, and show their rewards.
 
-    No swarm is joined, nothing is sent or trained on. Exit 1 when no prompt could be answered.
+    No swarm is joined, nothing is sent or trained on. Exit 1 when no prompt got a completion.
     """
     from p2prl import config as configs
     from p2prl import recipe as recipes
@@ -86,7 +88,7 @@ def generate(
     else:
         echo(f"\n{summary_text(report)}")
     if not report["num_answered"]:
-        raise P2prlError("no prompt could be answered; the reasons are above")
+        raise P2prlError("no prompt got a completion; the reasons are above")
 
 
 async def run(rollouts: "LocalRollouts", count: int, seed: int, weights: Path | None, show: Show) -> "list[Shown]":
@@ -136,7 +138,7 @@ def summary_text(report: dict[str, Any]) -> str:
     mean = report["reward_mean"]
     num_prompts = len(report["groups"])
     reward = "none" if mean is None else f"{mean:.3f} +- {report['reward_error']:.3f}"
-    answered = f"{report['num_answers']} answers to {report['num_answered']} of {num_prompts} prompts"
+    answered = f"{report['num_answers']} completions for {report['num_answered']} of {num_prompts} prompts"
     return (
         f"mean reward  {reward} over {answered}\n"
         f"tokens       {report['num_tokens']}, {report['tokens_per_s']:.0f} a second\n"
@@ -174,7 +176,7 @@ def printer(color: bool | None) -> "Callable[[Shown, str], None]":
         for key, times in Counter(map(repr, shown.answers)).items():
             completion = distinct[key]
             style = "green" if completion.reward >= 1 else "red" if completion.reward <= 0 else "yellow"
-            cut = "" if completion.finish_reason == "stop" else ", cut at the longest length"
+            cut = "" if completion.finish_reason == "stop" else ", truncated at the length limit"
             if not completion.readable_text and any(turn.pieces for turn in completion.turns):
                 cut += "; [N] ends what version N wrote"
             size = f"{completion.num_tokens} tokens{cut}" + (f", {times} times" if times > 1 else "")

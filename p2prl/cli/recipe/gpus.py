@@ -87,7 +87,7 @@ def parse_gpus(text: str) -> list[GpuChoice]:
             found.append(GpuChoice(name if memory in name else f"{name} ({memory})", number, imagine(memory)))
         except ConfigError:
             raise ConfigError(
-                f"{name!r} is no graphics card that we know. Write its memory instead, like 12GB, or {NO_GPU} for a "
+                f"{name!r} is not a known GPU. Write its memory instead, like 12GB, or {NO_GPU} for a "
                 "computer without one"
             ) from None
     if not 1 <= len(found) <= MAX_KINDS:
@@ -135,10 +135,10 @@ def fit_text(found: Fit) -> str:
     """Say what each computer will do."""
     lines = []
     for gpu, plan in found.plans:
-        does = "too small for this model" if plan.no_engine else "writes answers"
+        does = "too small for this model" if plan.no_engine else "generates rollouts"
         if learns(plan):
             time = f"alone it takes about {about(max(1.0, plan.draw_s + plan.learn_s))} for a version"
-            does = "can train the model" if plan.no_engine else f"writes answers and can train; {time}"
+            does = "can train the model" if plan.no_engine else f"generates rollouts and can train; {time}"
         lines.append(f"  {gpu.number} x {gpu.name}: {does}")
     if found.num_learners == 1:
         lines.append("  Only one of them can train: while it is away, the others wait.")

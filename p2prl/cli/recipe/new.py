@@ -83,7 +83,7 @@ STARTING = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)  # shipped with older objectives
     help="Set any other value. objective.options are added; {} removes all.",
 )
 @click.option(
-    "--try/--no-try", "tries", default=None, help=f"Let the model answer {NUM_TASKS} tasks, and set what that says."
+    "--try/--no-try", "tries", default=None, help=f"Try the model on {NUM_TASKS} prompts, and tune the recipe to it."
 )
 @click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="The file to write. Default: NAME.toml.")
 @click.pass_context
@@ -330,7 +330,7 @@ def _try(ctx: click.Context, path: Path) -> None:
     from p2prl import recipe as recipes
 
     recipe = recipes.load(path)
-    echo(f"Now the model answers {NUM_TASKS} tasks here. Ctrl-C ends that early.", err=True)
+    echo(f"Sampling completions of {NUM_TASKS} prompts here. Ctrl-C ends that early.", err=True)
     try:
         require_trust(home_of(ctx), recipe, str(path), None)
         trial = try_recipe(ctx, recipe, NUM_TASKS)

@@ -88,7 +88,7 @@ def plan_text(made: "MachinePlan") -> str:
     where = f"{place} with {size(machine.free_bytes)} free"
     generates = f"yes, with {engine.engine}: {engine.batch_tokens:,} tokens at once, context {engine.context:,}"
     generates += f", on {engine.num_gpus} GPUs together" if engine.num_gpus > 1 else ""
-    learns = f"yes, in passes of {made.pass_tokens:,} tokens"
+    learns = f"yes, in micro-batches of {made.pass_tokens:,} tokens"
     millions = made.num_parameters / 1e6
     lines = [
         f"{made.recipe}: {millions:,.{0 if millions > 10 else 1}f}M parameters, {made.training} training, on {where}",
@@ -111,7 +111,7 @@ def plan_text(made: "MachinePlan") -> str:
         lines.append(f"engine and learner take turns on the GPU, which takes about {span(made.turn_s)} a version")
     lines.append("")
     if made.draw_s:
-        lines.append(f"drawing the answers of a version alone takes at most about {span(made.draw_s)}")
+        lines.append(f"generating the rollouts of a version alone takes at most about {span(made.draw_s)}")
     if made.learn_s:
         lines.append(f"learning from them takes at most about {span(made.learn_s)}")
     lines += [
@@ -154,7 +154,7 @@ def gpus_table(recipe: "Recipe") -> str:
             cells = []
             for gpu in KNOWN_GPUS:
                 made = make_plan(wanted, shape, imagine(f"{gpu.memory_bytes}"))
-                names = {"full": f"all, {about(made.draw_s + made.learn_s)}", "rollout": "answers", "relay": "no"}
+                names = {"full": f"all, {about(made.draw_s + made.learn_s)}", "rollout": "rollouts", "relay": "no"}
                 cells.append(names.get(made.role, "learns"))
             lines.append(f"| {name}, {title} | " + " | ".join(cells) + " |")
     return "\n".join(lines)

@@ -59,15 +59,15 @@ class Trial(NamedTuple):
 @click.command("try")
 @click.argument("name")
 @click.option(
-    "--prompts", default=NUM_TASKS, show_default=True, type=click.IntRange(4, 1000), help="How many tasks to try."
+    "--prompts", default=NUM_TASKS, show_default=True, type=click.IntRange(4, 1000), help="How many prompts to try."
 )
 @click.option("--write", is_flag=True, help="Write the proposed settings into the recipe, which must be a file.")
 @trust_option
 @reading
 def try_(ctx: click.Context, name: str, prompts: int, write: bool, trust_code: bool | None, as_json: bool) -> None:
-    """Let the untrained model answer some tasks, and say whether it can learn from them.
+    """Sample the base model on some prompts, and say whether it can learn from them.
 
-    A model learns from tasks to which it gives both better and worse answers. Ctrl-C ends the trial early.
+    A model learns from prompts whose completions differ in reward. Ctrl-C ends the trial early.
     """
     from p2prl import recipe as recipes
 
@@ -108,7 +108,7 @@ def try_recipe(ctx: click.Context, recipe: "Recipe", count: int) -> Trial:
 
     groups = [completions for completions in sample_groups(ctx, recipe, count) if completions]
     if not groups:
-        raise P2prlError(f"no task could be answered. See why: {home_of(ctx).command} generate {recipe.name}")
+        raise P2prlError(f"no prompt got a completion. See why: {home_of(ctx).command} generate {recipe.name}")
     shares = {size: signal_share(groups, size) for size in SIZES}
     size = find_shape(recipe.model.source, home_of(ctx).models).size
     return Trial(
@@ -124,7 +124,7 @@ def trial_text(recipe: "Recipe", trial: Trial) -> str:
     new = {each.key for each in changes(recipe, trial.proposals)}
     lines = [f"  {key} = {value}{'' if key in new else ' (as it is)'}: {why}" for key, value, why in trial.proposals]
     if trial.cut > 0.5:
-        lines.append("Most answers were cut, so this says little. With the longer answers, try it again.")
+        lines.append("Most completions were truncated, so this says little. Try again with the higher limit.")
     return "\n".join([f"\n{trial.verdict}\n", *lines])
 
 
@@ -144,7 +144,7 @@ def sample_groups(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tup
         found.append(shown)
         if sys.stderr.isatty():
             left = f", about {span((time.monotonic() - started) / number * (count - number))} left" * (number < count)
-            print(f"\r{number} of {count} tasks are tried{left:<28}", end="", file=sys.stderr, flush=True)
+            print(f"\r{number} of {count} prompts are tried{left:<28}", end="", file=sys.stderr, flush=True)
 
     with open_log(home) as log:
         wide = with_sampling(recipe, group_size=SIZES[-1])
@@ -172,13 +172,13 @@ def verdict_on(groups: "Sequence[Sequence[ShownCompletion]]", shares: dict[int, 
     rewards = [completion.reward for completions in groups for completion in completions]
     mean = sum(rewards) / len(rewards)
     best = max(shares.values())
-    told = f"The model gets {mean:.2f} of the reward. Asked {SIZES[-1]} times, it gave better and worse answers to "
-    told += f"{best:.0%} of {len(groups)} tasks."
+    told = f"The model gets {mean:.2f} of the reward. In groups of {SIZES[-1]} completions, rewards differed for "
+    told += f"{best:.0%} of {len(groups)} prompts."
     if best >= GOOD:
         return f"{told} It can learn from them."
     if best >= WEAK:
         return (
-            f"{told} It can learn, but slowly: most of the work would be for nothing. Other tasks may suit it better."
+            f"{told} It can learn, but slowly: most groups would have zero advantage. Other tasks may suit it better."
         )
     if mean > 0.5:
         return f"{told} There is nothing left to learn: take harder tasks."
@@ -195,9 +195,7 @@ def propose(
 ) -> list[Proposal]:
     """Return the settings that the trial supports, including those that the recipe has already."""
     size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])
-    why = (
-        f"a task teaches only if its answers differ in reward. With {size} answers, {shares[size]:.0%} of the tasks do"
-    )
+    why = f"only groups whose rewards differ give a gradient. With {size} completions, {shares[size]:.0%} of them do"
     why += f"; with 8, {shares[8]:.0%}" * (size > 8)
     found = [Proposal("sampling.group_size", size, why)]
     longest = recipe.sampling.max_new_tokens
@@ -206,10 +204,10 @@ def propose(
     usual = lengths[int(0.99 * (len(lengths) - 1))]
     if recipe.environment.max_turns == 1:
         length = longest
-        why = f"99 % of the answers have at most {usual} tokens"
+        why = f"99 % of the completions have at most {usual} tokens"
         if cut > MANY_CUT:
             length = 2 * longest
-            why = f"{cut:.0%} of the answers were cut at {longest} tokens"
+            why = f"{cut:.0%} of the completions were truncated at {longest} tokens"
         elif 4 * usual <= longest:
             length = 2 * usual
             why = f"{why}, and room for more costs memory"

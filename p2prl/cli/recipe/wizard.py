@@ -154,7 +154,7 @@ def _ask_gpus(ctx: click.Context, model: str, origin: str) -> str:
         return typed
 
     echo(
-        "\nWhich computers will you and your friends bring? Graphics cards by name or memory, and cpu for a computer without "
+        "\nWhich computers will you and your friends bring? GPUs by name or memory, and cpu for a computer without "
         "one, like: RTX 4090, 2x 12GB, cpu",
         err=True,
     )

@@ -46,8 +46,8 @@ out_option = click.option(
 def swarm() -> None:
     """Found a swarm that strangers can join, and say who may change its model.
 
-    All members draw answers. Only the learners that the founder names train the model and lead. The founder's key signs their
-    list, the roster; the swarm needs it only then.
+    All members generate rollouts. Only the learners that the founder names train the model and lead. The founder's key
+    signs their list, the roster; the swarm needs it only then.
     """
 
 

@@ -80,7 +80,7 @@ def describe(recipe: Recipe, rosters: Rosters, *, is_guest: bool = False) -> str
         )
     return (
         f"{text} There is one, until {last}, with no successor: while that machine is off, nobody trains. "
-        "Nor does it have a second opinion: nobody checks its versions."
+        "And nobody cross-checks its versions."
         + " The founder names another one with: p2prl swarm roster --add PEER"
         * (not is_guest)
     )

@@ -40,7 +40,7 @@ def card(
     ctx: click.Context, task: str | None, page: str, addresses: tuple[str, ...], days: int, name: str | None,
     key: Path | None, as_json: bool,
 ) -> None:  # fmt: skip
-    """Print a card, by which strangers find the swarm.
+    """Print the swarm's card, a signed listing by which strangers find the swarm.
 
     Put it on a web page or into a chat. Who has it types `p2prl swarms add CARD`. Your nodes pass it on, too. It shows what
     the model learns and some addresses, and must be renewed when these change.

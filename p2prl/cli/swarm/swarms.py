@@ -29,7 +29,7 @@ HINT = "Add one with its card, or a page that holds one: {} swarms add CARD"
 @json_option
 @click.pass_context
 def swarms(ctx: click.Context, as_json: bool) -> None:
-    """List public swarms, and see which ones live.
+    """List public swarms, and see which ones are online.
 
     Each is asked at two addresses. (ok) marks founders whose swarms you joined before.
     """
@@ -124,7 +124,7 @@ def swarms_text(found: list[Found], known: frozenset[str], now: float) -> str:
         last = span(now - each.published_at) + " ago" if each.published_at else "-"
         rows.append((
             card.name, "(ok) " * (founder in known) + unique_name(founder), card.model or "-",
-            each.num_nodes if each.lives else "-", reward(each.reward), last if each.lives else "no answer",
+            each.num_nodes if each.lives else "-", reward(each.reward), last if each.lives else "no reply",
             size(card.memory_bytes) if card.memory_bytes else "-",
         ))  # fmt: skip
     text = table(("NAME", "FOUNDER", "MODEL", "NODES", "REWARD", "LAST VERSION", "YOU NEED"), rows, right=(3, 4))

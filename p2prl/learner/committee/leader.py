@@ -294,7 +294,7 @@ class Committee:
             self._step = None
             await end_tasks(self._pulls)
         if num := sum(work.is_inherited for work in self._scheduler.units.values()):
-            self._context.log.info("took over lots of the last leader", lots=num)
+            self._context.log.info("took over work units of the last leader", lots=num)
         self.suspicion.begin()
         partial_grads = [
             await self._gathered(unit_of(step, unit), work.done_by) for unit, work in self._scheduler.units.items()
@@ -355,7 +355,7 @@ class Committee:
         for peer, why in liars.items():
             if peer != self._context.me:
                 self._membership.sent_false_partial(peer)
-                self._context.log.blame(BadRecord(f"sent a part that can't be used: {why}", peer=peer))
+                self._context.log.blame(BadRecord(f"sent a partial gradient that can't be used: {why}", peer=peer))
         return tuple(partial_grad for partial_grad in partial_grads if partial_grad.receipt.member not in liars)
 
     def published(self, partial_grads: Sequence[PartReceipt], step_s: float, waited_s: float) -> None:
@@ -422,7 +422,7 @@ class Committee:
             self._scheduler.drop(peer)
         elif self._scheduler.offer(peer, unit, self._context.now()):
             pull = self._pull(peer, unit, offer.part_hash)
-            self._pulls.append(asyncio.create_task(pull, name=f"pull a part from {peer}"))
+            self._pulls.append(asyncio.create_task(pull, name=f"pull a partial gradient from {peer}"))
         return b""
 
     async def _pull(self, peer: str, unit: GroupIds, name: Hash) -> None:

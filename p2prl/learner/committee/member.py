@@ -23,7 +23,7 @@ from p2prl.trainer.parallel import messages as wire
 from p2prl.trainer.parallel.messages import GroupIds, HeldLots, Lot, LotRequest, PartOffer
 from p2prl.trainer.protocol import hash_of
 
-BUSY_S = 1.0  # between two signs of life
+BUSY_S = 1.0  # between two heartbeats
 GROUPS_AT_ONCE = 64
 Totals = tuple[float, ...]  # the rewards of a work unit, which another leader may have scored otherwise
 Compute = Callable[
@@ -49,7 +49,7 @@ class CommitteeMember:
         """Ask the leader for a work unit, compute it, and offer the partial gradient. Return whether there was one."""
         reply = await self._call(wire.WORK_UNIT, LotRequest(parent_id, self._gpu_lock.shared), wire.WAIT_S + 3)
         leader = self._leadership.leader
-        signs = asyncio.create_task(self._say_busy(), name="signs of life")
+        signs = asyncio.create_task(self._say_busy(), name="heartbeats")
         try:
             if reply and (unit := codec.decode(reply, Lot)).group_ids:
                 await self._deliver(unit, parent_id, parent, compute)
@@ -69,7 +69,7 @@ class CommitteeMember:
     async def _deliver(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
         groups = await self.fetch(self._leadership.leader, unit.group_ids)
         if [len(group.versions) for group in groups] != [len(ages) for ages in unit.ages]:
-            raise BadRecord("sent ages that don't fit the groups of a lot")
+            raise BadRecord("sent ages that don't fit the groups of a work unit")
         step = StepInput(
             groups, unit.group_ids, unit.ages, parent, term=0, rho_on=1.0, reward_range=usable(unit.reward_range)
         )
@@ -117,7 +117,7 @@ class CommitteeMember:
         )
 
     async def _on_held(self, peer: str, body: bytes) -> bytes:
-        self._context.rosters.check(peer, "asks for lots")
+        self._context.rosters.check(peer, "asks for work units")
         return codec.encode(HeldLots(self.held(codec.decode(body, LotRequest).parent_id)))
 
     async def fetch(self, leader: str, group_ids: tuple[Hash, ...]) -> tuple[Group, ...]:

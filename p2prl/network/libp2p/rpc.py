@@ -220,7 +220,7 @@ class Calls:
         try:
             reply = await asyncio.wait_for(calling, timeout_s)
         except TimeoutError:
-            raise Unreachable(f"no answer to {method} within {timeout_s:g} s", peer=peer) from None
+            raise Unreachable(f"no reply to {method} within {timeout_s:g} s", peer=peer) from None
         except NETWORK_ERRORS as error:
             raise Unreachable(f"can't call {method}: {str(error)[:200]}", peer=peer) from None
         return wire.decode_reply(reply, peer)

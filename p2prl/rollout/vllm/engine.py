@@ -300,13 +300,13 @@ class VllmEngine:
     def _check_room(self, num_prompt: int, num_completions: int, sampling: Sampling) -> None:
         if num_prompt + sampling.max_new_tokens > self.context:
             raise EngineError(
-                f"a prompt of {num_prompt} tokens and an answer of {sampling.max_new_tokens} are over the context of "
+                f"a prompt of {num_prompt} tokens and a completion of {sampling.max_new_tokens} are over the context of "
                 f"{self.context} that memory gives here; run a recipe with shorter ones, or free memory and restart"
             )
         positions = self._positions(num_prompt, num_completions, sampling)
         if positions > self._slots.num_positions or num_completions > self._slots.num_completions:
             raise EngineError(
-                f"a group of {num_completions} answers needs {positions} tokens of cache, and there is room for "
+                f"a group of {num_completions} completions needs {positions} tokens of cache, and there is room for "
                 f"{self._slots.num_positions}; free memory and restart"
             )
 
@@ -352,9 +352,9 @@ class VllmEngine:
                 f"vLLM's processes ended: {str(error)[:300]}; what they said is in logs/children.log"
             ) from None
         except (EngineGenerateError, ValueError) as error:
-            raise EngineError(f"vLLM can't answer a prompt of {len(prompt)} tokens: {str(error)[:300]}") from error
+            raise EngineError(f"vLLM can't complete a prompt of {len(prompt)} tokens: {str(error)[:300]}") from error
         if not cut and reason not in ("stop", "length"):
-            raise EngineError(f"vLLM ended an answer with {reason!r}; what it said is in logs/children.log")
+            raise EngineError(f"vLLM ended a completion with {reason!r}; what it said is in logs/children.log")
         return make_completion(token_ids, logprobs, stamps, cut or token_ids[-1] in self._stop_ids)
 
     def _take(self, part: Any, token_ids: list[int], logprobs: list[float]) -> bool:

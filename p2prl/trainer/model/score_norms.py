@@ -345,7 +345,9 @@ class ScoreNorms:
             logp = logprobs()
         reason = max(self.shards.ranks.all_gather(self.unknown or self._obstacle(logp, calls, heads)))
         if reason:
-            warnings.warn(f"score norms take one backward pass an answer: {reason}", ScoreNormWarning, stacklevel=2)
+            warnings.warn(
+                f"score norms take one backward pass per completion: {reason}", ScoreNormWarning, stacklevel=2
+            )
             return self._one_by_one(logp, reason)
         return self._batched(logp, calls, heads)
 
@@ -409,7 +411,7 @@ class ScoreNorms:
             if call.value._version != call.version:
                 return f"the input of a {kind} was changed in place"
             if not len(call.value) == call.rows == len(logp):
-                return f"a {kind} ran on {len(call.value)} rows for {len(logp)} answers"
+                return f"a {kind} ran on {len(call.value)} rows for {len(logp)} completions"
             if call.edge.node in nodes:
                 uses.update(id(self.shards.in_use(item)) for item in trained(call.layer))
         for parameter, number in found.items():

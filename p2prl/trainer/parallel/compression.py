@@ -53,12 +53,12 @@ def add(data: memoryview, gradient: Sequence[Tensor], share: float, bits: int, b
     while data:
         (num,) = _HEAD.unpack(take(data, _HEAD.size))
         if not 0 < num <= min(left, _RUN):
-            raise BadRecord("a part has more entries than the recipe allows")
+            raise BadRecord("a partial gradient has more entries than the recipe allows")
         places, values, data = _decode_run(data[_HEAD.size :], num, before, 2 ** (bits - 1) - 1)
         left = left - num
         before = int(places[-1])
         if before >= num_values:
-            raise BadRecord("a part has an entry past the end of the gradient")
+            raise BadRecord("a partial gradient has an entry past the end of the gradient")
         _add_at(gradient, places, values, begins)
 
 
@@ -151,7 +151,7 @@ def _decode_run(data: memoryview, num: int, before: int, top: int) -> tuple[np.n
     steps = np.frombuffer(take(data, 4 * num_steps), "<f4").astype(np.float32)
     counts = np.frombuffer(take(data[4 * num_steps :], num_steps), np.uint8).astype(np.int64) + 1
     if counts.sum() > num:
-        raise BadRecord("a part has more entries than it says")
+        raise BadRecord("a partial gradient has more entries than it says")
     num = int(counts.sum())
     symbols, data = delta_entropy.decode(data[5 * num_steps :], _contexts(num), 2)
     gaps, is_negative, data = delta_integers.numbers_of(symbols[:num], data)
@@ -159,7 +159,7 @@ def _decode_run(data: memoryview, num: int, before: int, top: int) -> tuple[np.n
     with np.errstate(over="ignore"):  # infinite values are refused here
         are_finite = np.isfinite(steps * np.float32(top))
     if magnitudes.max() > top or not (are_finite & (steps >= 0)).all():
-        raise BadRecord("a part has a value that is too large")
+        raise BadRecord("a partial gradient has a value that is too large")
     values = np.repeat(steps, counts) * magnitudes
     return before + np.cumsum(gaps + 1), np.where(is_negative, -values, values), data
 

@@ -146,7 +146,7 @@ class BadPartials(LearnerError):
     """Partial gradients that can't be used: `found` has their numbers in the step, each with the reason."""
 
     def __init__(self, found: dict[int, str]) -> None:
-        super().__init__("; ".join(f"part {number}: {why}" for number, why in found.items()))
+        super().__init__("; ".join(f"partial gradient {number}: {why}" for number, why in found.items()))
         self.found = found
 
 
@@ -275,7 +275,7 @@ def _check(head: PartHead, partial_grad: PartialGradient, rows: Rows) -> None:
     live = rows.batch.group[rows.batch.live]
     num_completions = torch.bincount(live, minlength=len(head.group_ids)).tolist()
     if list(map(len, head.log_ratios)) != num_completions:
-        raise BadRecord("it has log ratios of other answers")
+        raise BadRecord("it has log ratios of other completions")
     numbers = [*head.sums.values(), *(value for values in head.log_ratios for value in values)]
     if not all(map(math.isfinite, numbers)):
         raise BadRecord("it has numbers that are not finite")

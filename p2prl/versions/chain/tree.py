@@ -111,7 +111,7 @@ def check_child(manifest: Manifest, parent: Link, max_batch: int) -> None:
         (0 < len(groups) <= max_batch, f"lists {len(groups)} groups, not 1 to {max_batch}"),
         (
             len(groups) == len(manifest.group_rewards) == len(manifest.group_answers),
-            "doesn't give one reward and one count of answers for each group",
+            "doesn't give one reward and one count of completions for each group",
         ),
         (
             manifest.num_groups == parent.num_groups + len(groups)
@@ -120,10 +120,10 @@ def check_child(manifest: Manifest, parent: Link, max_batch: int) -> None:
         ),
         (len(set(groups)) == len(groups), "lists a group twice"),
         (all(map(math.isfinite, manifest.group_rewards)), "has a reward that isn't finite"),
-        (all(count > 0 for count in manifest.group_answers), "lists a group without answers"),
+        (all(count > 0 for count in manifest.group_answers), "lists a group without completions"),
         (
             not manifest.parts or sum(receipt.num_groups for receipt in manifest.parts) == len(groups),
-            "has parts of other groups",
+            "has partial gradients of other groups",
         ),
     )
     for good, fault in rules:

@@ -39,14 +39,13 @@ def homes(tmp_path: Path) -> tuple[Home, Home]:
 def test_a_receipt_is_true_for_other_members_of_the_swarm_or_refused(homes: tuple[Home, Home]) -> None:
     mine, other = homes
     assert (
-        "ever   the model learned from 2 of your groups of answers, in 2 versions: 50.0%"
-        in p2prl(mine, "credit").output
+        "ever   the model learned from 2 of your rollout groups, in 2 versions: 50.0%" in p2prl(mine, "credit").output
     )
     found = json.loads(p2prl(mine, "credit", "--json").output)
     assert found["ever"] == {"groups": 2, "of_groups": 4, "versions": 2}
     receipt = p2prl(mine, "credit", "--receipt").stdout.strip()
     assert "The receipt is true: up to version 4" in p2prl(other, "credit", "--check", receipt).output
-    assert "none of your answers" in p2prl(other, "credit", "--receipt").stderr
+    assert "none of your rollouts" in p2prl(other, "credit", "--receipt").stderr
 
     liar, head = Identity.load(other.identity), read_versions(other).ids[4]
     false = write_receipt(head, Credit(2, 4, 2), liar, RECIPE.swarm_id)
@@ -75,7 +74,7 @@ def test_a_node_that_joined_late_calls_no_true_receipt_false(homes: tuple[Home, 
     assert result.exit_code != 0 and "has 2 of the receipt's 4 versions" in result.stderr
     proof = str(mine.state / "proof")
     p2prl(mine, "credit", "--receipt", "--proof", proof)
-    assert "learned from 2 groups" in p2prl(other, "credit", "--check", receipt, "--proof", proof).output
+    assert "learned from 2 rollout groups" in p2prl(other, "credit", "--check", receipt, "--proof", proof).output
 
 
 @pytest.mark.parametrize(("step", "signer", "is_true"), [(2, 0, True), (2, 5, False), (1, 0, False), (9, 0, False)])
@@ -106,7 +105,7 @@ def test_a_receipt_of_a_node_that_joined_late_is_true_for_the_others(homes: tupl
     mine, other = homes
     forget(mine, 2, 3)
     receipt = p2prl(mine, "credit", "--receipt").stdout.strip()
-    assert "learned from 1 groups of answers" in p2prl(other, "credit", "--check", receipt).output
+    assert "learned from 1 rollout groups" in p2prl(other, "credit", "--check", receipt).output
 
 
 def test_versions_that_name_no_makers_or_too_many_count_for_nobody() -> None:

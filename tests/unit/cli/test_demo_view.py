@@ -29,7 +29,7 @@ def test_the_table_shows_every_node_the_reward_and_the_page() -> None:
         "7 versions",
         "1.7.aabbccdd",
         "[/bold]",
-        "no answer yet",
+        "no reply yet",
         "login#code",
         "killed",
     ):
@@ -44,4 +44,4 @@ def test_a_line_comes_every_few_seconds_and_each_note_once(capsys) -> None:
     said = capsys.readouterr().err.splitlines()
     assert said.count("killed the leader") == 1
     assert len(said) == 5 and "* leads" in said[1] and "login#code" in said[2]
-    assert "*v7" in said[3] and "0.800" in said[3] and "no answer yet" in said[3]
+    assert "*v7" in said[3] and "0.800" in said[3] and "no reply yet" in said[3]

@@ -170,9 +170,9 @@ def test_an_environment_that_answers_back(home: Path, tmp_path: Path, monkeypatc
     monkeypatch.setenv("PYTHONPATH", str(site))
     assert p2prl(home, "score", "talks:guess", "5", "4", "5").output == "--- reply\nnot 4\n0.5  2 guesses\n"
     shown = p2prl(home, "show", "talks:guess", "--count", "1").output
-    assert "it replies to answers: a recipe sets [environment] max_turns" in shown
-    assert "--- right answer\n?\n--- reply\nnot ?\n--- right answer, worth 0.5\n0\n" in shown
-    assert "over after 1 of the 2 answers" in p2prl(home, "score", "addition", "0", "09", "09").output
+    assert "it is multi-turn: a recipe sets [environment] max_turns" in shown
+    assert "--- reference answer\n?\n--- reply\nnot ?\n--- reference answer, reward 0.5\n0\n" in shown
+    assert "over after 1 of the 2 turns" in p2prl(home, "score", "addition", "0", "09", "09").output
 
 
 STRANGE = """
@@ -205,4 +205,4 @@ def test_a_package_that_never_loads_or_ends_its_process_is_a_sentence(
     assert "slow:slow was not loaded within 60 s" in result.stderr
     result = p2prl(home, "show", "slow:deadly")
     assert result.exit_code == 1
-    assert "gave no answer (ended by SIGPROF: it used more of the processor" in result.stderr
+    assert "gave no reply (ended by SIGPROF: it used more of the processor" in result.stderr

@@ -33,7 +33,7 @@ def test_a_group_is_a_prompt_with_answers_under_their_rewards(capsys: pytest.Cap
     lines = said(capsys, Shown(12, "86+31=", answers)).splitlines()
     assert lines[1] == "--- prompt 12 (1 of 1)  mean reward 0.417"
     assert lines[2] == "        86+31="
-    assert " 1.000  right  (4 tokens)" in lines and " 0.250  near  (99 tokens, cut at the longest length)" in lines
+    assert " 1.000  right  (4 tokens)" in lines and " 0.250  near  (99 tokens, truncated at the length limit)" in lines
     assert max(map(len, lines)) <= WIDTH, "long answers are wrapped"
     assert "[red]7[/red]" in "\n".join(lines), "no markup of an answer's counts"
     assert lines[-1].strip() == "(nothing)"
@@ -54,7 +54,7 @@ def test_what_the_environment_says_between_turns_is_told_apart(capsys: pytest.Ca
 
 def test_the_summary_is_there_without_any_answer() -> None:
     text = summary_text(report(Shown(1, "?", error="none")))
-    assert "mean reward  none over 0 answers to 0 of 1 prompts" in text
+    assert "mean reward  none over 0 completions for 0 of 1 prompts" in text
 
 
 def test_the_mean_is_over_the_prompts_that_were_answered() -> None:
@@ -65,4 +65,4 @@ def test_the_mean_is_over_the_prompts_that_were_answered() -> None:
     found = report(Shown(1, "?", answers), *(Shown(index, "?", error="too long") for index in range(3)))
     assert (found["num_answered"], found["num_answers"], len(found["groups"])) == (1, 2, 4)
     assert found["tokens_per_s"] == 4.0
-    assert summary_text(found).splitlines()[0] == "mean reward  0.375 +- 0.000 over 2 answers to 1 of 4 prompts"
+    assert summary_text(found).splitlines()[0] == "mean reward  0.375 +- 0.000 over 2 completions for 1 of 4 prompts"

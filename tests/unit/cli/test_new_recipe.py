@@ -37,9 +37,9 @@ def test_it_asks_in_a_terminal_and_explains_wrong_answers(tmp_path: Path) -> Non
     for said in (
         "no:such",
         "from 1 to 4",
-        "is no graphics card",
+        "is not a known GPU",
         "small letters",
-        "1 x RTX 3060 (12GB): writes answers",
+        "1 x RTX 3060 (12GB): generates rollouts",
         "Wrote sums",
     ):
         assert said in screen
@@ -57,9 +57,9 @@ def test_ctrl_c_says_that_nothing_was_written(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("model", "cards", "training", "is_rounded", "says"),
     [
-        ("Qwen3 0.6B", "RTX 3060, cpu", "full", False, "1 x no GPU: writes answers"),
-        ("Qwen3 1.7B", "2x 8GB", "lora", False, "2 x 8GB: writes answers and can train"),
-        ("Qwen3 4B", "4090, 4060", "lora", False, "1 x 4060 (8GB): writes answers\n  Only one"),
+        ("Qwen3 0.6B", "RTX 3060, cpu", "full", False, "1 x no GPU: generates rollouts"),
+        ("Qwen3 1.7B", "2x 8GB", "lora", False, "2 x 8GB: generates rollouts and can train"),
+        ("Qwen3 4B", "4090, 4060", "lora", False, "1 x 4060 (8GB): generates rollouts\n  Only one"),
         ("Qwen3 4B", "8GB", "lora", True, "--install 4bit"),
     ],
 )

@@ -26,7 +26,7 @@ def test_an_exact_grader_pays_only_for_the_most_common_answer() -> None:
     [
         (lambda right, answer: right in answer, "a copy of the prompt earns 1.00"),
         (lambda right, answer: right in answer.split(), "a list of other prompts' right answers earns 1.00"),
-        (lambda right, answer: answer != "3", "an empty answer earns 1.00"),
+        (lambda right, answer: answer != "3", "an empty completion earns 1.00"),
         (lambda right, answer: answer != "", "always the same answer earns 1.00"),
         (lambda right, answer: len(answer) == len(right), "other digits, or other letters, still earn 1.00"),
     ],

@@ -87,7 +87,7 @@ async def test_only_the_answer_that_ends_the_process_is_worth_nothing(client: En
 async def test_after_two_the_rest_of_the_group_is_not_judged(client: EnvironmentClient) -> None:
     (judged,) = await client.score_items((ScoringItem(4, ids("4="), (ids("9"), ids("9"), ids("9"), ids("1"))),))
     assert judged.rewards == (0.0,) * 4
-    assert "not judged: 2 answers" in judged.details[3]
+    assert "not graded: 2 completions" in judged.details[3]
 
 
 async def test_a_deadly_answer_to_a_wrong_prompt_costs_nothing(client: EnvironmentClient) -> None:
@@ -237,10 +237,10 @@ async def test_a_refused_answer_keeps_its_place_when_it_is_judged_alone(
     async def unsure(item: ScoringItem) -> tuple[ScoringResult, float]:
         found, seconds = await ask(item)
         if item.completions == (ids("2"),):
-            found = msgspec.structs.replace(found, bad_turns=0, details=("answer 0: other words",))
+            found = msgspec.structs.replace(found, bad_turns=0, details=("completion 0: other words",))
         return found, seconds
 
     monkeypatch.setattr(client, "_ask", unsure)
     (judged,) = await client.score_items((ScoringItem(4, ids("4="), (ids("9"), ids("1"), ids("2"))),))
     assert judged.refused and judged.bad_turns == 2 and judged.rewards == (0.0,) * 3
-    assert set(judged.details) == {"answer 2: other words"}
+    assert set(judged.details) == {"completion 2: other words"}

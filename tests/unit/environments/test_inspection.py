@@ -98,9 +98,9 @@ def test_answers_are_scored_turn_by_turn(install) -> None:
     scored = inspection.score(inspection.ScoreQuestion(spec, 3, ("1", "2")))
     assert (scored.reward, scored.said) == (0.0, ("not 1", "not 2"))
     assert inspection.score(inspection.ScoreQuestion(spec, 3, ("1", "3"))).said == ("not 1",)
-    with pytest.raises(ConfigError, match="over after 1 of the 2 answers"):
+    with pytest.raises(ConfigError, match="over after 1 of the 2 turns"):
         inspection.score(inspection.ScoreQuestion(spec, 3, ("3", "3")))
-    with pytest.raises(ConfigError, match="over after 1 of the 2 answers"):
+    with pytest.raises(ConfigError, match="over after 1 of the 2 turns"):
         inspection.score(inspection.ScoreQuestion(ADDITION, 3, ("3", "3")))
 
 

@@ -90,7 +90,7 @@ def test_after_two_slow_answers_the_rest_of_a_group_is_not_judged() -> None:
     judged = Scorer(environment, CodePoints(), slow).check(ScoringItem(3, ids("prompt 3"), answers))
     assert judged.rewards == (0.5, 0.0, 0.25, 0.0, 0.0, 0.0)
     assert judged.details[1] == "ran too long"
-    assert judged.details[4] == "not judged: 2 answers of this group ran too long"
+    assert judged.details[4] == "not graded: 2 completions of this group ran too long"
     assert len(tried) == MAX_SLOW_COMPLETIONS
 
 

@@ -130,7 +130,7 @@ def test_other_words_and_an_early_end_are_found(text: str, runs: tuple[int, ...]
     judged = made.check(item(4, whole, (tuple(map(ord, text)), runs)))
     assert judged.bad_turns == (1 if why else -1)
     if why:
-        assert why in judged.details[0] and judged.details[0].startswith("answer 1: ")
+        assert why in judged.details[0] and judged.details[0].startswith("completion 1: ")
 
 
 def test_a_fault_of_the_environment_ends_a_conversation_and_is_worth_0_with_a_reason() -> None:
@@ -146,7 +146,7 @@ def test_slow_words_count_as_slow_answers() -> None:
     made = scorer()
     slow = [played(made, 4, "slow.")] * MAX_SLOW_COMPLETIONS
     judged = made.check(item(4, *slow, played(made, 4, "stop.")))
-    assert "not judged" in judged.details[-1] and judged.rewards == (0.0,) * (MAX_SLOW_COMPLETIONS + 1)
+    assert "not graded" in judged.details[-1] and judged.rewards == (0.0,) * (MAX_SLOW_COMPLETIONS + 1)
 
 
 @pytest.mark.parametrize("fault", ["raise.", "slow.", "silence.", "percent."])
@@ -158,7 +158,7 @@ def test_tokens_that_were_given_after_a_fault_are_refused(fault: str) -> None:
         lie = (*token_ids, *map(ord, "|4:9stop.")), (*runs, 4, 5)
         judged = made.check(item(4, played(made, 4, "stop."), lie))
         assert judged.bad_turns == 1 and judged.rewards == (0.0, 0.0)
-        assert judged.details[0].startswith("answer 1: what it was given can't be what the environment says: ")
+        assert judged.details[0].startswith("completion 1: what it was given can't be what the environment says: ")
 
 
 def test_an_answer_that_is_not_judged_must_have_no_given_tokens() -> None:
@@ -167,7 +167,7 @@ def test_an_answer_that_is_not_judged_must_have_no_given_tokens() -> None:
     lie = tuple(map(ord, "a.|4:9stop.")), (2, 4, 5)
     assert made.check(item(4, *slow, honest)).bad_turns == -1
     judged = made.check(item(4, *slow, honest, lie))
-    assert judged.bad_turns == MAX_SLOW_COMPLETIONS + 1 and "not judged" in judged.details[0]
+    assert judged.bad_turns == MAX_SLOW_COMPLETIONS + 1 and "not graded" in judged.details[0]
 
 
 class Plays(Counts):
@@ -200,7 +200,7 @@ def test_a_replaying_environment_is_asked_once_per_conversation() -> None:
             assert (
                 playing.check(item(prompt, (other, whole[1])))
                 .details[0]
-                .startswith(f"answer 0: what it was given after turn {turn + 1} is not")
+                .startswith(f"completion 0: what it was given after turn {turn + 1} is not")
             )
         over = tuple(map(ord, "stop.|4:1b.")), (5, 4, 2)
         broken = tuple(map(ord, "raise.|4:1b.")), (6, 4, 2)
@@ -247,7 +247,7 @@ def test_turns_share_their_answers_time_and_answers_their_groups() -> None:
     judged = slow.check(one)
     assert hurry.now == group_s(count) + hurry.call_s, "and the prompt"
     assert not judged.refused and judged.rewards[0] == 0.5 and judged.rewards[-1] == 0.0
-    assert "not judged: 2 answers" in judged.details[-1]
+    assert "not graded: 2 completions" in judged.details[-1]
 
 
 def test_a_conversation_ends_after_the_last_turn_or_too_many_given_tokens() -> None:

@@ -100,7 +100,7 @@ def test_a_hostile_environment_name_ends_in_a_plain_sentence() -> None:
 def test_turns_come_from_the_recipe_and_need_an_environment_that_has_some() -> None:
     made = spec('[environment]\nname = "addition"\nmax_turns = 3\nmax_given_tokens = 50')
     assert made.rules == TurnRules(3, 50) and decode(msgspec.json.encode(made).decode()) == made
-    with pytest.raises(ConfigError, match="addition never replies to answers, but the recipe has max_turns = 3"):
+    with pytest.raises(ConfigError, match="addition is single-turn, but the recipe has max_turns = 3"):
         open_environment(made)
     assert spec('[environment]\nname = "addition"').rules.max_turns == 1
 

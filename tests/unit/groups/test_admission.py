@@ -211,7 +211,7 @@ def test_an_answer_may_end_by_a_stop_string_where_the_recipe_has_some() -> None:
     assert reason(3, 4, finish_reason="length") == reason(3, 4, 1, finish_reason="length") == "bad_finish"
     assert reason(3, 1, 4, finish_reason="stop") == reason(3, 4, finish_reason="tired") == "bad_finish"
     verdict = conclude(group(), ID, ScoringResult(True, (1.0, 0.0), ("", ""), bad_finish=1))
-    assert verdict.reason == "bad_finish" and verdict.message.endswith("answer 1")
+    assert verdict.reason == "bad_finish" and verdict.message.endswith("completion 1")
 
 
 TURNS = msgspec.structs.replace(RULES, turns=TurnRules(max_turns=3, max_given_tokens=4))
@@ -274,9 +274,9 @@ def test_given_tokens_are_of_the_version_before_them() -> None:
 
 def test_turns_that_the_environment_does_not_give_are_refused() -> None:
     verdict = conclude(
-        group(), ID, ScoringResult(True, (0.0, 0.0), ("answer 1: other", "answer 1: other"), bad_turns=1)
+        group(), ID, ScoringResult(True, (0.0, 0.0), ("completion 1: other", "completion 1: other"), bad_turns=1)
     )
-    assert verdict.reason == "wrong_turns" and verdict.message.endswith("answer 1: other")
+    assert verdict.reason == "wrong_turns" and verdict.message.endswith("completion 1: other")
 
 
 def test_a_body_of_all_turns_fits() -> None:

@@ -87,5 +87,5 @@ def test_all_are_asked_at_once_and_a_silent_one_delays_nobody() -> None:
     with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
         (silent, gone, host), took_s = runner.run(program())
     assert host.lives and host.step == 7
-    assert "no answer" in silent.why and "no answer from this address" in gone.why
+    assert "no reply" in silent.why and "no answer from this address" in gone.why
     assert took_s < 2.0

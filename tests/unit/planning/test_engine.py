@@ -62,7 +62,7 @@ def test_an_engine_that_takes_no_numbers_is_left_out_where_draws_are_dictated(mo
     assert decide(Wish(dictated=True), GPU, SMOLLM).engine == "vllm"
     monkeypatch.setitem(BUILT_IN, "vllm", msgspec.structs.replace(find("vllm"), takes_numbers=False))
     assert decide(Wish(dictated=True), GPU, SMOLLM).engine == "transformers"
-    with pytest.raises(ConfigError, match="random numbers"):
+    with pytest.raises(ConfigError, match="verifiable sampling"):
         decide(Wish(engine="vllm", dictated=True), GPU, SMOLLM)
 
 
@@ -141,7 +141,7 @@ def test_int8_is_the_last_resort_and_other_precisions_only_what_a_recipe_takes()
     assert (plan.engine, plan.dtype) == ("transformers", "int8") and "needs more memory" in plan.why
     with pytest.raises(ConfigError, match="needs more memory"):
         decide(Wish(precisions=("float32", "bfloat16")), small, BIG)
-    with pytest.raises(ConfigError, match="takes no answers drawn in nf4"):
+    with pytest.raises(ConfigError, match="takes no rollouts sampled in nf4"):
         decide(Wish(engine="transformers", dtype="nf4"), GPU, SMOLLM)
     with pytest.raises(ConfigError, match="vllm can't generate in int8"):
         decide(Wish(engine="vllm", dtype="int8"), GPU, SMOLLM)

@@ -170,7 +170,7 @@ async def test_answers_in_turns_are_admitted_by_every_receiver_and_no_other(
         assert admission.examine(forged, bytes(32), MAKER, rules, known) == ""
         (result,) = await environment.score_groups([forged])
         verdict = admission.conclude(forged, bytes(32), result)
-        assert verdict.reason == "wrong_turns" and f"answer {whole[1]}" in verdict.message
+        assert verdict.reason == "wrong_turns" and f"completion {whole[1]}" in verdict.message
 
 
 def with_completion(group: Group, place: int, made: Completion) -> Group:
@@ -220,7 +220,7 @@ async def test_judging_finds_the_answer_whose_turns_end_the_environment(environm
     item = ScoringItem(3, ids("13+13="), (deadly, right, other), ("stop",) * 3, runs)
     (judged,) = await environment.score_items((item,))
     assert judged.rewards == (0.0,) * 3 and judged.bad_turns == 2
-    assert judged.details[0].startswith("answer 2: what it was given after turn 1")
+    assert judged.details[0].startswith("completion 2: what it was given after turn 1")
     (judged,) = await environment.score_items(
         (ScoringItem(3, ids("13+13="), (deadly, right), ("stop",) * 2, runs[:2]),)
     )
@@ -238,4 +238,4 @@ async def test_what_deadly_answers_were_given_and_what_comes_after_them_is_not_a
         item = ScoringItem(3, ids("13+13="), answers, ("stop",) * len(answers), runs)
         (judged,) = await environment.score_items((item,))
         assert judged.bad_turns == bad and set(judged.rewards) == {0.0}
-        assert bad < 0 or judged.details[0].startswith(f"answer {bad}: what it was given can't be compared")
+        assert bad < 0 or judged.details[0].startswith(f"completion {bad}: the environment's turns can't be compared")

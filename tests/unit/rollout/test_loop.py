@@ -333,7 +333,7 @@ async def test_a_group_that_comes_out_otherwise_when_judged_is_left_out(
 
     async def unsure(self, items):
         first, *others = await score_items(self, items)
-        return (msgspec.structs.replace(first, **{fault: 0}, details=("answer 0: other",)), *others)
+        return (msgspec.structs.replace(first, **{fault: 0}, details=("completion 0: other",)), *others)
 
     monkeypatch.setattr(ScriptedEnvironment, "score_items", unsure)
     engine = HeldEngine(batch_s=0.005)
@@ -342,5 +342,5 @@ async def test_a_group_that_comes_out_otherwise_when_judged_is_left_out(
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 1)  # one more, for what was left out
     assert len(stores.groups.waiting()) == GROUPS_PER_BATCH - 1
-    assert caplog.text.count("a group was left out") == 1 and "answer 0: other" in caplog.text
+    assert caplog.text.count("a group was left out") == 1 and "completion 0: other" in caplog.text
     await _end(running, stores)

@@ -152,7 +152,7 @@ def forge(path: Path, **over: Any) -> None:
 
 FORGED: tuple[tuple[dict[str, Any], str], ...] = (
     ({"group_ids": (b"?" * 32,)}, "other groups"),
-    ({"log_ratios": ((0.0,) * 7,)}, "other answers"),
+    ({"log_ratios": ((0.0,) * 7,)}, "other completions"),
     ({"log_ratios": ((math.inf,) * 8,)}, "not finite"),
     ({"sums": {"loss": math.nan}}, "not finite"),
     ({"ess_weights": (0.0, 8.0, 8.0, 9)}, "impossible"),

@@ -259,5 +259,5 @@ def test_many_clipped_fresh_answers_are_reported_from_time_to_time(policy, recip
     for number in range(2):
         reply = learner.handle(protocol.Train(number, next_step(policy, tools, number)))
         assert isinstance(reply, protocol.Trained) and reply.report.metrics["clip_fraction_fresh"] > 0.25
-        said.append([note for note in reply.notes if "fresh answers were clipped" in note])
+        said.append([note for note in reply.notes if "fresh completions were clipped" in note])
     assert len(said[0]) == 1 and said[1] == []

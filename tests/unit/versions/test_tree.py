@@ -78,7 +78,7 @@ def fork() -> tuple[VersionTree, dict[str, bytes]]:
         ({"group_rewards": (0.5,)}, "one reward"),
         ({"group_answers": (8, 8, 8)}, "one reward"),
         ({"group_rewards": (0.5, float("nan"))}, "finite"),
-        ({"group_answers": (8, 0)}, "without answers"),
+        ({"group_answers": (8, 0)}, "without completions"),
         ({"group_ids": (h("x"), h("x"))}, "twice"),
         ({"group_ids": (), "group_rewards": (), "group_answers": (), "num_groups": 0}, "not 1 to 4"),
     ],
