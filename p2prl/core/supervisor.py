@@ -78,7 +78,9 @@ class Supervisor:
             health = self.health[name]
             if recovery is not None:
                 recovery.cancel()
-            health.ok, health.error, health.restarts = False, error[:500], health.restarts + 1
+            health.ok = False
+            health.error = error[:500]
+            health.restarts += 1
             health.failed_at = self._clock.unix()
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)

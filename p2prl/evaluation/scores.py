@@ -145,7 +145,8 @@ class Scores:
     def _compare(self, step: int) -> None:
         if step not in self._ours:
             return
-        (head, ours), (theirs, learner) = self._ours[step], self._published.get(step, (None, ""))
+        (head, ours) = self._ours[step]
+        (theirs, learner) = self._published.get(step, (None, ""))
         scaled = self._scaled(ours)
         differs = False
         if theirs is not None:

@@ -27,10 +27,6 @@ from p2prl.leadership.rank import electorate, jitter, rank_of_lease
 from p2prl.records import Lease, Version, VoteRequest
 from p2prl.versions.chain.tree import MAX_TERM
 
-# Records of an election: rules, facts, the state of a node, events, actions. No behaviour.
-#
-# Invariant: a record from a peer is verified before it is put into an event.
-
 
 class Role(StrEnum):
     FOLLOWER = "follower"

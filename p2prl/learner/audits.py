@@ -122,18 +122,20 @@ class DelegatedAudits:
         return b""
 
 
-# Decides which log ratios of a step count against a worker: only those that the leader has computed itself. No I/O.
-#
-# What members tell goes through the log-prob test too, but only raises a suspicion. Then the leader computes the partial gradient
-# with that group again, and those with the worker's next groups.
-#
-# Invariant: a member can't frame a worker, not even with true ratios. It can choose the group that raises the suspicion, and
-# high ratios of chosen groups would add up. So that group counts only if it is proof by itself, and the next ones all count.
-
 WATCHED = 32  # groups after a suspicion; more while the leader's own test has one
 
 
 class WorkerSuspicion:
+    """Decides which log ratios of a step count against a worker: only those that the leader has computed itself. No I/O.
+
+    What members tell goes through the log-prob test too, but only raises a suspicion. Then the leader computes the
+    partial gradient with that group again, and those with the worker's next groups.
+
+    Invariant: a member can't frame a worker, not even with true ratios. It can choose the group that raises the
+    suspicion, and high ratios of chosen groups would add up. So that group counts only if it is proof by itself, and the
+    next ones all count.
+    """
+
     def __init__(self, me: str, verdicts: Verdicts) -> None:
         self._me = me
         self._verdicts = verdicts

@@ -34,7 +34,8 @@ class EngineCheck:
             num_tokens += sum(segment.num_tokens for segment in segments if segment.drawn)
             if num_tokens >= MIN_TOKENS:
                 self._assess(group.engine, total / num_tokens)
-                total, num_tokens = 0.0, 0
+                total = 0.0
+                num_tokens = 0
             self._sums[group.engine] = (total, num_tokens)
         for engine in list(self._sums)[:-MAX_ENGINES]:  # those that were not seen for longest
             del self._sums[engine]

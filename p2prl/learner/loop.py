@@ -74,7 +74,8 @@ class Suspects:
             self._under_test = tuple(batch)
         else:
             again = tuple(group_id for group_id in batch if group_id in self._failed)
-            self._under_test, self._failed = again, frozenset(batch)
+            self._under_test = again
+            self._failed = frozenset(batch)
 
     def worked(self, batch: Sequence[Hash]) -> Hash | None:
         """Note that training on `batch` worked; return the group that is now proven to break steps."""

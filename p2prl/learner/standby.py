@@ -82,7 +82,9 @@ class Standby:
 
     async def steps_since(self, held: Hash | None) -> tuple[tuple[StepInput, ...], Version | None]:
         """Return the steps that lead to the head, () if they are not to be had, and a new checkpoint to begin with."""
-        copied, self.copied, head = self.copied, None, self._versions.head
+        copied = self.copied
+        self.copied = None
+        head = self._versions.head
         recent = [manifest for _, manifest in itertools.islice(self._versions.history(), KEPT_STEPS)]
         is_first = [each.parent == copied if copied else each.parent_id == held for each in recent]
         missed = recent[: is_first.index(True) + 1] if any(is_first) else []
@@ -156,7 +158,8 @@ class Standby:
                 pause_s = ASK_S / 4 if self._is_alone else pause_s
             except (PeerError, OSError) as error:
                 context.log.info("can't copy the leader's optimiser", why=str(error)[:200] or "it takes too long")
-            last, pause_s = leader, 4 * pause_s if leader == last else ASK_S  # each copy costs the leader's uplink
+            pause_s = 4 * pause_s if leader == last else ASK_S  # each copy costs the leader's uplink
+            last = leader
             until = max(context.now() + pause_s, began + self._is_alone * (context.now() - began) / COPY_SHARE)
 
     def _needs_copy(self) -> bool:
@@ -188,7 +191,8 @@ class Standby:
             manifest.write_bytes, msgspec.json.encode(msgspec.structs.replace(offered, data=data.name))
         )
         await asyncio.to_thread(protocol.prune, data.parent)
-        self._newest, self.copied = offered.version, None if self._is_alone else offered.version
+        self._newest = offered.version
+        self.copied = None if self._is_alone else offered.version
         context.log.info("copied the leader's optimiser", version=str(offered.version))
         return True
 

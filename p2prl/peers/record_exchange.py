@@ -65,7 +65,8 @@ class RecordExchange:
         context = self._context
         about = self._peers.describe(Version(0, 0, codec.ZERO_HASH))
         if about != self._about:
-            self._about, self.sequence = about, self.sequence + 1
+            self._about = about
+            self.sequence += 1
         if context.now() - self._read_at >= self._pause_s():
             await self._read()
         is_news = context.can_learn and self._was_working != (context.pause.rest is None)

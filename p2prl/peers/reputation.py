@@ -112,13 +112,6 @@ def _faded(standing: Standing, now: float) -> tuple[float, float]:
     return standing.good * left, standing.bad * left
 
 
-# Counts the groups of each key that versions were trained on, up to the number that makes a key proven.
-#
-# Learners audit the first groups of a key before they train on them, and sign the manifests. So every node can count audited
-# groups without an audit of its own, and a key's standing outlives a leader.
-#
-# Invariants: the tables are bounded, and keys with few groups never displace a proven one.
-
 MAX_KEYS = 8192  # proven ones, and as many others
 
 
@@ -129,6 +122,14 @@ def tag_of(peer: str) -> bytes:
 
 
 class TrainedKeys:
+    """Counts the groups of each key that versions were trained on, up to the number that makes a key proven.
+
+    Learners audit the first groups of a key before they train on them, and sign the manifests. So every node can count
+    audited groups without an audit of its own, and a key's standing outlives a leader.
+
+    Invariants: the tables are bounded, and keys with few groups never displace a proven one.
+    """
+
     def __init__(self, enough: int, saved: bytes = b"") -> None:
         counts = msgspec.msgpack.decode(saved, type=dict[bytes, int]) if saved else {}
         self._enough = enough

@@ -19,7 +19,7 @@ from p2prl.recipe.sections import LearnerSection, ObjectiveSection
 WEIGHT_BYTES = 2
 OPTIMISER_BYTES = 10
 GRADIENT_BYTES = 4
-MAX_LOGITS = 2**24  # at once, in float32
+MAX_LOGITS = 2**24  # in each of the output layer's two float32 buffers
 GPU_TILE = 2**23  # values of the output layer that are converted at once: enough to hide the launch of a kernel
 MAX_SHARING = 10**9  # trained parameters; see `may_share_prompts`
 
@@ -144,10 +144,6 @@ def _logit_bytes(shape: Shape, learner: LearnerSection, num_sampled: int) -> int
     return 4 * max(2 * at_once + min(shape.num_embedded, GPU_TILE), backward)
 
 
-# The most tokens of one forward pass on this machine: what the recipe allows, less where memory ran out.
-#
-# Invariant: gradients are sums over passes, so their size changes no result but by rounding.
-
 NAME = "pass-size"
 MIN_TOKENS = 64
 FLOPS = {"cpu": 380 * 10**9, "cuda": 2**46}  # of a pass that is long enough: a longer one only needs more memory
@@ -166,6 +162,11 @@ def long_enough_for(module: Any, device: str, needs_norms: bool = False) -> int:
 
 
 class MicroBatchSize:
+    """The most tokens of one forward pass on this machine: what the recipe allows, less where memory ran out.
+
+    Invariant: gradients are sums over passes, so their size changes no result but by rounding.
+    """
+
     def __init__(self, folder: Path, device: str, most: int) -> None:
         self._path = folder / NAME
         self._device = device

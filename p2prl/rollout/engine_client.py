@@ -243,7 +243,9 @@ class EngineClient:
             return {}
 
     def _remember(self, plan: Plan) -> None:
-        self.plan, bounds, key = plan, self._bounds(), self._key(plan)
+        self.plan = plan
+        bounds = self._bounds()
+        key = self._key(plan)
         bounds[key] = min(plan.batch_tokens, bounds.get(key, plan.batch_tokens))
         staged = self._home.state / "engine.staged"
         try:
@@ -254,13 +256,13 @@ class EngineClient:
         self._log.warning("the engine uses smaller batches from now on", plan=str(plan))
 
 
-# The engines of several GPUs, which the rollout loop uses as one.
-#
-# Invariant: where one engine ends, the next start begins all of them again.
-
-
 class GpuEngines:
-    """A `ports.ChildPort` of several children."""
+    """The engines of several GPUs, which the rollout loop uses as one.
+
+    Invariant: where one engine ends, the next start begins all of them again.
+
+    A `ports.ChildPort` of several children.
+    """
 
     def __init__(self, children: Sequence[Child]) -> None:
         self._children = children

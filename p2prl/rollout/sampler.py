@@ -3,6 +3,9 @@
 Invariants: a group's first turns begin under the version for which its prompt was chosen, later turns under the version that
 is loaded then. Sampled tokens are never encoded again. The environment's tokens have log-prob 0 and the version of the token
 before them. A group with more versions than a record can name is left out.
+
+A prompt's index follows from worker, version and counter. A group names exactly the versions that sampled its
+completions; all completions began under the first one.
 """
 
 import itertools
@@ -28,11 +31,6 @@ from p2prl.records import Completion, Group, Prompt, Sampling, Segment, Tokens, 
 from p2prl.rollout.engine import MAX_VERSIONS
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.messages import Outdated, Ready
-
-# Choose the size, prompts and seeds of batches, and make the records of groups.
-#
-# Invariants: a prompt's index follows from worker, version and counter. A group names exactly the versions that sampled its
-# completions; all completions began under the first one.
 
 SHORT_BATCH_S = 0.5
 GROUPS_PER_BATCH = 8

@@ -21,11 +21,6 @@ from p2prl.recipe import Recipe
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.logprobs import TokenLogprobs
 
-# Merge the partial gradients of one step, computed by one or several learners. No model, no I/O.
-#
-# Invariant: every field is a sum, or merges like one, so the order and the number of partial gradients don't matter; means are
-# computed from the merged partial gradient.
-
 EMPTY_ESS = EssState()
 
 
@@ -48,6 +43,11 @@ class PartialGradient:
 
 
 def merge(partial_grads: Sequence[PartialGradient]) -> PartialGradient:
+    """Merge the partial gradients of one step, computed by one or several learners. No model, no I/O.
+
+    Invariant: every field is a sum, or merges like one, so the order and the number of partial gradients don't matter;
+    means are computed from the merged partial gradient.
+    """
     gradients = [partial_grad.gradient for partial_grad in partial_grads if partial_grad.gradient]
     sums: Counter[str] = Counter()
     for partial_grad in partial_grads:

@@ -1,6 +1,8 @@
 """Messages between the daemon and its trainer process.
 
 `Setup` comes first and gets `Ready`. Each further request gets one reply with its id.
+
+The size limits of partial gradients and the files of checkpoints are here too, since the daemon needs them without torch.
 """
 
 import math
@@ -179,8 +181,6 @@ Request = Setup | Follow | Train | Compute | Check | Audit | Checkpoint | Stop
 Reply = Ready | Followed | Trained | Untrainable | Computed | Checked | BadPartials | Audited | Checkpointed | Failed
 
 
-# How much of a gradient a learner sends, and how many bytes that takes at most. No torch: the daemon limits transfers.
-
 HEADER_BYTES = 2 * 2**20  # for all that a partial gradient says beside its gradient
 _SLACK = 1.1  # for tables, steps and what the code of gaps lacks to the ideal
 
@@ -203,14 +203,14 @@ def gradient_bytes(num_values: int, share: float, bits: int) -> int:
     return math.ceil(_SLACK * num * (of_places + bits + 0.2) / 8)
 
 
-# The files of a checkpoint, for the learner that writes them and the daemon that copies them. No torch.
-
 RULE = 1
 KEEP = 2
 MAX_BEHIND = 100  # versions, after which a checkpoint's moments are of no more use
 
 
 class Manifest(msgspec.Struct, frozen=True):
+    """Describes an optimiser checkpoint, for the trainer that writes it and the daemon that copies it."""
+
     rule: int
     version: Version
     data: Name  # of the file

@@ -50,7 +50,8 @@ def scored_step(
     for rows in (*idle, *reversed(pieces)):  # the first piece, with the longest rows, stays
         done = None  # free one piece before the next is run
         done = norms.run(lambda rows=rows: logprobs(rows))
-        norm[rows], logp[rows] = done.norms.to(norm.dtype), done.logp.to(logp.dtype)
+        norm[rows] = done.norms.to(norm.dtype)
+        logp[rows] = done.logp.to(logp.dtype)
 
     leaf = logp.clone().requires_grad_()
     with ranks.agreeing():

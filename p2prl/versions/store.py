@@ -3,6 +3,8 @@
 This object alone knows the state of versions, in memory and on disk. A manifest is kept only when it is signed
 by a peer that may learn, has the votes for a new term, and has plausible sizes. A head is adopted only when its weights are
 here and verified. The part of the chain that plans and the page need is in memory; older manifests are on disk.
+
+Of side branches, only the best are kept.
 """
 
 import asyncio
@@ -36,10 +38,6 @@ from p2prl.versions.sync.candidates import HeadCandidates
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from p2prl.versions.transfer.transfer import Progress
 from p2prl.versions.weight_files import WeightStore
-
-# Choose the manifests to keep: enough of the head's chain for plans and the page, and the best side branches.
-#
-# Pure.
 
 SETTLED = 64  # newest versions that are saved again at the start
 MILESTONE_EVERY = 1024  # versions

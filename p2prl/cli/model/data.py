@@ -109,7 +109,7 @@ def write_parquet(file: Path, steps: Iterator[tuple[Version, StepInput]], versio
                     num_steps += 1
                     for row in rows_of(version, step, tokenizer):
                         rows.append(row)
-                        num_rows = num_rows + 1
+                        num_rows += 1
                         num_tokens = num_tokens + len(row["token_ids"])
                         if len(rows) == MAX_ROWS or num_tokens >= MAX_TOKENS:
                             writer.write_table(pyarrow.Table.from_pylist(rows, schema))

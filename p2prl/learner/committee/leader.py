@@ -283,7 +283,8 @@ class Committee:
         """Return the partial gradients of a step: of all groups but those of liars; () when the round came to nothing."""
         sizes = dict(zip(step.group_ids, map(_num_tokens, step.groups), strict=True))
         self._scheduler.begin(sizes, self._inherited, self._context.now())
-        self._step, self._parent_id = step, self._versions.head_id
+        self._step = step
+        self._parent_id = self._versions.head_id
         self._inherited = {}
         self._files = {}
         self._pulls = []

@@ -104,7 +104,10 @@ class WorkScheduler:
         self._asked = {}
         self._coming = set()
         self._out = set()
-        self._sizes, self._free, self.units, self._began = sizes, list(sizes), {}, now
+        self._sizes = sizes
+        self._free = list(sizes)
+        self.units = {}
+        self._began = now
         for unit, peer in inherited.items():
             if {*unit} <= {*self._free}:
                 self._paces.setdefault(peer, Pace())

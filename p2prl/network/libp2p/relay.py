@@ -40,7 +40,10 @@ MAX_DIALS = 16  # at a time
 MAX_MESSAGE_BYTES = 4096
 _ERRORS = (ControlFailure, P2PDaemonError, P2PHandlerError, OSError, EOFError, ValueError)
 _RESERVE = b"\x02\x08\x00"  # the length of a HopMessage, and its field 1: the type RESERVE
-_LIMIT, _STATUS, _LIMIT_DATA, _OK = 4, 5, 2, 100  # numbers in circuit.proto
+_LIMIT = 4  # this and the next three are numbers in circuit.proto
+_STATUS = 5
+_LIMIT_DATA = 2
+_OK = 100
 _log = logging.getLogger(__name__)
 
 

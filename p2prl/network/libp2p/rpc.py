@@ -1,9 +1,13 @@
-"""Streams of items with an explicit end mark, since p2pd does not tell a broken stream from a complete one.
+"""Unary calls and streams between peers, over p2pd.
+
+A stream has an explicit end mark, since p2pd does not tell a broken stream from a complete one.
 
 A frame is 4 bytes of length and an item. Two lengths are marks: END is followed by the number of items and their total
 length, ERROR by a length and an error. Items are not hashed, as the connection is authenticated. Lengths are checked before
 data is read, each item has a timeout on both sides, and both ends always close the stream.
 """
+
+# pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
 
 import asyncio
 import contextlib
@@ -22,16 +26,17 @@ from p2prl.network import wire
 from p2prl.network.libp2p.session import NETWORK_ERRORS, Session, peer_bytes
 from p2prl.network.transport import CallHandler, StreamHandler
 
-# Handlers by method, under two libp2p protocols.
-#
-# One protocol carries the methods of this swarm, the other those that all swarms share (named p2prl/...). So a restarted p2pd
-# needs only two registrations, and swarms can't call each other's methods.
-
 SHARED = "p2prl/"
 T = TypeVar("T")
 
 
 class Methods(Generic[T]):
+    """Handlers by method, under two libp2p protocols.
+
+    One protocol carries the methods of this swarm, the other those that all swarms share (named p2prl/...). So a
+    restarted p2pd needs only two registrations, and swarms can't call each other's methods.
+    """
+
     def __init__(self, kind: str, prefix: str) -> None:
         self._own = f"/p2prl/1/{prefix}/{kind}"
         self._shared = f"/p2prl/1/{kind}"
@@ -51,9 +56,6 @@ class Methods(Generic[T]):
         if handler is None or self.protocol(method) != protocol:
             raise wire.unknown_method(method)
         return handler, method, body
-
-
-# pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
 
 
 END = 0xFFFFFFFF
@@ -96,7 +98,7 @@ class Streams:
                         item = await _read_item(reader, peer, num_items, total, max_bytes)
                     if item is None:
                         return
-                    num_items = num_items + 1
+                    num_items += 1
                     total = total + len(item)
                     yield item
         except TimeoutError:
@@ -151,7 +153,7 @@ async def _write_items(writer: asyncio.StreamWriter, items: AsyncGenerator[bytes
                     item = await anext(items, None)
                 if item is None:
                     break
-                num_items = num_items + 1
+                num_items += 1
                 total = total + len(item)
                 async with asyncio.timeout(SEND_ITEM_TIMEOUT_S):
                     await _write_frame(writer, item)
@@ -197,12 +199,9 @@ def _error_mark(error: PeerError) -> bytes:
     return _LENGTH.pack(ERROR) + _LENGTH.pack(len(data)) + data
 
 
-# Unary calls: one request and one reply over p2pd's persistent connection.
-
-# pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
-
-
 class Calls:
+    """Unary calls: one request and one reply over p2pd's persistent connection."""
+
     def __init__(self, prefix: str, session: Callable[[], Session], on_fault: Callable[[str, PeerError], None]) -> None:
         self._session = session
         self._on_fault = on_fault

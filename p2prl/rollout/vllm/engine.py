@@ -26,11 +26,6 @@ from p2prl.rollout.engine import MAX_VERSIONS, Drawn, Stamps, check_request, mak
 from p2prl.rollout.vllm.settings import Chance, engine_args, sampling_params
 from p2prl.rollout.vllm.weights import Folders
 
-# Schedule groups in an engine that works on many at once.
-#
-# Invariants: never more positions or completions are in flight than there is room for; no group begins while weights change;
-# weights change only once every completion in flight has its first token, so that a group begins under one version.
-
 
 class Slot:
     """A group at work; call `started` once for each completion's first token."""
@@ -45,6 +40,13 @@ class Slot:
 
 
 class Slots:
+    """Schedule groups in an engine that works on many at once.
+
+    Invariants: never more positions or completions are in flight than there is room for; no group begins while weights
+    change; weights change only once every completion in flight has its first token, so that a group begins under one
+    version.
+    """
+
     def __init__(self, num_positions: int, num_completions: int) -> None:
         self.num_positions = num_positions
         self.num_completions = num_completions

@@ -148,7 +148,8 @@ class _Rows(torch.autograd.Function):
     def backward(ctx: Any, *returned: Tensor) -> tuple[Tensor | None, ...]:
         if not needs_weight(ctx, 1):
             return None, None, None
-        (ids,), back = ctx.saved_tensors, returned[0].flatten(0, -2)
+        (ids,) = ctx.saved_tensors
+        back = returned[0].flatten(0, -2)
         ids = ids.flatten()
         if ctx.padding is not None:
             back = back * (ids != ctx.padding)[:, None]

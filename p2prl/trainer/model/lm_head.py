@@ -15,10 +15,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2prl.planning.trainer import GPU_TILE
+from p2prl.planning.trainer import GPU_TILE, MAX_LOGITS
 from p2prl.trainer.model.layers import needs_weight
 
-MAX_LOGITS = 2**24  # in each of two buffers
 CPU_TILE = 2**19  # values that are worked on together, so that they stay in the cache
 
 

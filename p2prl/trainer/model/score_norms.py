@@ -31,21 +31,21 @@ from p2prl.trainer.model.layers import activations_only
 from p2prl.trainer.model.lm_head import Head, HeadUse
 from p2prl.trainer.parallel.fsdp import Shards
 
-# Per-completion gradient norms of one parameter, from the inputs and output gradients of the layers that use it.
-#
-# For a matrix used as y = W a the completion's gradient is sum_t g_t a_t^T, whose squared norm is the sum over t, t' of
-# <a_t, a_t'> <g_t, g_t'>: two Gram matrices, T^2 (d_in + d_out) operations, against T d_in d_out for the product itself;
-# each layer takes the cheaper. A parameter used several times (tied embeddings) needs the cross terms, which are exact
-# here too. Known from private training as ghost norms and book-keeping (arXiv 2110.05679, 2210.00038).
-#
-# Invariants: exact up to rounding; temporary memory is bounded by `_BUDGET` elements or one completion, whichever is more.
-
 _BUDGET = 2**24  # elements of a temporary
 
 
 @dataclass
 class ParameterUse:
-    """All uses of one parameter in one forward pass. The lists have one entry for each use; T differs between them."""
+    """All uses of one parameter in one forward pass. The lists have one entry for each use; T differs between them.
+
+    For a matrix used as y = W a the completion's gradient is sum_t g_t a_t^T, whose squared norm is the sum over t, t' of
+    <a_t, a_t'> <g_t, g_t'>: two Gram matrices, T^2 (d_in + d_out) operations, against T d_in d_out for the product
+    itself; each layer takes the cheaper. A parameter used several times (tied embeddings) needs the cross terms, which
+    are exact here too. Known from private training as ghost norms and book-keeping (arXiv 2110.05679, 2210.00038).
+
+    Invariants: exact up to rounding; temporary memory is bounded by `_BUDGET` elements or one completion, whichever is
+    more.
+    """
 
     parameter: Tensor
     transposed: bool = False  # the matrix is [d_in, d_out]
@@ -112,7 +112,8 @@ class Grams:
         if length * length * len(value) > _BUDGET:
             return torch.cat([(_gram(a) * _gram(g)).sum(1) for a, g in _bounded(value, back, length * length)])
         if self._input is not value or self._gram is None:
-            self._input, self._gram = value, _gram(value)
+            self._input = value
+            self._gram = _gram(value)
         return torch.linalg.vecdot(self._gram, _gram(back)).clamp(min=0.0)
 
 
@@ -178,19 +179,19 @@ def _wide(value: Tensor) -> Tensor:
     return value.float() if value.dtype in (torch.bfloat16, torch.float16) else value
 
 
-# The layers that `score_norms` knows: how the gradients of their parameters follow from a call.
-#
-# Layers are recognised by what they compute, in any model: linear layers (torch's, GPT-2's transposed ones, adapted ones),
-# embeddings (scaled ones too), and any layer whose parameters are all vectors, such as norms.
-#
-# Invariant: a layer is known only if its own forward is the one the rule describes.
-
 Uses = dict[int, ParameterUse]
 Rule = Callable[[nn.Module, Uses, Tensor, Tensor], None]
 """Adds a call to the uses of the layer's parameters: its input and the gradient of its output, both [B, ...]."""
 
 
 def find_rule(layer: nn.Module) -> Rule | None:
+    """Return how the gradients of a layer's parameters follow from a call; None for an unknown layer.
+
+    Layers are recognised by what they compute, in any model: linear layers (torch's, GPT-2's transposed ones, adapted
+    ones), embeddings (scaled ones too), and any layer whose parameters are all vectors, such as norms.
+
+    Invariant: a layer is known only if its own forward is the one the rule describes.
+    """
     if isinstance(layer, AdaptedLayer):
         return _adapted if len(trained(layer)) == 2 else None
     if type(layer).forward is nn.Linear.forward or is_conv1d(layer):

@@ -30,12 +30,6 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import compression
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
 
-# Compare the partial gradient of another learner with the same partial gradient computed here.
-#
-# Machines and precisions round differently, so the partial gradients of honest learners are alike, not equal. In bfloat16 a step may move
-# the log ratios by less than the limits allow. A learner that lacks the version shows in `weights_sample`, which is
-# exact. One that has the version and still computes on the one before shows in `looks_old`, if the step was above rounding.
-
 MIN_COSINE = 0.9
 MAX_NORMS = 1.15  # times as long, or as short
 MAX_LOG_RATIO = 0.3  # mean difference of a completion's log ratio
@@ -115,7 +109,13 @@ def _gaps(one: Ratios, other: Ratios) -> list[float]:
 
 
 def difference(theirs: PartialGradient, mine: PartialGradient, is_wide: bool = False) -> str:
-    """Return what is wrong with their partial gradient, or "". Where `is_wide`, the limits are narrower."""
+    """Return what is wrong with their partial gradient, or "". Where `is_wide`, the limits are narrower.
+
+    Machines and precisions round differently, so the partial gradients of honest learners are alike, not equal. In
+    bfloat16 a step may move the log ratios by less than the limits allow. A learner that lacks the version shows in
+    `weights_sample`, which is exact. One that has the version and still computes on the one before shows in `looks_old`,
+    if the step was above rounding.
+    """
     num_groups = 1 + max((group for group, _ in mine.log_ratios), default=-1)
     gaps = _gaps(by_group(theirs, num_groups), by_group(mine, num_groups))
     root = math.sqrt(mine.num_tokens / max(1, mine.num_completions))

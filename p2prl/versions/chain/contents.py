@@ -55,18 +55,19 @@ def _read(path: Path) -> tuple[int, tuple[Hash, ...]]:
     return num_bytes, tuple(pieces)
 
 
-# Compute how large a content of a version may be, so that larger ones are refused before they are downloaded.
-#
-# All versions have the base's tensors, or the recipe's adapters of them. A delta is only published when it is smaller than
-# its state.
-
 ENTRY_BYTES = 256  # for a tensor in a file's header, without its name
 SLACK_BYTES = 4 * 2**10
 BF16_BYTES = 2
 
 
 def max_content_bytes(base: Path, lora: Lora | None) -> int:
-    """Return the limit. Raises BadRecord or StoreError for a base that can't be read."""
+    """Compute how large a content of a version may be, so that larger ones are refused before they are downloaded.
+
+    All versions have the base's tensors, or the recipe's adapters of them. A delta is only published when it is smaller
+    than its state.
+
+    Raises BadRecord or StoreError for a base that can't be read.
+    """
     with open_state(base) as (places, _):
         shapes = [(place.name, place.shape) for place in places] if lora is None else list(_adapters(places, lora))
     whole_bytes = sum(place.end - place.begin for place in places)

@@ -107,13 +107,12 @@ def read_receipt(text: str, swarm: bytes) -> codec.SignedRecord[Receipt]:
     return codec.verify_record(signed, Receipt, swarm)
 
 
-# Return the row of a version for the page's table of steps, and who computed its gradient.
-
 RECENT_VERSIONS = 32  # that a learner's work is counted over
 MAX_LEARNERS = 32
 
 
 def step_row(manifest: Manifest) -> StepRow:
+    """Return the row of a version for the page's table of steps, and who computed its gradient."""
     completions = sum(manifest.group_answers)
     metrics = finite(manifest.metrics)
     total = sum(r * n for r, n in zip(manifest.group_rewards, manifest.group_answers, strict=True))

@@ -1,4 +1,10 @@
-"""Make the manifest of a new version."""
+"""Make, compress and check the manifest of a version. Pure.
+
+Every node gets each manifest and passes it on, so size matters. Ids are most of a manifest's bytes. Where versions follow
+each other quickly, manifests list short ids: the first PREFIX_BYTES, and zeros for the rest, which compression takes out.
+
+Invariant: of groups with one short id a node admits only the first, so a worker that finds two gains nothing.
+"""
 
 import math
 import zlib
@@ -11,13 +17,6 @@ from p2prl.peers.reputation import tag_of
 from p2prl.records import MAX_METRICS, Hash, Manifest, PartReceipt, Version, Vote
 from p2prl.runtime import codec
 from p2prl.step_records import REWARD_HIGH, StepReport
-
-# Make manifests small on the line, since every node gets each one and passes it on. Pure.
-#
-# Ids are most of a manifest's bytes. Where versions follow each other quickly, manifests list short ids: the first
-# PREFIX_BYTES, and zeros for the rest, which compression takes out.
-#
-# Invariant: of groups with one short id a node admits only the first, so a worker that finds two gains nothing.
 
 PREFIX_BYTES = 8  # two of a million ids collide with a chance of 3e-8
 QUICK_S = 3.0  # between two versions
@@ -61,9 +60,6 @@ def decompressed(data: bytes, before: bytes = b"") -> bytes:
     if len(signed) > codec.limit_of(Manifest):
         raise TooLarge("sent a manifest over the limit")
     return signed
-
-
-# Check that a learner won its term, by the votes in the first manifest of the term.
 
 
 def check_mandate(manifest: Manifest, swarm: bytes) -> None:

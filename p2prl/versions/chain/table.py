@@ -19,11 +19,6 @@ import msgspec
 from p2prl.errors import StoreError
 from p2prl.runtime.database import MEMORY, Database, mark
 
-# A second copy of the manifests in an append-only file, so that a node alone keeps its chain if its database is corrupt.
-#
-# Invariants: a row counts only if its checksum matches, and reading never raises, whatever the file holds. The next write
-# overwrites a half-written row, so that later rows can be read. Manifests are signed, and are verified when they are used.
-
 MAX_ROW_BYTES = 2 * 2**20
 _HEADER = struct.Struct("<II")  # length, crc32
 
@@ -39,6 +34,14 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Journal:
+    """A second copy of the manifests in an append-only file, so that a node alone keeps its chain if its database is
+    corrupt.
+
+    Invariants: a row counts only if its checksum matches, and reading never raises, whatever the file holds. The next
+    write overwrites a half-written row, so that later rows can be read. Manifests are signed, and are verified when they
+    are used.
+    """
+
     def __init__(self, path: Path, is_only_copy: bool = False) -> None:
         self._path = path
         self._is_only_copy = is_only_copy

@@ -19,12 +19,6 @@ from p2prl.records import Manifest, Roster, Version
 
 REWARD_WINDOW = 400  # completions
 
-# The order of chains: which of two heads a node follows.
-#
-# Invariants: the order is total, and the same on all nodes that have the same roster and know the same versions. A head that
-# goes on from the roster's version comes before every other, however long the other's chain is: one new roster undoes what a
-# stolen key did.
-
 BASE_ID = bytes(32)  # stands for version 0, which has no manifest
 
 
@@ -49,6 +43,10 @@ def order_key(num_groups: int, version: Version, counts: bool = True) -> OrderKe
     """Return a key for the order of chains. The greatest is followed.
 
     First comes whether the version counts, then more groups, higher term, higher step, lower hash.
+
+    Invariants: the order is total, and the same on all nodes that have the same roster and know the same versions. A head
+    that goes on from the roster's version comes before every other, however long the other's chain is: one new roster
+    undoes what a stolen key did.
     """
     return counts, num_groups, version.term, version.step, -int.from_bytes(version.hash, "big")
 
@@ -87,14 +85,15 @@ class ValidVersions:
         self._ids.discard(manifest_id)
 
 
-# Check that a manifest can follow an older version of its chain: steps, terms, counts of groups. Pure.
-
 MAX_TERM = 2**40  # below the largest term of a record, so that no peer can use up the terms
 MAX_TERM_STEP = 2**24  # from a version to the next; a day of failed elections needs less
 
 
 def check_child(manifest: Manifest, parent: Link, max_batch: int) -> None:
-    """Raise BadRecord for a broken rule. `parent` is an older ancestor where the versions in between are missing."""
+    """Raise BadRecord unless a manifest's step, term and groups can follow `parent`.
+
+    `parent` is an older ancestor where the versions in between are missing.
+    """
     is_next = parent.id == manifest.parent_id
     version = manifest.version
     groups = manifest.group_ids

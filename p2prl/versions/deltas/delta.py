@@ -185,7 +185,8 @@ def _chunks(places: Sequence[TensorPlace]) -> Iterator[_Chunk]:
             while begin < place.end:
                 end = min(place.end, begin + left)
                 pieces.append((begin, end))
-                begin, left = end, left - (end - begin)
+                left -= end - begin
+                begin = end
                 if not left:
                     yield _Chunk(tuple(pieces), is_fp16, 2 * CHUNK_WORDS, offset)
                     pieces = []

@@ -80,7 +80,7 @@ def read_changes(delta: Path, chunk_words: Sequence[int], end: int) -> Generator
             num_chunks = 0
             while num_chunks < len(chunk_words):
                 for changes in _read_frame(file, chunk_words[num_chunks : num_chunks + _MAX_FRAME_CHUNKS], end):
-                    num_chunks = num_chunks + 1
+                    num_chunks += 1
                     num_changed = num_changed + changes.num_changes
                     if num_changed > header.num_changed:  # the header limits the time that applying takes
                         raise _false(delta)

@@ -101,7 +101,8 @@ class ChainCheck:
         step = self._versions.head.step
         if step - self._signed_step in range(SIGN_EVERY) or context.me not in self.validators():
             return
-        self._signed_step, signed = step, context.sign_record(checkpoint_of(self._chain(), step))
+        self._signed_step = step
+        signed = context.sign_record(checkpoint_of(self._chain(), step))
         self._keep({context.me: signed})
         try:
             await context.transport.publish(SIGNED, signed)

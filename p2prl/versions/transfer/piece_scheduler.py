@@ -123,7 +123,8 @@ class PieceScheduler:
     def failed(self, peer: str, now: float) -> None:
         """A peer did not answer, or its stream broke."""
         holder = self.holders[peer]
-        holder.asked_at, holder.num_failures = None, holder.num_failures + 1
+        holder.asked_at = None
+        holder.num_failures += 1
         pause_s = min(FAILURE_PAUSE_S * 2 ** min(holder.num_failures - 1, 9), MAX_FAILURE_PAUSE_S)
         holder.ask_at = holder.paused_until = now + pause_s
 
@@ -162,7 +163,10 @@ class PieceScheduler:
         if found.num_bytes == PIECE_BYTES:  # the speed of a short piece says little
             speed = PIECE_BYTES / max(now - found.began, 1e-3)
             self._speed = 0.5 * (self._speed + speed) if self._speed else speed
-        found.current, found.began, found.num_bytes, found.num_given = None, now, 0, found.num_given + 1
+        found.current = None
+        found.began = now
+        found.num_bytes = 0
+        found.num_given += 1
 
     def verified(self, peer: str, index: int, now: float) -> None:
         self._verifying.discard(index)
@@ -294,7 +298,7 @@ class PieceScheduler:
 
     def _start(self, holder: Holder, chosen: list[int], now: float) -> Start:
         stream = self._num_started
-        self._num_started = self._num_started + 1
+        self._num_started += 1
         self._streams[stream] = PieceStream(holder.peer, set(chosen), now, now)
         return Start(stream, holder.peer, tuple(chosen), tuple(self._useless_for(chosen, now)))
 
