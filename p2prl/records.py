@@ -68,7 +68,10 @@ class Content(Wire, frozen=True):
 
 
 class PartReceipt(Wire, frozen=True):
-    """Says that `member` computed the gradient of the next `num_groups` groups of a manifest; `part_hash` names its file."""
+    """Says that `member` computed the partial gradient of the next `num_groups` groups of a manifest.
+
+    `part_hash` names its file.
+    """
 
     member: PeerId
     part_hash: Hash
@@ -98,15 +101,15 @@ class Manifest(Wire, frozen=True):
     contents: Annotated[tuple[Content, ...], Meta(min_length=1, max_length=4)]
     group_ids: Annotated[tuple[Hash, ...], Meta(max_length=1024)]
     group_rewards: Annotated[tuple[float, ...], Meta(max_length=1024)]
-    group_answers: Annotated[tuple[Count, ...], Meta(max_length=1024)]
+    group_answers: Annotated[tuple[Count, ...], Meta(max_length=1024)]  # completions in each group
     num_groups: Count
     rho_on: float
     votes: Annotated[tuple[Annotated[bytes, Meta(max_length=1024)], ...], Meta(max_length=16)]
     metrics: Annotated[dict[Name, float], Meta(max_length=2 * MAX_METRICS)]
     published_at: float  # unix seconds, the learner's clock
     roster: Count = 0  # number of the roster that the learner knew; 0 in a swarm without a founder
-    makers: Annotated[tuple[Tag, ...], Meta(max_length=1024)] = ()
-    parts: Annotated[tuple[PartReceipt, ...], Meta(max_length=1024)] = ()
+    makers: Annotated[tuple[Tag, ...], Meta(max_length=1024)] = ()  # the worker of each group
+    parts: Annotated[tuple[PartReceipt, ...], Meta(max_length=1024)] = ()  # partial gradients
     fresh_ess: Annotated[dict[Name, FreshEss], Meta(max_length=8)] = {}
     difficulty: Annotated[bytes, Meta(max_length=MAX_DIFFICULTY_BYTES)] = b""  # see `groups.difficulty`
     strikes: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_STRIKES)] = ()  # a member for each false gradient
@@ -132,7 +135,7 @@ class Segment(Wire, frozen=True):
 
     version: Count
     num_tokens: Annotated[int, Meta(ge=1, le=2**17)]
-    drawn: bool = True
+    drawn: bool = True  # sampled by the policy
 
 
 class Completion(Wire, frozen=True):
@@ -171,7 +174,7 @@ class Group(Wire, frozen=True):
     worker, and the lottery gives the prompt index for (worker, versions[0], counter). The id is `codec.SignedRecord.id`.
     """
 
-    maker: PeerId
+    maker: PeerId  # the worker that generated the rollouts
     counter: Count
     environment: Name
     environment_version: Name
@@ -212,14 +215,14 @@ class GroupHeader(Wire, frozen=True):
     id: Hash
     content_bytes: Count  # of the signed group
     version: Version  # of the first token
-    num_answers: Count
+    num_answers: Count  # completions
     reward_mean: float
 
 
 class Announcement(Wire, frozen=True):
     """Announces one worker's new groups to the leader and the standby. They pull those that don't come along."""
 
-    maker: PeerId
+    maker: PeerId  # the worker that generated the rollouts
     headers: Annotated[tuple[GroupHeader, ...], Meta(min_length=1, max_length=8)]
 
 
@@ -241,8 +244,8 @@ class Lease(Wire, frozen=True):
     num_groups: Count
     standby: Annotated[str, Meta(max_length=64)] = ""
     resigns: bool = False
-    allowance: Count = 0
-    new_allowance: Count = 0
+    allowance: Count = 0  # a proven worker's in-flight quota
+    new_allowance: Count = 0  # that of a new worker
     num_nodes: Count = 0
     members: Annotated[tuple[Tag, ...], Meta(max_length=32)] = ()  # of the leader's committee
     signed_at: Count = 0  # unix seconds by the leader's clock, which shows a replay; 0: not told

@@ -24,7 +24,7 @@ class DeltaBase(msgspec.Struct, frozen=True):
 
 
 class PartFile(msgspec.Struct, frozen=True):
-    """The file with the gradient of the step's next `num_groups` groups."""
+    """The file with the partial gradient of the step's next `num_groups` groups."""
 
     path: str
     num_groups: Count
@@ -46,7 +46,7 @@ class StepInput(msgspec.Struct, frozen=True):
     fresh: tuple[Group, ...] = ()  # more fresh groups, only to measure rho_on
     bases: tuple[DeltaBase, ...] = ()
     anchor: bool = False
-    parts: tuple[PartFile, ...] = ()
+    parts: tuple[PartFile, ...] = ()  # partial gradients
     fresh_ess: dict[str, FreshEss] = {}  # as the parent has it
     chances: dict[Hash, float] = {}  # of each group's prompt to be sampled, relative to a uniform lottery
     reward_range: tuple[float, float] = UNIT_RANGE  # the objective sees these rewards as 0 and 1
@@ -64,7 +64,7 @@ class StepReport(msgspec.Struct, frozen=True):
     contents: tuple[Content, ...]
     rho_on: float
     metrics: dict[str, float]
-    num_answers: Count
+    num_answers: Count  # completions
     num_tokens: Count
     wall_s: float
     log_ratios: tuple[tuple[float, ...], ...]
@@ -77,5 +77,5 @@ class LearnerRow(msgspec.Struct, frozen=True):
     groups: int = 0
     share: float = 0.0
     tokens_per_s: int = 0
-    parts: int = 0
+    parts: int = 0  # partial gradients
     checked: int = 0

@@ -24,7 +24,7 @@ ONE_TURN = TurnRules()
 class TurnTokens(NamedTuple):
     """Tokens that were sampled, turn by turn, and tokens that were given after each turn but the last."""
 
-    drawn: list[tuple[int, ...]]
+    drawn: list[tuple[int, ...]]  # the policy's turns
     given: list[tuple[int, ...]]
 
 

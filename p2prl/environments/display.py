@@ -151,7 +151,7 @@ class TrainedSample(msgspec.Struct, frozen=True):
 
     version: str = ""
     step: int = 0
-    maker: str = ""
+    maker: str = ""  # the worker that generated the rollouts
     name: str = ""
     at: float = 0.0
     reward_mean: float = 0.0

@@ -109,7 +109,7 @@ class CheckReply(msgspec.Struct, frozen=True, tag=True):
     slowest_s: float
     problems: tuple[str, ...]
     num_turns: int = 1  # of the longest conversation with references
-    for_nothing: dict[str, float] = {}
+    for_nothing: dict[str, float] = {}  # mean rewards of trivial baselines
     has_reward_code: bool = False
 
 

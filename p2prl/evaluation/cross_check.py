@@ -32,7 +32,9 @@ STOPPED = "stopped_learner"
 
 
 class Opinion(Wire, frozen=True):
-    """Says what a validator thinks of the newest versions. `learner` made the doubtful ones; `agreed` is the newest good one.
+    """The result of a validator's cross-check.
+
+    Says what a validator thinks of the newest versions. `learner` made the doubtful ones; `agreed` is the newest good one.
 
     `since` is that of the roster: an opinion ends when the founder names a version to go on from.
     """

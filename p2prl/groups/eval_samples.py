@@ -32,7 +32,7 @@ class Evaluated(Wire, frozen=True):
     """One node's completions under one version. `at` is unix seconds."""
 
     version: Version
-    maker: PeerId
+    maker: PeerId  # the worker that generated the rollouts
     name: Name
     at: Annotated[float, Meta(ge=0, le=2**40)]
     groups: Annotated[tuple[Shown, ...], Meta(max_length=MAX_PROMPTS)]

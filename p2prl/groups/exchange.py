@@ -45,7 +45,7 @@ class DigestRequest(Wire, frozen=True):
 
 
 class Offer(Wire, frozen=True):
-    maker: PeerId
+    maker: PeerId  # the worker that generated the rollouts
     header: GroupHeader
 
 

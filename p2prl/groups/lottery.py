@@ -42,7 +42,7 @@ class Numbers(msgspec.Struct, frozen=True):
     """
 
     key: bytes
-    answer: int = 0
+    answer: int = 0  # the completion's number in its group
     first: int = 0
 
     def take(self, num_tokens: int) -> bytes:

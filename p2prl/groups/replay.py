@@ -32,7 +32,7 @@ class Entry(msgspec.Struct, frozen=True):
     """An admitted group. `age` is the age of its youngest version, None when that version is no longer known."""
 
     id: bytes
-    maker: str
+    maker: str  # the worker that generated the rollouts
     age: int | None
     admitted_at: float
     has_advantage: bool = True  # its completions have different rewards

@@ -43,7 +43,7 @@ class SampleRequest(Wire, frozen=True):
 
     order: Name
     step: Count | None
-    maker: Name
+    maker: Name  # the worker that generated the rollouts
 
 
 class SampleReply(Wire, frozen=True):

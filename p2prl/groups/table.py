@@ -50,14 +50,14 @@ class StoredGroup(msgspec.Struct, frozen=True):
     """A group without its body. `state`: own (made here), admitted, trained, dropped or refused."""
 
     id: bytes
-    maker: str
+    maker: str  # the worker that generated the rollouts
     counter: int
     version: Version
     own: bool
     state: str
     reason: str
     reward_mean: float
-    num_answers: int
+    num_answers: int  # completions
     made_at: float
     content_bytes: int
     updated_at: float  # when the group was saved, validated, dropped or trained on

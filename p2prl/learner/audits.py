@@ -3,7 +3,7 @@
 Only the roster's learners audit, each at most the new keys' share of a step for each version. A finding counts only for a
 group that was delegated to its sender. A finding blames no worker: the leader scores a doubtful group itself, and
 some of the others. The standby scores only groups that it admitted itself: with others, a leader could keep it from
-giving its opinion and from taking over.
+cross-checking and from taking over.
 """
 
 import math
@@ -36,7 +36,7 @@ MAX_SEARCHED = 1024  # waiting groups, in one call
 
 
 class Findings(Wire, frozen=True):
-    """The log of the bet against each group that the sender scored under the group's own versions."""
+    """The log-likelihood ratio ("bet") against each group that the sender scored under the group's own versions."""
 
     bets: Annotated[tuple[tuple[Hash, float], ...], Meta(max_length=MAX_UNIT_GROUPS)]
 

@@ -346,7 +346,7 @@ class LearnerLoop:
         )
 
     async def _train(self, step: StepInput):
-        """Return the step as it was made, with receipts for its partial gradients, and the learner's reply: None for a lost round."""
+        """Return the step as made, its partial gradients' receipts, and the trainer's reply: None for a lost round."""
         if self._context.recipe.learner.committee == 1:
             return step, (), await self._request(lambda number: protocol.Train(number, step))
         partial_grads = await self._committee.gather(step, self._compute, self._check)

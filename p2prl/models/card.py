@@ -30,7 +30,7 @@ class Span(msgspec.Struct, frozen=True):
     first: int
     last: int
     num_groups: int
-    num_answers: int
+    num_answers: int  # completions
     reward: float | None
     eval_reward: float | None
     until: float | None  # unix seconds, the learner's clock
@@ -50,9 +50,9 @@ class Training(msgspec.Struct, frozen=True):
     objective: str
     source: str
     num_groups: int
-    num_answers: int
+    num_answers: int  # completions
     learners: tuple[tuple[str, int], ...]
-    makers: tuple[tuple[str, int], ...]
+    makers: tuple[tuple[str, int], ...]  # workers, each with its number of groups
     spans: tuple[Span, ...]
     eval_reward: float | None = None  # of this very version, on held-out tasks
     eval_base: float | None = None  # of the model before any training

@@ -17,6 +17,8 @@ from p2prl.versions.store import Versions
 
 @dataclass(frozen=True)
 class Stores:
+    """The owners of a node's state, and the context that they share."""
+
     context: NodeContext
     peers: Peers
     versions: Versions

@@ -24,7 +24,7 @@ from p2prl.objectives.batch import Batch, checked_logp, log_ratio
 Metrics = dict[str, float]
 Loss = tuple[Tensor, Metrics]
 Options = dict[str, Any]
-Per = Literal["answer", "token"]
+Per = Literal["answer", "token"]  # "answer" is the released name for a mean over completions
 WantsNorms = bool | Callable[[Options], bool]
 LogWeights = Callable[[Batch, Tensor, Options], Tensor]
 

@@ -22,6 +22,8 @@ RENEW = "ask the founder for a new roster, who runs: p2prl swarm roster --renew"
 
 
 class Twins(Wire, frozen=True):
+    """Different rosters that the founder signed with the same number."""
+
     rosters: Annotated[tuple[bytes, ...], Meta(max_length=MAX_TWINS)]
 
 

@@ -46,7 +46,7 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     max_batch_tokens: int = 0
     max_bytes: int = 0
     splits: bool = False
-    dictated: bool = False
+    dictated: bool = False  # verifiable sampling
     precisions: tuple[str, ...] = (*WIDE, FALLBACK)
 
 

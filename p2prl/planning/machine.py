@@ -94,7 +94,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     engine_limit: int  # bytes that it must keep to, so that the learner has room beside it; 0: none
     engine_memory: MemoryUse
     learner_memory: MemoryUse
-    pass_tokens: int
+    pass_tokens: int  # of a micro-batch
     pass_limit: int  # the same where memory is what bounds it; else 0
     resting: MemoryUse  # of the learner, in RAM while the engine has the GPU
     draw_s: float  # for all completions of a version, sampled here alone and of full length

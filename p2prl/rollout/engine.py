@@ -30,7 +30,9 @@ def nothing_between(may_load: bool) -> None:
 
 
 class Drawn(NamedTuple):
-    """`completions[p][a]` is completion `a` to prompt `p`; none where another version was loaded before `p` was begun.
+    """The completions that an engine sampled for one request.
+
+    `completions[p][a]` is completion `a` to prompt `p`; none where another version was loaded before `p` was begun.
 
     Segments index `versions`; all completions were begun under the first.
     """

@@ -87,8 +87,8 @@ class EngineClient:
         self.is_asleep = False
         self._engine = config.rollout.engine
         self.version: Version | None = None  # loaded
-        self.busy_s = 0.0
-        self._answered_at = 0.0  # how long it generated in all, and when it last did
+        self.busy_s = 0.0  # how long it generated in all
+        self._answered_at = 0.0
         child.on_notice = self._on_notice
 
     @property

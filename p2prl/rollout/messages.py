@@ -53,7 +53,7 @@ class Sleep(msgspec.Struct, frozen=True, tag=True):
 
 
 class Generate(msgspec.Struct, frozen=True, tag=True):
-    """Sample `num_answers` to each prompt. Nothing is begun unless `version` is loaded: the prompts were chosen for it.
+    """Sample `num_answers` completions of each prompt. Nothing is begun unless `version` is loaded: the prompts were chosen for it.
 
     `numbers`: see `engine.Engine.generate`.
     """
@@ -61,7 +61,7 @@ class Generate(msgspec.Struct, frozen=True, tag=True):
     id: int
     version: Version
     prompts: tuple[Tokens, ...]
-    num_answers: int
+    num_answers: int  # completions
     sampling: Sampling
     seed: int
     numbers: tuple[Numbers, ...] = ()
@@ -102,7 +102,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
 
     name: str
     vocab_size: int | None = None
-    num_answers: int = 0
+    num_answers: int = 0  # completions
     context: int = ANY_LENGTH
     num_engines: int = 1
     can_probe: bool = False

@@ -51,7 +51,7 @@ class PromptChoice(msgspec.Struct, frozen=True):
 class Origin(msgspec.Struct, frozen=True):
     """Fields that all groups of one node share."""
 
-    maker: str
+    maker: str  # the worker that generated the rollouts
     environment: str
     environment_version: str
     tokenizer_hash: bytes

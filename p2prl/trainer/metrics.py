@@ -26,7 +26,10 @@ EMPTY_ESS = EssState()
 
 @dataclass(frozen=True)
 class PartialGradient:
-    """`gradient` is the sum over the partial gradient's completions (or tokens), not yet divided by their number; may be []."""
+    """The gradient and the summed metrics of some groups of a step.
+
+    `gradient` is the sum over their completions (or tokens), not yet divided by their number; it may be [].
+    """
 
     gradient: list[Tensor] = field(default_factory=list)
     ess: EssState = EMPTY_ESS  # of the importance ratios

@@ -70,7 +70,7 @@ class Compute(msgspec.Struct, frozen=True, tag=True):
 
 
 class Check(msgspec.Struct, frozen=True, tag=True):
-    """Compute the partial gradient of a work unit again. The reply is `Checked` if it is like the one at `path`, else `BadPartials`.
+    """Compute the partial gradient of a work unit again. Replies `Checked` if it is like that at `path`, else `BadPartials`.
 
     `before`: the version before the work unit's parent.
     """

@@ -29,7 +29,7 @@ class ConvertOptions:
     """What the user chose; "" leaves a choice to the conversion. `has_reward`: reward functions replace the grader."""
 
     template: str = ""
-    answer: str = ""
+    answer: str = ""  # the column of reference answers
     grader: str = ""
     has_reward: bool = False
     num_shots: int = 0

@@ -32,7 +32,7 @@ class Layout:
     """`answer` is "" for data without reference answers. `choices` names a list of options, or their columns."""
 
     template: str
-    answer: str = ""
+    answer: str = ""  # the column of reference answers
     choices: tuple[str, ...] = ()
     system: str = ""
 

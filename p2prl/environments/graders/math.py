@@ -34,6 +34,8 @@ _DIVISION = re.compile(r"frac|\\div|\\over\b|[/:÷]")
 
 
 class Gold(NamedTuple):
+    """A parsed reference answer."""
+
     text: str
     parsed: Any
     prompt: str = ""  # only with `no_copy`

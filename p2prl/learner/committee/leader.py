@@ -62,7 +62,7 @@ NOTICE = "false_gradients"
 
 
 class CommitteeMembers:
-    """Chooses the members of the committee, which of them train instead of sampling, and which partial gradients to check. No I/O.
+    """Chooses the members of the committee, which train instead of sampling, and which gradients to check. No I/O.
 
     A member stays until the next review, since starting a trainer takes long. A peer that announces a high speed and
     delivers nothing gives way to all others. One false partial gradient may be chance: another machine's rounding can put a

@@ -4,6 +4,8 @@ A work unit is some whole groups of the step; a partial gradient is the gradient
 needs besides. A learner calls `lot` for work, `busy` while it computes, and `part` when it is done; the leader pulls the
 partial gradient's file by the stream `gradient`. A new leader calls `held`. The standby calls `checkpoint`, and pulls its
 file by the stream `optimiser`.
+
+In the released names of messages and methods, "lot" means work unit and "part" means partial gradient.
 """
 
 import struct
@@ -46,7 +48,7 @@ class HeldLots(Wire, frozen=True):
 
 
 class Lot(Wire, frozen=True):
-    """Names the groups to compute, none while there is no work. `ages[g][v]`: see `StepInput`."""
+    """A work unit: the groups to compute, none while there is no work. `ages[g][v]`: see `StepInput`."""
 
     number: Count = 0
     group_ids: GroupIds = ()
@@ -66,11 +68,13 @@ class PartOffer(Wire, frozen=True):
 
 
 class PartRequest(Wire, frozen=True):
+    """Asks for the file of a partial gradient."""
+
     part_hash: Hash
 
 
 class PartHead(Wire, frozen=True):
-    """Precedes the gradient in a partial gradient's file.
+    """The header of a partial gradient's file.
 
     `log_ratios[g]` belongs to the work unit's group `g`, as in a `StepReport`. `ess_weights` are the fields of the
     `EssState` of the weights that the objective used. `sums` are metrics that only the forward pass gives. `weights_sample`

@@ -55,7 +55,7 @@ def credit_in(manifest: Manifest, peer: str) -> Credit:
 
 
 def names(manifest: Manifest, peer: str) -> bool:
-    """Whether the peer made a group of this version, or computed a part of its gradient for the leader."""
+    """Whether the peer made a group of this version, or computed a partial gradient for the leader."""
     helped = peer != manifest.learner and any(receipt.member == peer for receipt in manifest.parts)
     return helped or tag_of(peer) in manifest.makers
 

@@ -88,8 +88,8 @@ class Trained(msgspec.Struct, frozen=True):
 
     id: Hash
     reward_mean: float
-    num_answers: int
-    maker: str
+    num_answers: int  # completions
+    maker: str  # the worker that generated the rollouts
 
 
 class Parent(msgspec.Struct, frozen=True):

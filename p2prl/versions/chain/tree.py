@@ -32,7 +32,7 @@ class Link(msgspec.Struct, frozen=True):
     num_groups: int
     group_ids: tuple[bytes, ...] = ()
     group_rewards: tuple[float, ...] = ()
-    group_answers: tuple[int, ...] = ()
+    group_answers: tuple[int, ...] = ()  # completions in each group
     roster: int = 0
 
 
@@ -273,7 +273,7 @@ class VersionTree:
         return tuple(group for group in lost if group not in trained)
 
     def first_last_rewards(self, head: bytes, num_completions: int = REWARD_WINDOW) -> tuple[float, float] | None:
-        """Return the mean rewards of the first and last `num_completions` completions trained on; None before the first step."""
+        """Return the mean rewards of the first and last `num_completions` trained on; None before the first step."""
         self._focus(head)
         return first_last_rewards(map(self.link, self._chain), map(self.link, reversed(self._chain)), num_completions)
 
