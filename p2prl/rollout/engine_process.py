@@ -4,7 +4,7 @@
 
 Requests are served in order, but a `Load` or `Sleep` is done at once: before the `Generate`s that still wait, and between
 two tokens of the one in flight, so that tokens are sampled under the newest version. After a `Sleep` nothing is done until a
-`Load`. The process ends when the daemon closes the pipe, also in the middle of a completion.
+`Load`. The process ends at a `Stop` or when the daemon closes the pipe, also in the middle of a completion.
 """
 
 import pkgutil
@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 
@@ -26,7 +27,7 @@ from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.planning.engine import Plan, decide
 from p2prl.rollout import messages
 from p2prl.rollout.engine import Engine
-from p2prl.rollout.messages import Generate, Load, Probe, Reply, Request, Setup, Sleep
+from p2prl.rollout.messages import Generate, Load, Probe, Reply, Request, Setup, Sleep, Stop
 from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.children import NO_MEMORY, run_child
 
@@ -133,8 +134,9 @@ class Server:
             return messages.Outdated(request.id, engine.version)
         started = self._heartbeat_at = self._clock()
         given = {"numbers": request.numbers} if request.numbers else {}
+        between = partial(self._between, request.id)
         sampled = engine.generate(
-            request.prompts, request.num_answers, request.sampling, request.seed, self._between, **given
+            request.prompts, request.num_answers, request.sampling, request.seed, between, **given
         )
         wall_s = self._clock() - started
         if self._plan is not None and engine.batch_tokens < self._plan.batch_tokens:
@@ -144,12 +146,12 @@ class Server:
             self._pipe.send(messages.Planned(self._plan))
         return messages.generated(request.id, sampled, wall_s)
 
-    def _between(self, may_load: bool) -> None:
+    def _between(self, request_id: int, may_load: bool) -> None:
         """Within a generation: give a heartbeat, and load or sleep as asked meanwhile."""
         now = self._clock()
         if now - self._heartbeat_at >= HEARTBEAT_S:
             self._heartbeat_at = now
-            self._pipe.send(messages.Beat())
+            self._pipe.send(messages.Beat(request_id))
         self._receive(wait=False)
         while may_load and self._change():
             pass
@@ -157,7 +159,10 @@ class Server:
     def _receive(self, wait: bool) -> None:
         """Queue what has come; `wait` for the next request first."""
         while wait or select.select([self._pipe], [], [], 0)[0]:
-            self._queue.append(self._pipe.receive())
+            request = self._pipe.receive()
+            if isinstance(request, Stop):
+                raise PipeClosed("the engine was told to stop")
+            self._queue.append(request)
             wait = False
 
     def _change(self) -> bool:
@@ -177,4 +182,5 @@ class Server:
 
 
 if __name__ == "__main__":
-    raise SystemExit(run_child(int(sys.argv[1]), messages, start, niceness=NICENESS))
+    at_start = SimpleNamespace(Request=Request, Failed=partial(messages.Failed, fatal=True))
+    raise SystemExit(run_child(int(sys.argv[1]), at_start, start, niceness=NICENESS))

@@ -4,6 +4,8 @@
 A `Load` or a `Sleep` overtakes waiting `Generate`s, and takes effect between two tokens of running ones.
 """
 
+from typing import Any, TypeVar
+
 import msgspec
 
 from p2prl.groups.lottery import Numbers
@@ -12,8 +14,27 @@ from p2prl.planning.engine import Plan, Wish
 from p2prl.records import Completion, Sampling, Tokens, Version
 from p2prl.rollout.engine import ANY_LENGTH, Drawn
 
+T = TypeVar("T")
+_ORDER_OF_0_1 = "engine lora adapters device dtype group_size max_new_tokens max_batch_tokens stop".split()
+_NUM_COMMON = 5  # positional arguments of `Setup` that all releases share
 
-class Setup(Wish, frozen=True, tag=True):
+
+class _SetupMeta(msgspec.StructMeta):
+    """Lets `Setup` take the arguments of 0.1.0 too, whose sixth is an engine's name. A struct can't have an `__init__`."""
+
+    def __call__(cls: type[T], *args: Any, **kwargs: Any) -> T:  # pyright: ignore[reportGeneralTypeIssues]
+        named = {}
+        rest = args[_NUM_COMMON:]
+        if 0 < len(rest) <= len(_ORDER_OF_0_1) and isinstance(rest[0], str):
+            named = dict(zip(_ORDER_OF_0_1, rest, strict=False))
+            args = args[:_NUM_COMMON]
+        if "most_batch_tokens" in kwargs:
+            named["max_batch_tokens"] = kwargs.pop("most_batch_tokens")
+        construct: Any = msgspec.StructMeta.__call__
+        return construct(cls, *args, **named, **kwargs)
+
+
+class Setup(Wish, frozen=True, tag=True, metaclass=_SetupMeta):
     """The first message, with what the plan of memory needs.
 
     `lora`: versions are adapters on the source's weights; None: whole weights. `adapters`: how vLLM gets them, "merged" or
@@ -75,6 +96,10 @@ class Probe(msgspec.Struct, frozen=True, tag=True):
     version: Version
 
 
+class Stop(msgspec.Struct, frozen=True, tag=True):
+    """End now, without replies to open requests. The daemon closes the pipe instead, to the same effect."""
+
+
 class Probed(msgspec.Struct, frozen=True, tag=True):
     """The engine passed. `gap`: the mean difference of log-probs. `note` names a shortcut that it had to switch off."""
 
@@ -90,6 +115,7 @@ class Planned(msgspec.Struct, frozen=True, tag=True):
     """
 
     plan: Plan
+    id: int = -1
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True):
@@ -135,17 +161,20 @@ class Outdated(msgspec.Struct, frozen=True, tag=True):
 
 
 class Beat(msgspec.Struct, frozen=True, tag=True):
-    """A heartbeat from an engine at work. Not a reply."""
+    """A heartbeat from an engine at work on the request `id`; -1: on none in particular. Not a reply."""
 
-
-class Failed(msgspec.Struct, frozen=True, tag=True):
-    """The request `id` failed; -1: the process can't start, or can't go on."""
-
-    message: str
     id: int = -1
 
 
-Request = Setup | Load | Sleep | Generate | Probe
+class Failed(msgspec.Struct, frozen=True, tag=True):
+    """The request `id` failed; -1: the process can't start, or can't go on. `fatal`: the process ends after this."""
+
+    message: str
+    id: int = -1
+    fatal: bool = False
+
+
+Request = Setup | Load | Sleep | Generate | Probe | Stop
 Reply = Planned | Ready | Loaded | Asleep | Generated | Outdated | Probed | Beat | Failed
 
 

@@ -42,7 +42,8 @@ PUBLIC = {
     "load parse shipped title_of with_schema",
     "p2prl.records": "Completion DeltaBase Group Sampling Segment StepInput StepReport Version WIRE_SCHEMA",
     "p2prl.rollout.engine": "Drawn Engine Stamps check_request make_completion nothing_between",
-    "p2prl.rollout.messages": "Setup",
+    "p2prl.rollout.messages": "Asleep Beat Failed Generate Generated Load Loaded Outdated Planned Ready Reply Request "
+    "Setup Sleep Stop",
     "p2prl.rollout.module_weights": "ModuleWeights",
     "p2prl.rollout.plan": "Machine Model Plan Wish after_kill decide",
 }
@@ -71,6 +72,30 @@ def test_an_engine_can_read_every_released_field_of_its_setup():
     fields += " sleeps max_bytes splits dictated precisions"
     assert set(fields.split()) <= set(Setup.__struct_fields__)
     assert setup.most_batch_tokens == 7
+
+
+def test_engine_messages_take_the_arguments_of_both_releases():
+    from p2prl.rollout.messages import Beat, Failed, Planned, Setup
+    from p2prl.rollout.plan import Plan
+
+    common = ("builtin:addition", "", (0,), 0, 2)
+    named = {"engine": "vllm", "dtype": "float32", "group_size": 4, "max_new_tokens": 9}
+    of_0_1 = Setup(*common, "vllm", None, "name", "cpu", "float32", 4, 9, 7, ("x",))
+    of_0_2 = Setup(*common, None, "name", "cpu", ("x",), False, max_batch_tokens=7, **named)
+    assert of_0_1 == of_0_2
+    assert Setup(*common, most_batch_tokens=7).max_batch_tokens == 7
+    assert (Beat(3).id, Beat().id, Planned(Plan(), 3).id, Planned(Plan()).id) == (3, -1, 3, -1)
+    assert Failed("gone", 3, True).fatal and not Failed("gone", 3).fatal
+
+
+def test_released_properties_keep_their_names():
+    from p2prl.recipe import find
+    from tests import factories
+
+    recipe, _ = find("addition")
+    assert recipe.longest_answer == recipe.most_drawn == recipe.sampling.max_new_tokens
+    assert recipe.sampling.is_dictated is False
+    assert factories.group().teaches is True
 
 
 def test_bench_forwards_to_the_checkout():

@@ -18,7 +18,7 @@ from p2prl.models.stop_strings import load_stop_strings
 from p2prl.pipes import AsyncPipe, PipeClosed
 from p2prl.planning.engine import Plan
 from p2prl.rollout import messages
-from p2prl.rollout.messages import Generate, Load, Probe, Request, Setup, Sleep
+from p2prl.rollout.messages import Generate, Load, Probe, Request, Setup, Sleep, Stop
 from p2prl.rollout.probe import NUM_COMPLETIONS, Prober
 from p2prl.rollout.vllm.engine import EngineDead, VllmEngine
 from p2prl.rollout.vllm.settings import prune_compiled, set_environment
@@ -79,12 +79,12 @@ class Server:
         self.engine = engine
         self._pipe = pipe
         self._num_completions = num_completions
-        self._working: set[asyncio.Task] = set()
+        self._working: dict[asyncio.Task, int] = {}  # with their requests' ids
         self._dead = asyncio.Event()
         self.prober: Prober | None = None
 
     async def serve(self) -> int:
-        """Return 0 when the daemon has closed the pipe, 1 when vLLM is dead."""
+        """Return 0 at a `Stop` or when the daemon has closed the pipe, 1 when vLLM is dead."""
         engine = self.engine
         can_probe = self.prober is not None
         await self._pipe.send(
@@ -102,16 +102,16 @@ class Server:
 
     async def _read(self) -> None:
         try:
-            while True:
-                task = asyncio.create_task(self._handle(await self._pipe.receive()))
-                self._working.add(task)
+            while not isinstance(request := await self._pipe.receive(), Stop):
+                task = asyncio.create_task(self._handle(request))
+                self._working[task] = getattr(request, "id", -1)
                 task.add_done_callback(self._handled)
         except PipeClosed:
             return
 
     def _handled(self, task: asyncio.Task) -> None:
         """End the process after an unexpected error, as of a reload that fails halfway and leaves vLLM paused."""
-        self._working.discard(task)
+        del self._working[task]
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, PipeClosed):
             traceback.print_exception(error)
@@ -121,12 +121,13 @@ class Server:
         try:
             reply = await self.reply(request)
         except EngineError as error:
-            await self._pipe.send(messages.Failed(str(error), getattr(request, "id", -1)))
-            if isinstance(error, EngineDead):
+            fatal = isinstance(error, EngineDead)
+            await self._pipe.send(messages.Failed(str(error), getattr(request, "id", -1), fatal=fatal))
+            if fatal:
                 self._dead.set()
         except Exception as error:  # the process ends in `_handled`; the daemon gets the reason first
             reason = f"vLLM failed: {type(error).__name__}: {str(error)[:300]}"
-            await self._pipe.send(messages.Failed(reason, getattr(request, "id", -1)))
+            await self._pipe.send(messages.Failed(reason, getattr(request, "id", -1), fatal=True))
             raise
         else:
             await self._pipe.send(reply)
@@ -163,4 +164,4 @@ class Server:
             is_reading = paused_at is not None and time.monotonic() - paused_at < RELOAD_S
             if self.engine.is_asleep or (self._working and (self.engine.num_tokens != before or is_reading)):
                 before = self.engine.num_tokens
-                await self._pipe.send(messages.Beat())
+                await self._pipe.send(messages.Beat(next(iter(self._working.values()), -1)))

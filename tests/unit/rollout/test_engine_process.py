@@ -29,6 +29,7 @@ from p2prl.rollout.messages import (
     Reply,
     Request,
     Setup,
+    Stop,
 )
 from tests import factories
 from tests.sim.scripted_engine import ScriptedEngine
@@ -80,7 +81,7 @@ def test_it_loads_generates_and_ends_with_the_pipe(child: Child) -> None:
     child.pipe.send(Load(2, "/nowhere.safetensors", factories.version(1)))
     failed = child.pipe.receive()
     assert isinstance(failed, Failed)
-    assert failed.id == 2
+    assert failed.id == 2 and not failed.fatal
     child.pipe.send(generate(3))
     generated = child.pipe.receive()
     assert isinstance(generated, Generated)
@@ -95,7 +96,7 @@ def test_what_keeps_it_from_starting_is_said(child: Child) -> None:
     child.pipe.send(msgspec.structs.replace(SETUP, engine="steam"))
     failed = child.pipe.receive()
     assert isinstance(failed, Failed)
-    assert "no engine 'steam'" in failed.message
+    assert "no engine 'steam'" in failed.message and failed.fatal
     assert child.process.wait(30) == 1
 
 
@@ -217,4 +218,15 @@ def test_an_engine_at_work_gives_signs_of_life(talk) -> None:
 
     conversation = talk(loaded(Slow()), clock=lambda: now)
     assert isinstance(conversation.server.handle(generate(4)), Generated)
-    assert conversation.received() == [Beat()] * 5
+    assert conversation.received() == [Beat(1)] * 5
+
+
+def test_a_stop_ends_it_before_waiting_requests() -> None:
+    mine, theirs = socket.socketpair()
+    with mine:
+        pipe = BlockingPipe(mine, Reply)
+        pipe.send(generate(1))
+        pipe.send(Stop())
+        with theirs, pytest.raises(PipeClosed, match="told to stop"):
+            Server(ScriptedEngine(), BlockingPipe(theirs, Request)).serve()
+        assert mine.recv(1) == b""

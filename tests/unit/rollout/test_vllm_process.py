@@ -81,7 +81,7 @@ async def test_while_weights_are_read_it_gives_signs_of_life_for_as_long_as_that
     with suppress(TimeoutError):
         while len(said) < 1000:
             said.append(await asyncio.wait_for(pipe.receive(), 0.5))
-    assert set(said) == {Beat()} and len(said) < 1000, "then it counts as hung"
+    assert set(said) == {Beat(7)} and len(said) < 1000, "then it counts as hung"
     read.set()
     assert await asyncio.wait_for(pipe.receive(), 10) == Loaded(LOAD.id, LOAD.version)
     pipe.close()
@@ -100,7 +100,7 @@ async def test_weights_that_do_not_fit_are_told_of_and_it_goes_on() -> None:
 
 async def test_a_dead_vllm_is_told_of_and_ends_it() -> None:
     code, said = await served(EngineDead("gone"), LOAD)
-    assert code == 1 and said[1] == Failed("gone", 7)
+    assert code == 1 and said[1] == Failed("gone", 7, fatal=True)
 
 
 async def test_what_nobody_expected_ends_it_at_once(capsys: pytest.CaptureFixture[str]) -> None:
