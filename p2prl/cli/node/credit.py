@@ -38,6 +38,8 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
 
     Learners sign who generated the rollouts of each version. So any member of the swarm can check a receipt. Nodes forget old
     versions that they had no part in, so the receipt of a long run needs its --proof.
+
+    Versions made by p2prl 0.1.0 name no workers, so they are not counted for anybody.
     """
     if proof and not receipt and text is None:
         raise ConfigError("--proof goes with --receipt or --check")
@@ -71,6 +73,8 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
         print_json({"schema": 1, "today": today, "ever": ever, "refused": given.refused})
         return
     echo(f"today  {_words(today)}\never   {_words(ever)}")
+    if any(each.group_ids and not each.makers for each in versions.chain):
+        echo("Versions made by p2prl 0.1.0 name no workers, so your groups in them are not counted.")
     if given.refused:
         refused = ", ".join(f"{number} {reason.replace('_', ' ')}" for reason, number in sorted(given.refused.items()))
         echo(f"refused since the node started: {refused}")

@@ -113,3 +113,11 @@ def test_versions_that_name_no_makers_or_too_many_count_for_nobody() -> None:
     assert credit_in(manifest, "me") == Credit()
     assert credit_in(msgspec.structs.replace(manifest, makers=(tag, tag)), "me") == Credit()
     assert credit_in(msgspec.structs.replace(manifest, makers=(tag,)), "me") == Credit(1, 1, 1)
+
+
+def test_it_says_when_versions_name_no_workers(homes: tuple[Home, Home], tmp_path: Path) -> None:
+    old = make_home(tmp_path / "old")
+    Identity.create(old.identity)
+    add_versions(old, 2, (), over=lambda step: {"makers": ()})
+    assert "0.1.0" in p2prl(old, "credit").output
+    assert "0.1.0" not in p2prl(homes[0], "credit").output
