@@ -1,4 +1,4 @@
-"""Hold back a node that rests by its user's limits, is stopping or has a full disk.
+"""Hold back a node that is paused by its user's limits, is stopping or has a full disk.
 
 This object alone changes the limits, and saves them before they count. A change has an effect at once.
 """
@@ -19,7 +19,7 @@ from p2prl.telemetry.node_log import NodeLog
 from p2prl.telemetry.status import LimitRow, LimitsReport, rfc3339
 
 END_S = 0.5  # that a child process has at rest, before it is killed: its memory must be free soon
-HAND_OVER_S = 30.0  # a resting node still uploads: its newest version may be nowhere else
+HAND_OVER_S = 30.0  # a paused node still uploads: its newest version may be nowhere else
 WHY = {  # code of a reason to wait -> words; those of a `Rest` say more
     "draining": "it finishes its work before it stops",
     "disk_full": "the disk is full",
@@ -103,9 +103,9 @@ class Pause:
     def report(self) -> LimitsReport:
         return report(self.limits, self.facts, self.rest)
 
-    async def until(self, rests: bool) -> None:
+    async def until(self, is_paused: bool) -> None:
         """Return when the node is paused by its limits, or when it does not."""
-        while (self.rest is not None) != rests:
+        while (self.rest is not None) != is_paused:
             await self._changed.wait()
 
     def _keep(self, made: Limits) -> None:

@@ -109,7 +109,7 @@ class CrossCheck:
 
     def _on_opinion(self, publisher: str, data: bytes) -> None:
         opinion = codec.verify_record(data, Opinion, self._context.swarm, owner=lambda record: record.judge).record
-        self._context.rosters.check(publisher, "judges versions")
+        self._context.rosters.check(publisher, "cross-checks versions")
         if publisher != opinion.judge and not (opinion.is_sure and self._context.rosters.names(opinion.judge)):
             raise BadRecord("sent a cross-check of another learner", peer=publisher)  # a replay
         self._take(opinion, data)

@@ -1,4 +1,4 @@
-"""Choose the groups to audit, and say when an audit proves that completions were not sampled by their dictated numbers.
+"""Choose the groups to audit, and say when an audit proves that completions were not sampled by their prescribed numbers.
 
 The first groups of a worker are all audited before a step trains on them, later ones at random, and all of them while there
 is a suspicion. The evidence on a group (`trainer/audits.py`) is a bet at fair odds against the hypothesis that its

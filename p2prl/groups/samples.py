@@ -4,7 +4,7 @@ Learners keep a sample of all groups (`table`), other nodes of their own ones on
 node shows the leader's groups and its own together.
 
 Invariants: a peer that asks gets ids alone, then fetches the groups as a learner does; a group from a peer counts only
-with its maker's signature; long texts are cut. Texts are foreign: whoever shows them escapes them.
+with its worker's signature; long texts are cut. Texts are foreign: whoever shows them escapes them.
 """
 
 import asyncio
@@ -90,10 +90,10 @@ class SampleReader:
 
     async def read(self, order: str, step: int | None, peer: str, task: str, limit: int) -> Reading:
         """Return up to `limit` groups: of the peer whose name or id begins with `peer`, of tasks with `task`."""
-        makers = [maker for maker, name in self._names().items() if maker.startswith(peer) or name.startswith(peer)]
-        if peer and len(makers) != 1:
-            return Reading(note=f"{len(makers) or 'no'} peers have a name or id that begins so. See: p2prl peers")
-        request = SampleRequest(order, step, makers[0] if peer else "")
+        workers = [worker for worker, name in self._names().items() if worker.startswith(peer) or name.startswith(peer)]
+        if peer and len(workers) != 1:
+            return Reading(note=f"{len(workers) or 'no'} peers have a name or id that begins so. See: p2prl peers")
+        request = SampleRequest(order, step, workers[0] if peer else "")
         source = self._context.me
         leader = self._leadership.leader
         note = ""

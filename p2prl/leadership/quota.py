@@ -81,10 +81,10 @@ def first(learner: LearnerSection, num_workers: int) -> Quota:
     return Quota(each * (learner.screening if num_workers > 1 else 1), each / NEWCOMER_ONE_IN)
 
 
-def with_floor(allowance: Quota, learner: LearnerSection, num_workers: int) -> Quota:
+def with_floor(quota: Quota, learner: LearnerSection, num_workers: int) -> Quota:
     """Leave each worker its share of one step: workers that ignore their quota must not talk that of all others down."""
     share = min(learner.max_in_flight, learner.groups_per_step / num_workers)
-    return Quota(max(allowance.proven, share), max(allowance.new, share / NEWCOMER_ONE_IN))
+    return Quota(max(quota.proven, share), max(quota.new, share / NEWCOMER_ONE_IN))
 
 
 def after_step(each: float, found: Supply, max_age: int) -> float:

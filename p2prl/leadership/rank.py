@@ -29,7 +29,7 @@ class Candidate(Protocol):
 def rank(peers: Mapping[str, Candidate], swarm: bytes, token_bytes: float = 0.0) -> tuple[str, ...]:
     """Return the peers that can learn, best first: the fastest, then by accelerator memory, then by blake3(swarm, peer).
 
-    `token_bytes`: what a learner uploads for each token that it trains on. Over a slow line that takes longer than the
+    `token_bytes`: what a learner uploads for each token that it trains on. Over a slow connection that takes longer than the
     training. Speeds and sizes count by doublings, so that small differences don't matter.
     """
     able = [peer for peer, info in peers.items() if info.can_learn]

@@ -101,7 +101,9 @@ def is_news(announced: Lease, announced_at: float, lease: Lease, now: float, pau
 
 STARVED_S = 60.0  # without a byte of a version that the leader names
 BARRED_S = 1800.0  # unless one of its versions arrives
-ONLINE_S = 15.0  # since the last lease and the last answered call; after that, this node's own line may be at fault
+ONLINE_S = (
+    15.0  # since the last lease and the last answered call; after that, this node's own connection may be at fault
+)
 
 
 class Seen(msgspec.Struct, frozen=True):
@@ -240,14 +242,14 @@ class Leadership:
         """Be a candidate for the lead, or not: a leader must be able to start its learner."""
         self._can_start = can_start
 
-    def allowance(self) -> Quota:
+    def quota(self) -> Quota:
         """Return how many groups each worker may have in flight: as the leader says, or until it does by our own estimate."""
         newer = None if self.leads else Quota.since(self._lease, self._versions.manifest(self._versions.head_id))
         return newer or self._quota or first(self._context.recipe.learner, self._peers.num_members())
 
-    def allow(self, allowance: Quota) -> None:
+    def allow(self, quota: Quota) -> None:
         """Set what our next leases say."""
-        self._quota = with_floor(allowance, self._context.recipe.learner, self._peers.num_members())
+        self._quota = with_floor(quota, self._context.recipe.learner, self._peers.num_members())
 
     def is_far_ahead(self) -> bool:
         """Whether the leader would refuse groups of this node's head as too old."""
@@ -384,7 +386,7 @@ class Leadership:
     def _renew(self, term: int, sequence: int, resigns: bool) -> None:
         versions = self._versions
         self._peers.num_by_leader = 0  # we lead: we count
-        allowance, new_allowance = self.allowance().in_lease()
+        quota, new_quota = self.quota().in_lease()
         lease = Lease(
             term=term,
             leader=self._context.me,
@@ -395,8 +397,8 @@ class Leadership:
             num_groups=versions.num_groups,
             standby=self._election.standby,
             resigns=resigns,
-            allowance=allowance,
-            new_allowance=new_allowance,
+            allowance=quota,
+            new_allowance=new_quota,
             num_nodes=self._peers.num_members(),
             members=self.members,
             signed_at=max(0, int(self._context.unix())),

@@ -76,7 +76,8 @@ class NextBatch:
         """Screen the last choice, and tell the quota how many more groups screening could use.
 
         Groups of new keys don't compete, since their completions may be forged. Neither do this node's own: generating a
-        surplus would slow its trainer. While the line, the checks or the reward code lag, their backlog counts as supply.
+        surplus would slow its trainer. While the connection, the checks or the reward code lag, their backlog counts as
+        supply.
         """
         learner = self._context.recipe.learner
         if learner.screening == 1 or not batch:

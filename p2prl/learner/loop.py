@@ -132,7 +132,7 @@ class LearnerLoop:
         self.last: dict[str, float] = {}  # metrics of our last step
 
     async def run(self) -> None:
-        """Train, or stand by, until the node rests by its user's limits."""
+        """Train, or stand by, until the node is paused by its user's limits."""
         context = self._context
         leadership = self._leadership
         leadership.stand(False)
@@ -226,7 +226,7 @@ class LearnerLoop:
                 await self._checkpoint_when_due()
             self._next.last_step_at = self._context.now()
             return
-        if more := self._demand.after_wait(self._leadership.allowance(), choice.wait_s, self._context.now()):
+        if more := self._demand.after_wait(self._leadership.quota(), choice.wait_s, self._context.now()):
             self._leadership.allow(more)
         self._groups.ready.clear()
         with contextlib.suppress(TimeoutError):
@@ -412,8 +412,8 @@ class LearnerLoop:
         scaled = [rewards.normalised(group, step.reward_range) for group in sample]
         difficulty = self._groups.difficulty(step.parent).after(scaled)
         waited = waited_s / max(report.wall_s, MIN_S)
-        self._leadership.allow(self._demand.after_step(self._leadership.allowance(), ages, waited))
-        report.metrics.update(self._leadership.allowance().in_metrics())
+        self._leadership.allow(self._demand.after_step(self._leadership.quota(), ages, waited))
+        report.metrics.update(self._leadership.quota().in_metrics())
         self._versions.publish(
             report, trained, self._leadership.votes, partial_grads, difficulty, self._committee.strikes(), screened_out
         )

@@ -3,7 +3,7 @@
 A single learner has no partial gradients to repeat its steps with. Its standby copies again and again,
 and its learner takes the newest when it has to make a step.
 
-Only the standby gets a checkpoint, and only over a line that carries it in COPY_S. Without one its optimiser
+Only the standby gets a checkpoint, and only over a connection that carries it in COPY_S. Without one its optimiser
 approaches the leader's with each step. Partial gradients come from the members that computed them, which spares the
 leader's uplink.
 """

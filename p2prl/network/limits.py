@@ -77,7 +77,10 @@ class Bucket:
 
 
 class Uplink:
-    """Measures how fast this node uploads. What takes less than UPLINK_S is not measured: such a line is fast enough."""
+    """Measures how fast this node uploads.
+
+    What takes less than UPLINK_S is not measured: such a connection is fast enough.
+    """
 
     def __init__(self) -> None:
         self._rates = deque[float](maxlen=16)  # the lower ones are those of slow receivers

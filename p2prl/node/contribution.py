@@ -22,7 +22,7 @@ FIRST_VERSION_S = 1800.0  # while the time of a version is not known
 MAX_READ = 64  # new versions in one look
 CODES = ("behind", "quarantined", "groups_lost", "groups_wait")
 
-SLOW_LINE = "raise or remove swarm.down and swarm.up if you set them, or use a faster connection"
+SLOW_CONNECTION = "raise or remove swarm.down and swarm.up if you set them, or use a faster connection"
 CHECK_ENGINE = "update p2prl and run `p2prl recipe check`; if it goes on, start the node with --engine transformers"
 WHY = REASONS | {
     "too_old": "They were too old for the learner when they reached it, or never did.",
@@ -30,7 +30,8 @@ WHY = REASONS | {
 }
 REMEDIES = {
     PASSED_OVER: "nothing is wrong here; new members share a quarter of each batch until 10 of their groups are used",
-    "too_old": f"this machine or its connection is too slow for the swarm's versions: let it work without limits, {SLOW_LINE}, "
+    "too_old": f"this machine or its connection is too slow for the swarm's versions: let it work without limits, "
+    f"{SLOW_CONNECTION}, "
     "or ask the founder for a higher learner.max_age",
     "weights_gone": "nothing is wrong here; if it lasts, the founder should raise the learners' storage.cache",
     "unknown_version": "it ends by itself once this node follows the leader's versions",
@@ -70,7 +71,7 @@ def find(facts: Facts) -> dict[str, Problem]:
             f"this node is {facts.behind} versions behind, and the learner takes rollouts of the last {facts.max_age} only; "
             "it generates none until it has caught up"
         )
-        return {"behind": Problem(text, f"wait for the download; if it never catches up, {SLOW_LINE}")}
+        return {"behind": Problem(text, f"wait for the download; if it never catches up, {SLOW_CONNECTION}")}
     losses = Counter({reason: num for reason, num in facts.recent.items() if reason not in (TRAINED, SCREENED_OUT)})
     is_mostly_lost = 2 * losses.total() > facts.recent.total()
     if facts.num_lost_in_a_row and (is_mostly_lost or facts.untrained_s > facts.patience_s):
@@ -90,11 +91,11 @@ def _lost(losses: Counter[str], num_recent: int) -> Problem:
 def _waits(facts: Facts) -> Problem:
     since = f"no group of this node is known to be trained on for {facts.waiting_s / 60:.0f} minutes"
     if facts.behind and facts.headless_s > facts.patience_s:
-        return Problem(f"{since}: it is {facts.behind} versions behind, and gets no newer one", SLOW_LINE)
+        return Problem(f"{since}: it is {facts.behind} versions behind, and gets no newer one", SLOW_CONNECTION)
     if facts.headless_s > facts.patience_s:
         return Problem(f"{since}: the swarm makes no new version", "the leader's owner should run `p2prl doctor`")
     if facts.unadmitted_s > facts.patience_s:
-        return Problem(f"{since}: they don't reach the leader, or reach it slowly", SLOW_LINE)
+        return Problem(f"{since}: they don't reach the leader, or reach it slowly", SLOW_CONNECTION)
     return Problem(
         f"{since}: the leader has them, but has more groups than it can use", "nothing; their turn will come"
     )

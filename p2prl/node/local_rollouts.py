@@ -108,17 +108,17 @@ class LocalRollouts:
         finally:
             await end_tasks(tasks)
 
-    async def _sample(self, counters: Sequence[int], maker: str) -> list[Shown]:
+    async def _sample(self, counters: Sequence[int], worker: str) -> list[Shown]:
         """Show a group for each counter. When a request for several groups fails, each is requested alone."""
         ready = self._environment.ready
         base = Version(0, 0, bytes.fromhex(self._recipe.model.hash))
         assert ready is not None, "start comes before sample"
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
-            return next_batch(maker, base, counters, ready.num_prompts)  # the same prompts for any weights
+            return next_batch(worker, base, counters, ready.num_prompts)  # the same prompts for any weights
 
         group_size = self._recipe.sampling.group_size
-        seed = call_seed(maker, counters[0])
+        seed = call_seed(worker, counters[0])
         try:
             batches = [batch async for batch in self._sampler.sample(counters, choose, group_size, seed)]
             return await self._scored(batches)
@@ -126,7 +126,7 @@ class LocalRollouts:
             if not self.engine.alive or isinstance(error, RewardCodeRefused):
                 raise
             if len(counters) > 1:
-                return [shown for counter in counters for shown in await self._sample([counter], maker)]
+                return [shown for counter in counters for shown in await self._sample([counter], worker)]
             (choice,) = choose(base, counters)
             text = ""
             with contextlib.suppress(P2prlError):

@@ -174,18 +174,18 @@ class Loops:
         """Keep a loop running while the node may work. A pause ends its process, which frees its memory."""
         pause = self._stores.context.pause
         while True:
-            await pause.until(rests=False)
+            await pause.until(is_paused=False)
             working = asyncio.ensure_future(run())
-            resting = asyncio.create_task(pause.until(rests=True))
+            pausing = asyncio.create_task(pause.until(is_paused=True))
             try:
-                await asyncio.wait({working, resting}, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait({working, pausing}, return_when=asyncio.FIRST_COMPLETED)
                 is_urgent = pause.reason == "in_use" and process is self._ports.engine  # a game waits for the GPU
-                if resting.done() and not is_urgent:
+                if pausing.done() and not is_urgent:
                     await asyncio.wait({working}, timeout=GRACE_S)
                 if working.done():
                     await working  # raises its failure
             finally:
-                await end_tasks([working, resting])
+                await end_tasks([working, pausing])
             await process.stop(END_S)
 
     def _unpacked(self):

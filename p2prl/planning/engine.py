@@ -35,7 +35,7 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
 
     `max_bytes`: the most memory that the engine may take; 0: its share of what is free.
 
-    `splits`: whether a model that is too large for one GPU may lie on several. `dictated`: whether the recipe dictates the
+    `splits`: whether a model that is too large for one GPU may lie on several. `dictated`: whether the recipe prescribes the
     random number of each token. `precisions`: those that it admits.
     """
 

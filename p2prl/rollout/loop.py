@@ -89,7 +89,7 @@ class RolloutLoop:
         return self._engine.version
 
     async def run(self) -> None:
-        """Sample until the node rests by its user's limits."""
+        """Sample until the node is paused by its user's limits."""
         ready = self._environment.ready or await self._environment.start()
         async with self._gpu_lock.generate():
             try:
@@ -151,8 +151,8 @@ class RolloutLoop:
         is_joining = self._groups.is_new_worker and not self._leadership.leader and self._context.now() < self._heard_by
         if is_joining or self._leadership.is_far_ahead():
             return 0
-        allowance = self._leadership.allowance()
-        allowed = allowance.new if self._groups.is_new_worker else allowance.proven
+        quota = self._leadership.quota()
+        allowed = quota.new if self._groups.is_new_worker else quota.proven
         learner = self._context.recipe.learner
         is_screened = not (self._groups.is_new_worker or self._leadership.leads) and bool(self._leadership.leader)
         allowed = min(allowed, learner.max_quota if is_screened else learner.max_in_flight)

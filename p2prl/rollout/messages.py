@@ -74,9 +74,9 @@ class Sleep(msgspec.Struct, frozen=True, tag=True):
 
 
 class Generate(msgspec.Struct, frozen=True, tag=True):
-    """Sample `num_answers` completions of each prompt. Nothing is begun unless `version` is loaded: the prompts were chosen for it.
+    """Sample `num_answers` completions of each prompt.
 
-    `numbers`: see `engine.Engine.generate`.
+    Nothing is begun unless `version` is loaded: the prompts were chosen for it. `numbers`: see `engine.Engine.generate`.
     """
 
     id: int

@@ -34,9 +34,8 @@ from p2prl.rollout.messages import Outdated, Ready
 
 SHORT_BATCH_S = 0.5
 GROUPS_PER_BATCH = 8
-BATCHES = (
-    8  # for an engine that works on many requests at once: small ones, so that none waits for the longest completion
-)
+# For an engine that works on many requests at once: small ones, so that none waits for the longest completion.
+BATCHES = 8
 
 
 class PromptChoice(msgspec.Struct, frozen=True):
@@ -78,24 +77,24 @@ def in_work(ready: Ready, group_size: int, batch_s: float) -> tuple[int, int]:
 
 
 def next_batch(
-    maker: str, version: Version, counters: Sequence[int], num_prompts: int | None, swarm: bytes = b"",
+    worker: str, version: Version, counters: Sequence[int], num_prompts: int | None, swarm: bytes = b"",
     difficulty: Difficulty | None = None,
 ) -> tuple[PromptChoice, ...]:  # fmt: skip
     """Return the groups to make for these counters; `swarm`: its id, where sampling is verifiable."""
 
     def choice(counter: int) -> PromptChoice:
-        key = sampling_key(swarm, maker, version, counter) if swarm else b""
+        key = sampling_key(swarm, worker, version, counter) if swarm else b""
         if difficulty is None:
-            return PromptChoice(counter, prompt_index(maker, version, counter, num_prompts), key)
-        index = prompt_index(maker, version, counter, num_prompts, difficulty.tickets)
+            return PromptChoice(counter, prompt_index(worker, version, counter, num_prompts), key)
+        index = prompt_index(worker, version, counter, num_prompts, difficulty.tickets)
         return PromptChoice(counter, index, key, difficulty.group_size(index))
 
     return tuple(map(choice, counters))
 
 
-def call_seed(maker: str, counter: int) -> int:
+def call_seed(worker: str, counter: int) -> int:
     """Return the seed for the batch that begins with `counter`. A worker uses no counter twice, so no seed comes twice."""
-    return int.from_bytes(blake3(f"p2prl seed {maker} {counter}".encode()).digest(length=8), "little") >> 1
+    return int.from_bytes(blake3(f"p2prl seed {worker} {counter}".encode()).digest(length=8), "little") >> 1
 
 
 def make_group(

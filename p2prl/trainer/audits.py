@@ -1,4 +1,4 @@
-"""Score completions again, to see whether they were sampled by the random numbers that the recipe dictates.
+"""Score completions again, to see whether they were sampled by the random numbers that the recipe prescribes.
 
 For each completion it returns a log-likelihood ratio: how much likelier its tokens are if all or some have nothing to do with
 their numbers, as where they were typed, copied, or picked from several samples. False log-probs count against the worker

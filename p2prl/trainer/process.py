@@ -54,7 +54,7 @@ def start(setup: protocol.Setup) -> tuple[Learner, protocol.Ready]:
         keep_attention_fused()
     # One after the other, since a model takes twice its memory while it is read.
     with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
-        policy = Policy.load(recipe, Path(setup.models_cache), device, rests=setup.shares_gpu, ranks=ranks)
+        policy = Policy.load(recipe, Path(setup.models_cache), device, offloads=setup.shares_gpu, ranks=ranks)
     folders = Folders(Path(setup.states), Path(setup.blobs))
     learner = Learner(recipe, policy, folders, Path(setup.checkpoints), max(1, setup.threads), setup.pass_tokens)
     if setup.was_killed and not setup.rank:  # the others take its size

@@ -82,7 +82,7 @@ class Check(msgspec.Struct, frozen=True, tag=True):
 
 
 class Audit(msgspec.Struct, frozen=True, tag=True):
-    """Check that a step's completions were sampled as the recipe dictates. `states`: of older versions."""
+    """Check that a step's completions were sampled as the recipe prescribes. `states`: of older versions."""
 
     id: int
     step: StepInput
@@ -181,7 +181,7 @@ Request = Setup | Follow | Train | Compute | Check | Audit | Checkpoint | Stop
 Reply = Ready | Followed | Trained | Untrainable | Computed | Checked | BadPartials | Audited | Checkpointed | Failed
 
 
-HEADER_BYTES = 2 * 2**20  # for all that a partial gradient says beside its gradient
+HEADER_BYTES = 2 * 2**20  # for the header of a partial gradient's file
 _SLACK = 1.1  # for tables, steps and what the code of gaps lacks to the ideal
 
 

@@ -153,7 +153,7 @@ def _measure_equal(
 
 
 def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe, rho_on: float) -> Step:
-    """Make one optimiser step of the merged partial gradient, whose gradient is scaled in place.
+    """Make one optimiser step of the merged partial gradient, which is scaled in place.
 
     `rho_on` is the rho of fresh completions; with 0.0 this batch is taken to be fresh, and its own rho becomes rho_on.
     """

@@ -218,7 +218,7 @@ class Learner:
     def _step(self, rows: Rows, step: StepInput, marks: list[float]) -> tuple[PartialGradient, Step, StoredVersion]:
         """Compute a gradient, publish what it leads to, then take the step.
 
-        Return the partial gradient without its gradient.
+        Return the partial gradient without its tensors.
         """
         if step.parts:
             partial_grad = partials.merge_files(self._policy, step, self._recipe.learner)
@@ -261,7 +261,7 @@ class Learner:
         return stored
 
     def _whole_gradient(self, rows: Rows) -> PartialGradient:
-        """Return the partial gradient of some rows; of several processes only the first gets its gradient."""
+        """Return the partial gradient of some rows; of several processes only the first gets its tensors."""
         partial_grad = self._in_memory(partial(compute_gradient, self._policy, rows))
         shards = zip(partial_grad.gradient, self._policy.shapes.values(), strict=False)
         return replace(

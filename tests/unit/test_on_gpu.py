@@ -80,7 +80,7 @@ def cycle(
         folder = Path(name)
         module = load_module("builtin:addition", folder, torch.float32).to(device)
         engine = TransformersEngine(ModuleWeights(module), tokenizer.stop_ids, PAD_ID)
-        policy = Policy.load(recipe, folder, device, rests=rests)
+        policy = Policy.load(recipe, folder, device, offloads=rests)
         engine.load(WEIGHTS, policy.version)
         prompts = [tokenizer.encode_prompt(text) for text in ("12+34=", "9+9=", "99+99=")]
         drawn = engine.generate(prompts, 4, factories.SAMPLING, seed=1).completions

@@ -22,12 +22,11 @@ from p2prl.records import Hash
 from p2prl.trainer.parallel.messages import MAX_UNIT_GROUPS, GroupIds
 
 MAX_HELD = 2  # work units of one learner that are not done: it computes one while it uploads the other's gradient
-UNIT_S = 20.0  # of work in a work unit, at most, on fast lines
+UNIT_S = 20.0  # of work in a work unit, at most, on fast connections
 UNIT_SENDS = 12  # on slow ones, so many times as long as sending its gradient, which has a fixed size
 LATE = 4  # a learner that computes for longer than expected is taken to need so many times its delay more
-GRACE = (
-    0.1  # of a unit's time is no delay: estimates are hopeful, and the round waits for a copy that the leader begins
-)
+# This share of a unit's time is no delay: estimates are hopeful, and the round waits for a copy that the leader begins.
+GRACE = 0.1
 HOPE = 0.95  # shortens the times of a learner that was too slow for a round, so that it is tried again
 SOON_S = 2.0  # after a round's start: shorter times are mostly chance, so all that deliver by then get equal shares
 MISSED = 4  # rounds in a row without a partial gradient of a ready member, before one waits for it
@@ -38,7 +37,7 @@ MIN_S = 1e-3
 
 @dataclass
 class Pace:
-    """Seconds that a learner needs for a token, to send a partial gradient, and from a round's start until it asks. 0: not known."""
+    """Seconds that a learner needs for a token, to send a gradient, and from a round's start until it asks. 0: unknown."""
 
     token_s: float = 0.0
     send_s: float = 0.0

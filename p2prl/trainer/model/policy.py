@@ -128,9 +128,9 @@ class Policy:
 
     @classmethod
     def load(
-        cls, recipe: Recipe, cache: Path, device: str = "cpu", *, rests: bool = False, ranks: Ranks | None = None
+        cls, recipe: Recipe, cache: Path, device: str = "cpu", *, offloads: bool = False, ranks: Ranks | None = None
     ) -> "Policy":
-        """Load version 0. `rests`: it lies in the CPU's memory but for `at_work`, as it must where a GPU is too small."""
+        """Load version 0. `offloads`: it lies in the CPU's memory but for `at_work`, as it must where a GPU is too small."""
         source = recipe.model.source
         version = Version(0, 0, bytes.fromhex(recipe.model.hash))
         module, notes = load_for_training(source, cache)
@@ -142,8 +142,8 @@ class Policy:
         count = ranks.count if ranks else 1
         if device == "cuda" and not lora_of(recipe.learner):
             num_values = sum(value.numel() for value in module.parameters())
-            rests |= torch.cuda.mem_get_info()[0] < (BYTES + OPTIMISER_BYTES) * num_values / count
-        home = "cpu" if rests else device
+            offloads |= torch.cuda.mem_get_info()[0] < (BYTES + OPTIMISER_BYTES) * num_values / count
+        home = "cpu" if offloads else device
         module = module if count > 1 else module.to(home)
         policy = cls(
             module,

@@ -219,7 +219,7 @@ def claimed_ratios(path: Path, unit: StepInput, rows: Rows) -> Ratios:
 def check(
     policy: Policy, path: Path, mine: PartialGradient, unit: StepInput, learner: LearnerSection
 ) -> PartialGradient:
-    """Return a partial gradient without its gradient, if it is like the one that was computed here.
+    """Return a partial gradient without its tensors, if it is like the one that was computed here.
 
     Raises BadPartials, as number 0.
     """
@@ -246,7 +246,7 @@ def _read(
     begins: Sequence[int] = (),
     sample: bytes = b"",
 ) -> PartialGradient:
-    """Return a partial gradient without its gradient, which is added to `gradient`."""
+    """Return a partial gradient without its tensors, which are added to `gradient`."""
     head, partial_grad, data = _open(path, unit, rows, sample)
     if partial_grad.num_completions:
         compression.add(data, gradient, learner.part_share, learner.part_bits, begins)

@@ -3,8 +3,8 @@
 A head is adopted only when its whole chain was checked and its weights verified; the old head stays in use until then.
 Waits end for lack of progress, and a new head of the leader interrupts a slow download from another peer.
 
-On a line that is slower than the versions come, the node adopts what it has reached about once a minute and plans anew. Once
-the deltas that it lacks outweigh an anchor, that plan skips ahead to the anchor.
+On a connection that is slower than the versions come, the node adopts what it has reached about once a minute and plans
+anew. Once the deltas that it lacks outweigh an anchor, that plan skips ahead to the anchor.
 """
 
 import asyncio
@@ -162,7 +162,7 @@ class Follower:
                 await following
                 versions.attempted(disk_failed=False)
                 versions.candidates.done(candidate)
-            else:  # the node rests: try the same head again later
+            else:  # the node is paused: try the same head again later
                 versions.candidates.failed(candidate, versions.leader, context.now())
         except PeerError as error:
             versions.attempted(disk_failed=False)
@@ -202,7 +202,7 @@ class Follower:
             versions.candidates.resume(Candidate(final_id, holder), versions.leader)
 
     def _next_stop(self, head: bytes) -> bytes:
-        """Return `head`, or on a slow line an ancestor of it that is better than our head."""
+        """Return `head`, or on a slow connection an ancestor of it that is better than our head."""
         tree = self._versions.tree
         stop = tree.find(self.weights.next_stop(tree.link(head).version)) or head
         is_on_the_way = stop != head and tree.common_ancestor(stop, head) == stop and self._versions.is_better(stop)
@@ -246,8 +246,8 @@ class Follower:
     async def _wait_for_turn(self, manifest_id: bytes) -> tuple[str, float]:
         """Wait until a member of the committee may ask for a delta of one piece; return the peer to ask, and until when.
 
-        A peer passes on whole pieces only, and a step waits for the members. So on slow lines each holder serves one member
-        at a time, the ablest first: the holders double with each turn.
+        A peer passes on whole pieces only, and a step waits for the members. So on slow connections each holder serves one
+        member at a time, the ablest first: the holders double with each turn.
         """
         context = self._context
         versions = self._versions
@@ -287,7 +287,7 @@ class Follower:
         return tuple(dict.fromkeys(takewhile(bool, found)))
 
     async def _wait_for(self, following: asyncio.Task, candidate: Candidate) -> None:
-        """Wait for `following`, or until the node rests. Raises Unreachable when it is slow and there is another head."""
+        """Wait for `following`, or until the node is paused. Raises Unreachable when it is slow and there is another head."""
         context = self._context
         versions = self._versions
         began = self._context.now()

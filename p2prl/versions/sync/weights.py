@@ -154,7 +154,7 @@ MAX_BAD = 4096
 UNSERVED_S = 60.0  # for which no path uses a content that no peer served
 OLD_S = 1.0  # until a content of an earlier version is given up, when all peers have said that they lack it
 LEG_S = 60.0  # of downloading, after which a node takes up the version that it has reached
-MIN_TIMED_S = 2.0  # a shorter download says little about the line
+MIN_TIMED_S = 2.0  # a shorter download says little about the connection
 MAX_STATES = 4  # size limit of a path, in states; an honest path is an anchor and at most as many bytes of deltas
 
 
@@ -292,7 +292,7 @@ class WeightsFetcher:
                 await self._apply(path.base, path.sources)
 
     def next_stop(self, target: Version) -> Version:
-        """Return `target`, or on a slow line the version on the way there that takes about LEG_S to download."""
+        """Return `target`, or on a slow connection the version on the way there that takes about LEG_S to download."""
         path = self._served_path(target) if self._bytes_per_s else None
         if path is None or path.num_bytes <= self._bytes_per_s * LEG_S:
             return target

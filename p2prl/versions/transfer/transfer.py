@@ -230,7 +230,7 @@ class _Download:
         finally:
             if (
                 self._scheduler.silent_s(start.stream, self._now()) > SILENT_S
-            ):  # perhaps its items were too large for the line
+            ):  # perhaps its items were too large for the connection
                 self._node.item_bytes = max(MIN_ITEM_BYTES, min(self._node.item_bytes // 4, FIRST_ITEM_BYTES))
             del self._streams[start.stream]
             self._scheduler.ended(start.stream, self._now(), failed=failed)

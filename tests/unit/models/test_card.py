@@ -22,7 +22,7 @@ RECIPE = {
     "objective": "gepo_vcpo: clip = 0.2",
     "source": "builtin:addition",
 }
-SCORES = {0: 0.1, 2: 0.7, 45: 0.9}  # rewards on held-out tasks, by step
+SCORES = {0: 0.1, 2: 0.7, 45: 0.9}  # rewards on held-out prompts, by step
 WHOLE = Facts("whole", "cd" * 32, "apache-2.0", True, "p2prl 0.1.0")
 
 
@@ -71,11 +71,11 @@ def test_the_card_has_all_sections() -> None:
         made.learners[0][0],
         "AutoTokenizer",
         "| 1-3 | 3 | 24 | 0.0444 | 0.7000 |",
-        "held-out tasks | 0.9000, before the training 0.1000 |",
+        "held-out prompts | 0.9000, before the training 0.1000 |",
         "0123456789+-*= ",
     ]:
         assert words in text
-    assert "| mean reward on held-out tasks | 0.9000, before the training 0.1000 |" in text
+    assert "| mean reward on held-out prompts | 0.9000, before the training 0.1000 |" in text
     assert "PeftModel" in card(made, msgspec.structs.replace(WHOLE, kind="adapter"))
     unknown = card(made, msgspec.structs.replace(WHOLE, licence=""))
     assert "license:" not in unknown and "Not known here" in unknown

@@ -218,7 +218,7 @@ def test_an_engine_at_work_gives_signs_of_life(talk) -> None:
 
     conversation = talk(loaded(Slow()), clock=lambda: now)
     assert isinstance(conversation.server.handle(generate(4)), Generated)
-    assert conversation.received() == [Beat(1)] * 5
+    assert conversation.received() == [Beat(4)] * 5
 
 
 def test_a_stop_ends_it_before_waiting_requests() -> None:

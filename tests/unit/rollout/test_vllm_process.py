@@ -12,7 +12,7 @@ import pytest
 from p2prl.errors import EngineError
 from p2prl.pipes import AsyncPipe
 from p2prl.records import Version
-from p2prl.rollout.messages import Beat, Failed, Load, Loaded, Ready, Reply, Request
+from p2prl.rollout.messages import Beat, Failed, Load, Loaded, Ready, Reply, Request, Stop
 from p2prl.rollout.vllm import process
 from p2prl.rollout.vllm.engine import EngineDead
 from p2prl.rollout.vllm.process import Server
@@ -107,3 +107,8 @@ async def test_what_nobody_expected_ends_it_at_once(capsys: pytest.CaptureFixtur
     """vLLM tells of a reload that failed by a plain exception, and stays paused."""
     code, _ = await served(RuntimeError("Call to reload_weights failed"), LOAD)
     assert code == 1 and "Call to reload_weights failed" in capsys.readouterr().err
+
+
+async def test_a_stop_ends_it_while_the_pipe_is_open() -> None:
+    code, _ = await served(RuntimeError("no weights are loaded here"), Stop())
+    assert code == 0

@@ -76,7 +76,7 @@ def test_nothing_is_screened_out_without_a_standing_surplus_of_workers(num_nodes
 def test_the_quota_stops_growing_where_the_reward_code_does_not_keep_up():
     async def program(swarm: Swarm) -> None:
         await asyncio.sleep(120)
-        assert swarm.lives[0].stores.leadership.allowance().proven < learning.max_in_flight
+        assert swarm.lives[0].stores.leadership.quota().proven < learning.max_in_flight
         assert len(swarm.lives[0].stores.groups.to_score()) < 24
         assert fmean(version.manifest.metrics["wait_s"] for version in swarm.chain()[-10:]) < 0.2
 
