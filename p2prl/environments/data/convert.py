@@ -51,7 +51,7 @@ class Converted:
 
 
 def convert_options(params: Mapping[str, Any], has_reward: bool = False, num_shots: int = 0) -> ConvertOptions:
-    chosen = {key: str(params.get(key, "")) for key in ("template", "answer", "grader")}
+    chosen: dict[str, Any] = {key: str(params.get(key, "")) for key in ("template", "answer", "grader")}
     return ConvertOptions(**chosen, has_reward=has_reward, num_shots=num_shots)
 
 
