@@ -33,7 +33,7 @@ MIGRATIONS: tuple[str, ...] = (
     CREATE INDEX groups_maker ON groups (maker, counter);
     CREATE INDEX groups_state ON groups (trained, state, own);
     CREATE TABLE trained (number INTEGER PRIMARY KEY AUTOINCREMENT, id BLOB NOT NULL UNIQUE);
-    CREATE TABLE manifests (id BLOB NOT NULL UNIQUE, signed BLOB NOT NULL, term INTEGER, step INTEGER, parent BLOB);
+    CREATE TABLE manifests (id BLOB NOT NULL UNIQUE, sealed BLOB NOT NULL, term INTEGER, step INTEGER, parent BLOB);
     CREATE INDEX manifests_step ON manifests (step);
     CREATE TABLE marks (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
     CREATE TABLE counters (name TEXT PRIMARY KEY, reserved INTEGER NOT NULL) WITHOUT ROWID;
@@ -63,7 +63,7 @@ MIGRATIONS: tuple[str, ...] = (
     UPDATE groups SET teaches = 0 WHERE trained = 0 AND reward_mean IN (0, 1);
     """,
     """
-    CREATE TABLE rewards (id BLOB PRIMARY KEY, signed BLOB NOT NULL); -- of groups, in swarms with reward code
+    CREATE TABLE rewards (id BLOB PRIMARY KEY, sealed BLOB NOT NULL); -- of groups, in swarms with reward code
     """,
     """
     ALTER TABLE groups ADD COLUMN reward_variance REAL NOT NULL DEFAULT 0;
