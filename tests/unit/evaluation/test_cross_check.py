@@ -82,5 +82,5 @@ def test_only_learners_have_opinions_and_repeat_those_that_are_sure(opened: list
     assert not opened[0].context.rosters.may_learn(ACCUSED.peer_id)
     stranger = factories.identity(9)
     record = Opinion(stranger.peer_id, ACCUSED.peer_id, 3, 0.1, bytes(32), 0, 0)
-    with pytest.raises(BadRecord, match="judges versions"):
+    with pytest.raises(BadRecord, match="cross-checks versions"):
         opened[0].cross_check._on_opinion(stranger.peer_id, codec.sign_record(record, stranger, RECIPE.swarm_id))
