@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter, deque
-from statistics import fmean, median
+from statistics import fmean, median, median_low
 
 TRAINED = ""  # an outcome; the others are reasons for giving a group up
 SCREENED_OUT = "screened_out"  # it competed for a place, which is a use and no loss
@@ -10,6 +10,8 @@ PASSED_OVER = "passed_over"  # the leader had the group in time, and it grew too
 QUEUE_S = "queue_s"  # in a manifest's metrics: the mean time from the admission of its groups to its publication
 REMEMBERED = 16
 TIMED = 32
+ROUNDS = 3
+ROUND_MARGIN = 2.0  # the first group of a round is one of its quickest
 MIN_STRETCH = 1.25  # less is noise
 MAX_STRETCH = 8.0
 
@@ -27,6 +29,8 @@ class Outcomes:
         self._recent = deque[str](maxlen=REMEMBERED)
         self._flights_s = deque[float](maxlen=TIMED)
         self._queues_s = deque[float](maxlen=TIMED)
+        self._rounds_s = deque[float]([0.0], maxlen=ROUNDS)  # flights that don't overlap in time
+        self._round_began_at = now
 
     def trained(self, now: float, flight_s: float) -> None:
         """Count a group that this node saw in a version `flight_s` after making it."""
@@ -42,6 +46,9 @@ class Outcomes:
         self.num_lost_in_a_row = 0
         self._recent.append(outcome)
         self._flights_s.append(flight_s)
+        if now - flight_s >= self._round_began_at:
+            self._rounds_s.append(flight_s)
+            self._round_began_at = now
 
     def saw_version(self, queue_s: float) -> None:
         """Take QUEUE_S of a new head, whoever's groups it has; 0: it does not tell."""
@@ -62,8 +69,12 @@ class Outcomes:
         A quota of groups in flight gives a worker a rate of quota / time in flight (Little's law). That time includes the
         group's way to the leader and the version's way back, so without this factor a distant worker would contribute a
         fraction of what an equal one nearby does.
+
+        An outage delays all groups in flight, but only once. A delay therefore counts only when it recurs in a later round:
+        otherwise every worker would flood the leader as soon as it is back.
         """
         if not self._flights_s or not self._queues_s:
             return 1.0
-        factor = (sampling_s + median(self._flights_s)) / (sampling_s + fmean(self._queues_s))
+        flight_s = min(median(self._flights_s), ROUND_MARGIN * median_low(self._rounds_s))
+        factor = (sampling_s + flight_s) / (sampling_s + fmean(self._queues_s))
         return min(factor, MAX_STRETCH) if factor >= MIN_STRETCH else 1.0

@@ -65,9 +65,10 @@ class NodeClock:
         self._true = true
         self.skew_s = 0.0
         self.slept_s = 0.0
+        self.stopped_at: float | None = None  # during sleep, or it would go back at the end
 
     def monotonic(self) -> float:
-        return self._true.monotonic() - self.slept_s
+        return self._true.monotonic() - self.slept_s if self.stopped_at is None else self.stopped_at
 
     def unix(self) -> float:
         return self._true.unix() + self.skew_s

@@ -419,10 +419,12 @@ class Swarm:
         if place.number not in self.lives or place.number in self._dying:
             return
         loop.suspend(place.peer)
+        place.clock.stopped_at = place.clock.monotonic()
         try:
             await self._cut([place.peer], for_s)
         finally:
             place.clock.slept_s += loop.resume(place.peer)
+            place.clock.stopped_at = None
 
     async def _spoil(self, place: Place, for_s: float, is_full: bool) -> None:
         if place.is_disk_bad:
