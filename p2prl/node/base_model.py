@@ -12,6 +12,7 @@ import msgspec
 
 from p2prl.errors import ConfigError, HubUnreachable, P2prlError, PreflightFailed
 from p2prl.recipe import Recipe
+from p2prl.recipe.presets import DEFAULT_OBJECTIVE
 from p2prl.runtime.paths import Home
 
 _PREPARE = "p2prl.node.prepare_process"
@@ -38,7 +39,8 @@ async def prepare_base(
     """
     objective = recipe.objective
     wanted = recipe.model
-    plain = objective.name in _KNOWN and not objective.options and objective.prox == "none"
+    is_default = all(getattr(objective, key) == value for key, value in DEFAULT_OBJECTIVE.items())
+    plain = (is_default or (objective.name in _KNOWN and not objective.options)) and objective.prox == "none"
     trial = "" if plain or not learns else recipe.model_dump_json(by_alias=True)
     model = await prepare_model(wanted.source, home, progress, trial, "runs" * runs)
     if model.source != wanted.source:
