@@ -4,6 +4,7 @@
 ALL_TESTS_MUST_RUN=1, as in .ci/run, it fails instead, but for what BUT_FOR names: what the machine can't have at all.
 """
 
+import gc
 import importlib.util
 import os
 import shutil
@@ -21,8 +22,10 @@ from p2prl.runtime import confine
 from p2prl.runtime.fork_server import ForkServer
 from tests import pythons
 
-# On a busy machine any example may be slow.
-hypothesis.settings.register_profile("busy", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+# Examples are the same in each run, and on a busy machine any of them may be slow.
+hypothesis.settings.register_profile(
+    "busy", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
 hypothesis.settings.load_profile("busy")
 
 BALLAST = "ballast"
@@ -67,6 +70,17 @@ def check_needs(*needed: str) -> None:
         pytest.skip(missing)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep the imported modules from the garbage collector, which would walk all of torch again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     for mark in item.iter_markers("needs"):
         check_needs(*mark.args)
@@ -96,7 +110,7 @@ class SmallDisk:
         subprocess.run(["umount", "--lazy", self.path], check=True)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="session", autouse=True)
 def warm_start() -> Iterator[ForkServer]:
     """Lets the nodes of all tests start their engines and learners from one process, as those of a demo do."""
     with closing(ForkServer()) as warm_start:

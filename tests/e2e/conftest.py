@@ -17,7 +17,6 @@ import pytest
 
 from p2prl.api.client import Daemon
 from p2prl.errors import P2prlError
-from p2prl.runtime.fork_server import ForkServer
 from p2prl.runtime.paths import Home
 from tests.bench.processes import is_gone
 
@@ -104,11 +103,6 @@ class Running:
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
         return self.process.wait(30)
-
-
-@pytest.fixture(autouse=True)
-def starts_are_warm(warm_start: ForkServer) -> None:
-    """Saves ten seconds of a core for each node."""
 
 
 @pytest.fixture

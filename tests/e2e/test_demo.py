@@ -29,7 +29,9 @@ def folder():
 
 
 def test_a_swarm_learns_and_leaves_nothing(folder: Path, marked) -> None:
-    process = demo("--nodes", "2", "--target-reward", "0.8", folder=folder)
+    process = demo("--nodes", "2", "--target-reward", "0.8", "--stay", folder=folder)
+    assert any("Ctrl-C" in line for line in process.stderr) and marked(str(folder))
+    process.send_signal(signal.SIGINT)
     output, messages = process.communicate(timeout=700)
     assert process.returncode == 0, messages[-3000:]
     summary = json.loads(output.splitlines()[-1])

@@ -95,7 +95,7 @@ def trained(node) -> dict[str, int]:
 def train(make_node, recipe: str, folder: Path, *args: str):
     """A follower with vLLM, the leader that joined it, and the follower's id; both nodes' groups were trained on."""
     with_vllm = make_node("vllm", home(folder / "vllm"))
-    with_vllm.start("--role", "rollout", "--set", "rollout.engine=vllm", *args, recipe=recipe)
+    with_vllm.start("--role", "rollout", "--engine", "vllm", *args, recipe=recipe)
     with_vllm.wait(lambda: with_vllm.status().get("swarm", {}).get("addresses"), "addresses")
     (address, *_) = with_vllm.status()["swarm"]["addresses"]
     leader = make_node("transformers", home(folder / "transformers"))

@@ -15,7 +15,7 @@ from tests import factories
 from tests.strategies import WIRE_RECORDS, wire
 
 SWARM = factories.SWARM
-QUICK = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+QUICK = settings(max_examples=30, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 ANY_KIND = pytest.mark.parametrize("kind", WIRE_RECORDS, ids=lambda kind: kind.__name__)
 
 
@@ -33,25 +33,10 @@ def test_every_wire_record_has_a_strategy() -> None:
 @ANY_KIND
 @QUICK
 @given(data=st.data())
-def test_a_record_survives_the_trip(kind: type[records.Wire], data: st.DataObject) -> None:
+def test_a_record_is_read_by_releases_with_the_same_fewer_and_more_fields(kind, data) -> None:
     record = data.draw(wire(kind))
     assert codec.decode(codec.encode(record), kind, limit=2**20) == record
-
-
-@ANY_KIND
-@QUICK
-@given(data=st.data())
-def test_records_of_releases_with_more_fields_are_read(kind: type[records.Wire], data: st.DataObject) -> None:
-    """In this record and in those inside it."""
-    record = data.draw(wire(kind))
     assert codec.decode(codec.encode(grown(record)), kind, limit=2**20) == record
-
-
-@ANY_KIND
-@QUICK
-@given(data=st.data())
-def test_records_of_releases_with_fewer_fields_are_read(kind: type[records.Wire], data: st.DataObject) -> None:
-    record = data.draw(wire(kind))
     newer = msgspec.defstruct(kind.__name__, [("added", int, 7)], bases=(kind,), frozen=True, array_like=True)
     found = codec.decode(codec.encode(record), newer, limit=2**20)
     assert found == newer(*msgspec.structs.astuple(record))

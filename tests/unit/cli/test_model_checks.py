@@ -8,6 +8,7 @@ from p2prl.cli.recipe.model_checks import suit_model
 from p2prl.errors import ConfigError
 from p2prl.models.load import prepare
 from tests import families
+from tests.unit.cli.test_own_data import p2prl
 
 CHAT = families.CHAT
 SWITCHED = CHAT + "{% if enable_thinking is defined and enable_thinking is false %}<think>\n\n</think>{% endif %}"
@@ -75,3 +76,19 @@ def test_lora_gets_all_linear_layers_where_the_default_names_others(suited):
     with pytest.raises(ConfigError, match=r"no linear layer named 'q_proj'.*qkv_proj"):
         suited(family="phi3", learner={"training": "lora", "lora": {"targets": ["q_proj"]}})
     assert suited(learner={"training": "lora"})[0].learner.lora == recipes.LoraSection()
+
+
+@pytest.mark.slow
+def test_the_command_takes_template_options_and_computers(tmp_path):
+    folder = families.write(families.FAMILIES["llama"], tmp_path / "model", SWITCHED)
+    options = (
+        "--template-option",
+        "enable_thinking=true",
+        "--cards",
+        "2x 12GB, cpu",
+        "--out",
+        str(tmp_path / "x.toml"),
+    )
+    result = p2prl(tmp_path, "recipe", "new", "x", "--model", f"folder:{folder}", *options)
+    assert result.exit_code == 0 and "2 x 12GB" in result.output, result.output
+    assert recipes.load(tmp_path / "x.toml").model.template_options == {"enable_thinking": True}

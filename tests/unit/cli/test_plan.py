@@ -38,6 +38,12 @@ def test_an_imagined_gpu_and_a_model_of_another_folder(tmp_path: Path) -> None:
     assert code == 0 and "a GPU with 12.0 GB" in text and "take turns" in text
 
 
+def test_a_plan_for_two_imagined_gpus(tmp_path: Path) -> None:
+    words = ("plan", "addition", "--model", f"folder:{make(tmp_path / 'model')}", "--gpu-memory", "24GB")
+    code, text = p2prl(tmp_path, *words, "--gpus", "2")
+    assert code == 0 and "2 GPUs" in text, text
+
+
 @pytest.mark.parametrize("size", ["12 bananas", "0", "-1GB", "5MB", "1e9", ""])
 def test_no_size_of_a_gpu(tmp_path: Path, size: str) -> None:
     code, text = p2prl(tmp_path, "plan", "addition", "--gpu-memory", size)

@@ -26,6 +26,7 @@ from tests.live_bytes import LiveBytes
 from tests.several_ranks import run_ranks
 
 SLOW = (pytest.mark.slow, pytest.mark.timeout(900))
+LONG = (pytest.mark.long, pytest.mark.timeout(900))  # minutes on a CPU that emulates bfloat16
 SMOLLM2 = Shape(
     num_layers=30, hidden=576, intermediate=1536, num_heads=9, num_kv_heads=3, head_dim=64, vocab_size=49152,
     max_positions=8192, is_tied=True,
@@ -95,7 +96,7 @@ def planned_and_counted(
         pytest.param(BUILTIN, 64, 8, 5, {"norms": True, **CHECKPOINTS}, id="built-in, score norms"),
         pytest.param(SMOLLM2, 4, 8, 8, {}, id="SmolLM2", marks=SLOW),
         pytest.param(
-            SMOLLM2, 4, 8, 8, {"training": "lora", "compute": "bfloat16", **CHECKPOINTS}, id="SmolLM2, LoRA", marks=SLOW
+            SMOLLM2, 4, 8, 8, {"training": "lora", "compute": "bfloat16", **CHECKPOINTS}, id="SmolLM2, LoRA", marks=LONG
         ),
     ],
 )  # fmt: skip

@@ -1,0 +1,65 @@
+"""The commands of docs/benchmarks.md that have no test of their own: at their smallest size, or on the stored runs."""
+
+import runpy
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from p2prl.rollout import engine_client
+from tests.bench import readme_plot
+from tests.bench.cli import bench
+
+RESULTS = Path(readme_plot.__file__).with_name("results")
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def copy_of_results(tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(RESULTS, tmp_path / "results"))
+    monkeypatch.setenv("P2PRL_HOME", str(tmp_path / "home"))
+
+
+@pytest.mark.parametrize(
+    ("command", "figure"),
+    [
+        ("real-model --runs 0 --raw real-model.jsonl", "0: 0.223"),
+        ("long-answers --raw long-answers.jsonl", "0.847"),
+        ("workers --seeds 3 --runs workers.jsonl --plot workers.png", "345"),
+        ("learners --size 1 --mbit 100", "25.3"),
+        ("thinning --seeds 2 --versions 1 --prompts 8 --out new.jsonl", "+-"),
+        pytest.param("learners --size 1 --mbit 100 --simulate 1", "25.3 / ", marks=pytest.mark.long),
+    ],
+)
+def test_a_benchmark_prints_its_figure(command, figure):
+    result = CliRunner().invoke(bench, command.split(), catch_exceptions=False)
+    assert result.exit_code == 0 and figure in result.output, result.output
+
+
+@pytest.mark.filterwarnings("ignore:.*found in sys.modules")
+@pytest.mark.parametrize(
+    ("command", "heading"),
+    [
+        ("recipe_rates addition 3e-5 1", '"rate": 3e-05'),
+        ("part_checks addition transformers:float32 2", "honest"),
+        ("checks addition 2", "all checks"),
+        ("withheld addition 32", "of its groups"),
+        ("draw_limits addition 2", "bfloat16"),
+        ("draw_engines draws.jsonl", "honest"),
+        pytest.param("checked_swarm 5", "of CPU time for each", marks=pytest.mark.long),
+        pytest.param("wire_costs", "gossip", marks=pytest.mark.long),
+    ],
+)
+def test_a_script_runs_to_its_report(command, heading, monkeypatch, capfd):
+    monkeypatch.setattr(sys, "argv", command.split())
+    monkeypatch.setattr(engine_client, "SILENCE_TIMEOUT_S", engine_client.SILENCE_TIMEOUT_S)  # scripts raise it
+    runpy.run_module(f"tests.bench.{sys.argv[0]}", run_name="__main__", alter_sys=True)
+    assert heading in capfd.readouterr().out
+
+
+def test_the_readme_plot_comes_from_the_stored_runs(tmp_path, monkeypatch):
+    monkeypatch.setattr(readme_plot, "DOCS", tmp_path)
+    readme_plot.main()
+    assert (tmp_path / "staleness.png").read_bytes().startswith(b"\x89PNG")
