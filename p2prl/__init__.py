@@ -16,7 +16,7 @@ owners, and `node/loops.py` the loops that use them.
 
 From a prompt to a new version:
 
-    rollout/loop.py           _generate   prompts by lottery, completions by the engine, rewards by the environment
+    rollout/loop.py           _generate   assigned prompts, completions by the engine, rewards by the environment
     groups/store.py           made        the group is signed and saved
     groups/exchange.py        announce    the leader and the standby get its header, and pull its body
     groups/admission_loop.py  run         the learner checks signature, versions and rules, and computes the rewards

@@ -15,7 +15,9 @@ if __name__ == "__main__":  # write the beginnings of reviews
     import itertools
     import json
 
-    things = "film book album play series game concert restaurant hotel museum cafe novel opera tour course camera phone car"
+    things = (
+        "film book album play series game concert restaurant hotel museum cafe novel opera tour course camera phone car"
+    )
     starts = ("The {} was", "I thought the {}", "This {} is", "After the {}, I", "Honestly, this {}", "Overall, the {}")
     for thing, kind, start in itertools.product(things.split(), ("", "new ", "last "), starts):
         print(json.dumps({"prompt": start.format(kind + thing)}))

@@ -1,6 +1,6 @@
 """A TRL GRPO script, ported to p2prl. The comments say what each part was.
 
-    python trl_port.py [MODEL] [STEPS]
+python trl_port.py [MODEL] [STEPS]
 """
 
 import sys

@@ -19,7 +19,7 @@ from p2prl.evaluation.best import BestKeeper
 from p2prl.evaluation.results import Score
 from p2prl.evaluation.scores import Head, Measurement
 from p2prl.evaluation.store import EvaluationStore
-from p2prl.groups.lottery import prompt_index
+from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.leadership.state import Leadership
 from p2prl.models.average import write_average
 from p2prl.peers.store import Peers

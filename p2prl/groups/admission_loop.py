@@ -15,7 +15,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.environments.messages import ScoringResult
 from p2prl.errors import P2prlError, PeerError, StoreError
 from p2prl.groups import admission
-from p2prl.groups.lottery import prompt_index
+from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.peers.store import Peers

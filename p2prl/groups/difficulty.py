@@ -14,7 +14,7 @@ from itertools import accumulate
 from statistics import fmean
 
 from p2prl.environments.mixture import member_number
-from p2prl.groups.lottery import MAX_TICKETS
+from p2prl.groups.prompt_assignment import MAX_TICKETS
 from p2prl.recipe import Recipe
 from p2prl.records import MAX_DIFFICULTY_BYTES, Group
 

@@ -23,7 +23,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, TooLarge, Unreachable
 from p2prl.groups import pull_queue
 from p2prl.groups.admission_loop import AdmissionLoop
-from p2prl.groups.scoring import RewardExchange
+from p2prl.groups.reward_queue import RewardExchange
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.state import Leadership

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from p2prl.core.context import NodeContext
-from p2prl.groups import replay
+from p2prl.groups import batch_selection
 from p2prl.groups.screening import Candidate
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
@@ -45,30 +45,32 @@ class NextBatch:
         self._groups = groups
         self._verdicts = verdicts
         self._demand = demand
-        self._rules = replay.rules_of(context.recipe)
+        self._rules = batch_selection.rules_of(context.recipe)
         self._secret = context.identity.sign(b"p2prl replay 1\0" + context.swarm)  # the same after a restart
         # Waits use the monotonic clock, so that a correction of the clock by NTP does not stop the steps.
         self.last_step_at = -math.inf
         self._num_since_new = 0  # groups in the batches since the last one with a new key's
         self.may_choose: Callable[[Hash], bool] = lambda group_id: True
         self.screener = Screener(context.recipe.learner)
-        self._entries: list[replay.Entry] = []  # of the last choice
+        self._entries: list[batch_selection.Entry] = []  # of the last choice
         self._waiting_since: dict[Hash, float] = {}
         self._first_seen: dict[Hash, int] = {}  # the head's step
         self._queue: dict[str, None] = {}  # new workers, by how long they have waited for a step
 
-    async def choose(self) -> replay.Choice:
+    async def choose(self) -> batch_selection.Choice:
         """Choose the groups of the next step, in a thread: thousands may be waiting."""
         waiting = await self.waiting()
 
-        def choose() -> replay.Choice:
+        def choose() -> batch_selection.Choice:
             candidates = self._entries = self.candidates(waiting)
-            self._demand.free(*replay.num_usable(candidates, self._rules))
+            self._demand.free(*batch_selection.num_usable(candidates, self._rules))
             proven = (each for each in candidates if not each.is_new)
             self._demand.expired(each.id for each in proven if (each.age or 0) > self._rules.max_age)
-            choice = replay.choose(candidates, waiting.now, self._rules, since=self.last_step_at, secret=self._secret)
+            choice = batch_selection.choose(
+                candidates, waiting.now, self._rules, since=self.last_step_at, secret=self._secret
+            )
             is_owed = self._num_since_new >= NEWCOMER_ONE_IN - 1
-            return replay.with_newcomer(choice, candidates, self._rules) if is_owed else choice
+            return batch_selection.with_newcomer(choice, candidates, self._rules) if is_owed else choice
 
         return await asyncio.to_thread(choose)
 
@@ -91,7 +93,7 @@ class NextBatch:
         num_wanted = (learner.screening - 1) * learner.groups_per_step * len(eligible) / max(1, len(proven))
         backlog = sum(num for peer, num in self._groups.backlog().items() if not self._verdicts.is_new(peer))
         self._demand.can_screen(max(0.0, num_wanted - backlog))
-        ordered = replay.in_order(eligible, self._secret)
+        ordered = batch_selection.in_order(eligible, self._secret)
         return self.screener.select(batch, [Candidate(each.id, each.maker, each.reward_variance) for each in ordered])
 
     async def load(self, group_ids: Sequence[Hash]) -> dict[Hash, Group]:
@@ -158,7 +160,7 @@ class NextBatch:
             await asyncio.sleep(0)
         return Waiting(rows, ages, frozenset(new), self._context.now(), self._context.unix())
 
-    def candidates(self, waiting: Waiting) -> list[replay.Entry]:
+    def candidates(self, waiting: Waiting) -> list[batch_selection.Entry]:
         known = self._waiting_since
         now = waiting.now
         unix = waiting.unix
@@ -177,7 +179,7 @@ class NextBatch:
             order.sort(key=lambda worker: codec.content_hash(self._secret + f"{step} {worker}".encode()))
         places = {worker: place for place, worker in enumerate(order)}
         return [
-            replay.Entry(
+            batch_selection.Entry(
                 row.id,
                 row.maker,
                 waiting.ages[row.id],

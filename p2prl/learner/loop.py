@@ -19,7 +19,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.errors import P2prlError
-from p2prl.groups import replay, rewards
+from p2prl.groups import batch_selection, rewards
 from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
@@ -397,7 +397,7 @@ class LearnerLoop:
             for group_id, group, drawn in zip(step.group_ids, step.groups, sample, strict=True)
         ]
         screened_out = [group_id for group_id in selection.screened_out if not self.audit_queue.is_due(group_id)]
-        age_p50, age_p95 = replay.age_quantiles(step.groups, step.ages, (0.5, 0.95))
+        age_p50, age_p95 = batch_selection.age_quantiles(step.groups, step.ages, (0.5, 0.95))
         began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._next.last_step_at) if math.isfinite(self._next.last_step_at) else 0.0
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s, age_p50=age_p50, age_p95=age_p95)

@@ -16,8 +16,8 @@ from p2prl.evaluation.evaluator import Evaluator
 from p2prl.groups import admission
 from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.exchange import GroupExchange
+from p2prl.groups.reward_queue import ScoringLoop
 from p2prl.groups.samples import SampleReader
-from p2prl.groups.scoring import ScoringLoop
 from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.audits import WorkerSuspicion
 from p2prl.learner.committee.leader import Committee

@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from p2prl.errors import EngineError
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.records import Completion, Sampling, Segment, Version
 
 ANY_LENGTH = 2**31

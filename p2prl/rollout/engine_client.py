@@ -19,7 +19,7 @@ from p2prl.config import NodeConfig
 from p2prl.core.ports import ChildPort
 from p2prl.engines import AUTO, BUILT_IN, TRANSFORMERS, installed
 from p2prl.errors import ConfigError, P2prlError
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.lora_rule import lora_of
 from p2prl.planning.engine import Plan, Wish, after_kill
 from p2prl.planning.resources import child_threads

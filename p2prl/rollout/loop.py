@@ -22,9 +22,9 @@ from p2prl.errors import P2prlError
 from p2prl.evaluation.evaluator import Evaluator, Trial
 from p2prl.evaluation.results import Score
 from p2prl.groups.audits import MAX_AUDITED_VERSIONS
+from p2prl.groups.batch_selection import num_places
 from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
-from p2prl.groups.replay import num_places
 from p2prl.groups.store import Groups
 from p2prl.leadership.quota import InFlightSlots
 from p2prl.leadership.state import REPEAT_S, Leadership

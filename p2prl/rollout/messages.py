@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.lora_rule import Lora
 from p2prl.planning.engine import Plan, Wish
 from p2prl.records import Completion, Sampling, Tokens, Version

@@ -25,7 +25,7 @@ from p2prl.environments.protocol import SETS_FROM
 from p2prl.environments.rewards.totals import as_scoring_result
 from p2prl.errors import EngineError
 from p2prl.groups.difficulty import Difficulty
-from p2prl.groups.lottery import Numbers, prompt_index, sampling_key
+from p2prl.groups.prompt_assignment import Numbers, prompt_index, sampling_key
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Prompt, Sampling, Segment, Tokens, Version
 from p2prl.rollout.engine import MAX_VERSIONS

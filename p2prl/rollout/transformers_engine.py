@@ -22,7 +22,7 @@ import transformers
 from torch import Tensor
 
 from p2prl.errors import BadRecord, EngineError, StoreError
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models import inverse_cdf
 from p2prl.models.attention import keep_attention_fused
 from p2prl.models.load import load_module, prepare

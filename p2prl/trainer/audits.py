@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from p2prl.groups.audits import log_bet
-from p2prl.groups.lottery import numbers_of
+from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.models import inverse_cdf
 from p2prl.recipe import Recipe
 from p2prl.records import Version

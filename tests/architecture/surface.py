@@ -14,7 +14,7 @@ import msgspec
 from p2prl import config, errors, recipe, records
 from p2prl.cli.main import COMMANDS, group
 from p2prl.evaluation import cross_check, evaluator
-from p2prl.groups import exchange, samples, scoring, verdicts
+from p2prl.groups import exchange, reward_queue, samples, verdicts
 from p2prl.groups import exchange as digests
 from p2prl.groups.admission import REASONS
 from p2prl.learner import audits
@@ -70,7 +70,7 @@ def wire_records() -> list[type[msgspec.Struct]]:
         audits,
         cross_check,
         evaluator,
-        scoring,
+        reward_queue,
         lineage_exchange,
     )
     return list(dict.fromkeys([codec.Envelope, *(kind for module in modules for kind in _wire_of(module))]))

@@ -15,7 +15,7 @@ import pytest
 from p2prl.evaluation.cross_check import DOUBTFUL
 from p2prl.evaluation.evaluator import ScoreReport
 from p2prl.evaluation.scores import Head, Measurement, Scores
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.peers import store
 from p2prl.recipe.sections import EvalSection
 from p2prl.records import Completion, Sampling, Segment, Version

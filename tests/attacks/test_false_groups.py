@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.learner import audits
 from p2prl.peers import store
 from p2prl.records import Completion, Group, Hash, Sampling, Segment, Verdict

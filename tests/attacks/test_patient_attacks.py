@@ -16,7 +16,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.environments.messages import scoring_item_of
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.groups.exchange import ANNOUNCE
-from p2prl.groups.lottery import prompt_index
+from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import header_of
 from p2prl.leadership.make_roster import make_roster
 from p2prl.leadership.state import EVERYBODY, OLD_LEASE_S

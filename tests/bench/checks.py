@@ -25,7 +25,7 @@ from p2prl.environments.spec import open_environment, spec_of
 from p2prl.evaluation.scores import CROSS_CHECK_EVERY
 from p2prl.groups import admission
 from p2prl.groups.audits import BATCHES, ONE_IN
-from p2prl.groups.lottery import prompt_index
+from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.recipe import Recipe, data_folders, find
 from p2prl.records import Group, Version
 from p2prl.runtime import codec

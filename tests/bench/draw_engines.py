@@ -29,7 +29,7 @@ import torch
 from p2prl.config import NodeConfig, RolloutSection
 from p2prl.groups.audits import LOG_LIMIT, log_bet
 from p2prl.groups.logprob_check import LogprobCheck
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.load import prepare
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group, Sampling, Version

@@ -22,7 +22,7 @@ import msgspec
 
 from p2prl.groups.audits import LOG_LIMIT, log_bet
 from p2prl.groups.logprob_check import LogprobCheck
-from p2prl.groups.lottery import NUMBER_BYTES, Numbers
+from p2prl.groups.prompt_assignment import NUMBER_BYTES, Numbers
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group, Version
 from p2prl.step_records import DeltaBase, StepInput

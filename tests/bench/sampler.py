@@ -17,7 +17,7 @@ from p2prl.environments.messages import ScoringResult, scoring_item
 from p2prl.environments.protocol import HELD_OUT_FROM, Environment
 from p2prl.environments.scorer import Scorer
 from p2prl.environments.spec import open_environment, spec_of
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.load import load_module, load_tokenizer, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.stop_strings import StopStrings

@@ -24,8 +24,8 @@ import torch
 from blake3 import blake3
 
 from p2prl.environments.messages import ScoringResult
-from p2prl.groups import admission, replay
-from p2prl.groups.lottery import prompt_index
+from p2prl.groups import admission, batch_selection
+from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import reward_mean
 from p2prl.recipe import Recipe
 from p2prl.records import Group, Version
@@ -181,7 +181,7 @@ class Buffer:
             sampler.num_prompts,
             sampler.engine.vocab_size,
         )
-        self._replay = replay.rules_of(recipe)
+        self._replay = batch_selection.rules_of(recipe)
         base = Version(0, 0, bytes.fromhex(recipe.model.hash))
         self._chain, self._head = VersionTree(base), BASE_ID
         self._waiting: dict[bytes, tuple[Group, float]] = {}
@@ -208,10 +208,10 @@ class Buffer:
     def next_step(self, parent: Version, now: float, rho_on: float) -> StepInput | None:
         """The batch that replay takes from the waiting groups."""
         entries = [
-            replay.Entry(group_id, group.maker, self._youngest(group), admitted_at, group.has_advantage)
+            batch_selection.Entry(group_id, group.maker, self._youngest(group), admitted_at, group.has_advantage)
             for group_id, (group, admitted_at) in self._waiting.items()
         ]
-        choice = replay.choose(entries, now, self._replay)
+        choice = batch_selection.choose(entries, now, self._replay)
         for group_id in choice.dropped:
             del self._waiting[group_id]
             self.refused["too_old"] += 1

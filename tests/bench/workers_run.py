@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import torch
 
-from p2prl.groups import replay
+from p2prl.groups import batch_selection
 from p2prl.groups.screening import Candidate, reward_variance
 from p2prl.leadership import quota
 from p2prl.learner.screening import Screener
@@ -55,7 +55,7 @@ def run(num_workers: int, screening: int, seed: int, target: float) -> Reached:
 class _Swarm:
     def __init__(self, recipe: Recipe, num_workers: int, seed: int, folder: Path) -> None:
         self._section = recipe.learner
-        self._rules = replay.rules_of(recipe)
+        self._rules = batch_selection.rules_of(recipe)
         self._random = random.Random(seed)
         self._file = folder / "weights.safetensors"
         self._sampler = Sampler(recipe, folder, seed)
@@ -111,7 +111,7 @@ class _Swarm:
     def _age(self, group_id: bytes) -> int:
         return self._learner.version.step - self._groups[group_id].versions[0].step
 
-    def _candidate(self, entry: replay.Entry) -> Candidate:
+    def _candidate(self, entry: batch_selection.Entry) -> Candidate:
         rewards = [each.reward for each in self._groups[entry.id].trajectories]
         return Candidate(entry.id, entry.maker, reward_variance(rewards))
 
@@ -128,11 +128,11 @@ class _Swarm:
             self._tick()
         self._sample()
         entries = [
-            replay.Entry(each, worker, self._age(each), 0.0, num_waited=self._age(each) - 1)
+            batch_selection.Entry(each, worker, self._age(each), 0.0, num_waited=self._age(each) - 1)
             for each, worker in waiting.items()
         ]
-        drawn = replay.choose(entries, math.inf, self._rules).batch
-        selection = self._screener.select(drawn, [*map(self._candidate, replay.in_order(entries, b""))])
+        drawn = batch_selection.choose(entries, math.inf, self._rules).batch
+        selection = self._screener.select(drawn, [*map(self._candidate, batch_selection.in_order(entries, b""))])
         ages = [self._age(each) for each in selection.batch]
         self._train(selection.batch, ages)
         self._ages += ages

@@ -18,7 +18,7 @@ import pytest
 
 from p2prl.environments.registry import load_environment
 from p2prl.groups.exchange import DELIVER, DigestReply, GroupsRequest, Offer
-from p2prl.groups.lottery import prompt_index
+from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.verdicts import VerdictBatch
 from p2prl.models.char_tokenizer import END_ID, CharTokenizer
 from p2prl.recipe import find

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from p2prl.errors import P2prlError
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.inverse_cdf import interval, uniform
 from p2prl.models.load import load_module, prepare
 from p2prl.models.lora import find_targets, merge

@@ -24,7 +24,7 @@ from p2prl.environments.rewards.totals import GroupScores, combine
 from p2prl.environments.scorer import PromptRules, Scorer
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import P2prlError
-from p2prl.groups.lottery import numbers_of
+from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.learner.committee.exchange import reported_ratios
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
 from p2prl.models.state import Payload, open_state, write_payloads

@@ -12,7 +12,7 @@ import torch
 import torchgen
 import yaml
 
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.char_tokenizer import PAD_ID, CharTokenizer
 from p2prl.models.load import load_module

@@ -18,7 +18,7 @@ import psutil
 from blake3 import blake3
 
 from p2prl.errors import EngineError
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.stop_strings import StopStrings
 from p2prl.planning.engine import MIN_PROMPT, Plan
 from p2prl.records import Completion, Sampling, Version

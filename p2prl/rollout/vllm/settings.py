@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.planning.engine import Plan
 from p2prl.records import Sampling
 from p2prl.rollout.vllm.weights import OVERRIDES, Folders

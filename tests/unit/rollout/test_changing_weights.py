@@ -8,7 +8,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from p2prl.errors import EngineError
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.char_tokenizer import PAD_ID
 from p2prl.models.inverse_cdf import interval, uniform

@@ -15,7 +15,7 @@ from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.conversation import runs_of, split_turns
 from p2prl.environments.messages import ScoringItem, TurnItem
 from p2prl.groups import admission
-from p2prl.groups.lottery import prompt_index
+from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.char_tokenizer import END_ID, CharTokenizer
 from p2prl.pipes import BlockingPipe

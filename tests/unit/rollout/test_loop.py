@@ -13,7 +13,7 @@ from p2prl.core.ports import ChildPort
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.evaluation.evaluator import Evaluator
 from p2prl.groups.exchange import GroupExchange
-from p2prl.groups.lottery import numbers_of, prompt_index
+from p2prl.groups.prompt_assignment import numbers_of, prompt_index
 from p2prl.leadership import election
 from p2prl.leadership.quota import Quota
 from p2prl.node.stores import Stores

@@ -4,7 +4,7 @@ from hypothesis import strategies as st
 
 from p2prl.environments.messages import ScoringResult, scoring_item, scoring_item_of
 from p2prl.errors import EngineError
-from p2prl.groups.lottery import prompt_index
+from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import header_of
 from p2prl.records import Completion, Prompt, Segment
 from p2prl.rollout import sampler

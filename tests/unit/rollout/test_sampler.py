@@ -13,7 +13,7 @@ from p2prl.environments.conversation import TurnRules, runs_of, split_turns
 from p2prl.environments.messages import ScoringItem, ScoringResult, TurnItem
 from p2prl.errors import EngineError
 from p2prl.groups import admission
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.char_tokenizer import END_ID
 from p2prl.recipe import Recipe, find
 from p2prl.records import Completion, Prompt, Segment, Version

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2prl.groups.lottery import Numbers
+from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
 

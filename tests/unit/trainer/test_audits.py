@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from p2prl.groups.audits import LOG_LIMIT, log_bet
-from p2prl.groups.lottery import numbers_of
+from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.models.load import prepare
 from p2prl.recipe import Recipe, find
 from p2prl.records import Completion, Group, Segment, Trajectory, Version

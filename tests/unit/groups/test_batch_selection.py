@@ -8,11 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl import recipe
-from p2prl.groups.replay import Entry, ReplayRules, age_quantiles, choose, num_places, rules_of
+from p2prl.groups.batch_selection import Entry, SelectionRules, age_quantiles, choose, num_places, rules_of
 from p2prl.records import Segment, Trajectory
 from tests.factories import completion, group, version
 
-RULES = ReplayRules(groups_per_step=4, longest_wait_s=10.0, max_age=5)
+RULES = SelectionRules(groups_per_step=4, longest_wait_s=10.0, max_age=5)
 
 
 def entry(
@@ -30,12 +30,12 @@ entries = st.lists(
     max_size=40,
     unique_by=lambda made: made.id,
 )
-rules = st.builds(ReplayRules, st.integers(1, 12), st.floats(0.1, 50), st.integers(1, 8))
+rules = st.builds(SelectionRules, st.integers(1, 12), st.floats(0.1, 50), st.integers(1, 8))
 
 
 @given(entries, st.floats(100, 200), rules, st.floats(0, 150), st.randoms(use_true_random=False))
 def test_bounds(
-    given_entries: list[Entry], now: float, limits: ReplayRules, since: float, source: random.Random
+    given_entries: list[Entry], now: float, limits: SelectionRules, since: float, source: random.Random
 ) -> None:
     choice = choose(given_entries, now, limits, since=since)
     by_id = {made.id: made for made in given_entries}
@@ -59,7 +59,10 @@ def test_bounds(
 
 def test_with_a_surplus_the_chance_to_be_trained_on_depends_on_neither_length_nor_speed() -> None:
     """Three times more than needed; answers arrive 0 to 6 versions old, from makers with 2 to 10 groups a step."""
-    limits, makers = ReplayRules(groups_per_step=16, longest_wait_s=10.0, max_age=8), {"a": 10, "b": 8, "c": 6, "d": 2}
+    limits, makers = (
+        SelectionRules(groups_per_step=16, longest_wait_s=10.0, max_age=8),
+        {"a": 10, "b": 8, "c": 6, "d": 2},
+    )
     makers |= {"e": 10, "f": 8, "g": 2, "h": 2}
     ages, number = (0, 0, 1, 3, 6), itertools.count()
     made, trained = Counter[str | int](), Counter[str | int]()
@@ -80,7 +83,7 @@ def test_with_a_surplus_the_chance_to_be_trained_on_depends_on_neither_length_no
 
 def test_a_filled_step_has_the_groups_without_a_gradient_on_top() -> None:
     """43 % of all groups are equal: a step of 12 waits for 12 others, and takes about 9 equal ones beside them."""
-    limits = ReplayRules(groups_per_step=12, longest_wait_s=10.0, max_age=8, max_beside=84)
+    limits = SelectionRules(groups_per_step=12, longest_wait_s=10.0, max_age=8, max_beside=84)
     pool = {number: entry(number, admitted_at=0.0, has_advantage=number % 7 not in (0, 1, 2)) for number in range(200)}
     beside = []
     for _ in range(9):
@@ -124,7 +127,7 @@ def test_one_peer_gets_at_most_half_of_a_step() -> None:
     assert len(choose([*crowd, entry(20, "b", age=5)], 0.0, RULES).batch) == 4
     found = [*crowd, entry(20, "b", age=5), entry(21, "c", age=4)]
     assert sorted(numbers(choose(found, 0.0, RULES).batch))[-2:] == [20, 21]
-    wide = ReplayRules(groups_per_step=8, longest_wait_s=10.0, max_age=5)
+    wide = SelectionRules(groups_per_step=8, longest_wait_s=10.0, max_age=5)
     assert choose(found, 0.0, wide).batch == ()
     assert len(choose(found, 10.0, wide).batch) == 4  # two of a, and what the others gave
 
@@ -138,7 +141,7 @@ def test_what_is_too_old_or_unknown_is_dropped() -> None:
 
 def test_rules_come_from_the_recipe() -> None:
     addition, _ = recipe.find("addition")
-    assert rules_of(addition) == ReplayRules(
+    assert rules_of(addition) == SelectionRules(
         addition.learner.groups_per_step, addition.learner.longest_wait_s, addition.learner.max_age
     )
 
@@ -146,7 +149,7 @@ def test_rules_come_from_the_recipe() -> None:
 @pytest.mark.parametrize("limit", [1, 2, 3, 5])
 def test_small_steps_with_many_makers(limit: int) -> None:
     found = [entry(number, "abcdef"[number]) for number in range(6)]
-    assert len(choose(found, 0.0, ReplayRules(limit, 10.0, 5)).batch) == limit
+    assert len(choose(found, 0.0, SelectionRules(limit, 10.0, 5)).batch) == limit
 
 
 def test_age_quantiles_count_tokens_not_groups() -> None:
@@ -163,7 +166,7 @@ def test_age_quantiles_follow_the_segments() -> None:
 
 @given(entries, st.sets(st.sampled_from("abcd")), rules, st.floats(0, 300))
 def test_new_makers_together_have_a_quarter_of_a_batch(
-    given_entries: list[Entry], new: set[str], limits: ReplayRules, now: float
+    given_entries: list[Entry], new: set[str], limits: SelectionRules, now: float
 ) -> None:
     marked = [msgspec.structs.replace(made, is_new=made.maker in new) for made in given_entries]
     by_id = {made.id: made for made in marked}
@@ -175,7 +178,7 @@ def test_new_makers_together_have_a_quarter_of_a_batch(
 
 
 def test_a_thousand_new_keys_wait_for_one_old_one_and_train_alone_when_there_is_none() -> None:
-    limits = ReplayRules(groups_per_step=32, longest_wait_s=30.0, max_age=8)
+    limits = SelectionRules(groups_per_step=32, longest_wait_s=30.0, max_age=8)
     new = [Entry(number.to_bytes(32), f"new {number}", 0, 0.0, is_new=True) for number in range(1000)]
     old = [Entry(number.to_bytes(32), f"old {number % 20}", 0, 0.0) for number in range(1000, 1080)]
     batch = choose([*new, *old], 1.0, limits).batch

@@ -46,7 +46,7 @@ class Entry(msgspec.Struct, frozen=True):
         return NEW if self.is_new else self.maker
 
 
-class ReplayRules(msgspec.Struct, frozen=True):
+class SelectionRules(msgspec.Struct, frozen=True):
     groups_per_step: int
     longest_wait_s: float
     max_age: int
@@ -61,10 +61,10 @@ class Choice(msgspec.Struct, frozen=True):
     wait_s: float
 
 
-def rules_of(recipe: Recipe) -> ReplayRules:
+def rules_of(recipe: Recipe) -> SelectionRules:
     learner = recipe.learner
     max_beside = learner.max_groups - learner.groups_per_step
-    return ReplayRules(learner.groups_per_step, learner.longest_wait_s, learner.max_age, max_beside)
+    return SelectionRules(learner.groups_per_step, learner.longest_wait_s, learner.max_age, max_beside)
 
 
 def num_places(has_advantage: Sequence[bool], recipe: Recipe) -> int:
@@ -75,7 +75,7 @@ def num_places(has_advantage: Sequence[bool], recipe: Recipe) -> int:
     return max(sum(has_advantage), len(has_advantage) * learner.groups_per_step // learner.max_groups)
 
 
-def num_usable(entries: Iterable[Entry], rules: ReplayRules) -> tuple[int, int]:
+def num_usable(entries: Iterable[Entry], rules: SelectionRules) -> tuple[int, int]:
     """Return how many groups of proven workers could take a place of a step, and how many of new ones."""
     young = (entry for entry in entries if entry.age is not None and entry.age <= rules.max_age)
     found = Counter(entry.is_new for entry in young if entry.has_advantage or not rules.max_beside)
@@ -83,7 +83,7 @@ def num_usable(entries: Iterable[Entry], rules: ReplayRules) -> tuple[int, int]:
 
 
 def choose(
-    entries: Iterable[Entry], now: float, rules: ReplayRules, *, since: float = float("-inf"), secret: bytes = b""
+    entries: Iterable[Entry], now: float, rules: SelectionRules, *, since: float = float("-inf"), secret: bytes = b""
 ) -> Choice:
     """Choose a full batch at once, or a smaller one after `longest_wait_s`.
 
@@ -117,7 +117,7 @@ def in_order(entries: Iterable[Entry], secret: bytes) -> list[Entry]:
     return sorted(entries, key=lambda entry: (-max(entry.num_waited, OVERDUE - 1), blake3(secret + entry.id).digest()))
 
 
-def with_newcomer(choice: Choice, entries: Sequence[Entry], rules: ReplayRules) -> Choice:
+def with_newcomer(choice: Choice, entries: Sequence[Entry], rules: SelectionRules) -> Choice:
     """Give a new key one place in a batch that has none, as when it is too small for a quarter of it to be a group."""
     chosen = set(choice.batch)
     new = [entry for entry in entries if entry.is_new and entry.age is not None and entry.age <= rules.max_age]

@@ -2,7 +2,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.environments.protocol import HELD_OUT_FROM
-from p2prl.groups.lottery import NUMBER_BYTES, Numbers, numbers_of, prompt_index, sampling_key
+from p2prl.groups.prompt_assignment import NUMBER_BYTES, Numbers, numbers_of, prompt_index, sampling_key
 from p2prl.records import Version
 from tests import factories
 

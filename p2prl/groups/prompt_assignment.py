@@ -1,0 +1,66 @@
+"""Choose a worker's next prompt, and the random number of each token, so that all can check and none can choose.
+
+Held-out indices (`HELD_OUT_FROM` and up) are never sampled: they are for evaluation alone.
+"""
+
+import struct
+from collections.abc import Callable
+
+import msgspec
+from blake3 import blake3
+
+from p2prl.environments.protocol import HELD_OUT_FROM
+from p2prl.records import Group, Version
+
+NUMBER_BYTES = 4
+MAX_TICKETS = 8
+_RULE = b"p2prl lottery 1\0"
+_SAMPLING = b"p2prl draws 1\0"
+_NUMBERS = struct.Struct("<QQQ")
+
+
+def prompt_index(
+    worker: str, version: Version, counter: int, num_prompts: int | None = None,
+    tickets: Callable[[int], int] = lambda index: MAX_TICKETS,
+) -> int:  # fmt: skip
+    """Return the index of the prompt, below `num_prompts` (None: any training index).
+
+    Its chance is in proportion to its `tickets`, from 1 to MAX_TICKETS: indices are sampled until one wins.
+    """
+    digest = _digest(_RULE, worker, version, counter)
+    while True:
+        index = int.from_bytes(digest[:16], "little") % min(num_prompts or HELD_OUT_FROM, HELD_OUT_FROM)
+        if digest[16] % MAX_TICKETS < tickets(index):
+            return index
+        digest = blake3(digest).digest()
+
+
+class Numbers(msgspec.Struct, frozen=True):
+    """The random numbers of a completion, one for each token that the policy samples, over all turns.
+
+    `key` names the group; the completions for its prompt are numbered from 0. `first`: tokens sampled in earlier turns.
+    """
+
+    key: bytes
+    answer: int = 0  # the completion's number in its group
+    first: int = 0
+
+    def take(self, num_tokens: int) -> bytes:
+        """Return NUMBER_BYTES little-endian bytes for each of the next tokens."""
+        source = blake3(self.answer.to_bytes(8, "little"), key=self.key)
+        return source.digest(length=NUMBER_BYTES * num_tokens, seek=NUMBER_BYTES * self.first)
+
+
+def numbers_of(swarm: bytes, group: Group, answer: int) -> Numbers:
+    """Return the numbers that a completion of this group had to be sampled with."""
+    return Numbers(sampling_key(swarm, group.maker, group.versions[0], group.counter), answer)
+
+
+def sampling_key(swarm: bytes, worker: str, version: Version, counter: int) -> bytes:
+    """Return the key of a group's `Numbers`."""
+    return _digest(_SAMPLING + swarm, worker, version, counter)
+
+
+def _digest(rule: bytes, worker: str, version: Version, counter: int) -> bytes:
+    numbers = _NUMBERS.pack(version.term, version.step, counter)
+    return blake3(rule + numbers + version.hash + worker.encode()).digest()
