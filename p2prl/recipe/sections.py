@@ -221,7 +221,7 @@ class ObjectiveSection(Section):
     """Scale the learning rate by the share of groups not yet solved, too."""
     solved: Literal["one", "best"] = "one"
     """A group is solved when all its completions have reward 1, or the best reward of their step: for tasks that never give
-    1. A best reward of .25 or less counts as a consolation for wrong completions, which solves nothing."""
+    1. A best reward of .25 or less counts as partial credit for wrong completions, which solves nothing."""
     reward_noise: Annotated[float, Field(ge=0, le=0.5)] = 0.0
     """Experimental. A reward that is lower by up to this much counts as solved, too."""
     kl_base: Annotated[float, Field(ge=0, le=100)] = 0.0

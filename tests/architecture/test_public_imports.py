@@ -15,7 +15,7 @@ PUBLIC = {
     "p2prl.engines": "EngineKind Needs",
     "p2prl.environments.protocol": "Answered Conversing Environment HELD_OUT_FROM Replaying Source",
     "p2prl.errors": "ConfigError P2prlError",
-    "p2prl.groups.lottery": "Numbers",
+    "p2prl.groups.lottery": "Numbers draw_key numbers_of prompt_index",
     "p2prl.models.inverse_draw": "draw interval uniform",
     "p2prl.models.load": "ModelFiles load_module prepare",
     "p2prl.models.state": "state_hash",
