@@ -1,15 +1,18 @@
-"""Choose the groups to audit, and say when an audit proves that completions were not sampled by their prescribed numbers.
+"""Chooses the rollout groups to audit, and decides from an audit whether a group is forged.
 
-The first groups of a worker are all audited before a step trains on them, later ones at random, and all of them while there
-is a suspicion. The evidence on a group (`trainer/audits.py`) is a bet at fair odds against the hypothesis that its
-completions were sampled, as in `logprob_check`. A third of the stake each is on a worker that samples none, half, or most
-of them.
+Workers must sample with seeded random numbers that a learner can recompute. A completion made any other way is forged. An
+audit (`trainer/audits.py`) gives each completion's log-likelihood ratio of forged to honest. `log_bet` combines these into
+the group's ratio, and a sequential test (`logprob_check`) accumulates the groups' ratios for each worker.
 
-Where the weights that sampled a group can't be rebuilt, others stand in. Such a group is always audited, and taken only
-when the bet is lost, so an old stamp gains nothing. A won bet proves nothing then: the worker is doubted, and not blamed.
+A new or suspect worker is on probation: all its groups are audited before a step trains on them. Other groups are audited
+at random. A worker whose group fails is flagged, and its probation starts again.
 
-Workers can't know which group is audited. A group is audited once here, and the tables are bounded. A learner that passed a
-false group is believed no more, and the workers that it passed begin anew.
+If the weights that sampled a group can't be rebuilt, the audit uses another version's. Such a group is always audited, and
+passes only if its likelihood ratio is at most 1, so claiming an old policy version gains nothing. A higher ratio proves
+nothing then: the worker is flagged, but not treated as a cheater.
+
+Workers can't know which group is audited. A group is audited once here, and the tables are bounded. If another learner
+passed a forged group, its results are ignored from then on, and the workers that it passed go back on probation.
 """
 
 import math
@@ -21,61 +24,70 @@ from blake3 import blake3
 from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.records import Hash
 
-FIRST = 10  # groups of each worker
-ONE_IN = 20  # later ones
-BATCHES = 10  # one in so many has all audits of later ones: a pass over many groups costs less than many over one
-AGAIN_ONE_IN = 5  # groups that another learner passed
-SHARES = (0.1, 0.5, 1.0)  # of a worker's completions that are not sampled
-LOG_LIMIT = math.log(1e4)  # for one group: fewer than one honest group in so many is refused
-SUSPICION = math.log(20)  # of the worker's statistic; completions that the policy is sure of lift it to 10
-MAX_AUDITED_VERSIONS = 8  # in one group, that workers keep to and that the leader rebuilds
-MAX_REMEMBERED = 4096  # workers, and groups
+NUM_PROBATION_GROUPS = 10  # a worker must pass this many audits to leave probation
+AUDIT_ONE_GROUP_IN = 20  # after probation
+AUDIT_ONE_STEP_IN = 10  # random audits are concentrated in these steps: one large pass costs less than many small ones
+REAUDIT_ONE_GROUP_IN = 5  # of the groups that another learner passed
+FORGED_FRACTIONS = (0.1, 0.5, 1.0)  # equally weighted hypotheses: a tenth, half or all completions are forged
+LOG_LIMIT = math.log(1e4)  # on one group's log-likelihood ratio: refuses fewer than 1 in 10,000 honest groups
+LOG_SUSPECT_LIMIT = math.log(20)  # on a worker's test statistic; near-deterministic completions alone raise it to 10
+MAX_AUDITED_VERSIONS = 8  # policy versions in one group: workers use no more, and the leader rebuilds no more
+MAX_REMEMBERED = 4096  # entries in each table of workers or groups
 Key = TypeVar("Key")
 Value = TypeVar("Value")
 
 
 class Audits:
-    """`secret` decides at random, and is the same after a restart."""
+    """One learner's audit history. `secret` seeds the choice of groups, and is the same after a restart."""
 
     def __init__(self, secret: bytes) -> None:
         self._key = blake3(b"p2prl audits 1\0" + secret).digest()
         self._workers = LogprobCheck()
-        self._counts: dict[str, int] = {}
+        self._counts: dict[str, int] = {}  # audits passed, by worker
         self._passed: dict[Hash, None] = {}
-        self._doubted: dict[str, None] = {}
+        self._flagged: dict[str, None] = {}
         self._disputed: dict[Hash, None] = {}  # groups that another learner did not pass
         self._vouched: dict[Hash, tuple[str, str]] = {}  # groups that another learner passed: that learner, the worker
-        self.barred: set[str] = set()  # learners
+        self.barred: set[str] = set()  # learners that passed a forged group
 
     def is_due(self, worker: str, group_id: Hash, parent: Hash, is_exact: bool = True) -> bool:
         """`parent`: the version that a step with the group starts from. `is_exact`: the weights that sampled it are here."""
         if group_id in self._passed:
             return False
         if group_id in self._vouched and not self._is_suspect(worker):
-            return self._vouched[group_id][0] in self.barred or not is_exact or self._is_picked(group_id, AGAIN_ONE_IN)
-        if not is_exact or group_id in self._disputed or self._is_watched(worker):
+            return (
+                self._vouched[group_id][0] in self.barred
+                or not is_exact
+                or self._is_picked(group_id, REAUDIT_ONE_GROUP_IN)
+            )
+        if not is_exact or group_id in self._disputed or self._is_on_probation(worker):
             return True
-        return self._is_picked(parent, BATCHES) and self._is_picked(group_id, ONE_IN // BATCHES)
+        return self._is_picked(parent, AUDIT_ONE_STEP_IN) and self._is_picked(
+            group_id, AUDIT_ONE_GROUP_IN // AUDIT_ONE_STEP_IN
+        )
 
-    def _is_watched(self, worker: str) -> bool:
-        return self._counts.get(worker, 0) < FIRST or self._workers.level(worker) > SUSPICION
+    def _is_on_probation(self, worker: str) -> bool:
+        return (
+            self._counts.get(worker, 0) < NUM_PROBATION_GROUPS
+            or self._workers.log_statistic(worker) > LOG_SUSPECT_LIMIT
+        )
 
     def _is_suspect(self, worker: str) -> bool:
-        return self.is_doubted(worker) or self._workers.level(worker) > SUSPICION
+        return self.is_flagged(worker) or self._workers.log_statistic(worker) > LOG_SUSPECT_LIMIT
 
     def may_delegate(self, worker: str, group_id: Hash) -> bool:
-        """Whether a group is one of the first of a worker that nothing speaks against, and no learner has scored it."""
+        """Whether another learner may audit the group: its worker is new but not suspect, and nobody has audited it."""
         is_scored = any(group_id in table for table in (self._passed, self._disputed, self._vouched))
-        return self._is_watched(worker) and not self._is_suspect(worker) and not is_scored
+        return self._is_on_probation(worker) and not self._is_suspect(worker) and not is_scored
 
-    def record_finding(self, auditor: str, worker: str, group_id: Hash, bet: float) -> None:
-        """Take another learner's finding. A lost bet passes the group; with any other, the group is due here."""
+    def record_finding(self, auditor: str, worker: str, group_id: Hash, log_ratio: float) -> None:
+        """Record another learner's audit. `log_ratio` <= 0 passes the group; otherwise this node must audit it."""
         if auditor in self.barred:
             return
-        if not bet <= 0:
+        if not log_ratio <= 0:
             _put(self._disputed, group_id, None)
         elif self.may_delegate(worker, group_id):
-            self._workers.is_implausible(worker, [max(bet, -LOG_LIMIT)])
+            self._workers.is_implausible(worker, [max(log_ratio, -LOG_LIMIT)])
             _put(self._counts, worker, self._counts.get(worker, 0) + 1)
             _put(self._vouched, group_id, (auditor, worker))
 
@@ -88,21 +100,26 @@ class Audits:
     def _is_picked(self, name: Hash, one_in: int) -> bool:
         return int.from_bytes(blake3(name, key=self._key).digest(length=4), "little") % one_in == 0
 
-    def is_doubted(self, worker: str) -> bool:
-        """Whether an audit refused a group of the worker, and fewer than FIRST have passed since."""
-        return worker in self._doubted and self._counts.get(worker, 0) < FIRST
+    def is_flagged(self, worker: str) -> bool:
+        """Whether an audit refused a group of the worker, and fewer than NUM_PROBATION_GROUPS have passed since."""
+        return worker in self._flagged and self._counts.get(worker, 0) < NUM_PROBATION_GROUPS
 
     def audited(self, worker: str, group_id: Hash, evidence: Sequence[float], is_exact: bool = True) -> str:
-        """Return the reason to refuse the group, or "". With "undrawn_maker" the worker's other groups are false too."""
-        bet = log_bet(evidence)
-        is_proven = is_exact and self._workers.is_implausible(worker, [bet])
-        adds_up = bet > SUSPICION and self._workers.level(worker) > LOG_LIMIT  # with the worker's last groups
-        if is_proven or adds_up or bet > (LOG_LIMIT if is_exact else 0.0):
+        """Record an audit, and return the reason to refuse the group, or "" if it passed.
+
+        * "undrawn": the group is forged, that is, not drawn with the seeded random numbers.
+        * "undrawn_maker": the worker is a proven cheater, so its other groups count as forged too.
+        * "weights_gone": the group failed under another version's weights, which proves nothing.
+        """
+        log_ratio = log_bet(evidence)
+        is_cheater = is_exact and self._workers.is_implausible(worker, [log_ratio])
+        is_cumulative_failure = log_ratio > LOG_SUSPECT_LIMIT and self._workers.log_statistic(worker) > LOG_LIMIT
+        if is_cheater or is_cumulative_failure or log_ratio > (LOG_LIMIT if is_exact else 0.0):
             self._counts.pop(worker, None)
-            _put(self._doubted, worker, None)
+            _put(self._flagged, worker, None)
             if is_exact and group_id in self._vouched:
                 self._bar(self._vouched[group_id][0])
-            return "undrawn_maker" if is_proven else "undrawn" if is_exact else "weights_gone"
+            return "undrawn_maker" if is_cheater else "undrawn" if is_exact else "weights_gone"
         _put(self._counts, worker, self._counts.get(worker, 0) + (group_id not in self._vouched))
         _put(self._passed, group_id, None)
         return ""
@@ -117,14 +134,14 @@ def _put(table: dict[Key, Value], key: Key, value: Value) -> None:
 
 
 def log_bet(evidence: Sequence[float]) -> float:
-    """Return the log of the bet on a group, from the log odds that each completion was not sampled."""
-    bets = [math.fsum(_log_mix(share, odds) for odds in evidence) for share in SHARES]
-    top = max(bets)
-    return top + math.log(math.fsum(math.exp(bet - top) for bet in bets) / len(bets))
+    """Return a group's log-likelihood ratio of forged to honest (its "bet"), from that of each completion."""
+    log_ratios = [math.fsum(_log_mix(fraction, log_odds) for log_odds in evidence) for fraction in FORGED_FRACTIONS]
+    largest = max(log_ratios)
+    return largest + math.log(math.fsum(math.exp(log_ratio - largest) for log_ratio in log_ratios) / len(log_ratios))
 
 
-def _log_mix(share: float, odds: float) -> float:
-    """Return log(1 - share + share * exp(odds))."""
-    if odds > 0:
-        return odds + math.log(share + (1 - share) * math.exp(-odds))
-    return math.log1p(share * math.expm1(odds)) if share < 1 else odds
+def _log_mix(fraction: float, log_odds: float) -> float:
+    """Return log(1 - fraction + fraction * exp(log_odds))."""
+    if log_odds > 0:
+        return log_odds + math.log(fraction + (1 - fraction) * math.exp(-log_odds))
+    return math.log1p(fraction * math.expm1(log_odds)) if fraction < 1 else log_odds

@@ -1,8 +1,8 @@
 """Detects false behaviour log-probs, by a test that stale data cannot trigger.
 
 However stale the sampler q and whatever the policy p, E_q[p(y) / q(y)] <= 1 for a completion y sampled from q. So each ratio
-is a bet at fair odds against the hypothesis that the reported log-probs are true. The statistic is the Shiryaev-Roberts sum
-of such bets begun at every completion, R_n = (1 + R_{n-1}) w_n. An honest worker exceeds LIMIT at most once in LIMIT
+is an e-value: evidence against the hypothesis that the reported log-probs are true. The statistic is the Shiryaev-Roberts sum
+of their products from every completion on, R_n = (1 + R_{n-1}) w_n. An honest worker exceeds 1e9 at most once in 1e9
 completions on average (Shin, Ramdas and Rinaldo, arXiv 2203.03532, e-SR). A worker that reports very unlikely completions,
 to make one weight dominate the step, exceeds it with its first completions.
 
@@ -28,7 +28,7 @@ class LogprobCheck:
     def __init__(self) -> None:
         self._statistics: dict[str, float] = {}
 
-    def level(self, worker: str) -> float:
+    def log_statistic(self, worker: str) -> float:
         """Return the log of the worker's statistic."""
         return self._statistics.get(worker, -math.inf)
 

@@ -56,7 +56,7 @@ class Verdicts:
 
     def is_new(self, worker: str) -> bool:
         """Whether the worker shares the quarter of all new keys: it is one, failed an audit, or chooses its prompts."""
-        is_odd = self.audits.is_doubted(worker) or self._counters.are_chosen(worker)
+        is_odd = self.audits.is_flagged(worker) or self._counters.are_chosen(worker)
         return self._peers.is_new(worker) or (self._peers.is_stranger(worker) and is_odd)
 
     def took(self, worker: str, counter: int, step: int) -> None:

@@ -16,7 +16,7 @@ from msgspec import Meta
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError, PeerError
-from p2prl.groups.audits import SUSPICION, log_bet
+from p2prl.groups.audits import LOG_SUSPECT_LIMIT, log_bet
 from p2prl.groups.logprob_check import LOG_LIMIT, MAX_WORKERS, LogprobCheck, after
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
@@ -171,7 +171,7 @@ class WorkerSuspicion:
                 self._verdicts.check_logprobs(worker, group_id, ratios)
             if worker in self._watched:
                 self._watched[worker] -= 1
-                if self._watched[worker] <= 0 and self._verdicts.logprobs.level(worker) <= SUSPICION:
+                if self._watched[worker] <= 0 and self._verdicts.logprobs.log_statistic(worker) <= LOG_SUSPECT_LIMIT:
                     del self._watched[worker]
             if group_id in self._suspect:
                 suspects.append(worker)

@@ -1,4 +1,8 @@
-"""Restores the versions that earlier runs left in the home.
+"""Restores the policy versions that earlier runs left in the node's home directory.
+
+A manifest is the signed record of one version. Manifests link to their parents in a chain, whose newest is the head. A
+state is a file with a version's full weights. A content is a file that peers transfer, such as a weight delta. Contents
+and their partial downloads (parts) are in the `blobs` folder.
 
 Manifests and weights are used only when their hashes match. Weights that another release trained are kept.
 """
@@ -18,26 +22,26 @@ from p2prl.versions.weight_files import WeightStore, wrong_state
 
 
 def restore(context: NodeContext, versions: Versions) -> None:
-    """Restore the chain, with the best head whose weights are whole."""
+    """Restore the chain, with the best head whose weights are intact."""
     context.home.create()
     versions.files.open()
-    num_unread = _take_up_chain(context, versions)
-    _take_from_older(context, versions)
-    _spare_unread(context, versions, num_unread)
+    num_unread = _restore_manifests(context, versions)
+    _migrate_legacy_files(context, versions)
+    _keep_files_of_unreadable_versions(context, versions, num_unread)
     usable = [name for name, known in versions.known.items() if versions.has_state(known.manifest.version)]
-    versions.restore_head(_newest_whole(context, versions, [codec.ZERO_HASH, *usable]))
+    versions.restore_head(_best_intact_head(context, versions, [codec.ZERO_HASH, *usable]))
 
 
-def _take_up_chain(context: NodeContext, versions: Versions) -> int:
+def _restore_manifests(context: NodeContext, versions: Versions) -> int:
     """Restore the manifests, and return how many of this swarm could not be read."""
     num_unread = 0
-    after = versions.table.after()
+    ancestors = versions.table.after()  # the nearest stored ancestor of each manifest whose parent was pruned
     for manifest_id, data in versions.table.all():
         try:
             signed = codec.verify_record(data, Manifest, context.swarm)
             if signed.id != manifest_id:
                 continue
-            versions.restore_manifest(manifest_id, signed.record, data, after.get(manifest_id, b""))
+            versions.restore_manifest(manifest_id, signed.record, data, ancestors.get(manifest_id, b""))
         except (WrongSwarm, MissingParent):
             continue  # it is another recipe's, or its parent is gone: fetched again when needed
         except PeerError:
@@ -45,27 +49,27 @@ def _take_up_chain(context: NodeContext, versions: Versions) -> int:
     return num_unread
 
 
-def _named(manifests: Iterable[Manifest]) -> tuple[set[Hash], set[Hash]]:
+def _referenced_hashes(manifests: Iterable[Manifest]) -> tuple[set[Hash], set[Hash]]:
     """Return the hashes of the manifests' states, and of their contents."""
     manifests = list(manifests)
     contents = {content.content_hash for manifest in manifests for content in manifest.contents}
     return {manifest.version.hash for manifest in manifests}, contents
 
 
-def _spare_unread(context: NodeContext, versions: Versions, num_unread: int) -> None:
+def _keep_files_of_unreadable_versions(context: NodeContext, versions: Versions, num_unread: int) -> None:
     """Keep files that may belong to versions of another release, which the user may run again."""
-    above = context.home.of(b"")
-    older = WeightStore(above.states, above.blobs)  # earlier releases had the weights of all recipes there
-    older.open()
-    states, contents = _named(versions.manifests())
-    unread = set[Hash]()
-    for held in (versions.files.held, older.held):
-        unread |= (held.states.keys() - states) | ((held.contents.keys() | held.parts.keys()) - contents)
-    if not num_unread or not unread:
+    shared_home = context.home.of(b"")
+    legacy = WeightStore(shared_home.states, shared_home.blobs)  # earlier releases had the weights of all recipes there
+    legacy.open()
+    states, contents = _referenced_hashes(versions.manifests())
+    orphans = set[Hash]()
+    for on_disk in (versions.files.held, legacy.held):
+        orphans |= (on_disk.states.keys() - states) | ((on_disk.contents.keys() | on_disk.parts.keys()) - contents)
+    if not num_unread or not orphans:
         return
-    versions.spare(unread)
+    versions.spare(orphans)
     text = (
-        f"{num_unread} versions in the store can't be read by this p2prl: another release made them. {len(unread)} files "
+        f"{num_unread} versions in the store can't be read by this p2prl: another release made them. {len(orphans)} files "
         "of weights that may be theirs are kept"
     )
     fix = (
@@ -75,22 +79,22 @@ def _spare_unread(context: NodeContext, versions: Versions, num_unread: int) -> 
     context.log.found("weights_unread", text, fix)
 
 
-def _take_from_older(context: NodeContext, versions: Versions) -> None:
+def _migrate_legacy_files(context: NodeContext, versions: Versions) -> None:
     """Move our files out of the folder that older releases shared between all recipes."""
-    above = context.home.of(b"")
-    older = WeightStore(above.states, above.blobs)
-    older.open()
-    held = older.held
-    (states, contents) = _named(versions.manifests())
+    shared_home = context.home.of(b"")
+    legacy = WeightStore(shared_home.states, shared_home.blobs)
+    legacy.open()
+    on_disk = legacy.held
+    (states, contents) = _referenced_hashes(versions.manifests())
     ours = versions.files
-    for name in states & held.states.keys():
-        _move([(older.state_path(name), ours.state_path(name))])
+    for name in states & on_disk.states.keys():
+        _move([(legacy.state_path(name), ours.state_path(name))])
         ours.found_state(name)
-    for name in contents & held.contents.keys():
-        _move([(older.content_path(name), ours.content_path(name))])
+    for name in contents & on_disk.contents.keys():
+        _move([(legacy.content_path(name), ours.content_path(name))])
         ours.found_content(name)
-    for name in contents & held.parts.keys():
-        _move(zip(part_paths(above.blobs, name), part_paths(context.home.blobs, name), strict=True))
+    for name in contents & on_disk.parts.keys():
+        _move(zip(part_paths(shared_home.blobs, name), part_paths(context.home.blobs, name), strict=True))
         ours.found_part(name)
 
 
@@ -106,14 +110,14 @@ def _move(pairs: Iterable[tuple[Path, Path]]) -> None:
             ) from error
 
 
-def _newest_whole(context: NodeContext, versions: Versions, usable: list[bytes]) -> bytes:
-    """Return the best head whose weights are whole; corrupt ones are deleted, to be fetched or made again."""
+def _best_intact_head(context: NodeContext, versions: Versions, usable: list[bytes]) -> bytes:
+    """Return the best head whose weights are intact; corrupt ones are deleted, to be fetched or made again."""
     while (head := versions.tree.best(usable)) != codec.ZERO_HASH:
         version = versions.known[head].manifest.version
-        why = wrong_state(versions.state_path(version), version.hash)
-        if not why:
+        problem = wrong_state(versions.state_path(version), version.hash)
+        if not problem:
             return head
-        text = f"the weights of version {version} were corrupt ({why[:120]}) and were deleted"
+        text = f"the weights of version {version} were corrupt ({problem[:120]}) and were deleted"
         fix = "check the disk; the node rebuilds them or downloads them again"
         context.log.found("weights_corrupt", text, fix)
         versions.files.drop_state(version.hash)

@@ -5,7 +5,7 @@ In: a recipe. Out: a line for each check. In each round a swarm's members draw t
     python -m tests.bench.checks addition 60               # rounds
     python -m tests.bench.checks smollm2-chain-sum 6 2     # with 2 groups a step, as a step takes long
 
-The makers are known ones, of whose groups one in ONE_IN is audited. Of new keys all are, at first.
+The makers are known ones, of whose groups one in AUDIT_ONE_GROUP_IN is audited. Of new keys all are, at first.
 """
 
 import sys
@@ -24,7 +24,7 @@ from p2prl.environments.scorer import Scorer
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.evaluation.scores import CROSS_CHECK_EVERY
 from p2prl.groups import admission
-from p2prl.groups.audits import BATCHES, ONE_IN
+from p2prl.groups.audits import AUDIT_ONE_GROUP_IN, AUDIT_ONE_STEP_IN
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.recipe import Recipe, data_folders, find
 from p2prl.records import Group, Version
@@ -79,7 +79,7 @@ class Round:
             "sign", lambda: [codec.sign_record(group, factories.identity(0), self.recipe.swarm_id) for group in groups]
         )
         self.timed("admit", lambda: self.admit(signed))
-        audited = step_of(groups[: -(-size * BATCHES // ONE_IN)], version)
+        audited = step_of(groups[: -(-size * AUDIT_ONE_STEP_IN // AUDIT_ONE_GROUP_IN)], version)
         self.timed("audit", lambda: check_sampling(self.learner.policy, audited, self.recipe, self.recipe.swarm_id))
         if number == 1:
             self.timed("second opinion", self.score)
@@ -124,7 +124,7 @@ def main(name: str, num_rounds: int, num_groups: int = 0) -> None:
     seconds = {name: median(spent) for name, spent in swarm.seconds.items()}
     work = sum(seconds[each] for each in WORK)
     seconds["draw by dictated numbers"] -= seconds["draw"]
-    seconds["audit"] *= size / ONE_IN / -(-size * BATCHES // ONE_IN)
+    seconds["audit"] *= size / AUDIT_ONE_GROUP_IN / -(-size * AUDIT_ONE_STEP_IN // AUDIT_ONE_GROUP_IN)
     seconds["second opinion"] *= size / usual / found.eval.every / CROSS_CHECK_EVERY  # of a step of the usual size
     for each in WORK:
         print(f"{each:26} {seconds.pop(each):8.4f} s a version")

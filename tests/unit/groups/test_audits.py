@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.groups import audits
-from p2prl.groups.audits import FIRST, LOG_LIMIT, ONE_IN, Audits, log_bet
+from p2prl.groups.audits import AUDIT_ONE_GROUP_IN, LOG_LIMIT, NUM_PROBATION_GROUPS, Audits, log_bet
 
 MAKER, HONEST, OTHERWISE = "maker", (-1.0,) * 8, 5.0
 PARENT = bytes(32)
@@ -21,7 +21,7 @@ def ids(count: int, seed: int = 0) -> list[bytes]:
 
 def test_the_first_groups_of_each_maker_are_audited_and_later_ones_at_random() -> None:
     known, count = Audits(b"secret"), 8000
-    for group_id in ids(FIRST):
+    for group_id in ids(NUM_PROBATION_GROUPS):
         assert known.is_due(MAKER, group_id, PARENT)
         assert known.audited(MAKER, group_id, HONEST) == ""
         assert not known.is_due(MAKER, group_id, PARENT), "once is enough"
@@ -30,10 +30,10 @@ def test_the_first_groups_of_each_maker_are_audited_and_later_ones_at_random() -
     def due(audits: Audits) -> set[bytes]:
         return {each for number, each in enumerate(later) if audits.is_due(MAKER, each, parents[number // 20])}
 
-    assert 0.7 < len(due(known)) * ONE_IN / count < 1.3
+    assert 0.7 < len(due(known)) * AUDIT_ONE_GROUP_IN / count < 1.3
     assert all(known.is_due("another", group_id, PARENT) for group_id in later)
     other = Audits(b"another secret")
-    for group_id in ids(FIRST):
+    for group_id in ids(NUM_PROBATION_GROUPS):
         other.audited(MAKER, group_id, HONEST)
     assert due(other) != due(known)
 
@@ -84,14 +84,14 @@ def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_stamp_of_weights_that_are_gone_evades_no_audit_and_a_failure_costs_the_standing() -> None:
     known = Audits(b"")
-    for group_id in ids(FIRST):
+    for group_id in ids(NUM_PROBATION_GROUPS):
         known.audited(MAKER, group_id, HONEST)
     assert all(known.is_due(MAKER, group_id, PARENT, is_exact=False) for group_id in ids(50, seed=1))
     assert known.audited(MAKER, bytes(32), (0.1,) * 8, is_exact=False) == "weights_gone"
-    for group_id in ids(FIRST, seed=2):
-        assert known.is_doubted(MAKER)
+    for group_id in ids(NUM_PROBATION_GROUPS, seed=2):
+        assert known.is_flagged(MAKER)
         known.audited(MAKER, group_id, HONEST)
-    assert not known.is_doubted(MAKER)
+    assert not known.is_flagged(MAKER)
 
 
 def test_a_learner_that_passes_false_groups_is_found_and_its_word_is_void() -> None:
