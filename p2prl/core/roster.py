@@ -47,7 +47,7 @@ class Rosters:
         self._twins_path = path.with_name(f"{path.name}.twins")
         self._until: dict[str, int] = {}
         self._stopped: tuple[Set[str], Hash] = frozenset(), b""  # learners that others stopped, and where to go on from
-        self._named: Set[str] = frozenset()
+        self._listed_learners: Set[str] = frozenset()
         self._founders_start = b""  # also while the learners go on from another version
         self._read_at = 0  # change time of the file
         self.on_change: Callable[[], None] = lambda: None
@@ -64,7 +64,7 @@ class Rosters:
 
     def names(self, peer: str) -> bool:
         """Whether the founder named this learner, whose time may be over, or which others may have stopped."""
-        return peer in self._named
+        return peer in self._listed_learners
 
     def check(self, peer: str, act: str) -> None:
         """Raise BadRecord for an act that needs a learner, or Stale before the first roster has come."""
@@ -169,7 +169,7 @@ class Rosters:
         self.signed = twins[greatest][1]
         self.mark = greatest
         self._founders_start = roster.go_on_from
-        self._named = frozenset(learner.peer_id for learner in roster.learners)
+        self._listed_learners = frozenset(learner.peer_id for learner in roster.learners)
         self._use(roster)
         self.on_change()
         return RosterOutcome.TWIN if is_twin else RosterOutcome.NEW

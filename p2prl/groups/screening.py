@@ -1,6 +1,6 @@
 """Turn surplus rollouts into better batches: train on the groups whose rewards vary most. No I/O, no clock.
 
-A group's advantages, and so its gradient, grow with the spread of its rewards. `batch_selection.choose` first draws a batch blindly,
+A group's advantages, and so its gradient, grow with the spread of its rewards. `batch_selection` first draws a batch,
 without a look at rewards, lengths or arrival times. Further waiting groups then challenge those of the draw, and the losers
 are screened out. Each group competes once.
 

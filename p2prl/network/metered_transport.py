@@ -185,15 +185,15 @@ class MeteredTransport:
                 if self._up.rate and self.is_new(peer):
                     async with self._new_turn:
                         began = self._now()
-                        await self._take_up(part)
+                        await self._throttle_upload(part)
                         if self._up.rate and began - self._proven_at < IDLE_S:
                             await asyncio.sleep(began + NEWCOMER_ONE_IN * part / self._up.rate - self._now())
                 else:
-                    await self._take_up(part)
+                    await self._throttle_upload(part)
                     self._proven_at = self._now()
                 num_bytes -= part
 
-    async def _take_up(self, num_bytes: int) -> None:
+    async def _throttle_upload(self, num_bytes: int) -> None:
         rate = self._up.rate
         num_turns = max(1, round(num_bytes / max(TURN_BYTES, rate * TURN_S))) if rate else 1
         taken = 0

@@ -26,7 +26,7 @@ from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Prompt, Version
 from p2prl.rollout.engine_client import EngineClient, engine_child, was_killed
-from p2prl.rollout.sampler import Batch, PromptChoice, SampledGroup, Sampler, call_seed, in_work, next_batch
+from p2prl.rollout.sampler import Batch, PromptChoice, SampledGroup, Sampler, batch_limits, call_seed, next_batch
 from p2prl.runtime.paths import Home
 
 EVAL_BATCH = 64  # completions
@@ -93,7 +93,7 @@ class LocalRollouts:
 
     async def sample(self, count: int, seed: int) -> AsyncIterator[Shown]:
         """Yield `count` groups in order, as they come."""
-        size, at_once = in_work(self.engine.ready, self._recipe.sampling.group_size, 1.0)
+        size, at_once = batch_limits(self.engine.ready, self._recipe.sampling.group_size, 1.0)
         room = asyncio.Semaphore(at_once)
 
         async def batch(first: int) -> list[Shown]:

@@ -1,9 +1,9 @@
-"""The rollout loop: samples groups for the swarm, loads new heads, evaluates versions when it is its turn.
+"""The rollout loop: samples groups, loads new weights, and runs the evaluations assigned to this node.
 
-A counter is used once, even after kill -9. A new head is loaded at once, even within a completion, except during an
-evaluation. Of our groups, no more than the recipe and the leader's quota allow are being sampled or wait for
-the learner, so that none is sampled in vain. Where the learner has its turn on the GPU, completions in progress wait and
-none is lost.
+A group's counter (its sequence number on this worker) is never reused, even after kill -9. A new head (the latest model
+version) is loaded at once, even within a completion, except during an evaluation. The recipe and the quota set by the
+leader (the elected learner) cap our groups in flight, that is, being sampled or waiting for the learner, so that none
+is wasted. While the learner holds a shared GPU, completions in progress are suspended and none is lost.
 """
 
 import asyncio
@@ -35,11 +35,11 @@ from p2prl.rollout.sampler import Batch, PromptChoice, Sampler
 from p2prl.runtime.text import quote
 from p2prl.versions.store import Versions
 
-EVAL_COMPLETIONS = 4  # to each held-out prompt: their mean has half the sampling noise of one completion
-CROSS_CHECK_COMPLETIONS = 1  # of a learner that does not lead: enough to see a lie
+EVAL_COMPLETIONS = 4  # per held-out prompt: their mean has half the sampling noise of one completion
+CROSS_CHECK_COMPLETIONS = 1  # per prompt when another learner checks the leader: enough to detect a false score
 IDLE_S = 0.2
-MAX_FREE_VERSIONS = 32  # in one batch where sampling is not verifiable; a group can name 64
-MAX_NAMED = 100  # skipped prompts
+MAX_UNAUDITED_VERSIONS = 32  # in one batch where sampling is not verifiable; a group can name 64
+MAX_LOGGED_SKIPS = 100  # distinct skipped prompts that get a warning
 MAX_SKIPPED_IN_A_ROW = 64
 
 
@@ -55,7 +55,7 @@ class RolloutLoop:
         engine: ChildPort,
         environment: EnvironmentPort,
         threads: int,
-        turns: GpuLock,
+        gpu_lock: GpuLock,
     ) -> None:
         self._context = context
         self._versions = versions
@@ -65,21 +65,21 @@ class RolloutLoop:
         self._environment = environment
         self._evaluator = evaluator
         self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
-        self._gpu_lock = turns
-        self._engine.sleeps = turns.shared
+        self._gpu_lock = gpu_lock
+        self._engine.sleeps = gpu_lock.shared
         self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip)
-        self._skipped = set[int]()  # prompts that were named in the log
+        self._skipped = set[int]()  # indices of skipped prompts already logged
         self._num_skipped = 0  # since the last batch
         self._loading = asyncio.Lock()  # held while the engine's version changes, or must not
-        self._helpers: list[asyncio.Task[None]] = []  # that change the engine's version
+        self._background_tasks: list[asyncio.Task[None]] = []  # they change the engine's version
         self._generating: dict[asyncio.Task[None], int] = {}  # batches in progress, with their number of groups
         self._num_loads = 0
         self._loads_before: dict[asyncio.Task[None], int] = {}  # by batch in progress: `_num_loads` when it began
         self._loaded_at = -math.inf
-        self._max_versions = MAX_AUDITED_VERSIONS if context.recipe.sampling.is_verifiable else MAX_FREE_VERSIONS
-        self._batch_s = math.inf  # that the last batch took the engine
-        self._places = InFlightSlots(blake3(context.me.encode()).digest()[0] / 256)
-        self._heard_by = context.now() + 1.5 * REPEAT_S  # a leader, if there is one
+        self._max_versions = MAX_AUDITED_VERSIONS if context.recipe.sampling.is_verifiable else MAX_UNAUDITED_VERSIONS
+        self._batch_s = math.inf  # generation time of the last batch
+        self._in_flight_slots = InFlightSlots(blake3(context.me.encode()).digest()[0] / 256)
+        self._leader_deadline = context.now() + 1.5 * REPEAT_S  # any leader will have announced itself by then
         self.waiting = ""  # why nothing is sampled, for the status
         self.num_tokens = 0  # sampled since the start
 
@@ -96,15 +96,15 @@ class RolloutLoop:
                 await self._engine.start(ready.stop_ids, ready.pad_id)
                 if self._gpu_lock.shared and not self._engine.on_gpu:
                     self._gpu_lock.leave()
-                self._helpers = [asyncio.create_task(each()) for each in (self._follow_head, self._give_way)]
-                while self._context.pause.rest is None or self._generating:
+                self._background_tasks = [asyncio.create_task(each()) for each in (self._follow_head, self._yield_gpu)]
+                while self._context.pause.rest is None or self._generating:  # `rest`: the current pause
                     await self._step()
             except P2prlError as error:
                 self._engine.failed(error)
                 raise
             finally:
-                await end_tasks([*self._helpers, *self._generating])
-                self._helpers = []
+                await end_tasks([*self._background_tasks, *self._generating])
+                self._background_tasks = []
                 self._generating = {}
                 if self._gpu_lock.shared:  # its memory must be free before the learner comes
                     await self._engine.stop(END_S if self._context.pause.rest else None)
@@ -114,15 +114,17 @@ class RolloutLoop:
         pause = self._context.pause
         recipe = self._context.recipe
         group_size = recipe.sampling.group_size
-        size, at_once = sampler.in_work(self._engine.ready, group_size, self._batch_s)
-        await self._fewer_than(at_once)
+        size, max_batches = sampler.batch_limits(self._engine.ready, group_size, self._batch_s)
+        await self._wait_for_batches_below(max_batches)
         if pause.reason:
-            await self._fewer_than(1)
+            await self._wait_for_batches_below(1)
             self.waiting = pause.reason
             await asyncio.sleep(IDLE_S)
             return
-        if not await self._load_head() and self._has_most_versions():
-            await self._fewer_than(len(self._generating))  # a new batch would begin under ever older weights
+        if not await self._load_head() and self._at_version_limit():
+            await self._wait_for_batches_below(
+                len(self._generating)
+            )  # a new batch would begin under ever older weights
             return
         waiting = [row.has_advantage for row in self._groups.waiting()]
         num_waiting = num_places(waiting, recipe) + sum(self._generating.values())
@@ -134,7 +136,7 @@ class RolloutLoop:
             self._generating[task] = num_groups
         elif self._generating:
             self.waiting = ""
-            await self._fewer_than(len(self._generating))
+            await self._wait_for_batches_below(len(self._generating))
         else:
             is_full = num_waiting >= recipe.learner.max_in_flight
             self.waiting = "waiting_for_learner" if is_full else "resting_until_more_groups_are_needed"
@@ -148,7 +150,9 @@ class RolloutLoop:
 
     def _num_allowed(self, num_in_flight: int) -> int:
         """Return how many of our groups may be in flight now, for the learner to use them all."""
-        is_joining = self._groups.is_new_worker and not self._leadership.leader and self._context.now() < self._heard_by
+        is_joining = (
+            self._groups.is_new_worker and not self._leadership.leader and self._context.now() < self._leader_deadline
+        )
         if is_joining or self._leadership.is_far_ahead():
             return 0
         quota = self._leadership.quota()
@@ -156,14 +160,14 @@ class RolloutLoop:
         learner = self._context.recipe.learner
         is_screened = not (self._groups.is_new_worker or self._leadership.leads) and bool(self._leadership.leader)
         allowed = min(allowed, learner.max_quota if is_screened else learner.max_in_flight)
-        if not self._groups.is_new_worker:  # new keys wait in a queue of their own, which is no delay of the network
+        if not self._groups.is_new_worker:  # new workers wait in a separate queue, which is not network latency
             allowed *= self._groups.outcomes.stretch(self._batch_s if math.isfinite(self._batch_s) else 0.0)
-        return self._places.now(allowed, num_in_flight, self._context.now())
+        return self._in_flight_slots.now(allowed, num_in_flight, self._context.now())
 
-    async def _fewer_than(self, number: int) -> None:
-        """Wait until fewer than `number` batches are in work; raises what a batch or a helper raised."""
+    async def _wait_for_batches_below(self, number: int) -> None:
+        """Wait until fewer than `number` batches are in flight. Re-raises errors of batches and background tasks."""
         while True:
-            ended = [task for task in (*self._helpers, *self._generating) if task.done()]
+            ended = [task for task in (*self._background_tasks, *self._generating) if task.done()]
             for task in ended:
                 self._generating.pop(task, None)
             failures = [failure for task in ended if (failure := task.exception())]  # all are read, one is raised
@@ -171,12 +175,12 @@ class RolloutLoop:
                 raise failures[0]
             if len(self._generating) < number:
                 return
-            # A helper without a GPU ends at once: waiting for it too would keep the event loop busy.
-            running = [task for task in (*self._helpers, *self._generating) if not task.done()]
+            # Without a GPU, `_yield_gpu` ends at once: waiting for it too would keep the event loop busy.
+            running = [task for task in (*self._background_tasks, *self._generating) if not task.done()]
             await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
 
-    async def _give_way(self) -> None:
-        """Leave the GPU when the learner asks for it, and go on with the newest head."""
+    async def _yield_gpu(self) -> None:
+        """Release the GPU when the learner asks for it, then resume with the newest head."""
         while self._engine.on_gpu:
             await self._gpu_lock.asked.wait()
             async with self._loading:
@@ -199,12 +203,12 @@ class RolloutLoop:
             if self._engine.alive and self._engine.version is not None:
                 if self._engine.version == head:
                     return True
-                if self._has_most_versions() or self._has_just_loaded():
+                if self._at_version_limit() or self._has_just_loaded():
                     return False
             await self._load(head)
             return True
 
-    def _has_most_versions(self) -> bool:
+    def _at_version_limit(self) -> bool:
         """Whether a running batch may take no further version: each costs an audit a forward pass, and a state on disk."""
         began = min((self._loads_before[task] for task in self._generating if not task.done()), default=self._num_loads)
         return self._num_loads - began + 1 >= self._max_versions
@@ -248,7 +252,7 @@ class RolloutLoop:
     def _on_skip(self, prompt: Prompt, why: str) -> None:
         log = self._context.log
         fix = "shorten the prompts or sampling.max_new_tokens, or take a model with a longer context"
-        if prompt.index not in self._skipped and len(self._skipped) < MAX_NAMED:
+        if prompt.index not in self._skipped and len(self._skipped) < MAX_LOGGED_SKIPS:
             self._skipped.add(prompt.index)
             log.warning("a prompt is skipped", why=why, fix=fix)
         self._num_skipped += 1
@@ -271,7 +275,7 @@ class RolloutLoop:
         made_at = context.unix()
         groups = list[Group]()
         for sampled, result in batch.groups:
-            if result.refused:  # too slow, or not as it says: receivers would come to the same
+            if result.refused:  # too slow to score, or inconsistent: receivers would reject it too
                 context.log.warning("a group was left out", why=result.details[0])
                 continue
             parts = (sampled.choice, sampled.prompt, sampled.completions, sampled.versions)
@@ -304,19 +308,19 @@ class RolloutLoop:
             (CROSS_CHECK_COMPLETIONS, 0) if is_cross_check else (EVAL_COMPLETIONS, len(self._context.recipe.eval.sets))
         )
         if head.version != self._engine.version:
-            await self._fewer_than(1)  # no completion goes on with older weights
+            await self._wait_for_batches_below(1)  # no completion goes on with older weights
         try:
             async with self._loading:  # all of it under one version
                 if head.version != self._engine.version:
                     await self._load(head.version)
                 batches = await self._complete_from(HELD_OUT_FROM, num_completions)
                 reward, error = _score(batches)
-                sets = [await self._score_set(place) for place in range(num_sets)]
+                sets = [await self._score_set(set_index) for set_index in range(num_sets)]
                 private = await self._score_private()
         except P2prlError as error:
             log.warning("evaluation failed", why=str(error)[:200])
             return
-        seen = [reward for of_prompt in _rewards(batches) for reward in of_prompt]
+        seen = [reward for prompt_rewards in _rewards(batches) for reward in prompt_rewards]
         await self._evaluator.tried(trial, Score(reward, error, tuple(sets)), (min(seen), max(seen)), private)
         log.info("evaluated", version=str(head.version), reward=round(reward, 4), standard_error=round(error, 4))
         try:
@@ -329,7 +333,7 @@ class RolloutLoop:
 
     async def _evaluate_average(self, trial: Trial) -> None:
         """Score the mean weights of the last versions. The next `_step` loads the head again before it samples."""
-        await self._fewer_than(1)  # no completion goes on with weights that are no version
+        await self._wait_for_batches_below(1)  # no completion goes on with averaged weights
         async with self._evaluator.average(trial) as (path, name), self._loading:
             await self._engine.load(path, name)
             reward, _ = _score(await self._complete_from(HELD_OUT_FROM, EVAL_COMPLETIONS))
@@ -342,14 +346,14 @@ class RolloutLoop:
             return None
         return Score(*_score(await self._complete(indices, CROSS_CHECK_COMPLETIONS)))
 
-    async def _score_set(self, place: int) -> float | None:
+    async def _score_set(self, set_index: int) -> float | None:
         """Return the mean reward on one of the recipe's sets; None, and a notice, if it can't be evaluated."""
         log = self._context.log
-        code = f"eval_set_{place + 1}"
+        code = f"eval_set_{set_index + 1}"
         try:
-            reward, _ = _score(await self._complete_from(SETS_FROM + place * SET_SIZE, EVAL_COMPLETIONS))
+            reward, _ = _score(await self._complete_from(SETS_FROM + set_index * SET_SIZE, EVAL_COMPLETIONS))
         except P2prlError as error:
-            title = self._context.recipe.eval.sets[place].title
+            title = self._context.recipe.eval.sets[set_index].title
             text = f"this node can't score versions on the evaluation set {quote(title)}: {str(error)[:200]}"
             log.notice(code, text, "fix it and start the node again; all the rest goes on without it")
             return None

@@ -67,13 +67,13 @@ def requests_at_once(batch_s: float) -> int:
     return 2 if batch_s < SHORT_BATCH_S else 1
 
 
-def in_work(ready: Ready, group_size: int, batch_s: float) -> tuple[int, int]:
-    """Return (groups of a batch, batches in flight) for such engines."""
+def batch_limits(ready: Ready, group_size: int, batch_s: float) -> tuple[int, int]:
+    """Return (groups per batch, maximum batches in flight) for the engines that `ready` describes."""
     if ready.num_answers == 0:
         return GROUPS_PER_BATCH, ready.num_engines * requests_at_once(batch_s)
     num_groups = max(1, ready.num_answers // group_size)
     size = -(-num_groups // BATCHES)
-    return size, ready.num_engines * (-(-num_groups // size) + 1)  # one more waits at the door
+    return size, ready.num_engines * (-(-num_groups // size) + 1)  # plus one queued batch per engine
 
 
 def next_batch(

@@ -1,7 +1,7 @@
 """`p2prl track`: show a swarm's training in W&B, trackio or TensorBoard.
 
-Invariants: this is a process of its own, so a tracker that hangs costs the node nothing. What the tracker has already
-decides what it gets, so that after an outage nothing is missing and nothing is there twice.
+Invariants: this is a process of its own, so a tracker that hangs costs the node nothing. It resumes after the
+tracker's last step, so an outage neither drops nor duplicates a step.
 """
 
 from time import sleep
@@ -18,9 +18,9 @@ from p2prl.telemetry.figures import FIGURES, values
 from p2prl.telemetry.status import Status, StepRow
 
 POLL_S = 5.0
-RETRY_S = 60.0  # after a fault of the tracker
-MAX_ROWS = 1000  # of one reply of the node
-NODE_FIGURES = {each.name for each in FIGURES if each.source.startswith("rates.") or each.name == "peers"}
+RETRY_S = 60.0  # after a tracker error
+MAX_ROWS = 1000  # steps per request to the node
+NODE_METRICS = {each.name for each in FIGURES if each.source.startswith("rates.") or each.name == "peers"}
 
 
 @click.command()
@@ -48,7 +48,7 @@ def track(ctx: click.Context, kind: str, project: str, once: bool) -> None:
                 return
         except P2prlError:
             raise
-        except Exception as error:  # noqa: BLE001  # of another project's client: any kind
+        except Exception as error:  # noqa: BLE001  # a third-party client may raise anything
             if once:
                 raise P2prlError(f"{kind} failed: {error}. What it has stays; run this again later") from None
             echo(f"{kind} failed and is tried again in {RETRY_S:.0f} s: {error}", err=True)
@@ -56,7 +56,7 @@ def track(ctx: click.Context, kind: str, project: str, once: bool) -> None:
 
 
 def run_of(home: Home, project: str) -> Run:
-    """Return the run of the home's swarm, one for each node: two of them may have one account."""
+    """Return this node's tracker run. Each node has its own, because two nodes may share an account."""
     from p2prl.node.node import open_identity
     from p2prl.node.stored_versions import read_versions
 
@@ -72,17 +72,17 @@ def follow(home: Home, tracker: Tracker, once: bool) -> None:
     recipe = home.last_recipe.read_bytes()
     last = tracker.last_step
     rows = all_steps(home)
-    node = {}
+    node_metrics = {}
     while True:
         for row in rows:
             if row.step > last:
-                tracker.log(row.step, row.at, figures_of(row) | (node if row is rows[-1] else {}))
+                tracker.log(row.step, row.at, step_metrics(row) | (node_metrics if row is rows[-1] else {}))
                 last = row.step
         if once:
             echo(f"sent all training steps up to {last}")
             return
         sleep(POLL_S)
-        rows, node = newest_steps(home)
+        rows, node_metrics = newest_steps(home)
         if home.last_recipe.read_bytes() != recipe:
             return
         if rows and rows[0].step > last + 1:  # the node does not remember that many
@@ -90,7 +90,7 @@ def follow(home: Home, tracker: Tracker, once: bool) -> None:
 
 
 def all_steps(home: Home) -> list[StepRow]:
-    """Return the steps of all versions that the home knows, the oldest first."""
+    """Return the steps of all model versions recorded in the node's home directory, oldest first."""
     from p2prl.node.stored_versions import read_versions
     from p2prl.versions.chain.credit import step_row
 
@@ -98,22 +98,22 @@ def all_steps(home: Home) -> list[StepRow]:
 
 
 def newest_steps(home: Home) -> tuple[list[StepRow], dict[str, float]]:
-    """Return the last steps that the running node saw, and its own figures; nothing while there is none."""
+    """Return the running node's latest steps and its own metrics; both are empty if it does not respond."""
     try:
         daemon = Daemon.find(home)
-        now = values(daemon.read("/api/v1/status", Status))
+        current = values(daemon.read("/api/v1/status", Status))
         return daemon.read("/api/v1/steps", list[StepRow], limit=MAX_ROWS), {
-            f"node/{name}": value for name, value in now.items() if name in NODE_FIGURES
+            f"node/{name}": value for name, value in current.items() if name in NODE_METRICS
         }
-    except P2prlError:  # it is stopped, or busy: the next round asks again
+    except P2prlError:  # it is stopped, or busy: the next poll retries
         return [], {}
 
 
-def figures_of(row: StepRow) -> dict[str, float]:
-    """Return a step's values under names that trackers group by their first part."""
-    found = {
+def step_metrics(row: StepRow) -> dict[str, float]:
+    """Return a step's metrics, prefixed with `train/` or `eval/` so that trackers group them."""
+    metrics = {
         f"eval/{name[5:]}" if name.startswith("eval_") else f"train/{name}": value
         for name, value in row.metrics.items()
     }
     reward = {} if row.reward_mean is None else {"train/reward": row.reward_mean}
-    return found | reward | {"train/groups": float(row.num_groups)}
+    return metrics | reward | {"train/groups": float(row.num_groups)}

@@ -21,10 +21,10 @@ class Run(msgspec.Struct, frozen=True):
 
 
 class Tracker(Protocol):
-    last_step: int  # the newest one that it had when it was opened; below 0: none
+    last_step: int  # the last step logged before it was opened; negative if none
 
-    def log(self, step: int, at: float, values: Mapping[str, float], /) -> None: ...  # `at` is unix seconds
-    def close(self) -> None: ...  # sends what is still on its way
+    def log(self, step: int, timestamp: float, values: Mapping[str, float], /) -> None: ...  # Unix time
+    def close(self) -> None: ...  # flushes pending metrics
 
 
 class Wandb:
@@ -38,8 +38,8 @@ class Wandb:
         )
         self.last_step = self._run.step - 1
 
-    def log(self, step: int, at: float, values: Mapping[str, float]) -> None:
-        self._run.log({**values, "published_at": at}, step=step)
+    def log(self, step: int, timestamp: float, values: Mapping[str, float]) -> None:
+        self._run.log({**values, "published_at": timestamp}, step=step)
 
     def close(self) -> None:
         self._run.finish()
@@ -59,8 +59,8 @@ class Trackio:
         )
         self.last_step = self._run._next_step - 1
 
-    def log(self, step: int, at: float, values: Mapping[str, float]) -> None:
-        self._run.log({**values, "published_at": at}, step=step)
+    def log(self, step: int, timestamp: float, values: Mapping[str, float]) -> None:
+        self._run.log({**values, "published_at": timestamp}, step=step)
 
     def close(self) -> None:
         self._run.finish()
@@ -75,13 +75,13 @@ class TensorBoard:
 
         folder = f"{run.project}/{run.name}"
         self._writer = SummaryWriter(folder)
-        known = EventAccumulator(folder, size_guidance={"scalars": 1}).Reload()
-        newest = [known.Scalars(name)[-1].step for name in known.Tags()["scalars"]]
+        events = EventAccumulator(folder, size_guidance={"scalars": 1}).Reload()
+        newest = [events.Scalars(name)[-1].step for name in events.Tags()["scalars"]]
         self.last_step = max(newest, default=-1)
 
-    def log(self, step: int, at: float, values: Mapping[str, float]) -> None:
+    def log(self, step: int, timestamp: float, values: Mapping[str, float]) -> None:
         for name, value in values.items():
-            self._writer.add_scalar(name, value, step, walltime=at)
+            self._writer.add_scalar(name, value, step, walltime=timestamp)
         self._writer.flush()
 
     def close(self) -> None:

@@ -17,8 +17,9 @@ from p2prl.runtime.paths import Home
 DAY_S = 86400
 DAYS = 90
 KEY_HELP = "The founder's key. Default: in this node's home. On a stick, it can stay offline."
+DAYS_HELP = "Days until the learners' permission to train expires (or the swarm card does)."
 key_option = click.option("--key", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help=KEY_HELP)
-days_option = click.option("--days", type=click.IntRange(1, 3650), default=DAYS, show_default=True, help="Their time.")
+days_option = click.option("--days", type=click.IntRange(1, 3650), default=DAYS, show_default=True, help=DAYS_HELP)
 recipe_option = click.option("--recipe", "name", metavar="NAME", help="The swarm's recipe. Default: the last one run.")
 
 

@@ -95,7 +95,7 @@ def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:
 def refuse_foreign_code(name: str, params: Mapping[str, Any]) -> None:
     """Raises ConfigError if the name or a parameter leads to a module that was not made for verifiers, or to a file."""
     made = {entry[0] for entry in entries(())}
-    for key, value in (("id", name), *_named(params)):
+    for key, value in (("id", name), *_nested_items(params)):
         if key in ("fn", "system_prompt") and value:
             raise ConfigError(
                 f"environment verifiers:{quote(name)}: its parameter {key} = {quote(value)} names a function or a file of "
@@ -107,12 +107,12 @@ def refuse_foreign_code(name: str, params: Mapping[str, Any]) -> None:
             raise ConfigError(f"there is no package {quote(value)} made for verifiers here; {hint}")
 
 
-def _named(value: Any) -> Iterator[tuple[str, Any]]:
+def _nested_items(value: Any) -> Iterator[tuple[str, Any]]:
     """Yield every key of nested parameters with its value."""
     inner = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, list) else ()
     for key, each in inner:
         yield str(key), each
-        yield from _named(each)
+        yield from _nested_items(each)
 
 
 def _comes_with_verifiers(module: str) -> bool:
