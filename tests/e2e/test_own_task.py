@@ -94,7 +94,7 @@ def test_a_friend_generates_for_a_founders_reward_without_running_it(make_node, 
     )
     assert report["num_prompts"] == report["difference"]["num_prompts"] == 20
     assert report["difference"]["reward"] == pytest.approx(report["reward"] - report["against"]["reward"])
-    p2prl(founder.home, "export", "exported")
+    p2prl(founder.home, "export", "exported", "--version", step)
     exported = json.loads(p2prl(founder.home, "eval", "sums.toml", "--weights", "exported", "--greedy", "--json"))
     assert exported["reward"] == report["reward"]
 
