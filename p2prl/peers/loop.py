@@ -156,7 +156,7 @@ class PeersLoop:
 
     def _has_neighbours(self) -> bool:
         """Whether this node needs no further peers. A voter must meet every other voter."""
-        return not self._context.rosters.may_learn(self._context.me) and len(self._met) >= neighbours.NUM
+        return not self._context.rosters.may_learn(self._context.me) and len(self._met) >= neighbours.NUM_NEIGHBOURS
 
     async def dial(self) -> None:
         """Try every known address; `reports` say what became of each."""
@@ -233,7 +233,9 @@ class PeersLoop:
         live = self._peers.live()
         self._offsets = {peer: offset_s for peer, offset_s in self._offsets.items() if peer in live}
         if context.rosters.may_learn(context.me):
-            newest = list(self._offsets.items())[-neighbours.NUM :]  # voters answer in each round, others rarely
+            newest = list(self._offsets.items())[
+                -neighbours.NUM_NEIGHBOURS :
+            ]  # voters answer in each round, others rarely
             self._offsets = {peer: each for peer, each in newest if not context.rosters.may_learn(peer)}
             greeted = self._voters_to_greet(connected - known)
         else:

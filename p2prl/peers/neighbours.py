@@ -1,32 +1,37 @@
-"""Choose the peers that a node calls in each round if it does not vote: a few neighbours, one after the other.
+"""Choose the peers that a non-voting node pings in each round of `PeersLoop`: a few neighbours, in rotation.
 
-In a large swarm, calls to all peers would cost a node more than its work. Each neighbour is called often enough to count as
-live, and one that is gone is replaced by another peer, chosen at random. Learners are neighbours only where others are few:
-all nodes join through them, and hear of them anyway.
+In a large swarm, pinging all peers would cost a node more than its work. Each neighbour is pinged often enough to count as
+live, and one that is gone is replaced by a random peer. Learners are neighbours only where workers are few, to spare them:
+all nodes join through them, and get their gossip anyway.
 """
 
 import random
 from collections.abc import Collection, Set
 
-NUM = 6
-EVERY = 2  # rounds between two calls, so each neighbour is called every 24 s
-TRIED = 3  # new peers in a round
+NUM_NEIGHBOURS = 6
+PING_EVERY = 2  # rounds between two pings, so each neighbour gets one every 24 s
+MAX_CANDIDATES = 3  # possible new neighbours that are tried in one round
 
 
 def to_call(
-    met: Collection[str],
+    greeted: Collection[str],
     live: Set[str],
     others: Set[str],
     round_number: int,
-    source: random.Random,
+    rng: random.Random,
     learners: Set[str] = frozenset(),
 ) -> tuple[str, ...]:
-    known = sorted((peer for peer in met if peer in live), key=learners.__contains__)
-    near = known[:NUM]
-    is_off = round_number % EVERY > 0
-    new = sorted(others - {*near} - learners) if sum(peer not in learners for peer in near) < NUM else []
-    if new and not (near and is_off):  # in between, those that answer are called, as the new ones may all be gone
-        return tuple(source.sample(new, min(TRIED, len(new))))
-    if not near or (is_off and not new):
+    """Return this round's peers. Neighbours are the live ones of `greeted`; missing ones are recruited from `others`."""
+    workers_first = sorted((peer for peer in greeted if peer in live), key=learners.__contains__)
+    neighbours = workers_first[:NUM_NEIGHBOURS]
+    workers = others - learners
+    needs_learners = not neighbours or len(workers) < NUM_NEIGHBOURS
+    has_vacancy = sum(peer not in learners for peer in neighbours) < NUM_NEIGHBOURS
+    candidates = sorted((others if needs_learners else workers) - {*workers_first}) if has_vacancy else []
+    is_odd_round = round_number % PING_EVERY > 0
+    # Recruiting alternates with pinging the neighbours, as the candidates may all be gone.
+    if candidates and not (neighbours and is_odd_round):
+        return tuple(rng.sample(candidates, min(MAX_CANDIDATES, len(candidates))))
+    if not neighbours or (is_odd_round and not candidates):
         return ()
-    return (near[round_number // EVERY % len(near)],)
+    return (neighbours[round_number // PING_EVERY % len(neighbours)],)

@@ -80,7 +80,7 @@ class RecordExchange:
             return min(self._read_pause_s, READ_S)
         if context.rosters.may_learn(context.me):
             return self._read_pause_s
-        least = RARELY if len(self._peers.live()) >= neighbours.NUM else 1.0
+        least = RARELY if len(self._peers.live()) >= neighbours.NUM_NEIGHBOURS else 1.0
         return self._read_pause_s * max(least, _place(context.me) * self._peers.num_members() / MAX_LISTED)
 
     def _is_listed(self) -> bool:
