@@ -24,7 +24,7 @@ WHY = {  # code of a reason to wait -> words; those of a `Rest` say more
     "draining": "it finishes its work before it stops",
     "disk_full": "the disk is full",
     "waiting_for_learner": "enough rollouts are queued for the learner",
-    "resting_until_more_groups_are_needed": "the swarm generates more rollouts than the learner can use",
+    "resting_until_more_groups_are_needed": "the learner takes no more rollouts from this machine for now",
     "catching_up": "its model is too old for the learner until it has downloaded newer versions",
     "evaluating": "the learner has enough rollouts for now",
 }

@@ -152,9 +152,10 @@ def _rates(stores: Stores, rates: Rates) -> status.RateStatus:
 
 
 def _given(stores: Stores, num_tokens: int) -> status.GivenStatus:
+    num_used = stores.groups.outcomes.num_trained + stores.groups.outcomes.num_screened_out
     return status.GivenStatus(
         groups=stores.groups.counts.groups,
-        admitted=stores.groups.counts.admitted,
+        admitted=max(stores.groups.counts.admitted, num_used),  # the leader's verdicts come late, or get lost
         trained=stores.groups.outcomes.num_trained,
         refused=dict(stores.groups.counts.refused),
         waiting=stores.groups.num_own_waiting(),

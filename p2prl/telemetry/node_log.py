@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from p2prl.errors import PeerError
+from p2prl.errors import OverQuota, PeerError, Unreachable
 from p2prl.network.faults import ORDINARY, Faults
 from p2prl.runtime.clock import Clock
 from p2prl.runtime.program import as_typed
@@ -52,6 +52,8 @@ class NodeLog:
 
     def blame(self, error: PeerError, peer: str = "") -> None:
         """Count a peer's fault. `peer` is used when the error names none."""
+        if isinstance(error, OverQuota) and error.peer:  # the peer rate-limits this node, which is its right
+            error = Unreachable(str(error), peer=error.peer)
         peer = error.peer or peer
         if self.faults.count(error.code, peer, self._clock.monotonic()):
             level = "debug" if error.code in ORDINARY else "warning"

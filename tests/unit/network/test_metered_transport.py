@@ -13,6 +13,8 @@ from p2prl.network.limits import BURST_S, MAX_WAIT_S, REQUESTS_PER_S
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import MAX_ITEM_BYTES, Traffic
 from p2prl.runtime.clock import LoopClock
+from p2prl.telemetry.events import Ring
+from p2prl.telemetry.node_log import NodeLog
 from tests.sim.memory_transport import Conditions, MemoryNetwork
 
 QUICK = Conditions(latency_s=0.001, jitter_s=0.0)
@@ -48,6 +50,22 @@ async def drain(node: MeteredTransport, peer: str, number: int) -> int:
 
 def now() -> float:
     return asyncio.get_running_loop().time()
+
+
+def test_a_rate_limit_counts_against_the_caller_and_not_against_the_server():
+    async def program():
+        server, caller = await swarm("server", "caller")
+        server.serve("echo", echo)
+        log = NodeLog(LoopClock(), Ring(), lambda level, event, values: None)
+        server.on_fault = lambda peer, error: log.blame(error, peer)
+        calls = (caller.call("server", "echo", b"x", timeout_s=60.0) for _ in range(2 * MAX_AT_ONCE))
+        refusals = [reply for reply in await asyncio.gather(*calls, return_exceptions=True) if reply != b"x"]
+        for error in refusals:
+            log.blame(error, "server")
+        assert log.faults.of("caller") == len(refusals) > 0
+        assert log.faults.of("server") == 0
+
+    virtual(program)
 
 
 def test_a_peer_that_asks_too_often_is_refused_and_reported_and_others_are_served():
