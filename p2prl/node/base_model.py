@@ -1,6 +1,6 @@
-"""Prepare version 0 of the recipe's model on this disk, and check it against the recipe.
+"""Download and convert the recipe's base model (version 0), and check its hashes against the recipe.
 
-A child process does the work, and tries the recipe's objective where that needs torch.
+A child process does the work, and validates the recipe's objective where that needs torch.
 """
 
 import asyncio
@@ -16,12 +16,12 @@ from p2prl.recipe.presets import DEFAULT_OBJECTIVE
 from p2prl.runtime.paths import Home
 
 _PREPARE = "p2prl.node.prepare_process"
-_KNOWN = ("gepo_vcpo", "gepo")  # these work with default options, so that torch is not needed to try them
+_BUILTIN_OBJECTIVES = ("gepo_vcpo", "gepo")  # these work with default options, so that torch is not needed to try them
 _FAILURES: dict[int, type[P2prlError]] = {kind.exit_code: kind for kind in (PreflightFailed, HubUnreachable)}
 
 
 class PreparedModel(msgspec.Struct, frozen=True):
-    """`source` names the commit of a Hub model. `files` is as in the recipe; "" where it was not needed."""
+    """`source` names the commit of a Hub model. `files` is the hash of its file list; "" where it was not needed."""
 
     source: str
     weights: Path
@@ -40,9 +40,11 @@ async def prepare_base(
     objective = recipe.objective
     wanted = recipe.model
     is_default = all(getattr(objective, key) == value for key, value in DEFAULT_OBJECTIVE.items())
-    plain = (is_default or (objective.name in _KNOWN and not objective.options)) and objective.prox == "none"
-    trial = "" if plain or not learns else recipe.model_dump_json(by_alias=True)
-    model = await prepare_model(wanted.source, home, progress, trial, "runs" * runs)
+    is_known_to_work = (
+        is_default or (objective.name in _BUILTIN_OBJECTIVES and not objective.options)
+    ) and objective.prox == "none"
+    recipe_to_check = "" if is_known_to_work or not learns else recipe.model_dump_json(by_alias=True)
+    model = await prepare_model(wanted.source, home, progress, recipe_to_check, "runs" if runs else "")
     if model.source != wanted.source:
         raise ConfigError(f'the recipe {recipe.name} names no commit of its model: write source = "{model.source}"')
     if model.hash != wanted.hash:

@@ -14,12 +14,12 @@ from p2prl.node.stores import Stores
 from p2prl.records import Hash
 from p2prl.runtime.text import quote
 
-LOOK_S = 2.0
-BEHIND_S = 20.0  # too far behind, before it is a problem: every node is when it joins
-PATIENCE_S = 120.0  # without a group in a version, at least
-PATIENCE_VERSIONS = 10
+POLL_S = 2.0
+BEHIND_S = 20.0  # grace period for being too far behind, as every node is when it joins
+PATIENCE_S = 120.0  # a node is told when none of its groups was trained on for this long,
+PATIENCE_VERSIONS = 10  # or for the duration of this many steps, whichever is longer
 FIRST_VERSION_S = 1800.0  # while the time of a version is not known
-MAX_READ = 64  # new versions in one look
+MAX_READ = 64  # new versions in one update
 CODES = ("behind", "quarantined", "groups_lost", "groups_wait")
 
 SLOW_CONNECTION = "raise or remove swarm.down and swarm.up if you set them, or use a faster connection"
@@ -48,7 +48,7 @@ class Problem(NamedTuple):
 class Facts(NamedTuple):
     """All that the problems follow from. Durations count only while the node is at work."""
 
-    max_age: int
+    max_age: int  # the greatest staleness that the learner accepts, in versions
     patience_s: float
     behind: int = 0  # versions
     too_far_s: float = 0.0  # since it is more than `max_age` behind
@@ -58,7 +58,7 @@ class Facts(NamedTuple):
     untrained_s: float = 0.0  # since a group of it was in a version
     waiting_s: float = 0.0  # the same, while groups of it have been waiting
     unadmitted_s: float = 0.0  # since the leader admitted one
-    headless_s: float = 0.0  # since it got a new version
+    since_new_version_s: float = 0.0  # since it got a new version
 
 
 def find(facts: Facts) -> dict[str, Problem]:
@@ -75,24 +75,24 @@ def find(facts: Facts) -> dict[str, Problem]:
     losses = Counter({reason: num for reason, num in facts.recent.items() if reason not in (TRAINED, SCREENED_OUT)})
     is_mostly_lost = 2 * losses.total() > facts.recent.total()
     if facts.num_lost_in_a_row and (is_mostly_lost or facts.untrained_s > facts.patience_s):
-        return {"groups_lost": _lost(losses, facts.recent.total())}
+        return {"groups_lost": _explain_losses(losses, facts.recent.total())}
     if facts.waiting_s > facts.patience_s:
-        return {"groups_wait": _waits(facts)}
+        return {"groups_wait": _explain_wait(facts)}
     return {}
 
 
-def _lost(losses: Counter[str], num_recent: int) -> Problem:
+def _explain_losses(losses: Counter[str], num_recent: int) -> Problem:
     ((reason, _),) = losses.most_common(1)
     why = WHY.get(reason, f"The leader says {quote(reason)}.")
     text = f"{losses.total()} of this node's last {num_recent} groups were not trained on. The usual reason: {why}"
     return Problem(text.removesuffix("."), REMEDIES.get(reason, CHECK_ENGINE))
 
 
-def _waits(facts: Facts) -> Problem:
+def _explain_wait(facts: Facts) -> Problem:
     since = f"no group of this node is known to be trained on for {facts.waiting_s / 60:.0f} minutes"
-    if facts.behind and facts.headless_s > facts.patience_s:
+    if facts.behind and facts.since_new_version_s > facts.patience_s:
         return Problem(f"{since}: it is {facts.behind} versions behind, and gets no newer one", SLOW_CONNECTION)
-    if facts.headless_s > facts.patience_s:
+    if facts.since_new_version_s > facts.patience_s:
         return Problem(f"{since}: the swarm makes no new version", "the leader's owner should run `p2prl doctor`")
     if facts.unadmitted_s > facts.patience_s:
         return Problem(f"{since}: they don't reach the leader, or reach it slowly", SLOW_CONNECTION)
@@ -108,14 +108,14 @@ CLEARLY_SOLVED = 0.9  # below this mean reward, the best that the model finds ma
 
 
 class Standstill:
-    """Says so when the completions of each prompt have had equal rewards for long: such groups have no gradient."""
+    """Warns when the completions of each prompt have had equal rewards for long: such groups have no gradient."""
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._learned_at = context.now() - STANDSTILL_S + START_S
         self._num_equal = 0
 
-    def made(self, metrics: Mapping[str, float], num_groups: int) -> None:
+    def on_version(self, metrics: Mapping[str, float], num_groups: int) -> None:
         """Take the metrics of a new version."""
         now = self._context.now()
         log = self._context.log
@@ -139,25 +139,25 @@ class Standstill:
 
 
 class Contribution:
-    """Keeps the notices up to date."""
+    """Gathers the `Facts` periodically, and shows the problems that follow from them in the node's status."""
 
     def __init__(self, stores: Stores) -> None:
         self._stores = stores
         self._standstill = Standstill(stores.context)
         self._head_id: Hash = stores.versions.head_id
-        self._rested_at = self._near_at = self._idle_at = self._moved_at = stores.context.now()
+        self._paused_at = self._caught_up_at = self._idle_at = self._head_changed_at = stores.context.now()
 
     async def run(self) -> None:
         while True:
-            self.look()
-            await asyncio.sleep(LOOK_S)
+            self.update()
+            await asyncio.sleep(POLL_S)
 
-    def look(self) -> None:
+    def update(self) -> None:
         context = self._stores.context
-        self._take_versions()
+        self._read_new_versions()
         is_explained = context.pause.reason or {NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys()
         if is_explained or not context.generates:
-            self._rested_at = self._near_at = context.now()
+            self._paused_at = self._caught_up_at = context.now()
             problems = {}
         else:
             problems = find(self._facts())
@@ -167,12 +167,12 @@ class Contribution:
             else:
                 context.log.clear(code)
 
-    def _take_versions(self) -> None:
+    def _read_new_versions(self) -> None:
         versions = self._stores.versions
         new = takewhile(lambda each: each[0] != self._head_id, islice(versions.history(), MAX_READ))
         for _, manifest in reversed(list(new)):
-            self._standstill.made(manifest.metrics, len(manifest.group_ids))
-            self._moved_at = self._stores.context.now()
+            self._standstill.on_version(manifest.metrics, len(manifest.group_ids))
+            self._head_changed_at = self._stores.context.now()
         self._head_id = versions.head_id
 
     def _facts(self) -> Facts:
@@ -180,22 +180,22 @@ class Contribution:
         now = stores.context.now()
         outcomes = stores.groups.outcomes
         if not stores.leadership.is_far_ahead():
-            self._near_at = now
+            self._caught_up_at = now
         if not stores.groups.num_own_waiting():
             self._idle_at = now
-        trained_at = max(outcomes.used_at, self._rested_at)
+        trained_at = max(outcomes.used_at, self._paused_at)
         return Facts(
             max_age=stores.context.recipe.learner.max_age,
             patience_s=self._patience_s(),
             behind=stores.leadership.newest.step - stores.versions.head.step,
-            too_far_s=now - self._near_at,
+            too_far_s=now - self._caught_up_at,
             is_quarantined=outcomes.quarantined_by == stores.leadership.leader != "",
             recent=outcomes.recent(),
             num_lost_in_a_row=outcomes.num_lost_in_a_row,
             untrained_s=now - trained_at,
             waiting_s=now - max(trained_at, self._idle_at),
             unadmitted_s=now - max(outcomes.admitted_at, self._idle_at),
-            headless_s=now - self._moved_at,
+            since_new_version_s=now - self._head_changed_at,
         )
 
     def _patience_s(self) -> float:

@@ -51,6 +51,7 @@ class Control:
         self.next_swarm = ""  # the one to join after this node's end
 
     def _earlier_swarms(self) -> list[Versions]:
+        """Return the stored versions of the recipes that this run had before the current one."""
         context = self._context
         return [
             versions_of(context.home, link.parent, link.record.parent)
@@ -86,7 +87,7 @@ class Control:
 
     def weights(self) -> status.WeightsReport:
         report = snapshot.weights_report(self._stores)
-        best = snapshot.best_here(
+        best = snapshot.best_on_disk(
             report.versions, self._stores.versions.base.step, find_best(self._context.home.states)
         )
         return msgspec.structs.replace(report, best=best)
@@ -97,6 +98,7 @@ class Control:
     async def answers(
         self, order: str, step: int | None, peer: str, task: str, limit: int, beside: int | None
     ) -> Reading:
+        """Return sample completions of a version, compared with those of version `beside` if that is given."""
         samples = self.find_samples()
         if samples and beside is not None:
             return await samples.compare(step, beside, task, limit)
@@ -109,6 +111,7 @@ class Control:
         return self._context.pause.report()
 
     def limit(self, changes: dict[str, str]) -> None:
+        """Change the owner's resource limits."""
         self._context.pause.limit(changes)
 
     def pause(self, time: str) -> None:
@@ -144,5 +147,6 @@ class Control:
             for item in snapshot.find_problems(self._stores, self._supervisor)
         ]
         connected = len(await self._context.transport.peers())
-        checks.append(status.Check(name="peers", message=f"connected to {connected} peer{'s' * (connected != 1)}"))
+        noun = "peer" if connected == 1 else "peers"
+        checks.append(status.Check(name="peers", message=f"connected to {connected} {noun}"))
         return status.DoctorReport(checks=tuple(checks))

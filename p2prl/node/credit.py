@@ -1,4 +1,4 @@
-"""Keeps count of what nodes gave to the model, as the chain of versions grows."""
+"""Count each node's credit: how much of the training data and steps it contributed, according to the versions' manifests."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -28,10 +28,12 @@ class Shares:
 
 
 class Credits:
+    """One node's credit, updated incrementally as the chain of versions grows."""
+
     def __init__(self, versions: Versions, peer: str, own_manifests: Path, earlier: Earlier = list) -> None:
-        """`earlier` reads the swarms before this one in its lineage."""
+        """`earlier` reads the versions of the recipes that this run had before the current one."""
         self._earlier = earlier
-        self._before: tuple[float, dict[str, Credit]] = -1.0, {}  # the day, and the credit in those swarms
+        self._earlier_credit: tuple[float, dict[str, Credit]] = -1.0, {}  # the day, and the credit in those swarms
         self._versions = versions
         self._peer = peer
         self._own_manifests = own_manifests
@@ -40,35 +42,40 @@ class Credits:
     def read(self, now: float) -> dict[str, Credit]:
         """Return the credit of "today" and "ever". Reads what is new from the disk: not for the event loop."""
         today = midnight(now)
-        if self._before[0] != today:
+        if self._earlier_credit[0] != today:
             swarms = self._earlier()
-            self._before = (
+            self._earlier_credit = (
                 today,
                 {"today": credit_over(swarms, self._peer, today), "ever": credit_over(swarms, self._peer)},
             )
-        return {name: credit + self._before[1][name] for name, credit in self._in_this_swarm(today).items()}
+        return {name: credit + self._earlier_credit[1][name] for name, credit in self._in_this_swarm(today).items()}
 
     def _in_this_swarm(self, today: float) -> dict[str, Credit]:
-        counted, day, before = self._counted
+        counted_head, day, before = self._counted
         head = self._versions.head_id
-        new, end = self._back(head, counted, {})
+        new, end = self._walk_back(head, counted_head, {})
         periods = {"today": today, "ever": 0.0}
-        if (end, day) == (counted, today):
-            found = {name: before[name] + credit_of(new, self._peer, since) for name, since in periods.items()}
+        if (end, day) == (counted_head, today):
+            credits = {name: before[name] + credit_of(new, self._peer, since) for name, since in periods.items()}
         else:  # another day, a gap, or another branch has won
-            new, end = self._back(head, b"", self._versions.table.after())
+            new, end = self._walk_back(head, b"", self._versions.table.after())
             head = head if end == ZERO_HASH else b""  # the chain was pruned meanwhile: count again next time
-            found = {
+            credits = {
                 name: credit_of(chain(new, kept_in(self._own_manifests)), self._peer, since)
                 for name, since in periods.items()
             }
-        self._counted = head, today, found
-        return found
+        self._counted = head, today, credits
+        return credits
 
-    def _back(self, manifest_id: bytes, until: bytes, after: dict[bytes, bytes]) -> tuple[list[Manifest], bytes]:
-        """Return the manifests back to `until` or to a missing one, and the id at which they end."""
-        found = list[Manifest]()
+    def _walk_back(
+        self, manifest_id: bytes, until: bytes, pruned_parents: dict[bytes, bytes]
+    ) -> tuple[list[Manifest], bytes]:
+        """Return the manifests back to `until` or to a missing one, and the id at which they end.
+
+        `pruned_parents` bridges the gaps that pruning left in the chain.
+        """
+        manifests = list[Manifest]()
         while manifest_id not in (ZERO_HASH, until) and (signed := self._versions.signed(manifest_id)):
-            found.append(stored(signed))
-            manifest_id = after.get(manifest_id, found[-1].parent_id)
-        return found, manifest_id
+            manifests.append(stored(signed))
+            manifest_id = pruned_parents.get(manifest_id, manifests[-1].parent_id)
+        return manifests, manifest_id

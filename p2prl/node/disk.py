@@ -1,7 +1,7 @@
-"""Check that the disk has room for the next files of a node, which waits while it has none.
+"""Check the free disk space. A node pauses while there is too little for its next versions.
 
-Invariant: a node needs more space to start or to continue than the limit at which it pauses, so that it does not switch to
-and fro at the limit.
+Invariant: a node needs more space to start or to continue than the limit at which it pauses, so that it does not flap
+at the limit (hysteresis, by the factor SLACK).
 """
 
 import shutil
@@ -53,19 +53,19 @@ def check_needs(needs: Sequence[tuple[Path, int]]) -> None:
     """Raise PreflightFailed unless each disk has room for all that is going to be written: folders, and bytes."""
     disks: dict[int, tuple[Path, int]] = {}
     for folder, num_bytes in needs:
-        place = _existing(folder)
-        device = place.stat().st_dev
-        disks[device] = (place, num_bytes + disks.get(device, (place, 0))[1])
-    for place, num_bytes in disks.values():
-        free = shutil.disk_usage(place).free
+        existing = _existing(folder)
+        device = existing.stat().st_dev
+        disks[device] = (existing, num_bytes + disks.get(device, (existing, 0))[1])
+    for existing, num_bytes in disks.values():
+        free = shutil.disk_usage(existing).free
         if num_bytes > free:
             raise PreflightFailed(
-                f"the disk is too small for this model and its versions: {_mb(num_bytes)} are needed at {place}, and "
+                f"the disk is too small for this model and its versions: {_mb(num_bytes)} are needed at {existing}, and "
                 f"{_mb(free)} are free. Free some space, or choose another disk with --home (for downloads: HF_HOME)"
             )
 
 
-def versions_need(home_cache: Path, version_bytes: int) -> tuple[Path, int]:
+def space_for_versions(home_cache: Path, version_bytes: int) -> tuple[Path, int]:
     """Return the space for the versions of a running node, as `check_needs` takes it."""
     return home_cache, int(SLACK * floor_bytes(version_bytes))
 

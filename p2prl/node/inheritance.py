@@ -1,5 +1,6 @@
-"""What a successor takes over from earlier swarms of the same home: weights, optimiser and data files.
+"""Carry weights, optimiser state and data files over to a successor: a changed recipe that continues a run.
 
+Each recipe has its own swarm id and its own folders in the home, the node's data directory.
 Files are hard-linked where the disk allows it, and the originals stay. Every step can be repeated, so a node that crashed in
 the middle of a switch does the rest at its next start. What this home lacks comes from peers (`node/peer_files.py`).
 """
@@ -28,40 +29,40 @@ from p2prl.versions.weight_files import wrong_state
 
 
 def inherit(recipe: Recipe, home: Home) -> None:
-    """Put what this disk has of a successor's start into its folders. Raises StoreError for a full disk."""
-    place = home.of(recipe.swarm_id)
+    """Link the initial files of a successor into its folders, as far as they are here. Raises StoreError for a full disk."""
+    swarm_home = home.of(recipe.swarm_id)
     earlier = _earlier(recipe, home)
-    if place.start.exists() and wrong_state(place.start, recipe.start.hash):
-        shutil.rmtree(place.start.parent)
-    if recipe.start.step and not place.start.exists():
+    if swarm_home.start.exists() and wrong_state(swarm_home.start, recipe.start.hash):
+        shutil.rmtree(swarm_home.start.parent)
+    if recipe.start.step and not swarm_home.start.exists():
         for versions in earlier:
             with contextlib.suppress(ConfigError, StoreError):  # they are gone from there
                 if versions.version(recipe.start.step).hash == recipe.start.hash:
-                    keep_state(versions, recipe.start.step, place.start)
+                    keep_state(versions, recipe.start.step, swarm_home.start)
                     break
     origin = next((each for each in earlier if each.recipe.swarm_id.hex() == recipe.parent.origin), None)
-    if origin is not None and not any(place.checkpoints.glob("*.json")):
+    if origin is not None and not any(swarm_home.checkpoints.glob("*.json")):
         carry_optimiser(origin, recipe)
-    for name, wanted in missing(recipe, home).items():
+    for name, expected_hash in missing(recipe, home).items():
         copies = (each.home.data / name for each in earlier)
-        if found := next((path for path in copies if path.is_file() and data_hash(path) == wanted), None):
-            link(found, place.data / name)
+        if source := next((path for path in copies if path.is_file() and data_hash(path) == expected_hash), None):
+            link(source, swarm_home.data / name)
 
 
 def _earlier(recipe: Recipe, home: Home) -> list[Versions]:
     """Return the other swarms of the lineage that have files here, the newest first."""
     lineage = Lineage(recipe, home)
-    found = []
+    swarms = []
     for swarm in {recipe.root_id, *lineage.links} - {recipe.swarm_id}:
         known = lineage.recipe_of(swarm)
         if known and (home.of(swarm).states.is_dir() or home.of(swarm).start.exists()):
             with contextlib.suppress(StoreError):  # the daemon repairs a damaged store
-                found.append(versions_of(home, *known))
-    return sorted(found, key=lambda each: -each.recipe.parent.generation)
+                swarms.append(versions_of(home, *known))
+    return sorted(swarms, key=lambda each: -each.recipe.parent.generation)
 
 
 def keep_state(versions: Versions, step: int, target: Path) -> None:
-    """Give a version's verified state file the name `target`. Raises ConfigError or StoreError if it is not to be had."""
+    """Verify a version's full weights and link them to `target`. Raises ConfigError or StoreError if they are gone."""
     version = versions.version(step)
     source = versions.recipe.model.source
 
@@ -92,39 +93,45 @@ def find_checkpoint(origin: Versions, step: int) -> protocol.Manifest | None:
     """Return the newest checkpoint that is still of use at `step`."""
     for path in sorted(origin.home.checkpoints.glob("*.json"), reverse=True):
         with contextlib.suppress(OSError, msgspec.MsgspecError):
-            found = msgspec.json.decode(path.read_bytes(), type=protocol.Manifest)
-            if step - protocol.MAX_BEHIND <= found.version.step <= step:
-                return found
+            checkpoint = msgspec.json.decode(path.read_bytes(), type=protocol.Manifest)
+            if step - protocol.MAX_BEHIND <= checkpoint.version.step <= step:
+                return checkpoint
     return None
 
 
 def carry_optimiser(origin: Versions, recipe: Recipe) -> int | None:
     """Give the successor a checkpoint of `origin`; return its step, or None if the optimiser starts anew."""
-    found = None if optimiser_change(origin.recipe, recipe) else find_checkpoint(origin, recipe.start.step)
-    if found is None:
+    checkpoint = None if optimiser_change(origin.recipe, recipe) else find_checkpoint(origin, recipe.start.step)
+    if checkpoint is None:
         return None
-    version = msgspec.structs.replace(found.version, term=0)  # as in `Recipe.start`
+    version = msgspec.structs.replace(checkpoint.version, term=0)  # as in `Recipe.start`
     data, manifest = protocol.paths_of(origin.home.of(recipe.swarm_id).checkpoints, version)
     try:
-        link(origin.home.checkpoints / Path(found.data).name, data)
+        link(origin.home.checkpoints / Path(checkpoint.data).name, data)
     except FileNotFoundError:  # the running learner has just replaced it
         return None
-    replace_file(manifest, msgspec.json.encode(msgspec.structs.replace(found, version=version, data=data.name)))
+    replace_file(manifest, msgspec.json.encode(msgspec.structs.replace(checkpoint, version=version, data=data.name)))
     return version.step
 
 
 def release_earlier(recipe: Recipe, home: Home, peer: str) -> None:
     """Free a worker's disk of earlier swarms' weights, so that successors don't multiply what its owner agreed to.
 
-    The founder and the learners keep theirs, and so does every member of a swarm among friends.
+    The founder and the learners keep theirs, and so does every member of a private swarm, which has no founder.
     """
     rosters = Rosters(recipe, home.of(recipe.swarm_id).roster, SystemClock())
     if not rosters.founder or rosters.newest is None or rosters.names(peer) or home.founder.exists():
         return
-    for each in Lineage(recipe, home).path_to(recipe.swarm_id):
-        place = home.of(each.parent.swarm_id)
-        if not Rosters(each.parent, place.roster, SystemClock()).names(peer):
-            for folder in (place.states, place.blobs, place.parts, place.data, place.start.parent):
+    for successor in Lineage(recipe, home).path_to(recipe.swarm_id):
+        swarm_home = home.of(successor.parent.swarm_id)
+        if not Rosters(successor.parent, swarm_home.roster, SystemClock()).names(peer):
+            for folder in (
+                swarm_home.states,
+                swarm_home.blobs,
+                swarm_home.parts,
+                swarm_home.data,
+                swarm_home.start.parent,
+            ):
                 shutil.rmtree(folder, ignore_errors=True)
 
 

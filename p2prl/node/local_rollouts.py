@@ -1,7 +1,8 @@
 """Rollouts without a swarm, for `generate`, `eval` and `recipe try`, made by a node's own child processes.
 
-Prompts come from the recipe's lottery, for a made-up worker. Nothing is saved or sent. A prompt that fails is shown with
-the reason, without stopping the others.
+Prompts are assigned as in a swarm, from a worker id (here a made-up one) and a counter. Results are `Shown` records:
+groups decoded for display. Nothing is saved or sent. A prompt that fails is shown with the reason, without stopping the
+others.
 """
 
 import asyncio
@@ -78,12 +79,12 @@ class LocalRollouts:
             model = await prepare_model(f"folder:{weights.absolute()}", self._home)
         self._say(f"starting the environment {self._recipe.environment.name}")
         ready = await self._environment.start()
-        for left in reversed(range(MAX_STARTS)):
+        for retries_left in reversed(range(MAX_STARTS)):
             try:
                 await self.engine.start(ready.stop_ids, ready.pad_id)
                 break
             except P2prlError as error:
-                if not was_killed(error) or not left:
+                if not was_killed(error) or not retries_left:
                     raise
                 self._say(str(error))
         await self.engine.load(model.weights, Version(0, 0, bytes.fromhex(model.hash)))
@@ -93,14 +94,14 @@ class LocalRollouts:
 
     async def sample(self, count: int, seed: int) -> AsyncIterator[Shown]:
         """Yield `count` groups in order, as they come."""
-        size, at_once = batch_limits(self.engine.ready, self._recipe.sampling.group_size, 1.0)
-        room = asyncio.Semaphore(at_once)
+        batch_size, at_once = batch_limits(self.engine.ready, self._recipe.sampling.group_size, 1.0)
+        slots = asyncio.Semaphore(at_once)
 
         async def batch(first: int) -> list[Shown]:
-            async with room:
-                return await self._sample(range(first, min(first + size, count)), f"generate {seed}")
+            async with slots:
+                return await self._sample(range(first, min(first + batch_size, count)), f"generate {seed}")
 
-        tasks = [asyncio.create_task(batch(first)) for first in range(0, count, size)]
+        tasks = [asyncio.create_task(batch(first)) for first in range(0, count, batch_size)]
         try:
             for task in tasks:
                 for shown in await task:
@@ -109,7 +110,7 @@ class LocalRollouts:
             await end_tasks(tasks)
 
     async def _sample(self, counters: Sequence[int], worker: str) -> list[Shown]:
-        """Show a group for each counter. When a request for several groups fails, each is requested alone."""
+        """Generate a group for each counter. When a request for several groups fails, each is requested alone."""
         ready = self._environment.ready
         base = Version(0, 0, bytes.fromhex(self._recipe.model.hash))
         assert ready is not None, "start comes before sample"
@@ -166,9 +167,9 @@ class LocalRollouts:
         if not result.prompt_ok:
             return Shown(prompt.index, prompt.text, error=result.details[0] if result.details else "")
         trajectories = list(trajectories_of(group.completions, result))
-        for place in {result.bad_finish, result.bad_turns} - {-1}:
-            detail = f"{trajectories[place].detail} (other peers would refuse this completion)"
-            trajectories[place] = msgspec.structs.replace(trajectories[place], detail=detail)
+        for index in {result.bad_finish, result.bad_turns} - {-1}:
+            detail = f"{trajectories[index].detail} (other peers would refuse this completion)"
+            trajectories[index] = msgspec.structs.replace(trajectories[index], detail=detail)
         return Shown(prompt.index, prompt.text, await shown_completions(self._environment, trajectories))
 
 

@@ -1,6 +1,7 @@
-"""All loops of one node: created with the stores that they use, started and stopped.
+"""Create, start and stop the background loops of one node.
 
-No process and no socket is created here, so that a simulation runs the same loops over its own ports.
+No process and no socket is created here. The engine, trainer and environment come as `Ports` (interfaces), so that the
+simulator runs the same loops with scripted ones.
 """
 
 import asyncio
@@ -76,7 +77,11 @@ class Loops:
 
     async def start(self) -> None:
         """Start the environment first, as the limits on peers' messages depend on it, then the loops."""
-        context, peers, versions, leadership, groups = self._unpacked()
+        context = self._stores.context
+        peers = self._stores.peers
+        versions = self._stores.versions
+        leadership = self._stores.leadership
+        groups = self._stores.groups
         ports = self._ports
         supervisor = self.supervisor
         verdicts = self.verdicts
@@ -104,7 +109,6 @@ class Loops:
         if context.recipe.has_reward_code:
             supervisor.start("rewards", self.exchange.rewards.run)
             supervisor.start("scoring", ScoringLoop(context, leadership, groups, verdicts, ports.environment).run)
-        shared = self._threads, self._gpu_lock
         if context.offers_to_learn or context.offers_to_help:
             self._start_learner(self.exchange)
         # A node without an engine needs it too, to take the scores of others.
@@ -119,9 +123,10 @@ class Loops:
                 evaluator,
                 ports.engine,
                 ports.environment,
-                *shared,
+                self._threads,
+                self._gpu_lock,
             )
-            supervisor.start("rollout", partial(self._work, self.rollout.run, ports.engine))
+            supervisor.start("rollout", partial(self._run_unless_paused, self.rollout.run, ports.engine))
         serve_reach(context.transport)
         supervisor.start("reach", partial(watch_reach, context, peers))
         if context.rosters.founder:  # strangers may find this swarm, and others through it
@@ -144,7 +149,11 @@ class Loops:
             self._stores.context.log.clear("wrong_network")
 
     def _start_learner(self, exchange: GroupExchange) -> None:
-        context, peers, versions, leadership, groups = self._unpacked()
+        context = self._stores.context
+        peers = self._stores.peers
+        versions = self._stores.versions
+        leadership = self._stores.leadership
+        groups = self._stores.groups
         member = CommitteeMember(context, leadership, groups, exchange, self._gpu_lock)
         committee = Committee(context, peers, versions, leadership, member, WorkerSuspicion(context.me, self.verdicts))
         standby = Standby(context, versions, leadership, groups, member)
@@ -163,14 +172,14 @@ class Loops:
             self._threads,
             self._gpu_lock,
         )
-        self.supervisor.start("train", partial(self._work, self.learner.run, process))
+        self.supervisor.start("train", partial(self._run_unless_paused, self.learner.run, process))
         self.supervisor.start("standby", standby.run)
         if context.recipe.sampling.is_verifiable:
             self.supervisor.start("audits", self.learner.audit_queue.run)
         if context.offers_to_help:
             self.supervisor.start("committee", committee.run)
 
-    async def _work(self, run: Callable[[], Awaitable[None]], process: ChildPort) -> None:
+    async def _run_unless_paused(self, run: Callable[[], Awaitable[None]], process: ChildPort) -> None:
         """Keep a loop running while the node may work. A pause ends its process, which frees its memory."""
         pause = self._stores.context.pause
         while True:
@@ -187,10 +196,6 @@ class Loops:
             finally:
                 await end_tasks([working, pausing])
             await process.stop(END_S)
-
-    def _unpacked(self):
-        stores = self._stores
-        return stores.context, stores.peers, stores.versions, stores.leadership, stores.groups
 
     @property
     def is_drained(self) -> bool:

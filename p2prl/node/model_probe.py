@@ -26,13 +26,13 @@ from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape_output
 
-TRAINER_BYTES = 4  # for each parameter: the weights, and what the probe's passes widen
+TRAINER_BYTES = 4  # for each parameter: the weights, and the layers that the probe upcasts
 
 
 class ModelProbe(msgspec.Struct, kw_only=True):
     """The mean differences from the log-probs of plain transformers; None for a part that was not probed.
 
-    `notes`: shortcuts that were switched off, an engine that was replaced, why a part was not probed.
+    `notes`: optimisations that were switched off, an engine that was replaced, why a part was not probed.
     """
 
     engine: str = ""
@@ -51,17 +51,17 @@ async def probe_model(
     recipe: Recipe, home: Home, config: NodeConfig, model: PreparedModel, stop_ids: Sequence[int], pad_id: int
 ) -> ModelProbe:
     """Raise ConfigError with the reason if no engine, or the trainer, gives the log-probs of plain transformers."""
-    found = ModelProbe()
+    result = ModelProbe()
     if recipe.model.source.startswith("builtin:"):
-        return found
+        return result
     shape = find_shape(recipe.model.source, home.models)
     print("comparing the engine and the trainer with plain transformers", file=sys.stderr)
     if no_engine := plan_node(config, recipe, shape).no_engine:
-        found.notes.append(f"the engine was not probed: {no_engine}")
+        result.notes.append(f"the engine was not probed: {no_engine}")
     else:
         threads = child_threads(config)
         with open_log(home) as log:
-            engine = EngineClient(engine_child(threads, log), home, config, recipe, threads, found)
+            engine = EngineClient(engine_child(threads, log), home, config, recipe, threads, result)
             try:
                 await engine.start(stop_ids, pad_id)
                 await engine.load(model.weights, Version(0, 0, bytes.fromhex(model.hash)))
@@ -69,15 +69,15 @@ async def probe_model(
                 raise ConfigError(str(error)) from error
             finally:
                 await engine.stop()
-        found.engine = engine.ready.name
-        found.engine_gap = engine.probe.gap if engine.probe else None
+        result.engine = engine.ready.name
+        result.engine_gap = engine.probe.gap if engine.probe else None
     if TRAINER_BYTES * (shape.size + shape.num_in_experts) > free_memory():
-        found.notes.append("the trainer was not probed: this machine has too little memory for it")
-        return found
+        result.notes.append("the trainer was not probed: this machine has too little memory for it")
+        return result
     reply = await ask_child("the trainer", __name__, recipe.model_dump_json(by_alias=True), str(home.models))
-    found.trainer_gap = reply["gap"]
-    found.notes += reply["notes"]
-    return found
+    result.trainer_gap = reply["gap"]
+    result.notes += reply["notes"]
+    return result
 
 
 def main(recipe_json: str, cache: str) -> int:

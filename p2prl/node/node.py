@@ -1,4 +1,4 @@
-"""The daemon: opens the home, creates the stores of a node, runs and drains them.
+"""The daemon: opens the home (the node's data directory), creates the stores of a node, runs and drains them.
 
 Order: lock, identity, database, web page (so that progress is seen), network, loops. The end is the reverse.
 """
@@ -38,7 +38,7 @@ from p2prl.node.base_model import prepare_base
 from p2prl.node.control import Control
 from p2prl.node.inheritance import inherit
 from p2prl.node.loops import Loops
-from p2prl.node.peer_files import is_wanted, lacks_start, missing, serve_data, take_from_peers
+from p2prl.node.peer_files import download_from_peers, lacks_model, lacks_start, missing, serve_data
 from p2prl.node.public_page import keep_page
 from p2prl.node.sensors import Sensors
 from p2prl.node.status_loop import StatusLoop
@@ -92,21 +92,21 @@ def make_children(
 def open_identity(home: Home, recipe: Recipe) -> tuple[Identity, Path]:
     """Return the node's key in the swarm, and its file. Raises ConfigError.
 
-    Where there is a founder, strangers join, so the key is one for this lineage alone: nobody can tell by it which other
-    swarms the node is in. It follows from the home's identity, so a backup of that file is enough.
+    Each public swarm (with its successors) gets its own key, so that nobody can link the node across
+    swarms. The key is derived from the home's identity, so a backup of that file is enough.
     """
     own = Identity.load(home.identity)
-    place = home.of(recipe.swarm_id)
+    swarm_home = home.of(recipe.swarm_id)
     if not recipe.learner.founder:
         return own, home.identity
-    roster = Rosters(recipe, place.roster, SystemClock()).newest
+    roster = Rosters(recipe, swarm_home.roster, SystemClock()).newest
     if roster is not None and own.peer_id in (learner.peer_id for learner in roster.learners):
-        return own, home.identity  # the founder was given this one
+        return own, home.identity  # the roster names the home's own key
     key = own.for_swarm(recipe.root_id)
-    if not place.swarm_identity.exists():
-        place.swarm_identity.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        key.save(place.swarm_identity)
-    return key, place.swarm_identity
+    if not swarm_home.swarm_identity.exists():
+        swarm_home.swarm_identity.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        key.save(swarm_home.swarm_identity)
+    return key, swarm_home.swarm_identity
 
 
 class Node:
@@ -145,10 +145,10 @@ class Node:
         self.control.find_samples = lambda: self.loops.samples
         self._server: Server | None = None
         self.on_started: Callable[[], None] = lambda: None
-        self.is_switching = False  # it ends in order to start again with `Lineage.chosen`
-        self.ports = (0, 0)  # that it had then
+        self.is_switching = False  # it stops in order to restart with a successor recipe, `Lineage.chosen`
+        self.ports = (0, 0)  # TCP ports of the page and for peers, which the restart keeps
         self.loops.succession.on_switch = self._switch
-        self.loops.succession.needs_consent = partial(more_demands, self._context.config, self._context.home)
+        self.loops.succession.needs_consent = partial(extra_resources, self._context.config, self._context.home)
 
     def _switch(self) -> None:
         if not self.stopping.is_set():
@@ -200,7 +200,7 @@ class Node:
                 (report,) = await transport.join([address])
                 if not report.peer:
                     return None
-                asking = Hello(
+                hello = Hello(
                     peer_id=guest.peer_id,
                     boot_id=bytes(8),
                     swarm=context.swarm,
@@ -209,7 +209,7 @@ class Node:
                     software="",
                     clock=context.unix(),
                 )
-                reply = await transport.call(report.peer, HELLO, codec.encode(asking), timeout_s=3.0)
+                reply = await transport.call(report.peer, HELLO, codec.encode(hello), timeout_s=3.0)
                 return codec.decode(reply, Hello)
             except PeerError:
                 return None
@@ -318,9 +318,12 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         web_socket = listen(config.web.host, config.web.port)
         node = Node(stores, model.vocab_size, database, lock, web_socket, open_log(home), plan)
         serve_data(context.transport, recipe, home)
-        named = {model.weights.parent: recipe.model.files, start.parent: recipe.parent.files or recipe.model.files}
-        lists = [(folder, list_files(folder)) for folder, wanted in named.items() if wanted]
-        if served := [(folder, files) for folder, files in lists if files.hash.hex() == named[folder]]:
+        hash_by_folder = {
+            model.weights.parent: recipe.model.files,
+            start.parent: recipe.parent.files or recipe.model.files,
+        }
+        lists = [(folder, list_files(folder)) for folder, wanted in hash_by_folder.items() if wanted]
+        if served := [(folder, files) for folder, files in lists if files.hash.hex() == hash_by_folder[folder]]:
             serve_model(context.transport, node.loops.follower.weights.served, *served[0], *served[1:])
         on_failure.pop_all()
         return node
@@ -331,9 +334,9 @@ async def _gather_files(home: Home, config: NodeConfig, recipe: Recipe, known: S
     if recipe.is_successor:
         await asyncio.to_thread(inherit, recipe, home)
     addresses = tuple(dict.fromkeys((*config.swarm.join, *known)))
-    if addresses and (is_wanted(recipe, home) or missing(recipe, home) or lacks_start(recipe, home)):
+    if addresses and (lacks_model(recipe, home) or missing(recipe, home) or lacks_start(recipe, home)):
         inner = make_transport(*open_identity(home, recipe), config, recipe.swarm_id)
-        await take_from_peers(recipe, home, _metered(inner, config), addresses)
+        await download_from_peers(recipe, home, _metered(inner, config), addresses)
     if lacks_start(recipe, home):
         raise SwarmUnreachable(
             f"{recipe.name} starts from version {recipe.start.step}, whose weights neither this disk nor any peer that "
@@ -354,7 +357,7 @@ async def fetch_data(home: Home, config: NodeConfig, recipe: Recipe) -> None:
     with OwnedFolder() as folder:
         file = Path(folder) / "identity"
         inner = make_transport(Identity.create(file), file, config, recipe.swarm_id)
-        await take_from_peers(recipe, home, _metered(inner, config), config.swarm.join, with_model=False)
+        await download_from_peers(recipe, home, _metered(inner, config), config.swarm.join, with_model=False)
 
 
 def known_addresses(home: Home, recipe: Recipe) -> list[str]:
@@ -364,7 +367,7 @@ def known_addresses(home: Home, recipe: Recipe) -> list[str]:
 
 
 async def try_reward_code(recipe: Recipe, home: Home, config: NodeConfig) -> None:
-    """Fetch its models and import it once, so that a fault ends the start and not a term as leader."""
+    """Fetch the reward code's models and import it once, so that it fails at start-up and not while this node leads."""
     with open_log(home) as log:
         client = RewardClient(recipe, home, config.reward, log)
         try:
@@ -380,7 +383,7 @@ def _plan(config: NodeConfig, recipe: Recipe, home: Home) -> MachinePlan | None:
         return None
 
 
-def more_demands(config: NodeConfig, home: Home, agreed: Recipe, recipe: Recipe) -> str:
+def extra_resources(config: NodeConfig, home: Home, agreed: Recipe, recipe: Recipe) -> str:
     """Return what a successor takes of this machine beyond the recipe that its owner agreed to, or ""."""
     return excess(agreed, _plan(config, agreed, home), recipe, _plan(config, recipe, home))
 

@@ -1,8 +1,9 @@
-"""Takes what a recipe names by hash from peers, before the node starts: data and reward files, the base model, and the
-weights that a successor starts from. So an invite is enough to join.
+"""Download the files that a recipe names by hash from peers, before the node starts, so that an invite is enough to join.
 
-Invariants: a file is kept only when its content has the recipe's hash. The user's own files stay as they are, also one with
-the same name. No peer holds a download up by sending slowly while another one has the file.
+These are data and reward files, the base model, and the initial weights of a successor (a recipe that continues a run).
+
+Invariants: a file is kept only when its content has the recipe's hash. The user's own files are never changed, even one
+with the same name. No peer can stall a download by sending slowly while another one has the file.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ from p2prl.errors import BadRecord, ConfigError, PeerError, PreflightFailed, Unr
 from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, keep_copy, model_folder
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport, closing
-from p2prl.node.disk import check_needs, versions_need
+from p2prl.node.disk import check_needs, space_for_versions
 from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape, quote
@@ -35,43 +36,43 @@ from p2prl.versions.weight_files import wrong_state
 METHOD = "p2prl/data"
 MAX_FILE_BYTES = 2**30
 MAX_TOTAL_BYTES = 2**31
-BRISK = 256e3
-SLOW = 8e3  # bytes a second: a peer that is not brisk is asked again after all others
+FAST_BYTES_PER_S = 256e3
+SLOW_BYTES_PER_S = 8e3  # a peer that misses the fast rate is retried at this one, after all others
 GRACE_S = 15.0
-BLOCK_BYTES = 2**16  # at the rate SLOW, each comes within an item's timeout
-KIND = "dataset:"
+BLOCK_BYTES = 2**16  # at the rate SLOW_BYTES_PER_S, each comes within an item's timeout
+DATASET_PREFIX = "dataset:"
 SWITCH_S = 45.0  # for which peers are asked again: they restart when a successor begins
 RETRY_S = 2.0
 
 
 def missing(recipe: Recipe, home: Home) -> dict[str, str]:
     """Return the hashes of the data files that this home lacks and peers can have, by name."""
-    return {name: wanted for name, wanted, path in _files(recipe, home) if path is None}
+    return {name: expected_hash for name, expected_hash, path in _files(recipe, home) if path is None}
 
 
 def _files(recipe: Recipe, home: Home) -> Iterator[tuple[str, str, Path | None]]:
-    """Yield name, hash and place of each data file. A folder of files is not sent, and a file elsewhere is private."""
+    """Yield name, hash and local path of each data file. A folder of files is not sent, and a file elsewhere is private."""
     if recipe.has_reward_code:  # workers pass it on too, as bytes
         yield stored_name(recipe.reward.hash), recipe.reward.hash, stored_file(recipe, home)
-    for member in (*recipe.environment.members, *recipe.eval.sets):
-        name = member.name.removeprefix(KIND)
-        wanted = str(member.params.get("hash", ""))
-        if member.name == name or Path(name).name != name or Path(name).suffix not in DATA_ENDINGS:
+    for task in (*recipe.environment.members, *recipe.eval.sets):
+        name = task.name.removeprefix(DATASET_PREFIX)
+        expected_hash = str(task.params.get("hash", ""))
+        if task.name == name or Path(name).name != name or Path(name).suffix not in DATA_ENDINGS:
             continue
-        if not name.isprintable() or not re.fullmatch("[0-9a-f]{64}", wanted):
+        if not name.isprintable() or not re.fullmatch("[0-9a-f]{64}", expected_hash):
             continue
         try:
             path = find_data(name, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
-            yield name, wanted, path if data_hash(path) == wanted else None
+            yield name, expected_hash, path if data_hash(path) == expected_hash else None
         except ConfigError:  # there is none
-            yield name, wanted, None
+            yield name, expected_hash, None
 
 
 def serve_data(transport: Transport, recipe: Recipe, home: Home) -> None:
     """Give the recipe's data files to members that ask for their hashes."""
     files = {
-        wanted: path
-        for _, wanted, path in _files(recipe, home)
+        expected_hash: path
+        for _, expected_hash, path in _files(recipe, home)
         if path and path.is_file() and path.stat().st_size <= MAX_FILE_BYTES
     }
 
@@ -86,7 +87,7 @@ def serve_data(transport: Transport, recipe: Recipe, home: Home) -> None:
     transport.serve_stream(METHOD, handle)
 
 
-async def take_data(
+async def download_data(
     recipe: Recipe,
     home: Home,
     transport: MeteredTransport,
@@ -96,20 +97,22 @@ async def take_data(
 ) -> None:
     """Download what is missing from the first peer that has it. The environment says what it lacks after that."""
     folder = home.of(recipe.swarm_id).data
-    left = MAX_TOTAL_BYTES
-    for name, wanted in missing(recipe, home).items():
-        untried = deque((peer, BRISK) for peer in peers)
+    budget_bytes = MAX_TOTAL_BYTES
+    for name, expected_hash in missing(recipe, home).items():
+        untried = deque((peer, FAST_BYTES_PER_S) for peer in peers)
         while untried:
-            peer, rate = untried.popleft()
+            peer, min_rate = untried.popleft()
             try:
-                num_bytes = await _take(transport, peer, wanted, folder / name, rate, min(left, MAX_FILE_BYTES))
-                left -= num_bytes
+                num_bytes = await _download_file(
+                    transport, peer, expected_hash, folder / name, min_rate, min(budget_bytes, MAX_FILE_BYTES)
+                )
+                budget_bytes -= num_bytes
                 say(f"the data file {name} came from a peer ({num_bytes / 1e3:,.0f} kB)")
                 break
             except TimeoutError:
-                blame(Unreachable(f"sent {name} at less than {rate / 1e3:.0f} kB/s", peer=peer))
-                if rate == BRISK:  # this machine's own connection may be slow
-                    untried.append((peer, SLOW))
+                blame(Unreachable(f"sent {name} at less than {min_rate / 1e3:.0f} kB/s", peer=peer))
+                if min_rate == FAST_BYTES_PER_S:  # this machine's own connection may be slow
+                    untried.append((peer, SLOW_BYTES_PER_S))
             except PeerError as error:
                 error.peer = error.peer or peer
                 blame(error)
@@ -118,21 +121,23 @@ async def take_data(
                 raise PreflightFailed(f"{why}. Free some space, or choose another disk with --home") from None
 
 
-async def _take(transport: MeteredTransport, peer: str, wanted: str, path: Path, rate: float, max_bytes: int) -> int:
+async def _download_file(
+    transport: MeteredTransport, peer: str, expected_hash: str, path: Path, rate: float, max_bytes: int
+) -> int:
     """Return the size of the file. Raises TimeoutError where fewer than `rate` bytes come in a second."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    staged = path.with_name(f".{wanted}.part")
+    staged = path.with_name(f".{expected_hash}.part")
     digest = blake3()
     try:
         with staged.open("wb") as file:
-            stream = transport.stream(peer, METHOD, bytes.fromhex(wanted), max_bytes=max_bytes)
+            stream = transport.stream(peer, METHOD, bytes.fromhex(expected_hash), max_bytes=max_bytes)
             async with asyncio.timeout(GRACE_S) as limit, closing(stream) as items:
                 async for item in items:
                     digest.update(item)
                     file.write(item)
                     limit.reschedule((limit.when() or 0.0) + len(item) / rate)
             num_bytes = file.tell()
-        if digest.hexdigest() != wanted:
+        if digest.hexdigest() != expected_hash:
             raise BadRecord(f"sent another file than {path.name}", peer=peer)
         staged.replace(path)
         return num_bytes
@@ -144,7 +149,7 @@ Say = Callable[[str], None]
 Blame = Callable[[PeerError], None]
 
 
-def is_wanted(recipe: Recipe, home: Home) -> bool:
+def lacks_model(recipe: Recipe, home: Home) -> bool:
     """Whether peers can have a model that is not here yet."""
     if not recipe.model.files:
         return False
@@ -155,7 +160,7 @@ def print_line(text: str) -> None:
     print(escape(text), file=sys.stderr, flush=True)
 
 
-async def take_from_peers(
+async def download_from_peers(
     recipe: Recipe,
     home: Home,
     transport: MeteredTransport,
@@ -164,15 +169,15 @@ async def take_from_peers(
     with_model: bool = True,
 ) -> bool:
     """Return whether peers had the model. Raises PreflightFailed when the disk is too small for it."""
-    told = set[str]()
+    reported = set[str]()
 
     def blame(error: PeerError) -> None:
         line = f"{error.peer or 'a peer'}: {str(error)[:200]}"
-        if line not in told:
-            told.add(line)
+        if line not in reported:
+            reported.add(line)
             say(line)
 
-    deadline = time.monotonic() + SWITCH_S * recipe.is_successor
+    deadline = time.monotonic() + (SWITCH_S if recipe.is_successor else 0.0)
     has_model = False
     await transport.start()
     try:
@@ -180,34 +185,34 @@ async def take_from_peers(
             reports = await transport.join(addresses)
             dialled = [report.peer for report in reports if report.peer]
             peers = list(dict.fromkeys([*dialled, *sorted(await transport.peers())]))
-            await take_data(recipe, home, transport, peers, blame, say)
+            await download_data(recipe, home, transport, peers, blame, say)
             if with_model and lacks_start(recipe, home):
-                await _take_start(recipe, home, transport, peers, blame, say)
+                await _download_initial_weights(recipe, home, transport, peers, blame, say)
             is_waiting = missing(recipe, home) or (with_model and lacks_start(recipe, home))
             if not is_waiting or time.monotonic() >= deadline:
                 break
             await asyncio.sleep(RETRY_S)
-        if with_model and is_wanted(recipe, home):
-            has_model = await _take_model(recipe, home, transport, peers, blame, say)
+        if with_model and lacks_model(recipe, home):
+            has_model = await _download_model(recipe, home, transport, peers, blame, say)
     finally:
         await transport.stop()
     return has_model
 
 
-async def _take_model(
+async def _download_model(
     recipe: Recipe, home: Home, transport: MeteredTransport, peers: Sequence[str], blame: Blame, say: Say
 ) -> bool:
     parts = home.models / f".{recipe.model.files[:32]}.peers"
     try:
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.model.files), blame)
         size = files.num_bytes
-        check_needs([(home.models, size), versions_need(home.cache, size)])
+        check_needs([(home.models, size), space_for_versions(home.cache, size)])
         say(f"downloading the model {recipe.model.source} from peers: {size / 1e6:,.0f} MB")
         paths = await fetch_files(transport, files, peers, parts, DownloadContext(blame=blame, progress=_progress(say)))
     except PeerError as error:
         say(f"the model does not come from peers ({str(error)[:200]}); trying its source")
         return False
-    await asyncio.to_thread(_keep, recipe, home, paths, parts)
+    await asyncio.to_thread(_install_model, recipe, home, paths, parts)
     return True
 
 
@@ -216,7 +221,7 @@ def lacks_start(recipe: Recipe, home: Home) -> bool:
     return bool(recipe.start.step) and not home.of(recipe.swarm_id).start.exists()
 
 
-async def _take_start(
+async def _download_initial_weights(
     recipe: Recipe, home: Home, transport: MeteredTransport, peers: Sequence[str], blame: Blame, say: Say
 ) -> None:
     target = home.of(recipe.swarm_id).start
@@ -250,7 +255,7 @@ def _progress(say: Say) -> Callable[[int, int], None]:
     return report
 
 
-def _keep(recipe: Recipe, home: Home, paths: dict[str, Path], parts: Path) -> None:
+def _install_model(recipe: Recipe, home: Home, paths: dict[str, Path], parts: Path) -> None:
     """Put the downloaded files where `prepare` looks for them."""
     if wrong_state(paths[WEIGHTS_NAME], digest := bytes.fromhex(recipe.model.hash)):
         raise ConfigError(

@@ -1,9 +1,9 @@
-"""Tries a recipe's objective and prepares a model's version 0 in a child process, so that the daemon and CLI need no torch.
+"""Validate a recipe's objective and prepare the base model in a child process, so that the daemon and CLI need no torch.
 
     python -m p2prl.node.prepare_process SOURCE CACHE [RECIPE [runs | pins]]
 
-An empty CACHE prepares no model. RECIPE is JSON, whose objective is tried. With "runs" the disk must have room for versions
-too; with "pins" any model gets the hash under which peers pass it on. It prints one line of JSON: a `PreparedModel`, {}
+An empty CACHE prepares no model. RECIPE is JSON, whose objective is checked. With "runs" the disk must have room for versions
+too; with "pins" any model gets a file-list hash, so peers can serve it. It prints one line of JSON: a `PreparedModel`, {}
 without a cache, or {"error", "exit_code"}. Progress goes to stderr.
 """
 
@@ -15,7 +15,7 @@ from pathlib import Path
 from p2prl.errors import P2prlError
 from p2prl.models import hub
 from p2prl.models.load import is_pinned_folder, pin_folder, prepare, vocab_size
-from p2prl.node.disk import check_needs, versions_need
+from p2prl.node.disk import check_needs, space_for_versions
 from p2prl.recipe import Recipe
 from p2prl.runtime.text import escape_output
 
@@ -37,25 +37,25 @@ def main(source: str, cache: str, recipe: str = "", purpose: str = "") -> int:
 
 def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, object]:
     def check_room(needs: Sequence[hub.Need]) -> None:
-        check_needs([*needs, versions_need(cache, needs[-1][1])] if runs else needs)
+        check_needs([*needs, space_for_versions(cache, needs[-1][1])] if runs else needs)
 
     kind, _, target = source.partition(":")
     if kind == "hf":
         source = f"hf:{hub.pin(target)}"
     files = prepare(source, cache, lambda text: print(text, file=sys.stderr, flush=True), check_room)
-    listed = ""
+    files_hash = ""
     if files.folder is not None and (kind == "hf" or is_pinned_folder(source) or pins):
         from p2prl.versions.sync.model_files import list_files
 
-        listed = list_files(files.folder).hash.hex()
+        files_hash = list_files(files.folder).hash.hex()
         if kind == "folder" and not is_pinned_folder(source):
-            source = pin_folder(source, cache, files, listed)
+            source = pin_folder(source, cache, files, files_hash)
             files = prepare(source, cache, lambda _: None)
     return {
         "source": source,
         "weights": str(files.weights),
         "hash": files.hash.hex(),
-        "files": listed,
+        "files": files_hash,
         "vocab_size": vocab_size(files),
     }
 

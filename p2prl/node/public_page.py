@@ -49,7 +49,7 @@ def site_file(home: Home, recipe: Recipe) -> Path:
 
 
 def nodes_of(status: Status, peers: Sequence[PeerRow]) -> list[PeerRow]:
-    """Return a node and its named peers. A quarantined stranger gets no place on the founder's page."""
+    """Return a node and its named peers. Quarantined peers are left off the page."""
     node = status.node
     role = "resting" if status.state.now == "paused" else node.role
     own = PeerRow(peer_id=node.peer_id, name=node.name, role=role, leader=status.swarm.role == "leader")
@@ -57,7 +57,7 @@ def nodes_of(status: Status, peers: Sequence[PeerRow]) -> list[PeerRow]:
 
 
 def write_page(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) -> Swarm:
-    """Write index.html and the preview image. Raises ConfigError without a valid card, and StoreError."""
+    """Write index.html and the preview image. Raises ConfigError without a valid swarm card, and StoreError."""
     swarm = _describe(home, recipe, site, nodes)
     files = {PREVIEW: Chart(swarm.steps, swarm.held_out).png()} if swarm.steps and swarm.url else {}
     files["index.html"] = make_page(swarm, time.time()).encode()

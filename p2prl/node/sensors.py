@@ -1,6 +1,6 @@
 """Read how this machine is used: input, other programs, battery, temperature, free disk space, traffic by day.
 
-Invariant: what the system does not tell stays None; nothing is guessed.
+The owner's limits (`config/limits.py`) pause the node by these readings. What the system does not report stays None.
 """
 
 import asyncio
@@ -25,11 +25,11 @@ from p2prl.node import disk
 from p2prl.runtime.accelerator import nvidia_smi
 from p2prl.runtime.wsl import wsl_version
 
-LOOK_S = 1.0
+POLL_S = 1.0
 CPU_S = 5.0  # over which the load of other programs is measured
 BUSY_CPU = 0.25
 BUSY_GPU = 0.2  # share that other programs use
-COOL_S = 120.0  # a part counts as hot for so long, so that the node does not start and stop all the time
+COOL_S = 120.0  # a temperature reading counts for this long, so that the node does not start and stop all the time
 SAVE_S = 60.0
 KEPT_DAYS = 62
 THERMOMETERS = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "amdgpu")
@@ -51,16 +51,16 @@ class Sensors:
         self._used_by = ""
         self._cpu_at = context.now()
         self._cpu = measure_cpu()
-        self._heat: deque[tuple[float, float]] = deque()
-        self._days = _read_days(context)
-        self._counted_bytes = 0  # of this run, already in `_days`
+        self._temperatures: deque[tuple[float, float]] = deque()
+        self._bytes_by_day = _read_days(context)
+        self._counted_bytes = 0  # of this run, already in `_bytes_by_day`
         self._saved_at = context.now()
 
     async def run(self) -> None:
         context = self._context
         try:
             while True:
-                next_at = context.now() + LOOK_S  # nvidia-smi itself watches for a second
+                next_at = context.now() + POLL_S  # nvidia-smi itself watches for a second
                 context.pause.learn(await asyncio.to_thread(self.read, context.pause.limits))
                 await asyncio.sleep(max(0.0, next_at - context.now()))
         finally:
@@ -69,7 +69,7 @@ class Sensors:
     def read(self, limits: Limits) -> Facts:
         """Read what these limits need. May take a second."""
         now = self._context.now()
-        sees_input = self._look_for_use(now) if limits.idle else None
+        sees_input = self._detect_use(now) if limits.idle else None
         battery = psutil.sensors_battery()
         day, month_bytes = self._count_traffic()
         return Facts(
@@ -85,7 +85,7 @@ class Sensors:
 
     # -- use by others ----------------------------------------------------------------------------------------------
 
-    def _look_for_use(self, now: float) -> bool:
+    def _detect_use(self, now: float) -> bool:
         """Note who used the machine last; return whether the system tells when somebody types or moves the mouse."""
         if now - self._cpu_at >= CPU_S:
             before = self._cpu
@@ -113,38 +113,40 @@ class Sensors:
 
     def _hottest(self, now: float) -> float | None:
         """Return the highest temperature of processors and GPUs in the last COOL_S."""
-        found = [
+        readings = [
             float(line)
             for line in output_of("nvidia-smi", "--query-gpu=temperature.gpu", "--format=csv,noheader").split()
             if line.isdigit()
         ]
         if sys.platform == "linux":
             sensors = psutil.sensors_temperatures()
-            found += [each.current for name in THERMOMETERS for each in sensors.get(name, [])]
-        self._heat.extend((now, celsius) for celsius in found)
-        while self._heat and self._heat[0][0] < now - COOL_S:
-            self._heat.popleft()
-        return max((celsius for _, celsius in self._heat), default=None)
+            readings += [sensor.current for name in THERMOMETERS for sensor in sensors.get(name, [])]
+        self._temperatures.extend((now, celsius) for celsius in readings)
+        while self._temperatures and self._temperatures[0][0] < now - COOL_S:
+            self._temperatures.popleft()
+        return max((celsius for _, celsius in self._temperatures), default=None)
 
     def _count_traffic(self) -> tuple[int, int]:
         """Add new traffic to today's; return the bytes of today and of this month."""
         traffic = self._context.transport.traffic()
         today = date.fromtimestamp(self._context.unix()).isoformat()
         total = sum(traffic.sent.values()) + sum(traffic.received.values())
-        self._days[today] = self._days.get(today, 0) + total - self._counted_bytes
+        self._bytes_by_day[today] = self._bytes_by_day.get(today, 0) + total - self._counted_bytes
         self._counted_bytes = total
         if self._context.now() - self._saved_at >= SAVE_S:
             self.save()
-        return self._days[today], sum(count for day, count in self._days.items() if day[:7] == today[:7])
+        return self._bytes_by_day[today], sum(
+            count for day, count in self._bytes_by_day.items() if day[:7] == today[:7]
+        )
 
     def save(self) -> None:
         self._saved_at = self._context.now()
         file = self._context.home.traffic_file
-        self._days = dict(sorted(self._days.items())[-KEPT_DAYS:])
+        self._bytes_by_day = dict(sorted(self._bytes_by_day.items())[-KEPT_DAYS:])
         try:
-            file.with_suffix(".staged").write_bytes(msgspec.json.encode(self._days))
+            file.with_suffix(".staged").write_bytes(msgspec.json.encode(self._bytes_by_day))
             file.with_suffix(".staged").replace(file)
-        except OSError as error:  # a full disk, of which the node tells elsewhere
+        except OSError as error:  # a full disk, which is reported elsewhere
             self._context.log.debug("the traffic of today was not saved", why=str(error)[:200])
 
 
@@ -178,7 +180,7 @@ def _read_days(context: NodeContext) -> dict[str, int]:
 
 
 def output_of(*command: str) -> str:
-    """Return what a program of the system says; "" where it is missing or fails."""
+    """Return the output of a system command; "" where it is missing or fails."""
     program = nvidia_smi() if command[0] == "nvidia-smi" else shutil.which(command[0])
     if program is None:
         return ""
@@ -203,7 +205,7 @@ def busy_on_gpu(table: str, ours: Collection[int]) -> str | None:
 
 def input_ended_at(properties: str) -> float | None:
     """Return when somebody last typed or moved the mouse, in unix seconds, from the login manager; inf: right now."""
-    found = dict[str, str](re.findall(r"^(\w+)=(\w+)$", properties, re.MULTILINE))
-    if found.get("IdleHint") == "no":
+    values = dict[str, str](re.findall(r"^(\w+)=(\w+)$", properties, re.MULTILINE))
+    if values.get("IdleHint") == "no":
         return math.inf
-    return int(found["IdleSinceHint"]) / 1e6 if found.get("IdleHint") == "yes" and "IdleSinceHint" in found else None
+    return int(values["IdleSinceHint"]) / 1e6 if values.get("IdleHint") == "yes" and "IdleSinceHint" in values else None

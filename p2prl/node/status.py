@@ -37,11 +37,11 @@ def why_waiting(stores: Stores, code: str) -> str:
         return pause.rest.why
     if pause.reason or code not in WHY:
         return WHY.get(code, "")
-    instead = _instead(stores, code)
+    instead = _other_activity(stores, code)
     return f"{WHY[code]}, so this node {instead}" if instead else WHY[code]
 
 
-def _instead(stores: Stores, code: str) -> str:
+def _other_activity(stores: Stores, code: str) -> str:
     leadership = stores.leadership
     if code == "catching_up":
         return "waits"
@@ -72,15 +72,16 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
     supervisor = loops.supervisor
     rollout = loops.rollout
     learner = loops.learner
-    waiting, loaded = (rollout.waiting, rollout.version) if rollout is not None else ("", None)
+    waiting = rollout.waiting if rollout is not None else ""
+    loaded = rollout.version if rollout is not None else None
     rest = context.pause.rest
     waiting = context.pause.reason or waiting
-    last = learner.last if learner is not None else {}
+    last_step = learner.last if learner is not None else {}
     traffic = context.transport.traffic()
     manifest = stores.versions.manifest(stores.versions.head_id)
-    metrics = finite(last or (manifest.metrics if manifest else {}))
+    metrics = finite(last_step or (manifest.metrics if manifest else {}))
     health = find_problems(stores, supervisor)
-    now = _now(stores, health, loaded is not None)
+    state_name = _state_name(stores, health, loaded is not None)
     return status.Status(
         version=__version__,
         node=status.NodeStatus(
@@ -92,8 +93,8 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
         ),
         swarm=_swarm(stores),
         state=status.StateStatus(
-            now=now,
-            is_idle=now == "working" and waiting in WHY and not _instead(stores, waiting),
+            now=state_name,
+            is_idle=state_name == "working" and waiting in WHY and not _other_activity(stores, waiting),
             reasons=tuple(sorted({waiting, *(item.code for item in health)} - {""})),
             why=why_waiting(stores, waiting),
             until=rfc3339(rest.until) if rest and rest.until else None,
@@ -108,7 +109,7 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
         ),
         rates=_rates(stores, rates),
         lag=_lag(sorted(supervisor.lags)),
-        given=_given(stores, rollout.num_tokens if rollout is not None else 0),
+        given=_contributed(stores, rollout.num_tokens if rollout is not None else 0),
         training=_training(stores, metrics),
         traffic=status.TrafficStatus(
             sent=figures.bytes_by_kind(figures.IN_STATUS, traffic.sent),
@@ -151,7 +152,7 @@ def _rates(stores: Stores, rates: Rates) -> status.RateStatus:
     )
 
 
-def _given(stores: Stores, num_tokens: int) -> status.GivenStatus:
+def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
     num_used = stores.groups.outcomes.num_trained + stores.groups.outcomes.num_screened_out
     return status.GivenStatus(
         groups=stores.groups.counts.groups,
@@ -164,7 +165,7 @@ def _given(stores: Stores, num_tokens: int) -> status.GivenStatus:
         sent_bytes=sum(stores.context.transport.traffic().sent.values()),
         share=_shares(stores).of(stores.context.me),
         screened_out=stores.groups.outcomes.num_screened_out,
-        use=_use(stores),
+        use=_rollout_use(stores),
     )
 
 
@@ -172,7 +173,8 @@ def _shares(stores: Stores) -> Shares:
     return Shares(manifest for _, manifest in stores.versions.history())
 
 
-def _use(stores: Stores) -> str:
+def _rollout_use(stores: Stores) -> str:
+    """Return whether the swarm trains on this node's rollouts: "used", "unused", "pending", or "" if it generates none."""
     context = stores.context
     if not context.generates or context.pause.reason:
         return ""
@@ -234,7 +236,7 @@ def find_problems(stores: Stores, supervisor: Supervisor) -> tuple[status.Health
     return tuple(sorted(items, key=lambda item: (item.code, item.message)))
 
 
-def _now(stores: Stores, health: tuple[status.HealthItem, ...], is_loaded: bool) -> str:
+def _state_name(stores: Stores, health: tuple[status.HealthItem, ...], is_loaded: bool) -> str:
     if stores.context.pause.draining:
         return "draining"
     if any(item.level == "error" for item in health):
@@ -258,8 +260,10 @@ def _lag(lags: list[float]) -> status.LagStatus:
 
 def _fetches(stores: Stores) -> Iterator[status.FetchStatus]:
     """Yield our downloads, the oldest version first. A file of several versions counts for the newest."""
-    named = {content.content_hash: (m.version, content) for m in stores.versions.manifests() for content in m.contents}
-    running = [(*named[name], progress) for name, progress in stores.versions.transfers.items() if name in named]
+    by_hash = {
+        content.content_hash: (m.version, content) for m in stores.versions.manifests() for content in m.contents
+    }
+    running = [(*by_hash[name], progress) for name, progress in stores.versions.transfers.items() if name in by_hash]
     for version, content, progress in sorted(running, key=lambda each: (each[0].step, each[1].kind)):
         yield status.FetchStatus(
             version=str(version),
@@ -315,6 +319,7 @@ def _peer_row(stores: Stores, member: Member, shares: Shares, heads: Sequence[tu
 
 
 def weights_report(stores: Stores) -> status.WeightsReport:
+    """Report which versions are on this disk, as full weights or deltas, and which peers have them."""
     context = stores.context
     versions = stores.versions
     needs = Needs(
@@ -324,36 +329,36 @@ def weights_report(stores: Stores) -> status.WeightsReport:
         contents=frozenset(versions.transfers),
         pulled=versions.uploads.now(context.now()),
     )
-    chain = [manifest for _, manifest in versions.history()]
+    manifests = [manifest for _, manifest in versions.history()]
     held = versions.files.held
     base_path = versions.state_path(versions.base)
     arriving = dict(held.parts) | {name: progress.num_bytes for name, progress in versions.transfers.items()}
     files = msgspec.structs.replace(held, parts=arriving)
-    found = holdings(chain, files, needs, versions.base, versions.beside())
+    on_disk = holdings(manifests, files, needs, versions.base, versions.beside())
     peers = {peer: info.held for peer, info in stores.peers.infos().items()}
-    scores = scores_by_step(reversed(chain))  # later versions know the scores of more nodes
+    scores = scores_by_step(reversed(manifests))  # later versions know the scores of more nodes
     if newest := stores.evaluation.results.newest:
         scores[newest.step] = newest.score.reward
-    shown = [each for number, each in enumerate(found.versions) if number < MAX_VERSIONS or each.kept]
+    shown = [each for number, each in enumerate(on_disk.versions) if number < MAX_VERSIONS or each.kept]
     return status.WeightsReport(
         head=str(versions.head),
         full_bytes=base_path.stat().st_size if base_path.exists() else 0,
-        held_bytes=found.num_bytes,
+        held_bytes=on_disk.num_bytes,
         budget_bytes=context.config.storage.cache,
         newest=sum(version.step >= versions.head.step for version in peers.values()),
         num_peers=len(peers),
-        awaited=_awaited_row(found.awaited),
+        awaited=_awaited_row(on_disk.awaited),
         versions=tuple(_version_row(each, peers, scores.get(each.version.step)) for each in shown),
     )
 
 
-def best_here(rows: Iterable[status.VersionRow], start_step: int, kept: Best | None) -> tuple[str, float] | None:
+def best_on_disk(rows: Iterable[status.VersionRow], start_step: int, kept: Best | None) -> tuple[str, float] | None:
     """Return the best version that is on this disk or can be rebuilt from it, as `export --best` chooses."""
-    here = {start_step}
+    available = {start_step}
     scored = [(kept.reward, kept.version.step, str(kept.version))] if kept else []
     for row in sorted(rows, key=lambda row: row.step):
-        if row.state_bytes or any(way.held and way.base_step in here for way in row.ways):
-            here.add(row.step)
+        if row.state_bytes or any(way.held and way.base_step in available for way in row.ways):
+            available.add(row.step)
             if row.reward is not None:
                 scored.append((row.reward, row.step, row.version))
     if not scored:
@@ -372,18 +377,18 @@ def _awaited_row(awaited: Awaited | None) -> status.AwaitedRow | None:
     )
 
 
-def _version_row(each: Holding, peers: dict[str, Version], reward: float | None) -> status.VersionRow:
+def _version_row(holding: Holding, peers: dict[str, Version], reward: float | None) -> status.VersionRow:
     return status.VersionRow(
-        step=each.version.step,
-        version=str(each.version),
-        published_at=each.published_at,
+        step=holding.version.step,
+        version=str(holding.version),
+        published_at=holding.published_at,
         ways=tuple(
             status.WayRow(kind=part.kind, base_step=part.base_step, num_bytes=part.num_bytes, held=part.is_held)
-            for part in each.parts
+            for part in holding.parts
         ),
-        state_bytes=each.state_bytes,
-        held_bytes=each.held_bytes,
-        kept=each.kept,
+        state_bytes=holding.state_bytes,
+        held_bytes=holding.held_bytes,
+        kept=holding.kept,
         reward=reward,
-        holders=tuple(sorted(peer for peer, held in peers.items() if held == each.version)),
+        holders=tuple(sorted(peer for peer, held in peers.items() if held == holding.version)),
     )

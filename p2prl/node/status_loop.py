@@ -16,8 +16,8 @@ from p2prl.telemetry.status import Status, encode
 STATUS_S = 1.0
 RATE_S = 60  # rounds over which tokens a second are counted
 DISK_S = 30.0
-SCORER_S = 10.0  # the same with reward code, where a forgotten consent is the likelier cause
-MEETING_S = 60.0  # after the start, until this node knows its peers
+DISCOVERY_S = 60.0  # after the start, before a missing learner is reported
+SCORER_S = 10.0  # the same with reward code, where a forgotten --trust-code is the likelier cause
 
 
 class StatusLoop:
@@ -26,7 +26,7 @@ class StatusLoop:
         self._loops = loops
         self._plan = plan
         stores.context.measures.learn_speed = plan.learn_speed if plan else 0  # until it is measured
-        self._look_from = stores.context.now() + (SCORER_S if stores.context.recipe.has_reward_code else MEETING_S)
+        self._warn_from = stores.context.now() + (SCORER_S if stores.context.recipe.has_reward_code else DISCOVERY_S)
         self._rates = Rates(started_at=stores.context.unix())
 
     def status(self) -> Status:
@@ -43,10 +43,10 @@ class StatusLoop:
             moved = (sum(traffic.sent.values()), sum(traffic.received.values()))
             token_counts = [*token_counts[-RATE_S:], rollout.num_tokens if rollout is not None else 0]
             self._rates = Rates(
-                self._rates.started_at,
-                (token_counts[-1] - token_counts[0]) / (STATUS_S * max(1, len(token_counts) - 1)),
-                (moved[0] - before[0]) / STATUS_S,
-                (moved[1] - before[1]) / STATUS_S,
+                started_at=self._rates.started_at,
+                tokens_per_s=(token_counts[-1] - token_counts[0]) / (STATUS_S * max(1, len(token_counts) - 1)),
+                up_bytes_per_s=(moved[0] - before[0]) / STATUS_S,
+                down_bytes_per_s=(moved[1] - before[1]) / STATUS_S,
             )
             before = moved
             snapshot = self.status()
@@ -59,13 +59,13 @@ class StatusLoop:
             alive = frozenset(self._stores.peers.others())
             for peer in sorted(alive ^ before_alive):
                 context.log.events.publish("peer", encode({"peer_id": peer, "alive": peer in alive}))
-            self.look_for_learners()
+            self.warn_if_no_learner()
             if control.logs_source is not None:
                 control.logs_source.flush()
             await asyncio.sleep(STATUS_S)
 
-    def look_for_learners(self) -> None:
-        """Say so where nobody in the swarm can train its model."""
+    def warn_if_no_learner(self) -> None:
+        """Warn if nobody in the swarm can train its model."""
         context = self._stores.context
         peers = self._stores.peers
         infos = peers.infos()
@@ -74,11 +74,11 @@ class StatusLoop:
         is_learner = context.can_learn if context.recipe.has_reward_code else context.offers_to_learn
         if is_learner or leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
             context.log.clear(NONE_IS_ABLE)
-        elif context.recipe.has_reward_code and context.now() >= self._look_from:
+        elif context.recipe.has_reward_code and context.now() >= self._warn_from:
             text = "no learner that agreed to run this swarm's reward code is online, so nothing is scored or trained"
             fix = "wait for the founder's node, or start a node that may learn with: p2prl run --trust-code"
             context.log.notice(NONE_IS_ABLE, text, fix)
-        elif context.now() >= self._look_from:
+        elif context.now() >= self._warn_from:
             size = f"{math.ceil(self._plan.needed_bytes / 1e9)} GB" if self._plan else "more"
             fix = f"invite one with {size} of free memory, on a GPU or slower in RAM"
             if self._plan and not self._plan.no_learner and context.recipe.may_learn(context.me):

@@ -1,6 +1,9 @@
-"""Reads the versions of a home from its disk, whether its daemon runs or not.
+"""Read the model versions in a node's home (its data directory), whether the daemon runs or not.
 
-Invariants: the store is opened read-only; a manifest counts only under its own hash and with its learner's signature.
+A manifest is the signed record of one version, and the head is the newest version. A state file holds a version's full
+weights. A run that changed its recipe spans several swarms, which form its lineage.
+
+Invariants: the database is opened read-only; a manifest counts only under its own hash and with its learner's signature.
 """
 
 import math
@@ -37,7 +40,7 @@ class Versions:
     home: Home  # of the recipe's swarm
     recipe: Recipe
     recipe_text: str
-    chain: tuple[Manifest, ...]  # the head's, oldest first; of old versions only the milestones
+    chain: tuple[Manifest, ...]  # the head's, oldest first; old versions are pruned to a few milestones
     ids: Mapping[int, Hash] = field(default_factory=dict)  # of the chain's manifests, by step
 
     @property
@@ -46,28 +49,28 @@ class Versions:
 
     def of(self, swarm: str) -> "Versions | None":
         """Return the versions of another swarm of the lineage, by its id in hex, if its recipe is known here."""
-        found = Lineage(self.recipe, self.home).recipe_of(bytes.fromhex(swarm)) if swarm else None
-        return found and versions_of(self.home, *found)
+        recipe_and_text = Lineage(self.recipe, self.home).recipe_of(bytes.fromhex(swarm)) if swarm else None
+        return recipe_and_text and versions_of(self.home, *recipe_and_text)
 
     def lineage(self) -> list["Versions"]:
         """Return the versions of this swarm and of those before it, the newest first."""
-        found: list[Versions] = [self]
-        while before := found[-1].of(found[-1].recipe.parent.swarm):
-            found.append(before)
-        return found
+        swarms: list[Versions] = [self]
+        while parent := swarms[-1].of(swarms[-1].recipe.parent.swarm):
+            swarms.append(parent)
+        return swarms
 
     def ancestry(self) -> list[Manifest]:
         """Return `history`, after the manifests of earlier swarms that led to this one's first version."""
-        found = self.history()
+        manifests = self.history()
         versions = self
         last = self.base.step
         while versions := versions.of(versions.recipe.parent.origin):
-            found = [each for each in versions.history() if each.version.step <= last] + found
+            manifests = [each for each in versions.history() if each.version.step <= last] + manifests
             last = min(last, versions.base.step)
-        return found
+        return manifests
 
     def holder(self, step: int) -> "Versions":
-        """Return the swarm of the lineage that has this step: of the head's ancestors, else one that was given up."""
+        """Return the swarm of the lineage that has this step: of the head's ancestors, else an abandoned one."""
         if self.base.step <= step <= self.head.step:
             return self
         if step < self.base.step and (origin := self.of(self.recipe.parent.origin)):
@@ -80,8 +83,8 @@ class Versions:
 
     def history(self) -> list[Manifest]:
         """Return the chain together with the older manifests that this node kept, oldest first."""
-        found = {each.version.step: each for each in (*kept_in(self.home.own_manifests), *self.chain)}
-        return [found[step] for step in sorted(found) if step <= self.head.step]
+        by_step = {each.version.step: each for each in (*kept_in(self.home.own_manifests), *self.chain)}
+        return [by_step[step] for step in sorted(by_step) if step <= self.head.step]
 
     def rows(self) -> Iterator[Row]:
         """Yield the manifests of `history` as their learners signed them, the chain's first."""
@@ -98,14 +101,14 @@ class Versions:
             return holder.version(step)
         if step == self.base.step:
             return self.base
-        if (kept := find_best(self.home.states)) and kept.version.step == step:
-            return kept.version
+        if (best := find_best(self.home.states)) and best.version.step == step:
+            return best.version
         if step > self.head.step:
             raise ConfigError(f"there is no version {step}: the newest here is {self.head.step}")
-        found = {manifest.version.step: manifest.version for manifest in self.chain}
-        if step not in found:
+        by_step = {manifest.version.step: manifest.version for manifest in self.chain}
+        if step not in by_step:
             raise ConfigError(f"version {step} is older than what this node keeps. See what is here: p2prl weights")
-        return found[step]
+        return by_step[step]
 
     def beside(self) -> tuple[Manifest, ...]:
         """Return recent manifests that are not on the chain, as the node may follow one next."""
@@ -115,8 +118,8 @@ class Versions:
         on_chain = {manifest.version for manifest in self.chain}
         with _reading(self.home.database) as connection:
             rows = connection.execute("SELECT sealed FROM manifests WHERE step >= ?", (floor,)).fetchall()
-        found = (_verify_record(data, self.recipe.swarm_id) for (data,) in rows)
-        return tuple(each for each in found if isinstance(each, Manifest) and each.version not in on_chain)
+        verified = (_verify_record(data, self.recipe.swarm_id) for (data,) in rows)
+        return tuple(each for each in verified if isinstance(each, Manifest) and each.version not in on_chain)
 
     def num_unread(self) -> int:
         """Number of manifests of this swarm that only another release can read."""
@@ -124,8 +127,8 @@ class Versions:
             return 0
         with _reading(self.home.database) as connection:
             signed = connection.execute("SELECT sealed FROM manifests")
-            found = [_verify_record(data, self.recipe.swarm_id) for (data,) in signed]
-        return sum(isinstance(each, PeerError) and not isinstance(each, WrongSwarm) for each in found)
+            verified = [_verify_record(data, self.recipe.swarm_id) for (data,) in signed]
+        return sum(isinstance(each, PeerError) and not isinstance(each, WrongSwarm) for each in verified)
 
     def state_of(self, version: Version, folder: Path, base: Callable[[], Path]) -> Path:
         """Return a state file in `folder`, where no running node deletes it; made from deltas when it isn't here.
@@ -138,11 +141,15 @@ class Versions:
             return holder.state_of(version, folder, base)
         if version == self.base:
             return self._start(folder, base)
-        if (kept := _keep(content_path(self.home.states, version.hash), folder)) is not None:
-            return kept
-        if (best := find_best(self.home.states)) and best.version == version and (kept := _keep(best.path, folder)):
-            return kept
-        path = cheapest(version, self._deltas(), _files(self.home.states) | {self.base.hash})
+        if (linked := _link_into(content_path(self.home.states, version.hash), folder)) is not None:
+            return linked
+        if (
+            (best := find_best(self.home.states))
+            and best.version == version
+            and (linked := _link_into(best.path, folder))
+        ):
+            return linked
+        path = cheapest(version, self._deltas(), _hashes_in(self.home.states) | {self.base.hash})
         if path is None:
             raise StoreError(
                 f"the weights of version {version.step} are not on this disk; there are: {_ranges(self.steps_here())}"
@@ -153,18 +160,18 @@ class Versions:
         state = (
             self._start(folder, base)
             if path.base.hash == self.base.hash
-            else _keep(content_path(self.home.states, path.base.hash), folder)
+            else _link_into(content_path(self.home.states, path.base.hash), folder)
         )
         files = [content_path(self.home.blobs, source.content.content_hash) for source in path.sources]
-        deltas = [kept for file in files if (kept := _keep(file, folder)) is not None]
+        deltas = [linked for file in files if (linked := _link_into(file, folder)) is not None]
         if state is None or len(deltas) < len(files):
             raise StoreError(f"the node has just deleted files that version {version.step} is made from; try again")
         try:
             for begin in range(0, len(deltas), delta.MAX_MERGED):
-                some = slice(begin, begin + delta.MAX_MERGED)
+                chunk = slice(begin, begin + delta.MAX_MERGED)
                 parent = state
                 state = folder / f"state {begin}"
-                delta.apply(parent, deltas[some], state, expected=path.sources[some][-1].version.hash)
+                delta.apply(parent, deltas[chunk], state, expected=path.sources[chunk][-1].version.hash)
         except (BadRecord, OSError) as error:
             raise StoreError(
                 f"version {version.step} can't be made from the deltas here: {error}. See: p2prl weights verify"
@@ -174,7 +181,7 @@ class Versions:
     def _start(self, folder: Path, base: Callable[[], Path]) -> Path:
         if not self.base.step:
             return base()
-        if kept := _keep(self.home.start, folder, self.base.hash.hex()):
+        if kept := _link_into(self.home.start, folder, self.base.hash.hex()):
             return kept
         raise StoreError(
             f"version {self.base.step}, which this recipe starts from, is not here; start the node to fetch it"
@@ -182,14 +189,14 @@ class Versions:
 
     def steps_here(self) -> list[int]:
         """Steps whose weights are on the disk or can be made from it, beginning with the one that the recipe starts from."""
-        states = _files(self.home.states) | {self.base.hash}
+        states = _hashes_in(self.home.states) | {self.base.hash}
         deltas = self._deltas()
-        found = [self.base.step]
+        steps = [self.base.step]
         for version in (manifest.version for manifest in self.chain):
             if cheapest(version, deltas, states) is not None:
-                found.append(version.step)
+                steps.append(version.step)
                 states.add(version.hash)  # ends the search for its children here
-        return found
+        return steps
 
     def scores(self) -> dict[int, float]:
         """Return the rewards on held-out prompts, by step, as far as they are known here."""
@@ -213,17 +220,17 @@ class Versions:
     def best(self) -> tuple[int, float]:
         """Return the step with the highest reward on held-out prompts, among those whose weights are here, and the reward."""
         here = {*self.steps_here(), *([kept.version.step] if (kept := find_best(self.home.states)) else [])}
-        found = [(reward, step) for step, reward in self.scores().items() if step in here]
-        if not found:
+        scored = [(reward, step) for step, reward in self.scores().items() if step in here]
+        if not scored:
             raise StoreError(
                 "no version whose weights are here was evaluated on held-out prompts; choose one with --version. There are: "
                 + _ranges(sorted(here))
             )
-        reward, step = max(found)
+        reward, step = max(scored)
         return step, reward
 
     def preferred(self) -> int:
-        """Return the newest step; while learners doubt the newest versions, the last good one whose weights are here."""
+        """Return the newest step; if learners report a regression, the last good one whose weights are here."""
         if not self.chain:
             return self.base.step
         with _reading(self.home.database) as connection:
@@ -234,7 +241,7 @@ class Versions:
 
     def _deltas(self) -> dict[Version, list[WeightSource]]:
         """Return the deltas on the disk, by the version that they give."""
-        here = _files(self.home.blobs)
+        here = _hashes_in(self.home.blobs)
         return {
             version: [each for each in sources if each.content.base and each.content.content_hash in here]
             for version, sources in sources_of(self.chain).items()
@@ -258,22 +265,22 @@ def read_versions(home: Home, name: str = "") -> Versions:
 
 def versions_of(home: Home, recipe: Recipe, text: str) -> Versions:
     """Read a home for one recipe. Raises StoreError."""
-    found = list(_read_chain(home.database, recipe.swarm_id)) if home.database.is_file() else []
-    ids = {signed.record.version.step: signed.id for signed in found[::-1]}
+    newest_first = list(_read_chain(home.database, recipe.swarm_id)) if home.database.is_file() else []
+    ids = {signed.record.version.step: signed.id for signed in newest_first[::-1]}
     return Versions(
         home=home.of(recipe.swarm_id),
         recipe=recipe,
         recipe_text=text,
-        chain=tuple(signed.record for signed in found[::-1]),
+        chain=tuple(signed.record for signed in newest_first[::-1]),
         ids=ids,
     )
 
 
-def _files(folder: Path) -> set[Hash]:
+def _hashes_in(folder: Path) -> set[Hash]:
     return {bytes.fromhex(path.name) for path in folder.glob("??/*") if _NAME.fullmatch(path.name)}
 
 
-def _keep(path: Path, folder: Path, name: str = "") -> Path | None:
+def _link_into(path: Path, folder: Path, name: str = "") -> Path | None:
     """Link a file into `folder`, or copy it; None when it isn't here."""
     kept = folder / (name or path.name)
     try:
@@ -324,8 +331,8 @@ def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.SignedRecord[Man
     try:
         with _reading(database) as connection:
             connection.execute("BEGIN")  # one snapshot of the chain, which a running node prunes
-            found = connection.execute(HEAD, (mark("head", swarm),)).fetchone()
-            manifest_id = bytes(found[0]) if found else codec.ZERO_HASH
+            head_row = connection.execute(HEAD, (mark("head", swarm),)).fetchone()
+            manifest_id = bytes(head_row[0]) if head_row else codec.ZERO_HASH
             while manifest_id != codec.ZERO_HASH:
                 row = connection.execute("SELECT sealed, parent FROM manifests WHERE id = ?", (manifest_id,)).fetchone()
                 if row is None:

@@ -1,7 +1,7 @@
-"""Moves a node into the successor of its swarm, or tells its owner why it stays.
+"""Move a node into its swarm's successor, a changed recipe that continues the run, or tell its owner why it stays.
 
-`decide` is the rule. The loop only records the choice in the home and calls `on_switch`: whoever runs the node then ends it,
-and starts one for `Lineage.chosen` (see `node/inheritance.py` for what that one takes along).
+`decide` is the rule. The loop only saves the choice and calls `on_switch`: whoever runs the node then stops it, and starts
+one for `Lineage.chosen` (see `node/inheritance.py` for the files that carry over).
 """
 
 import asyncio
@@ -16,9 +16,9 @@ from p2prl.recipe import Recipe
 from p2prl.runtime.identity import friendly_name
 from p2prl.runtime.releases import UPDATE
 
-LOOK_S = 1.0
-ASK_S = 45.0  # between two questions to a peer, in case that no call told of a successor
-SEARCH_S = 5.0  # the same for outsiders, by a leader and while nobody leads: the others may have moved on
+POLL_S = 1.0
+ASK_S = 45.0  # between two polls of a random peer, in case an announcement was missed
+SEARCH_S = 5.0  # the same for connected non-members, while no other node leads: they may have switched
 NUM_ASKED = 3
 RETRY_S = 60.0  # after a successor failed to start; doubled with each failure
 MAX_RETRY_S = 3600.0
@@ -37,12 +37,12 @@ class Failure(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """Either a successor to follow, or a notice. With `rests`, work for the old swarm is of no use."""
+    """Either a successor to follow, or a notice. `pauses`: stop working, as the old swarm is abandoned."""
 
     follow: Link | None = None
     message: str = ""
     fix: str = ""
-    rests: bool = False
+    pauses: bool = False
 
 
 def decide(
@@ -54,7 +54,9 @@ def decide(
         return Decision()
     link = others[0]
     follow = f"{command} recipe follow {link.swarm.hex()[:8]}"
-    goes_on = f"{link.recipe.name} from version {link.recipe.start.step} ({'; '.join(link.changes[:4]) or 'no change'})"
+    description = (
+        f"{link.recipe.name} from version {link.recipe.start.step} ({'; '.join(link.changes[:4]) or 'no change'})"
+    )
     if len(newest) > 1:
         names = " and ".join(each.swarm.hex()[:8] for each in newest[:4])
         message = f"this run was continued more than once, with different recipes: {names}"
@@ -62,16 +64,16 @@ def decide(
         return Decision(message=message, fix=fix)
     if not recipe.learner.founder:
         if why := obstacle(link.recipe):
-            goes_on += f", but {why}"
+            description += f", but {why}"
         return Decision(
-            message=f"{friendly_name(link.signer)} continued this run as {goes_on}", fix=f"to follow: {follow}"
+            message=f"{friendly_name(link.signer)} continued this run as {description}", fix=f"to follow: {follow}"
         )
     if not follows:
-        message = f"the founder continued this run as {goes_on}; swarm.follow is off, so this node stays"
+        message = f"the founder continued this run as {description}; swarm.follow is off, so this node stays"
         return Decision(message=message, fix=f"to follow: {follow}")
     if why := obstacle(link.recipe):
-        message = f"the founder continued this run as {goes_on}, but {why}"
-        return Decision(message=message, fix=f"to follow now: {follow}", rests=True)
+        message = f"the founder continued this run as {description}, but {why}"
+        return Decision(message=message, fix=f"to follow now: {follow}", pauses=True)
     return Decision(follow=link)
 
 
@@ -85,26 +87,26 @@ class Succession:
         self.on_switch: Callable[[], None] = lambda: None
         self.needs_consent: Callable[[Recipe, Recipe], str] = lambda agreed, recipe: ""
         self.failure: Failure | None = None
-        self._began = stores.context.now()
+        self._started_at = stores.context.now()
         self._asked_at = stores.context.now()
         self._searched_at = stores.context.now()
-        self._demands: dict[bytes, str] = {}  # results of `needs_consent`, by swarm
+        self._extra_resources: dict[bytes, str] = {}  # results of `needs_consent`, by swarm
 
     async def run(self) -> None:
         announced = set(self._context.lineage.links)
         while True:
-            await self._listen()
+            await self._poll_peers()
             target = await self._target()
             if announced != (known := set(self._context.lineage.links)):
                 announced = known
-                await self.exchange.tell()
+                await self.exchange.announce()
             if target is not None:
                 await self._linger(target)
                 self.on_switch()
                 await asyncio.Event().wait()  # until the node has ended
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
-    async def _listen(self) -> None:
+    async def _poll_peers(self) -> None:
         now = self._context.now()
         self._context.lineage.look()
         await self.exchange.ask_those_ahead()
@@ -127,38 +129,38 @@ class Succession:
         if context.recipe.is_successor and may_score(context.recipe, context.home) != context.may_score:
             return context.recipe
         newest = lineage.newest()
-        if len(newest) == 1 and newest[0].swarm not in self._demands:
+        if len(newest) == 1 and newest[0].swarm not in self._extra_resources:
             demands = await asyncio.to_thread(self.needs_consent, lineage.agreed(), newest[0].recipe)
-            self._demands[newest[0].swarm] = demands
-        found = decide(context.recipe, newest, context.config.swarm.follow, self._obstacle, context.home.command)
+            self._extra_resources[newest[0].swarm] = demands
+        outcome = decide(context.recipe, newest, context.config.swarm.follow, self._obstacle, context.home.command)
         if newest:  # peers of the successor are no wrong network
             context.log.clear("wrong_network")
-        if found.follow:
-            lineage.choose(found.follow.swarm, by_owner=False)
-            return found.follow.recipe
-        if self.exchange.unreadable and not found.message:
+        if outcome.follow:
+            lineage.choose(outcome.follow.swarm, by_owner=False)
+            return outcome.follow.recipe
+        if self.exchange.unreadable and not outcome.message:
             message = f"this run was continued, but {self.exchange.unreadable}"
-            found = Decision(
-                message=message, fix=UPDATE, rests=bool(context.rosters.founder and context.config.swarm.follow)
+            outcome = Decision(
+                message=message, fix=UPDATE, pauses=bool(context.rosters.founder and context.config.swarm.follow)
             )
-        self._show(found)
+        self._show(outcome)
         return None
 
     def _obstacle(self, recipe: Recipe) -> str:
         failure = self.failure
         if failure and failure.swarm == recipe.swarm_id:
             pause_s = min(MAX_RETRY_S, RETRY_S * 2 ** min(failure.times - 1, 10))
-            if self._context.now() - self._began < pause_s:
+            if self._context.now() - self._started_at < pause_s:
                 return f"it can't start here: {failure.why}"
-        return self._demands.get(recipe.swarm_id, "")
+        return self._extra_resources.get(recipe.swarm_id, "")
 
-    def _show(self, found: Decision) -> None:
+    def _show(self, outcome: Decision) -> None:
         context = self._context
-        if found.message:
-            context.log.notice(NOTICE, found.message, found.fix)
+        if outcome.message:
+            context.log.notice(NOTICE, outcome.message, outcome.fix)
         else:
             context.log.clear(NOTICE)
-        context.pause.hold("the swarm went on in a successor recipe" if found.rests else "")
+        context.pause.hold("the swarm went on in a successor recipe" if outcome.pauses else "")
         is_unasked = not context.may_score and decision(context.home, context.recipe.reward.hash) is None
         would_learn = context.config.node.role in ("full", "learner") and context.rosters.may_learn(context.me)
         if context.recipe.is_successor and is_unasked and would_learn:

@@ -1,8 +1,8 @@
-"""Tells strangers how a swarm with a founder is doing, and asks swarms whether they live.
+"""Serve a public swarm's progress to non-members, and query other swarms for theirs, for `p2prl swarms`.
 
-Invariants: what a card claims is not believed. The recipe, whose hash is the swarm's id, names the founder, and that key must
-have signed card and roster. A learner of the roster signed the newest version and its time. Only the number of nodes is what
-the answering node says.
+A swarm card (its listing) is not trusted. The recipe, whose hash is the swarm's id, names the founder, and that key must
+have signed the card and the roster of learners. One of these learners must have signed the newest version and its time.
+Only the number of nodes is unverified.
 """
 
 import asyncio
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from p2prl.node.stores import Stores
 
 METHOD = "p2prl/news"
-PATIENCE_S = 1.8
-LOOK_S = 0.5
-AGAIN_S = 60.0
+TIMEOUT_S = 1.8
+POLL_S = 0.5
+RETRY_S = 60.0
 NUM_ADDRESSES = 2
 MAX_MANIFEST_BYTES = 48 * 2**10
 
@@ -46,7 +46,7 @@ class News(Wire, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True):
-    """The reply of a swarm. `why` says why there is none, "" where it lives."""
+    """The reply of a swarm. `why` says why there is none, "" if the swarm is online."""
 
     listed: Listed
     why: str = ""
@@ -63,7 +63,7 @@ class Found(msgspec.Struct, frozen=True):
 
 
 def serve_news(stores: "Stores") -> None:
-    """Answer strangers."""
+    """Reply with `News` to any peer that names this swarm's id."""
     context = stores.context
 
     async def handle(peer: str, body: bytes) -> bytes:
@@ -84,14 +84,14 @@ async def ask_for_heads(stores: "Stores") -> None:
         others = peers.others() if context.rosters.newest else ()
         if others and not stores.leadership.leader:
             await _ask_for_head(stores, min(others, key=context.rosters.may_learn))  # learners are few: spare them
-        await asyncio.sleep(AGAIN_S if others else LOOK_S)
+        await asyncio.sleep(RETRY_S if others else POLL_S)
 
 
 async def _ask_for_head(stores: "Stores", peer: str) -> None:
     context = stores.context
     try:
-        news = codec.decode(await context.transport.call(peer, METHOD, context.swarm, timeout_s=PATIENCE_S), News)
-        if news.lease:  # passed on, it says nothing of who leads now
+        news = codec.decode(await context.transport.call(peer, METHOD, context.swarm, timeout_s=TIMEOUT_S), News)
+        if news.lease:  # a forwarded lease may be old: use its head, not its leader
             lease = codec.verify_record(news.lease, Lease, context.swarm, owner=lambda lease: lease.leader).record
             stores.versions.heard_of(lease.manifest_id, peer)
     except PeerError as error:
@@ -100,25 +100,25 @@ async def _ask_for_head(stores: "Stores", peer: str) -> None:
 
 async def ask_swarms(transport: Transport, cards: Sequence[Listed], now: float) -> list[Found]:
     """Ask all swarms at once, each at two addresses, and return within seconds what they answered."""
-    asking = {
-        asyncio.create_task(_ask(transport, each, address, now)): each
-        for each in cards
-        for address in each.card.addresses[:NUM_ADDRESSES]
+    tasks = {
+        asyncio.create_task(_ask(transport, listed, address, now)): listed
+        for listed in cards
+        for address in listed.card.addresses[:NUM_ADDRESSES]
     }
-    if asking:
-        _, late = await asyncio.wait(asking, timeout=PATIENCE_S)
+    if tasks:
+        _, late = await asyncio.wait(tasks, timeout=TIMEOUT_S)
         for task in late:
             task.cancel()
-        await asyncio.wait(asking)
-    found = {each: Found(each, f"no reply within {PATIENCE_S:g} s") for each in cards}
-    for task, each in asking.items():
-        if not task.cancelled() and _rank(handle := task.result()) >= _rank(found[each]):
-            found[each] = handle
-    return list(found.values())
+        await asyncio.wait(tasks)
+    replies = {listed: Found(listed, f"no reply within {TIMEOUT_S:g} s") for listed in cards}
+    for task, listed in tasks.items():
+        if not task.cancelled() and _rank(reply := task.result()) >= _rank(replies[listed]):
+            replies[listed] = reply
+    return list(replies.values())
 
 
-def _rank(found: Found) -> tuple[bool, float]:
-    return found.lives, found.published_at
+def _rank(reply: Found) -> tuple[bool, float]:
+    return reply.lives, reply.published_at
 
 
 async def _ask(transport: Transport, listed: Listed, address: str, now: float) -> Found:
@@ -128,17 +128,17 @@ async def _ask(transport: Transport, listed: Listed, address: str, now: float) -
         if not report.peer:
             raise Unreachable(report.error)
         text, body = await asyncio.gather(
-            transport.call(report.peer, RECIPE, listed.swarm, timeout_s=PATIENCE_S),
-            transport.call(report.peer, METHOD, listed.swarm, timeout_s=PATIENCE_S),
+            transport.call(report.peer, RECIPE, listed.swarm, timeout_s=TIMEOUT_S),
+            transport.call(report.peer, METHOD, listed.swarm, timeout_s=TIMEOUT_S),
         )
-        named = text.decode("utf-8", "replace")
+        recipe_text = text.decode("utf-8", "replace")
         current = None
         if text and not body:  # it may be in a successor
-            current, _ = await fetch_lineage(transport, report.peer, recipes.parse(named, "its recipe"))
-            body = await transport.call(report.peer, METHOD, current.swarm_id, timeout_s=PATIENCE_S)
+            current, _ = await fetch_lineage(transport, report.peer, recipes.parse(recipe_text, "its recipe"))
+            body = await transport.call(report.peer, METHOD, current.swarm_id, timeout_s=TIMEOUT_S)
         if not text or not body:
             raise Unreachable("the node there is in another swarm now")
-        return assess(listed, named, codec.decode(body, News), now, current.swarm_id if current else b"")
+        return assess(listed, recipe_text, codec.decode(body, News), now, current.swarm_id if current else b"")
     except (PeerError, ConfigError) as error:
         return Found(listed, str(error))
 
@@ -154,21 +154,21 @@ def assess(listed: Listed, text: str, news: News, now: float, successor: bytes =
     signed = codec.verify_record(news.roster, Roster, swarm)
     if signed.signer != listed.founder:
         raise BadSignature("the node there has a roster that is not by the founder")
-    until = {each.peer_id: each.expires_at for each in signed.record.learners}
-    found = Found(listed, num_nodes=news.num_nodes, num_learners=sum(each > now for each in until.values()))
+    expiries = {each.peer_id: each.expires_at for each in signed.record.learners}
+    reply = Found(listed, num_nodes=news.num_nodes, num_learners=sum(each > now for each in expiries.values()))
     if news.lease:
         lease = codec.verify_record(news.lease, Lease, swarm, owner=lambda lease: lease.leader).record
-        is_led = until.get(lease.leader, 0) > now
-        found = msgspec.structs.replace(found, is_led=is_led, step=lease.head.step)
+        is_led = expiries.get(lease.leader, 0) > now
+        reply = msgspec.structs.replace(reply, is_led=is_led, step=lease.head.step)
     if news.manifest:
         manifest = codec.verify_record(news.manifest, Manifest, swarm, owner=lambda manifest: manifest.learner).record
-        if manifest.learner not in until or not math.isfinite(manifest.published_at):
+        if manifest.learner not in expiries or not math.isfinite(manifest.published_at):
             raise BadSignature("its newest version is not by a learner of the roster")
         rewards = [reward for reward in manifest.group_rewards if math.isfinite(reward)]
-        found = msgspec.structs.replace(
-            found,
+        reply = msgspec.structs.replace(
+            reply,
             step=manifest.version.step,
             reward=sum(rewards) / len(rewards) if rewards else None,
             published_at=min(manifest.published_at, now),
         )
-    return found
+    return reply

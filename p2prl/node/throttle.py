@@ -26,17 +26,17 @@ class Throttle:
         while True:
             share = parse_share(self._pause.limits.share)
             await asyncio.sleep(CYCLE_S * share)
-            groups = [child.pid for child in self._children if child.pid is not None]
+            process_groups = [child.pid for child in self._children if child.pid is not None]
             if share == 1.0 or not sys.platform.startswith("linux"):
                 continue
             try:
-                _send(signal.SIGSTOP, groups)
+                _send(signal.SIGSTOP, process_groups)
                 await asyncio.sleep(CYCLE_S * (1 - share))
             finally:
-                _send(signal.SIGCONT, groups)
+                _send(signal.SIGCONT, process_groups)
 
 
-def _send(number: signal.Signals, groups: Sequence[int]) -> None:
-    for group in groups:
+def _send(number: signal.Signals, process_groups: Sequence[int]) -> None:
+    for group in process_groups:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(group, number)  # each child has a session of its own

@@ -1,4 +1,4 @@
-"""Measures what a node takes of its machine. Only on request, so that a closed page costs nothing."""
+"""Measure a node's CPU, memory and GPU use. Only on request, so that a closed page costs nothing."""
 
 import contextlib
 import time
@@ -45,7 +45,7 @@ class UsageMeter:
 
 
 def parse_gpus(table: str) -> tuple[GpuUsage, ...]:
-    """Read the reply to GPU_QUERY, which has "[N/A]" for what a card does not report."""
+    """Read the reply to GPU_QUERY, which has "[N/A]" for what a GPU does not report."""
     rows = ([cell.strip() for cell in line.rsplit(",", 3)] for line in table.splitlines() if line.count(",") >= 3)
     return tuple(
         GpuUsage(

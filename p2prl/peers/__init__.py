@@ -1,1 +1,1 @@
-"""The other nodes of the swarm: transport, directory, membership, reputations, limits."""
+"""The other nodes of the swarm: discovery, liveness, reputations, and the small records that nodes exchange."""

@@ -1,11 +1,12 @@
-"""Passes cards of public swarms from peer to peer and by the DHT, so that a node knows other swarms than its own.
+"""Spread swarm cards (founders' signed listings of public swarms) by RPC and the DHT, so that nodes discover other swarms.
 
-Whatever peers send, the home keeps at most `cards.MAX_CARDS` of their cards, and no node calls a private address
-for them. The user's own cards lie elsewhere and are not passed on.
+Whatever peers send, a node stores at most `cards.MAX_CARDS` of their cards, and none with a private address. Cards that
+the user added are stored elsewhere and are not forwarded.
 """
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Iterable
 from typing import Annotated
 
@@ -14,18 +15,18 @@ from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import PeerError, Stale
-from p2prl.peers.cards import Cards, is_for_strangers, read_card
+from p2prl.peers.cards import Cards, has_only_public_addresses, read_card
 from p2prl.peers.store import Peers
 from p2prl.runtime import codec
 
 METHOD = "p2prl/cards"
 KEY = "cards"  # in the DHT, where each learner keeps the card of its swarm: a renewed one reaches all members
-FIRST_S = 20.0
-PAUSE_S = 540.0
+FIRST_DELAY_S = 20.0
+INTERVAL_S = 540.0
 TTL_S = 600.0
-RARELY = 8  # pauses between two readings of the DHT by other nodes than learners: a reading calls 20 peers
-MAX_PASSED = 16  # in one reply
-Passed = Annotated[tuple[Annotated[bytes, Meta(max_length=2048)], ...], Meta(max_length=MAX_PASSED)]
+WORKER_READS_EVERY = 8  # intervals between two DHT lookups by a worker: a lookup calls 20 peers
+MAX_CARDS_SENT = 16  # in one reply
+SignedCards = Annotated[tuple[Annotated[bytes, Meta(max_length=2048)], ...], Meta(max_length=MAX_CARDS_SENT)]
 
 
 class CardExchange:
@@ -36,39 +37,42 @@ class CardExchange:
         context.transport.serve(METHOD, self._on_request)
 
     async def run(self) -> None:
-        await asyncio.sleep(FIRST_S)
-        for number in range(2**62):
-            # New keys could send so many cards of invented swarms that the others find no place.
+        await asyncio.sleep(FIRST_DELAY_S)
+        for round_number in itertools.count():
+            # Only proven peers are asked: throwaway keys could crowd real swarms out with invented ones.
             if others := [peer for peer in self._peers.others() if not self._peers.is_new(peer)]:
-                await self.ask(others[number % len(others)])
-            is_due = self._context.rosters.may_learn(self._context.me) or number % RARELY == 0
+                await self.ask(others[round_number % len(others)])
+            is_due = self._context.rosters.may_learn(self._context.me) or round_number % WORKER_READS_EVERY == 0
             if self._context.rosters.founder and is_due:
-                await self._use_directory()
-            await asyncio.sleep(PAUSE_S)
+                await self._sync_with_dht()
+            await asyncio.sleep(INTERVAL_S)
 
-    async def _use_directory(self) -> None:
+    async def _sync_with_dht(self) -> None:
         context = self._context
         rosters = self._context.rosters
         for peer, signed in (await context.transport.get(KEY)).items():
             if rosters.may_learn(peer):
-                self._keep(peer, [signed])
+                self._store(peer, [signed])
         for listed in self._cards.all(context.unix()) if rosters.may_learn(context.me) else ():
-            if (listed.swarm, listed.founder) == (context.recipe.root_id, rosters.founder) and is_for_strangers(listed):
+            if (listed.swarm, listed.founder) == (
+                context.recipe.root_id,
+                rosters.founder,
+            ) and has_only_public_addresses(listed):
                 await context.transport.put(KEY, listed.signed, ttl_s=TTL_S)
 
     async def ask(self, peer: str) -> None:
-        """Take the cards of a peer."""
+        """Fetch and store the cards that a peer has."""
         try:
-            self._keep(peer, codec.decode(await self._context.transport.call(peer, METHOD, b""), Passed))  # pyright: ignore[reportArgumentType]
+            self._store(peer, codec.decode(await self._context.transport.call(peer, METHOD, b""), SignedCards))  # pyright: ignore[reportArgumentType]
         except PeerError as error:
             if error.code != "unknown_method":  # release 0.1.0
                 self._context.log.blame(error, peer)
 
-    def _keep(self, peer: str, passed: Iterable[bytes]) -> None:
+    def _store(self, peer: str, signed_cards: Iterable[bytes]) -> None:
         try:
-            for signed in passed:
+            for signed in signed_cards:
                 with contextlib.suppress(Stale):
-                    if is_for_strangers(listed := read_card(signed, self._context.unix())):
+                    if has_only_public_addresses(listed := read_card(signed, self._context.unix())):
                         self._cards.add(listed)
         except PeerError as error:
             self._context.log.blame(error, peer)
@@ -77,5 +81,5 @@ class CardExchange:
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         """Return the newest cards, that of this swarm first; none that shows addresses of our own network."""
-        cards = list(filter(is_for_strangers, self._cards.all(self._context.unix())))
-        return msgspec.msgpack.encode([each.signed for each in cards[:MAX_PASSED]])
+        cards = list(filter(has_only_public_addresses, self._cards.all(self._context.unix())))
+        return msgspec.msgpack.encode([each.signed for each in cards[:MAX_CARDS_SENT]])

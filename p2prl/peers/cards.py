@@ -1,7 +1,7 @@
-"""Cards of public swarms: made by founders, read from texts and peers, kept in the home.
+"""Swarm cards: a founder's signed listing of a public swarm. Parse, verify and store them.
 
-A card has at most 2 KiB, no control characters, and the signature of the key that it is listed under. Whether
-that key founded the swarm only the swarm's recipe can say: see `swarm_news`.
+A card has at most 2 KiB, no control characters, and the signature of the key that it is listed under. Only the swarm's
+recipe can confirm that this key founded it: `node/swarm_news.py` checks that.
 """
 
 import base64
@@ -67,35 +67,35 @@ class Listed(msgspec.Struct, frozen=True):
 def read_card(signed: bytes, now: float) -> Listed:
     """Verify a card. Raises PeerError, whose text says what is wrong with the card."""
     swarm = codec.decode(signed, codec.Envelope, limit=MAX_CARD_BYTES).swarm
-    found = codec.verify_record(signed, Card, swarm)
-    card = found.record
+    verified = codec.verify_record(signed, Card, swarm)
+    card = verified.record
     if not all(text.isprintable() for text in (card.task, card.model)):
-        raise BadRecord("the card holds control characters", peer=found.signer)
+        raise BadRecord("the card holds control characters", peer=verified.signer)
     if card.expires_at <= now:
-        raise Stale(f"the card of {card.name} is out of date since {day(card.expires_at)}", peer=found.signer)
+        raise Stale(f"the card of {card.name} is out of date since {day(card.expires_at)}", peer=verified.signer)
     try:
         for address in card.addresses:
             check(address)
     except ConfigError as error:
-        raise BadRecord(str(error), peer=found.signer) from None
-    return Listed(card, found.signer, swarm, signed)
+        raise BadRecord(str(error), peer=verified.signer) from None
+    return Listed(card, verified.signer, swarm, signed)
 
 
 def cards_in(text: str, now: float) -> list[Listed]:
     """Return the cards in a text, which may be a web page. Raises ConfigError for a wrong one, and where there is none."""
-    found = []
+    cards = []
     for code in dict.fromkeys(_TEXT.findall(text)):
         try:
-            found.append(read_card(base64.b64decode(code, b"-_", validate=True), now))
+            cards.append(read_card(base64.b64decode(code, b"-_", validate=True), now))
         except (binascii.Error, PeerError) as error:
             raise ConfigError(f"can't take this card: {error}. Ask the swarm's founder for a new one") from None
-    if not found:
+    if not cards:
         raise ConfigError(f"there is no card of a swarm: it begins with {HEAD}")
-    return found
+    return cards
 
 
 def released(now: float) -> list[Listed]:
-    """Return the release's entry points that are not out of date. Raises ConfigError for one with a false signature."""
+    """Return the unexpired cards that ship with this release. Raises ConfigError for an invalid signature."""
     text = RELEASED.read_text("utf-8")
     return [each for each in cards_in(text, 0.0) if each.card.expires_at > now] if HEAD in text else []
 
@@ -108,7 +108,7 @@ class Cards:
         self._own = own
 
     def add(self, listed: Listed) -> None:
-        """Keep a card unless a newer one is here. The card that came first makes room when there are too many."""
+        """Store a card unless a newer one is here. Beyond MAX_CARDS, the oldest file is evicted."""
         path = self._path(listed.swarm, listed.founder)
         with contextlib.suppress(OSError, PeerError):
             if read_card(path.read_bytes(), 0.0).card.made_at >= listed.card.made_at:
@@ -122,13 +122,13 @@ class Cards:
 
     def all(self, now: float) -> list[Listed]:
         """Return the cards that are not out of date: our own, then the newest files."""
-        found = []
+        cards = []
         for path in reversed(self._files()):
             try:
-                found.append(read_card(path.read_bytes(), now))
+                cards.append(read_card(path.read_bytes(), now))
             except (OSError, PeerError):
                 continue  # out of date, or damaged: the founder's next card takes its place
-        return found
+        return cards
 
     def _path(self, swarm: bytes, founder: str) -> Path:
         return self._folder / f"{swarm.hex()[:32]}-{founder[-16:]}"
@@ -140,7 +140,7 @@ class Cards:
         return sorted(files, key=lambda path: (path == own, path.stat().st_mtime_ns, path.name))
 
 
-def is_for_strangers(listed: Listed) -> bool:
+def has_only_public_addresses(listed: Listed) -> bool:
     """Whether all addresses are on the internet: a stranger's card must not make us call machines in our own network."""
     return all(map(is_public, listed.card.addresses))
 
@@ -148,14 +148,14 @@ def is_for_strangers(listed: Listed) -> bool:
 def choose(cards: list[Listed], name: str) -> Listed:
     """Return the card that NAME@FOUNDER means. Raises ConfigError when there is none, or more than one."""
     title, _, founder = name.partition("@")
-    fitting = {
-        (each.swarm, each.founder): each
-        for each in reversed(cards)
-        if each.card.name == title and founder in (each.founder, unique_name(each.founder))
+    matches = {
+        (listed.swarm, listed.founder): listed
+        for listed in reversed(cards)
+        if listed.card.name == title and founder in (listed.founder, unique_name(listed.founder))
     }
-    if len(fitting) == 1:
-        return next(iter(fitting.values()))
-    if fitting:
-        names = ", ".join(sorted(each.name for each in fitting.values()))
-        raise ConfigError(f"there are {len(fitting)} swarms {name!r}. Say which one: {names}")
+    if len(matches) == 1:
+        return next(iter(matches.values()))
+    if matches:
+        names = ", ".join(sorted(listed.name for listed in matches.values()))
+        raise ConfigError(f"there are {len(matches)} swarms {name!r}. Say which one: {names}")
     raise ConfigError(f"no swarm {name[:160]!r} is known here. `p2prl swarms` lists those that are")

@@ -32,14 +32,16 @@ def unwrap(pasted: str) -> str:
     """Return the invite without what chats and mails put around and into it: quotes, words, line breaks, escapes."""
     visible = "".join(char for char in pasted if unicodedata.category(char) != "Cf")
     joined = re.sub(r"\n[\s>]*|\s|\\", "", visible).replace("&amp;", "&")
-    found = re.search(rf"{SCHEME}([\w/:.?=&%-]*)", joined, re.IGNORECASE | re.ASCII)
-    if found is None:
+    match = re.search(rf"{SCHEME}([\w/:.?=&%-]*)", joined, re.IGNORECASE | re.ASCII)
+    if match is None:
         return pasted
-    body = found[1]
-    if ended := re.match(r".*?12D3KooW\w{44}(?![&/%])", body):  # a peer id has 52 characters; a sentence may follow
-        body = ended[0]
-    swarm, mark, query = body.partition("?")
-    return SCHEME + swarm.lower() + mark + query
+    body = match[1]
+    if up_to_last_peer := re.match(
+        r".*?12D3KooW\w{44}(?![&/%])", body
+    ):  # a peer id has 52 characters; a sentence may follow
+        body = up_to_last_peer[0]
+    swarm, separator, query = body.partition("?")
+    return SCHEME + swarm.lower() + separator + query
 
 
 def parse_invite(pasted: str) -> Invite:

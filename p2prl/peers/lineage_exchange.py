@@ -1,7 +1,8 @@
-"""Passes signed successors between the nodes of a lineage, whichever of its swarms they are in.
+"""Exchange signed successors between nodes. A successor is a changed recipe that continues a run under a new swarm id.
 
-The method is one that all swarms share, so a member that was away for weeks learns of every successor from any peer that it
-still reaches. A node that has a new successor calls its peers, which then ask it.
+A lineage is the first recipe with all its successors. The RPC works across swarm ids, so a member that was offline for
+weeks learns of every successor from any peer that it still reaches. A request lists the successors that the caller knows,
+so it also serves as an announcement: the callee fetches those that it lacks.
 """
 
 import asyncio
@@ -25,8 +26,8 @@ from p2prl.runtime.releases import is_older
 METHOD = "p2prl/lineage"
 FIRST_RELEASE = "0.3.0"  # that can follow a successor
 MAX_BYTES = 128 * 2**20
-PATIENCE_S = 20.0  # for one peer; what it has sent by then is kept
-ITEM_S = 3.0
+TIMEOUT_S = 20.0  # for one peer; what it has sent by then is kept
+ITEM_TIMEOUT_S = 3.0
 MAX_NOTIFIED = 64
 MAX_SKIPPED = 16
 
@@ -43,15 +44,15 @@ class LineageRequest(Wire, frozen=True):
 
 
 async def fetch_lineage(transport: Transport, peer: str, recipe: Recipe) -> tuple[Recipe, list[Link]]:
-    """Return the recipe that a peer runs, and the successors that it knows. For a stranger with an old invite or card."""
+    """Return the recipe that a peer runs, and the successors that it knows. For joining with an old invite or card."""
     current = b""
     links: list[Link] = []
     try:
-        async with asyncio.timeout(PATIENCE_S), closing(_request(transport, peer, recipe, ())) as items:
+        async with asyncio.timeout(TIMEOUT_S), closing(_request(transport, peer, recipe, ())) as items:
             current = await anext(items, b"")
             async for data in items:
                 links.append(read_link(data, recipe))
-    except (PeerError, TimeoutError):  # an older release, or a false record: the node asks other peers later
+    except (PeerError, TimeoutError):  # an older release, or an invalid record: the node asks other peers later
         pass
     later = (link.recipe for link in links if link.recipe.parent.generation > recipe.parent.generation)
     return next((each for each in later if each.swarm_id == current), recipe), links
@@ -59,7 +60,7 @@ async def fetch_lineage(transport: Transport, peer: str, recipe: Recipe) -> tupl
 
 def _request(transport: Transport, peer: str, recipe: Recipe, known: Iterable[bytes]) -> AsyncIterator[bytes]:
     body = codec.encode(LineageRequest(root=recipe.root_id, known=tuple(known)))
-    return transport.stream(peer, METHOD, body, item_timeout_s=ITEM_S, max_bytes=MAX_BYTES)
+    return transport.stream(peer, METHOD, body, item_timeout_s=ITEM_TIMEOUT_S, max_bytes=MAX_BYTES)
 
 
 class LineageExchange:
@@ -75,7 +76,7 @@ class LineageExchange:
         self.unreadable = ""
         context.transport.serve_stream(METHOD, self._serve)
 
-    def _known(self) -> list[bytes]:
+    def _known_ids(self) -> list[bytes]:
         return [*(link.id[:8] for link in self._lineage.links.values()), *self._skipped]
 
     async def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
@@ -83,7 +84,7 @@ class LineageExchange:
         if request.root != self._context.recipe.root_id:
             return
         theirs = set(request.known)
-        if theirs.difference(self._known()) and len(self._ahead) < MAX_NOTIFIED:
+        if theirs.difference(self._known_ids()) and len(self._ahead) < MAX_NOTIFIED:
             self._ahead[peer] = None
         yield self._context.swarm
         for link in sorted(self._lineage.links.values(), key=lambda link: -link.recipe.parent.generation):
@@ -96,18 +97,19 @@ class LineageExchange:
         self._ahead.clear()
         await self.ask(peers)
 
-    async def ask_some(self, number: int, *, only_outsiders: bool) -> None:
-        """Ask connected peers. Outsiders are no live members of this swarm: they may have left it for its successor."""
+    async def ask_some(self, num_peers: int, *, only_outsiders: bool) -> None:
+        """Ask connected peers. Outsiders are not live members of this swarm: they may have left it for its successor."""
         connected = await self._context.transport.peers()
-        peers = self._able(connected.difference(self._peers.live()) if only_outsiders else connected)
-        await self.ask(self._random.sample(peers, min(number, len(peers))))
+        peers = self._supporting(connected.difference(self._peers.live()) if only_outsiders else connected)
+        await self.ask(self._random.sample(peers, min(num_peers, len(peers))))
 
-    async def tell(self) -> None:
+    async def announce(self) -> None:
         """Show our successors to the swarm's live peers, which then ask for those that they lack."""
-        peers = self._able(self._peers.others())
+        peers = self._supporting(self._peers.others())
         await self.ask(self._random.sample(peers, min(MAX_NOTIFIED, len(peers))))
 
-    def _able(self, peers: Iterable[str]) -> list[str]:
+    def _supporting(self, peers: Iterable[str]) -> list[str]:
+        """Return the peers whose release may support successors."""
         infos = self._peers.infos()
         return sorted(peer for peer in peers if peer not in infos or not is_older(infos[peer].software, FIRST_RELEASE))
 
@@ -116,12 +118,12 @@ class LineageExchange:
 
     async def _ask(self, peer: str) -> None:
         context = self._context
-        request = _request(context.transport, peer, context.recipe, self._known())
+        request = _request(context.transport, peer, context.recipe, self._known_ids())
         try:
-            async with asyncio.timeout(PATIENCE_S), closing(request) as items:
+            async with asyncio.timeout(TIMEOUT_S), closing(request) as items:
                 await anext(items, b"")
                 async for data in items:
-                    self._take(data)
+                    self._add(data)
         except TimeoutError:
             context.log.debug("a peer sends its successors slowly", peer=peer)
         except PeerError as error:
@@ -130,7 +132,7 @@ class LineageExchange:
             else:
                 context.log.blame(BadRecord(f"sent {error}", peer=peer))
 
-    def _take(self, data: bytes) -> None:
+    def _add(self, data: bytes) -> None:
         try:
             link = read_link(data, self._context.recipe)
         except Unreadable as error:

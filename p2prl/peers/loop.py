@@ -1,10 +1,13 @@
-"""Find peers and stay findable: dial, keep directory records new, say hello, compare clocks and rosters.
+"""Discover peers and track their liveness: dial, renew the DHT record, greet and ping, compare clocks and rosters.
 
-Dead bootstraps never end anything: the node goes on and dials again for ever, each time with the peers of its last runs
-too. It also keeps looking while it has some peers, since these may be cut off together with it.
+A peer is greeted once with a `Hello` handshake, and pinged after that. Voters, the nodes that may be elected leader, call
+all other voters; the rest call a few neighbours.
 
-What must end the node is told to `on_fatal`, and only in its first minute: an identity that also runs elsewhere, or a clock
-that three peers contradict and that never was right. An unsolicited call never changes a notice.
+Dead bootstraps are never fatal: the node redials them for ever, together with the peers of its last runs. It also keeps
+searching while it has some peers, since these may be on its side of a partition.
+
+`on_fatal` ends the node, and only in its first minute: for an identity that also runs elsewhere, or a clock that three
+peers contradict and that never was right. An incoming call never changes the problems that the status shows.
 """
 
 import asyncio
@@ -48,9 +51,9 @@ def wrong_network(replies: Iterable[BootstrapReply], bootstraps: Iterable[str], 
         return ""
     first = named[0]
     assert first.swarm is not None
-    every = "the bootstrap is" if len(named) == 1 else f"all {len(named)} bootstraps are"
+    subject = "the bootstrap is" if len(named) == 1 else f"all {len(named)} bootstraps are"
     return (
-        f"wrong network: {every} in another swarm. {first.address} runs recipe {first.recipe[:64]!r} "
+        f"wrong network: {subject} in another swarm. {first.address} runs recipe {first.recipe[:64]!r} "
         f"({first.swarm.hex()[:8]}), this node {recipe!r} ({own.hex()[:8]}). "
         "Check the address, or run that swarm's recipe: an invite has both"
     )
@@ -66,13 +69,13 @@ LIST_EVERY = 5  # rounds between two listings of the connections, which grow wit
 HELLO = "p2prl/hello"
 PING = "ping"  # a tenth of a hello's bytes
 CHECK = "check that a node runs there, that the address is right, and the firewalls between"
-NEWCOMER_S = 60.0  # a wrong clock stops a newcomer alone
+NEWCOMER_S = 60.0  # a wrong clock stops a node only this soon after its start
 MAX_GREETED = 64
 MAX_NEW_GREETED = 32  # in one round
 MAX_CONSIDERED = 128  # unknown peers, of which those of a round are chosen
 MAX_SORTED = 1024  # unknown peers; their order only makes simulations repeatable
-WELL_KNOWN = 64
-FEW_GREETED = 2  # a voter that knows so many peers meets few more in a round, unless they vote
+MANY_PEERS = 64
+FEW_GREETED = 2  # new non-voters that a voter greets in a round once it knows MANY_PEERS
 MAX_OTHER_SWARMS = 1024
 NUM_NOTIFIED = 6  # peers that a node tells of a new roster
 
@@ -96,16 +99,16 @@ class PeersLoop:
         self._records = records
         self._on_fatal = on_fatal
         self._round = 0
-        self._began = context.now()
+        self._started_at = context.now()
         self._offsets: dict[str, float] = {}  # of our clock to the clocks of peers that answered lately
         self._clock_was_right = False
-        self._elsewhere: set[str] = set()  # connected peers of other swarms
+        self._in_other_swarms: set[str] = set()  # connected peers of other swarms
         self.reports: list[JoinReport] = []
         self._rosters = RosterExchange(context)
         self._random = random.Random(context.me)
         self._announced_roster = context.rosters.mark
-        self._news = b""  # the mark of a roster of which peers are told
-        self._met: dict[str, bool] = {}  # peers that had our hello; False: their release knows no pings
+        self._roster_to_announce = b""  # number and hash of a new roster, sent with this round's pings
+        self._greeted: dict[str, bool] = {}  # peers that had our hello -> whether their release supports pings
         context.transport.serve(HELLO, self.on_hello)
         context.transport.serve(PING, self._on_ping)
 
@@ -115,18 +118,18 @@ class PeersLoop:
         connected = frozenset[str]()
         while True:
             now = context.now()
-            await self._records.look()
+            await self._records.refresh()
             if not self._has_neighbours() or self._round % LIST_EVERY == 0:
                 connected = await context.transport.peers()
             if now >= next_dial and not connected:
                 await self.dial()
                 next_dial = context.now() + REDIAL_S
                 connected = await context.transport.peers()
-            await self._greet_all(connected - self._elsewhere - {context.me})
+            await self._greet_all(connected - self._in_other_swarms - {context.me})
             if len(self._peers.live()) > 1:
-                self._joined()
+                self._set_joined()
             self._peers.expire()
-            # A silent peer costs its timeout: waited for on top of it, the others would fall out of the live set.
+            # Timeouts count towards the round. Otherwise one silent peer would make the others drop out of the live set.
             await asyncio.sleep(max(ROUND_S - (context.now() - now), MIN_PAUSE_S))
 
     async def search(self) -> None:
@@ -143,20 +146,20 @@ class PeersLoop:
                 continue
             if not (connected := await context.transport.peers()):
                 continue  # `run` dials all addresses
-            skipped = {*connected, *self._elsewhere, context.me}
-            named = [address for address in context.config.swarm.join if _peer_of(address) not in skipped]
+            skipped = {*connected, *self._in_other_swarms, context.me}
+            bootstraps = [address for address in context.config.swarm.join if _peer_of(address) not in skipped]
             remembered = [
                 address
                 for address in self._peers.known_addresses()
-                if _peer_of(address) not in skipped and address not in named
+                if _peer_of(address) not in skipped and address not in bootstraps
                 if not (is_voter and learners) or _peer_of(address) in learners
             ]
-            if lost := named + self._random.sample(remembered, min(NUM_SEARCHED, len(remembered))):
+            if lost := bootstraps + self._random.sample(remembered, min(NUM_SEARCHED, len(remembered))):
                 await context.transport.join(lost)
 
     def _has_neighbours(self) -> bool:
         """Whether this node needs no further peers. A voter must meet every other voter."""
-        return not self._context.rosters.may_learn(self._context.me) and len(self._met) >= neighbours.NUM_NEIGHBOURS
+        return not self._context.rosters.may_learn(self._context.me) and len(self._greeted) >= neighbours.NUM_NEIGHBOURS
 
     async def dial(self) -> None:
         """Try every known address; `reports` say what became of each."""
@@ -169,15 +172,15 @@ class PeersLoop:
             return
         self.reports = await self._context.transport.join(addresses)
         if any(report.peer for report in self.reports):
-            self._joined()
+            self._set_joined()
             return
         self._peers.joined = False
         first = self.reports[0]
-        others = f", nor at {len(self.reports) - 1} more addresses" * (len(self.reports) > 1)
+        others = f", nor at {len(self.reports) - 1} more addresses" if len(self.reports) > 1 else ""
         text = f"no peer answers at {first.address} ({first.error}){others}"
         self._context.log.notice("no_peers", text, f"p2prl keeps dialling; {CHECK}")
 
-    def _joined(self) -> None:
+    def _set_joined(self) -> None:
         self._peers.joined = True
         self._context.log.clear("no_peers")
 
@@ -203,10 +206,10 @@ class PeersLoop:
         if hello.peer_id != peer:
             raise BadRecord("the hello names another peer", peer=peer)
         if hello.swarm == self._context.swarm:
-            self._elsewhere.discard(peer)  # it has followed us into a successor
+            self._in_other_swarms.discard(peer)  # it has followed us into a successor
             self._peers.heard(peer)
             if not self._peers.has_record(hello):
-                self._met.pop(peer, None)  # it has started again: greet it anew
+                self._greeted.pop(peer, None)  # it has started again: greet it anew
         return codec.encode(self._peers.hello())
 
     async def _on_ping(self, peer: str, body: bytes) -> bytes:
@@ -219,17 +222,17 @@ class PeersLoop:
 
     async def _greet_all(self, connected: frozenset[str]) -> None:
         greeted = dict.fromkeys(self._to_greet(connected))
-        await asyncio.gather(*((self._ping if self._met.get(peer) else self._greet)(peer) for peer in greeted))
+        await asyncio.gather(*((self._ping if self._greeted.get(peer) else self._greet)(peer) for peer in greeted))
         self._check_clock()
         self._check_releases()
-        self._rosters.look()
+        self._rosters.refresh()
         self._save_addresses()
 
     def _to_greet(self, connected: frozenset[str]) -> tuple[str, ...]:
         """Begin a round, and return the peers to call in it."""
         context = self._context
         known = frozenset(self._peers.known())
-        self._met = {peer: pings for peer, pings in self._met.items() if peer in known}
+        self._greeted = {peer: pings for peer, pings in self._greeted.items() if peer in known}
         live = self._peers.live()
         self._offsets = {peer: offset_s for peer, offset_s in self._offsets.items() if peer in live}
         if context.rosters.may_learn(context.me):
@@ -241,7 +244,7 @@ class PeersLoop:
         else:
             others = connected | known - live
             learners = frozenset(context.rosters.learners())
-            greeted = neighbours.to_call(self._met, live, others, self._round, self._random, learners)
+            greeted = neighbours.to_call(self._greeted, live, others, self._round, self._random, learners)
         if "clock_skew" in context.log.notices and self._round % REMEASURE_EVERY == 0:
             # The wrong clock may be a peer's, which is right or gone by now, and which no round calls.
             greeted = (*greeted, *[*self._offsets, *self._peers.others()][:1])
@@ -259,13 +262,13 @@ class PeersLoop:
 
     def _voters_to_greet(self, unknown: frozenset[str]) -> tuple[str, ...]:
         """Return the peers to call by a node that votes. `unknown` are connected and not in the table yet."""
-        some = sorted(unknown) if len(unknown) <= MAX_SORTED else list(unknown)
-        if len(some) > MAX_CONSIDERED:
-            some = self._random.sample(some, MAX_CONSIDERED)
-        new = [peer for peer in some if self._peers.has_place(peer)]
+        candidates = sorted(unknown) if len(unknown) <= MAX_SORTED else list(unknown)
+        if len(candidates) > MAX_CONSIDERED:
+            candidates = self._random.sample(candidates, MAX_CONSIDERED)
+        new = [peer for peer in candidates if self._peers.has_slot(peer)]
         start = self._round * MAX_NEW_GREETED % max(1, len(new))
         new = [*new[start:], *new[:start]][:MAX_NEW_GREETED]  # a crowd that answers nothing must not hide the others
-        if self._context.rosters.founder and len(self._met) >= WELL_KNOWN:
+        if self._context.rosters.founder and len(self._greeted) >= MANY_PEERS:
             new = [
                 *filter(unknown.__contains__, self._context.rosters.learners()),
                 *self._random.sample(new, min(FEW_GREETED, len(new))),
@@ -276,8 +279,8 @@ class PeersLoop:
         """Whether this node has a new roster, of which a few peers are told in this round."""
         before = self._announced_roster
         self._announced_roster = self._context.rosters.mark
-        self._news = self._announced_roster if before != self._announced_roster else b""
-        return bool(self._news)
+        self._roster_to_announce = self._announced_roster if before != self._announced_roster else b""
+        return bool(self._roster_to_announce)
 
     async def _greet(self, peer: str) -> Hello | None:
         """Return what `peer` answers to our hello, also when it is of another swarm."""
@@ -289,10 +292,10 @@ class PeersLoop:
             hello = codec.decode(body, Hello)
             if hello.peer_id != peer:
                 raise BadRecord("the hello names another peer", peer=peer)
-            self._meet(peer, hello, context.now() - started)
+            self._note_hello(peer, hello, context.now() - started)
             if hello.swarm == context.swarm:
                 await self._compare(peer, sent_at, Pong(hello.clock, hello.roster))
-                self._met.setdefault(peer, True)
+                self._greeted.setdefault(peer, True)
                 if not self._peers.has_record(hello):
                     await self._records.ask(peer)
         except PeerError as error:
@@ -305,14 +308,16 @@ class PeersLoop:
         started = self._context.now()
         sent_at = self._context.unix()
         try:
-            pong = codec.decode(await self._context.transport.call(peer, PING, self._news, timeout_s=3.0), Pong)
+            pong = codec.decode(
+                await self._context.transport.call(peer, PING, self._roster_to_announce, timeout_s=3.0), Pong
+            )
             self._peers.answered(peer, self._context.now() - started, pong.held)
             await self._compare(peer, sent_at, pong)
             if self._peers.has_newer(peer, pong.sequence):
                 await self._records.ask(peer)
         except PeerError as error:
             if error.code == "unknown_method":
-                self._met[peer] = False
+                self._greeted[peer] = False
                 await self._greet(peer)
             else:
                 self._failed(peer, error)
@@ -327,19 +332,19 @@ class PeersLoop:
         await self._rosters.compare(peer, pong.roster, pong.twins)
 
     def _failed(self, peer: str, error: PeerError) -> None:
-        self._met.pop(peer, None)  # the next run of it may be another release
+        self._greeted.pop(peer, None)  # the next run of it may be another release
         if isinstance(error, Unreachable):
             self._peers.unanswered(peer)
         self._context.log.blame(error, peer)
 
-    def _meet(self, peer: str, hello: Hello, rtt_s: float) -> None:
+    def _note_hello(self, peer: str, hello: Hello, rtt_s: float) -> None:
         if hello.swarm == self._context.swarm:
             self._peers.answered(peer, rtt_s)
             self._peers.speaks(peer, hello.wire_schemas)
             return
-        if len(self._elsewhere) >= MAX_OTHER_SWARMS:
-            self._elsewhere.clear()
-        self._elsewhere.add(peer)
+        if len(self._in_other_swarms) >= MAX_OTHER_SWARMS:
+            self._in_other_swarms.clear()
+        self._in_other_swarms.add(peer)
         was_dialled = any(report.peer == peer for report in self.reports)  # a peer that dialled us is no fault of ours
         if was_dialled and not self._context.lineage.includes(hello.swarm):
             text = f"{peer} is in another swarm ({hello.swarm.hex()[:8]})"
@@ -347,18 +352,18 @@ class PeersLoop:
 
     def _check_clock(self) -> None:
         """End a node that starts with a wrong clock; a running one shows a notice and counts as degraded."""
-        found = skew.assess(self._offsets)
-        self._peers.skew_s = found.offset_s
-        if found.kind is skew.SkewKind.FINE:
+        clock = skew.assess(self._offsets)
+        self._peers.skew_s = clock.offset_s
+        if clock.kind is skew.SkewKind.FINE:
             if self._offsets:
                 self._clock_was_right = True
                 self._context.log.clear("clock_skew")
             return
-        is_off = found.kind is skew.SkewKind.OFF
-        if is_off and not self._clock_was_right and self._context.now() - self._began < NEWCOMER_S:
-            text = f"{found.message}. {skew.FIX[0].upper()}{skew.FIX[1:]}, then start again"
+        is_off = clock.kind is skew.SkewKind.OFF
+        if is_off and not self._clock_was_right and self._context.now() - self._started_at < NEWCOMER_S:
+            text = f"{clock.message}. {skew.FIX[0].upper()}{skew.FIX[1:]}, then start again"
             self._on_fatal(PreflightFailed(text))
-        self._context.log.notice("clock_skew", found.message, skew.FIX, "error" if is_off else "warning")
+        self._context.log.notice("clock_skew", clock.message, skew.FIX, "error" if is_off else "warning")
 
     def _check_releases(self) -> None:
         """Show who must update p2prl while releases that can't work together meet."""

@@ -1,10 +1,11 @@
-"""The table of known peers: which are alive, their directory records, their addresses.
+"""The table of known peers: their liveness, their `PeerInfo` records from the DHT, their addresses.
 
-Only `heard` makes a peer alive, not a directory record, which may outlive its peer. A peer that gossips but
-answers no call is not live, since elections would wait for its vote; nor is a peer whose release can't talk to this one.
-Peers that vote together call each other all the time, all others now and then: a call costs 600 bytes.
-The table is bounded, and new keys have a quarter of it, with a few places for each network. A record with an older sequence,
-or from an earlier run of its peer, changes nothing.
+Only a message (`heard`) makes a peer alive, since a DHT record may outlive its peer. A peer that gossips but replies to no
+call is not live, as elections would wait for its vote; nor is a peer with an incompatible release. Voters, the nodes that
+elect the leader, ping each other constantly, and others only now and then: a call costs 600 bytes.
+
+The table is bounded. Against Sybil attacks, new keys (peers without a record of good rollouts) get a quarter of it, with a
+few slots for each IP network. A record with an older sequence number, or from an earlier run of its peer, is ignored.
 """
 
 import heapq
@@ -18,8 +19,8 @@ from p2prl.network.addresses import LAN
 from p2prl.records import PeerInfo, Version
 from p2prl.runtime import releases
 
-COUNT_S = 1.0  # between two counts of the new peers
-RECLASSIFIED = 64  # new peers for each count, which may have proven themselves: classifying all takes milliseconds
+RECOUNT_S = 1.0  # between two counts of the new peers
+MAX_RECLASSIFIED = 64  # new peers that each count checks for having become proven: all would take milliseconds
 RTT_WEIGHT = 0.2  # of a new sample in the moving average
 KEPT_BOOTS = 4  # boot ids of earlier runs that are remembered for each peer
 
@@ -35,9 +36,7 @@ class MembershipRules(msgspec.Struct, frozen=True):
     max_new_in_network: int = 8
     greet_after_s: float = 1.5  # a peer that was not heard for so long is called
     greet_others_after_s: float = 20.0  # between two calls of a peer that does not vote
-    min_greeted: int = (
-        8  # peers called in each round, voters even when they were heard, to measure clocks and round trips
-    )
+    min_greeted: int = 8  # per round; voters even if recently heard, to measure clock offsets and round trips
     greet_gone: int = 4  # peers called in each round that are gone
     mute_after: int = 2  # a peer is not live after so many unanswered calls in a row, even if it gossips
 
@@ -48,7 +47,7 @@ class Liveness(StrEnum):
     GONE = "gone"
 
 
-class Recorded(StrEnum):
+class RecordOutcome(StrEnum):
     """Result of `Membership.record`."""
 
     NEW = "new"  # first record of the peer
@@ -92,7 +91,7 @@ class Membership:
         self._votes = votes
         self._new = Counter[str]()  # new peers in the table that are not gone, by network, as of `_counted_at`
         self._counted_at = float("-inf")
-        self._came_new: dict[str, None] = {}  # the one that was classified longest ago first
+        self._new_peers: dict[str, None] = {}  # the one that was classified longest ago first
         self._boot_id = boot_id
         self._rules = rules or MembershipRules()
         self._members: dict[str, Member] = {}
@@ -109,44 +108,46 @@ class Membership:
         self._members[peer] = msgspec.structs.replace(member, heard_at=now)
         return not was_alive
 
-    def has_place(self, peer: str, now: float) -> bool:
-        """Whether the table would take this peer: those that are new have a part of it, and a few places in each network."""
+    def has_slot(self, peer: str, now: float) -> bool:
+        """Whether the table has a slot for this peer, given the limits on new keys in total and per IP network."""
         if peer in self._members or not self._is_new(peer):
             return True
         rules = self._rules
         network = self._network_of(peer)
-        if now - self._counted_at >= COUNT_S:
-            here = [each for each in self._came_new if self._liveness(self._members[each], now) is not Liveness.GONE]
-            for each in here[:RECLASSIFIED]:
-                del self._came_new[each]
+        if now - self._counted_at >= RECOUNT_S:
+            present = [
+                each for each in self._new_peers if self._liveness(self._members[each], now) is not Liveness.GONE
+            ]
+            for each in present[:MAX_RECLASSIFIED]:
+                del self._new_peers[each]
                 if self._is_new(each):
-                    self._came_new[each] = None
-            self._new = Counter(self._network_of(each) for each in here if each in self._came_new)
+                    self._new_peers[each] = None
+            self._new = Counter(self._network_of(each) for each in present if each in self._new_peers)
             self._counted_at = now
         limit = {LAN: rules.max_new, "": rules.max_new_unknown}.get(network, rules.max_new_in_network)
         return self._new.total() < rules.max_new and self._new[network] < limit
 
-    def record(self, info: PeerInfo, now: float) -> Recorded:
+    def record(self, info: PeerInfo, now: float) -> RecordOutcome:
         """Take a verified directory record, which may be our own."""
         if info.peer_id == self.me:
-            return Recorded.OWN if info.boot_id == self._boot_id else Recorded.CLASH
+            return RecordOutcome.OWN if info.boot_id == self._boot_id else RecordOutcome.CLASH
         member = self._member(info.peer_id, now)
         if member is None:
-            return Recorded.FULL
+            return RecordOutcome.FULL
         known = member.info
         old_boots = member.old_boots
         if known is not None and known.boot_id == info.boot_id:
             if info.sequence <= known.sequence:
-                return Recorded.OLD
+                return RecordOutcome.OLD
         elif info.boot_id in old_boots:
-            return Recorded.OLD
+            return RecordOutcome.OLD
         elif known is not None:
             old_boots = (*old_boots, known.boot_id)[-KEPT_BOOTS:]
         self._members[info.peer_id] = msgspec.structs.replace(
             member, info=info, old_boots=old_boots, outdated=releases.outdated(info.wire_schemas)
         )
         self.num_changes += 1
-        return Recorded.NEW if known is None else Recorded.UPDATED
+        return RecordOutcome.NEW if known is None else RecordOutcome.UPDATED
 
     def answered(self, peer: str, now: float) -> None:
         """Note that `peer` answered a call."""
@@ -173,6 +174,7 @@ class Membership:
             self._members[peer] = msgspec.structs.replace(member, rtt_s=smooth, measured_at=now)
 
     def speaks(self, peer: str, wire_schemas: tuple[int, ...]) -> None:
+        """Note the wire schemas that `peer` supports."""
         member = self._members.get(peer)
         if member is not None:
             self._members[peer] = msgspec.structs.replace(member, outdated=releases.outdated(wire_schemas))
@@ -199,7 +201,7 @@ class Membership:
         return frozenset([self.me, *self._answering(self._rules.gone_s, now)])
 
     def probable(self, now: float) -> frozenset[str]:
-        """Return more peers than `live` where most don't vote: those heard in the last minutes are probably still there."""
+        """Return `live` with a longer timeout for non-voters, which are pinged too rarely to be known as live."""
         return frozenset(self._answering(self._rules.stay_s, now))
 
     def _answering(self, within_s: float, now: float) -> Iterator[str]:
@@ -207,10 +209,10 @@ class Membership:
         we_vote = self._votes(self.me)
         recent = now - self._rules.alive_s
         oldest = now - within_s
-        for peer, m in self._members.items():
-            if m.heard_at is None or m.heard_at < oldest or m.num_unanswered >= self._rules.mute_after:
+        for peer, member in self._members.items():
+            if member.heard_at is None or member.heard_at < oldest or member.num_unanswered >= self._rules.mute_after:
                 continue
-            if m.outdated is None and (m.heard_at >= recent or not (we_vote and self._votes(peer))):
+            if member.outdated is None and (member.heard_at >= recent or not (we_vote and self._votes(peer))):
                 yield peer
 
     def members(self) -> tuple[Member, ...]:
@@ -229,7 +231,7 @@ class Membership:
 
     def expire(self, now: float) -> tuple[str, ...]:
         """Remove and return the peers that were not heard for `forget_s`."""
-        lost = tuple(m.peer_id for m in self.members() if now - _last(m) > self._rules.forget_s)
+        lost = tuple(m.peer_id for m in self.members() if now - _last_seen_at(m) > self._rules.forget_s)
         for peer in lost:
             self._remove(peer)
         return lost
@@ -241,15 +243,15 @@ class Membership:
         a reply makes them live again. In a large swarm, gossip and calls from other peers cover most of them.
         """
         rules = self._rules
-        here = list[tuple[bool, float, str, bool]]()
+        present = list[tuple[bool, float, str, bool]]()  # was ever heard, last seen, peer, needs a call
         gone = list[str]()
-        for peer, m in self._members.items():
-            if now - (last := _last(m)) > rules.gone_s:
+        for peer, member in self._members.items():
+            if now - (seen_at := _last_seen_at(member)) > rules.gone_s:
                 gone.append(peer)
-            elif (votes := self._votes(peer)) or now - m.measured_at > rules.greet_others_after_s:
-                is_due = votes and bool(last < now - rules.greet_after_s or m.num_unanswered or not m.info)
-                here.append((m.heard_at is not None, last, peer, is_due))
-        due = {*heapq.nsmallest(rules.min_greeted, here), *(each for each in here if each[-1])}
+            elif (votes := self._votes(peer)) or now - member.measured_at > rules.greet_others_after_s:
+                is_due = votes and bool(seen_at < now - rules.greet_after_s or member.num_unanswered or not member.info)
+                present.append((member.heard_at is not None, seen_at, peer, is_due))
+        due = {*heapq.nsmallest(rules.min_greeted, present), *(each for each in present if each[-1])}
         num_gone = min(rules.greet_gone, len(gone))
         start = (round_number * num_gone) % max(1, len(gone))
         return (*(peer for _, _, peer, _ in sorted(due)), *(2 * sorted(gone))[start : start + num_gone])
@@ -260,7 +262,7 @@ class Membership:
         Direct peers come before relayed ones, then the last heard first, with one address of each before the second ones.
         """
         heard = [m for m in self.members() if m.heard_at is not None and m.info is not None]
-        heard.sort(key=lambda m: (m.path == "relayed", -_last(m), m.peer_id))
+        heard.sort(key=lambda m: (m.path == "relayed", -_last_seen_at(m), m.peer_id))
         lists = [m.info.addresses for m in heard if m.info is not None]
         deepest = max((len(addresses) for addresses in lists), default=0)
         mixed = [addresses[i] for i in range(deepest) for addresses in lists if i < len(addresses)]
@@ -278,24 +280,24 @@ class Membership:
         member = self._members.get(peer)
         if member is not None:
             return member
-        if not self.has_place(peer, now):
+        if not self.has_slot(peer, now):
             return None
         if len(self._members) >= self._rules.max_peers:
-            weakest = min(self._members.values(), key=lambda m: (m.heard_at is not None, _last(m), m.peer_id))
+            weakest = min(self._members.values(), key=lambda m: (m.heard_at is not None, _last_seen_at(m), m.peer_id))
             if self._liveness(weakest, now) is Liveness.ALIVE:
                 return None
             self._remove(weakest.peer_id)
         member = self._members[peer] = Member(peer, now)
         if self._is_new(peer):
             self._new[self._network_of(peer)] += 1
-            self._came_new[peer] = None
+            self._new_peers[peer] = None
         return member
 
     def _remove(self, peer: str) -> None:
         del self._members[peer]
-        self._came_new.pop(peer, None)
+        self._new_peers.pop(peer, None)
         self.num_changes += 1
 
 
-def _last(member: Member) -> float:
+def _last_seen_at(member: Member) -> float:
     return member.since if member.heard_at is None else member.heard_at

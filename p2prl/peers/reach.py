@@ -1,6 +1,6 @@
-"""Finds out whether others can reach a port of this machine: a peer outside tries it.
+"""Test whether this node's port is reachable from the internet, by asking a peer to dial it back.
 
-A peer can make this node call no other address than the one that the peer itself called from.
+A node only dials back the IP address that the request came from, so it can't be used to scan other hosts.
 """
 
 import asyncio
@@ -17,11 +17,11 @@ from p2prl.peers.store import Peers
 from p2prl.runtime import codec
 
 METHOD = "p2prl/reach"
-DIAL_S = 2.0
-ROUND_S = 30.0
-AGAIN_S = 600.0  # until a peer reaches us, and after that
+DIAL_TIMEOUT_S = 2.0
+ROUND_S = 30.0  # between tests, until one succeeds
+AGAIN_S = 600.0  # between tests after that
 MAX_ASKED = 3
-ROUTER_S = 10  # UPnP takes six
+ROUTER_S = 10  # for the router to map a port; UPnP takes about 6 s
 Port = Annotated[int, Meta(ge=1, le=65535)]
 
 
@@ -66,8 +66,8 @@ async def describe_reach(transport: Transport, peer: str) -> str:
         return "not known yet"
     if reached:
         return "yes" if address == first else "yes, your router opened a port for it"
-    mend = f"To fix it, switch on UPnP in your router, or let TCP port {tcp_endpoint(first)[1]} in"
-    return f"not directly. It works by relays, but slower. {mend}"
+    remedy = f"To fix it, switch on UPnP in your router, or let TCP port {tcp_endpoint(first)[1]} in"
+    return f"not directly. It works by relays, but slower. {remedy}"
 
 
 async def watch_reach(context: NodeContext, peers: Peers) -> None:
@@ -85,7 +85,7 @@ async def watch_reach(context: NodeContext, peers: Peers) -> None:
 
 async def _is_reachable(host: str, port: int) -> bool:
     try:
-        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), DIAL_S)
+        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), DIAL_TIMEOUT_S)
     except OSError:
         return False
     writer.close()

@@ -26,15 +26,15 @@ def serve_recipe(context: NodeContext, text: str) -> None:
     async def handle(peer: str, body: bytes) -> bytes:
         if body == context.swarm:
             return text.encode()
-        found = context.lineage.recipe_of(body)
-        return found[1].encode() if found else b""
+        recipe_and_text = context.lineage.recipe_of(body)
+        return recipe_and_text[1].encode() if recipe_and_text else b""
 
     context.transport.serve(METHOD, handle)
 
 
 def known_recipe(invite: Invite, home: Home) -> str | None:
     """Return the text of a recipe on this disk with the invite's swarm id."""
-    texts = [text for found in recipes.available((home.recipes,)).values() for text in found]
+    texts = [text for variants in recipes.available((home.recipes,)).values() for text in variants]
     last = home.state / "last-recipe.toml"
     if last.is_file():
         texts.append(last.read_text("utf-8"))

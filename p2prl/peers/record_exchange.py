@@ -1,9 +1,10 @@
-"""Publishes this node's directory record, and gets the records of others.
+"""Publish this node's signed `PeerInfo` record, and collect those of its peers.
 
-A peer is asked for its record by a call, when it is new and when its pings name a newer one; a learner that
-begins or ends to rest says so by gossip. The directory is read to find some peers to begin with, and rarely later. It lists
-the peers that vote and MAX_LISTED others, so its cost does not grow with the swarm. A record that claims our own identity
-counts only if its address answers with it.
+The directory is one DHT key with the records of all voters (nodes that elect the leader) and MAX_LISTED others, so its
+cost does not grow with the swarm. It is read to find the first peers, and rarely later. Otherwise records travel by RPC:
+when a peer is first met, and when its ping reply names a newer one. A learner that pauses or resumes gossips its record.
+
+A record with our own peer id from another run is believed only if that run replies at its address.
 """
 
 import math
@@ -14,7 +15,7 @@ from blake3 import blake3
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, P2prlError, PeerError, PreflightFailed
 from p2prl.peers import neighbours
-from p2prl.peers.membership import Recorded
+from p2prl.peers.membership import RecordOutcome
 from p2prl.peers.store import Peers
 from p2prl.records import Hello, PeerInfo, Version
 from p2prl.runtime import codec
@@ -26,9 +27,9 @@ RENEW_S = 500.0
 FIRST_PAUSE_S = 2.0  # between two readings of the directory, doubled with each
 READ_S = 30.0
 READ_BYTES_PER_S = 10.0  # p2pd moves about 20 times as much, since as many peers answer
-RARELY = 4.0  # times the pause, for a node that has its neighbours and does not vote
+SETTLED_FACTOR = 4.0  # times the pause, for a node that has its neighbours and does not vote
 MAX_LISTED = 32  # each reading moves the whole list several times
-NEWS_S = 5.0  # the record of a learner that begins or ends to rest is renewed so soon
+URGENT_RENEW_S = 5.0  # the record of a learner that pauses or resumes is renewed this soon
 NEWCOMER_S = 60.0  # of two nodes with one identity the newcomer gives way
 
 
@@ -48,11 +49,11 @@ class RecordExchange:
         self.held = held
         self._probe = probe
         self._on_fatal = on_fatal
-        self._began = context.now()
-        self._about: PeerInfo | None = None  # what our record says, without the version held, which pings tell
+        self._started_at = context.now()
+        self._own_info: PeerInfo | None = None  # our record without its model version, which travels in pings
         self.sequence = 0  # rises when that changes
         self._published_at = -math.inf
-        self._was_working = True  # whether this node was at work
+        self._was_working = True  # False if the last published record said that this node is paused
         self._records: dict[str, bytes] = {}  # as last read from the directory
         self._read_at = -math.inf
         self._read_pause_s = FIRST_PAUSE_S
@@ -60,17 +61,17 @@ class RecordExchange:
         context.transport.serve(RECORD, self._on_request)
         context.transport.subscribe(RECORD, self._on_gossip)
 
-    async def look(self) -> None:
-        """Read the directory and renew our record when it is time; read first, or our record covers that of another run."""
+    async def refresh(self) -> None:
+        """Read the directory and renew our record when due. Read first, or we overwrite that of a duplicate node."""
         context = self._context
-        about = self._peers.describe(Version(0, 0, codec.ZERO_HASH))
-        if about != self._about:
-            self._about = about
+        own_info = self._peers.describe(Version(0, 0, codec.ZERO_HASH))
+        if own_info != self._own_info:
+            self._own_info = own_info
             self.sequence += 1
         if context.now() - self._read_at >= self._pause_s():
             await self._read()
-        is_news = context.can_learn and self._was_working != (context.pause.rest is None)
-        if self._is_listed() and is_due(context.now(), self._published_at, is_news):
+        is_urgent = context.can_learn and self._was_working != (context.pause.rest is None)
+        if self._is_listed() and is_due(context.now(), self._published_at, is_urgent):
             await self.publish()
 
     def _pause_s(self) -> float:
@@ -80,8 +81,8 @@ class RecordExchange:
             return min(self._read_pause_s, READ_S)
         if context.rosters.may_learn(context.me):
             return self._read_pause_s
-        least = RARELY if len(self._peers.live()) >= neighbours.NUM_NEIGHBOURS else 1.0
-        return self._read_pause_s * max(least, _place(context.me) * self._peers.num_members() / MAX_LISTED)
+        min_factor = SETTLED_FACTOR if len(self._peers.live()) >= neighbours.NUM_NEIGHBOURS else 1.0
+        return self._read_pause_s * max(min_factor, _hash_position(context.me) * self._peers.num_members() / MAX_LISTED)
 
     def _is_listed(self) -> bool:
         context = self._context
@@ -94,16 +95,16 @@ class RecordExchange:
         ]
 
     async def publish(self) -> None:
-        """Renew our directory record; one that nobody took is put there again in the next round."""
-        works = self._context.pause.rest is None
+        """Renew our directory record; if no peer stored it, it is published again in the next round."""
+        is_working = self._context.pause.rest is None
         signed = self._signed()
         transport = self._context.transport
         try:
             if await transport.put(DIRECTORY, signed, ttl_s=TTL_S):
                 self._published_at = self._context.now()
-                if self._was_working != works and self._context.can_learn:
+                if self._was_working != is_working and self._context.can_learn:
                     await transport.publish(RECORD, signed)
-                self._was_working = works
+                self._was_working = is_working
         except PeerError as error:
             self._context.log.blame(error)
 
@@ -111,9 +112,9 @@ class RecordExchange:
         return self._context.sign_record(self._peers.describe(self.held(), self.sequence))
 
     async def ask(self, peer: str) -> None:
-        """Take the record of a new peer. Raises PeerError."""
+        """Fetch a peer's record. Raises PeerError."""
         try:
-            await self._take(peer, await self._context.transport.call(peer, RECORD, b"", timeout_s=3.0))
+            await self._add(peer, await self._context.transport.call(peer, RECORD, b"", timeout_s=3.0))
         except PeerError as error:
             if error.code != "unknown_method":
                 raise
@@ -142,7 +143,7 @@ class RecordExchange:
             if before.get(peer) == data:
                 continue  # verified before
             try:
-                await self._take(peer, data)
+                await self._add(peer, data)
             except PeerError as error:
                 context.log.blame(error, peer)
 
@@ -152,9 +153,9 @@ class RecordExchange:
             raise BadRecord("the record is another peer's", peer=peer)
         return info
 
-    async def _take(self, peer: str, data: bytes) -> None:
+    async def _add(self, peer: str, data: bytes) -> None:
         info = self._verified(peer, data)
-        if self._peers.record(info) is Recorded.CLASH:
+        if self._peers.record(info) is RecordOutcome.CLASH:
             await self._check_clash(info)
 
     async def _check_clash(self, info: PeerInfo) -> None:
@@ -167,7 +168,7 @@ class RecordExchange:
             if hello is None or (hello.peer_id, hello.boot_id) != (self._context.me, info.boot_id):
                 continue
             text = f"this identity runs elsewhere too, at {address}"
-            if self._context.now() - self._began < NEWCOMER_S:
+            if self._context.now() - self._started_at < NEWCOMER_S:
                 fix = "Two nodes with one identity disturb each other: stop that one, or give this one a home and identity"
                 self._on_fatal(PreflightFailed(f"{text}. {fix} of its own (--home)"))
             else:
@@ -176,26 +177,26 @@ class RecordExchange:
         self._stale_boots.add(info.boot_id)
 
 
-def is_due(now: float, published_at: float, is_news: bool) -> bool:
-    """Whether to renew our record: in time before it expires, and soon if there is news."""
-    return now - published_at >= (NEWS_S if is_news else RENEW_S)
+def is_due(now: float, published_at: float, is_urgent: bool) -> bool:
+    """Whether to renew our record: in time before it expires, and soon after a pause or resume."""
+    return now - published_at >= (URGENT_RENEW_S if is_urgent else RENEW_S)
 
 
-def _place(peer: str) -> float:
-    """Return the peer's place in an order of all peers, from 0 to 1."""
+def _hash_position(peer: str) -> float:
+    """Map a peer id uniformly to [0, 1). The non-voters with the lowest positions are listed in the directory."""
     return int.from_bytes(blake3(peer.encode()).digest(length=8)) / 2**64
 
 
 def is_listed(me: str, others: Collection[str]) -> bool:
     """Whether a peer that does not vote belongs into the directory beside these others."""
-    return sum(_place(peer) < _place(me) for peer in others) < MAX_LISTED
+    return sum(_hash_position(peer) < _hash_position(me) for peer in others) < MAX_LISTED
 
 
 def estimate(listed: Collection[str]) -> int:
-    """Return the number of peers that don't vote, of which the first MAX_LISTED are in the directory."""
+    """Estimate the number of non-voters from the listed ones, as a k-minimum-values sketch does."""
     if len(listed) < MAX_LISTED:
         return len(listed)
-    return round(MAX_LISTED / sorted(map(_place, listed))[MAX_LISTED - 1])
+    return round(MAX_LISTED / sorted(map(_hash_position, listed))[MAX_LISTED - 1])
 
 
 def pause_s(before_s: float, num_bytes: int) -> float:

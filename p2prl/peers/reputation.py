@@ -1,8 +1,8 @@
-"""Reputations of peers: the expected share of good groups, from a beta distribution over the verdicts on their groups.
+"""Reputations of workers: the mean of a beta posterior over the verdicts (admitted or refused) on their rollout groups.
 
-A verdict counts against a peer only for faults that honest nodes don't cause (a late group is none). Old
-verdicts fade, so that a repaired node leaves quarantine by itself. The table is bounded; the peer with the least evidence
-makes room.
+Only refusals that honest nodes don't cause count against a peer, so a late group does not. A peer with a low score is
+quarantined: all its groups are refused. Evidence decays exponentially, so that a repaired node leaves quarantine by
+itself. The table is bounded; the peer with the least evidence is evicted.
 """
 
 from collections.abc import Iterable, Mapping
@@ -19,18 +19,19 @@ HALF_LIFE_S = 3600.0
 QUARANTINE_BELOW = 0.4
 MAX_PEERS = 4096
 
+# Reasons for refusal (see `admission.REASONS`), by their weight.
 # Honest peers have late groups, races and forks; and quarantine must not prolong itself.
 INNOCENT = frozenset({"too_old", "unknown_version", "weights_gone", "duplicate", "quarantined", "unscored"})
-# Only a dishonest or broken node causes these: wrong rewards, prompts that the lottery did not give.
+# Only a dishonest or broken node causes these: wrong rewards, prompts that it was not assigned.
 GRAVE = frozenset({"wrong_reward", "wrong_prompt", "bad_lottery", "counter_reused", "wrong_maker", "undrawn"})
 GRAVE_WEIGHT = 4.0
-# These prove a false group: quarantine, however good the peer's earlier groups were.
+# These prove a forged group: quarantine, however good the peer's earlier groups were.
 PROVEN = frozenset({"unlikely_draws", "undrawn_maker", "breaks_step"})
 PROVEN_SCORE = 0.25
 
 
 class Standing(msgspec.Struct, frozen=True):
-    """Good and bad verdicts on a peer, faded as of `at` (unix seconds)."""
+    """Good and bad verdicts on a peer, decayed as of `at` (unix seconds)."""
 
     good: float = 0.0
     bad: float = 0.0
@@ -46,7 +47,7 @@ class VerdictCounts(msgspec.Struct):
 
 def after_verdict(standing: Standing, admitted: bool, reason: str, now: float) -> Standing:
     """Return the standing after one more verdict."""
-    good, bad = _faded(standing, now)
+    good, bad = _decayed(standing, now)
     if admitted:
         good += 1.0
     elif reason in PROVEN:
@@ -58,7 +59,7 @@ def after_verdict(standing: Standing, admitted: bool, reason: str, now: float) -
 
 def score(standing: Standing, now: float) -> float:
     """Return the expected share of good groups: .8 for an unknown peer."""
-    good, bad = _faded(standing, now)
+    good, bad = _decayed(standing, now)
     return (PRIOR_GOOD + good) / (PRIOR_GOOD + PRIOR_BAD + good + bad)
 
 
@@ -97,8 +98,8 @@ class Reputations:
         return self._counts.get(peer, VerdictCounts())
 
     def num_good(self, peer: str, now: float) -> float:
-        """Return the number of good groups since this daemon started, or before, when more of these have not faded."""
-        return max(float(self.counts(peer).admitted), _faded(self.standing(peer), now)[0])
+        """Return the number of good groups since this daemon started, or before, when more of these have not decayed."""
+        return max(float(self.counts(peer).admitted), _decayed(self.standing(peer), now)[0])
 
     def take_changed(self) -> dict[str, Standing]:
         """Return the standings that changed since the last call."""
@@ -107,9 +108,9 @@ class Reputations:
         return changed
 
 
-def _faded(standing: Standing, now: float) -> tuple[float, float]:
-    left = 0.5 ** (max(0.0, now - standing.at) / HALF_LIFE_S)
-    return standing.good * left, standing.bad * left
+def _decayed(standing: Standing, now: float) -> tuple[float, float]:
+    decay = 0.5 ** (max(0.0, now - standing.at) / HALF_LIFE_S)
+    return standing.good * decay, standing.bad * decay
 
 
 MAX_KEYS = 8192  # proven ones, and as many others
@@ -117,7 +118,7 @@ MAX_KEYS = 8192  # proven ones, and as many others
 
 @lru_cache(maxsize=MAX_KEYS)
 def tag_of(peer: str) -> bytes:
-    """Return the short name of a peer in `Manifest.makers`."""
+    """Return the 8-byte hash by which a manifest names a group's worker."""
     return blake3(peer.encode()).digest(length=8)
 
 
@@ -130,22 +131,22 @@ class TrainedKeys:
     Invariants: the tables are bounded, and keys with few groups never displace a proven one.
     """
 
-    def __init__(self, enough: int, saved: bytes = b"") -> None:
+    def __init__(self, proven_after: int, saved: bytes = b"") -> None:
         counts = msgspec.msgpack.decode(saved, type=dict[bytes, int]) if saved else {}
-        self._enough = enough
-        self._proven = {tag: count for tag, count in counts.items() if count >= enough}
-        self._new = {tag: count for tag, count in counts.items() if count < enough}
+        self._proven_after = proven_after
+        self._proven = {tag: count for tag, count in counts.items() if count >= proven_after}
+        self._new = {tag: count for tag, count in counts.items() if count < proven_after}
 
     def count(self, peer: str) -> int:
         return self._proven.get(tag_of(peer)) or self._new.get(tag_of(peer), 0)
 
     def add(self, tags: Iterable[bytes]) -> bool:
-        """Count a group for each tag; return whether a count changed. The longest idle key makes room."""
+        """Count a group for each tag; return whether a count changed. The longest idle key is evicted."""
         is_changed = False
         for tag in tags:
             is_changed |= tag not in self._proven
             count = self._proven.pop(tag, 0) or self._new.pop(tag, 0) + 1
-            table = self._proven if count >= self._enough else self._new
+            table = self._proven if count >= self._proven_after else self._new
             table[tag] = count
             if len(table) > MAX_KEYS:
                 del table[next(iter(table))]

@@ -1,7 +1,8 @@
-"""Exchange the founder's rosters with peers, and tell this node's owner what they mean.
+"""Spread the roster, the founder's signed list of learners, and warn this node's owner when it is missing or expires.
 
-Every node says in each hello which roster it has, and fetches a newer one from the peer that names it. So a new roster
-reaches a thousand nodes within seconds and needs no message of its own. Twins, which have one number, spread the same way.
+Every hello and ping reply carries a `mark`, the number and hash of the sender's roster, and a node fetches a newer roster
+from the peer that names it. So a new one reaches a thousand nodes within seconds without a broadcast. Twins, which are
+conflicting rosters with the same number, spread the same way.
 """
 
 from typing import Annotated
@@ -48,36 +49,36 @@ class RosterExchange:
         if twins_mark not in (b"", rosters.twins_mark) and mark >= rosters.mark:
             reply = await self._context.transport.call(peer, TWINS, b"", timeout_s=3.0)
             for data in codec.decode(reply, Twins).rosters:
-                self._took(rosters.take(data))
+                self._report(rosters.take(data))
         if mark <= rosters.mark:
             return
         data = await self._context.transport.call(peer, METHOD, b"", timeout_s=3.0)
         try:
-            self._took(self._rosters.take(data))
+            self._report(self._rosters.take(data))
         except BadRecord as error:
             raise BadRecord(f"sent a roster that is none: {error}", peer=peer) from None
         if self._rosters.mark < mark:
             raise BadRecord("names a newer roster than it has", peer=peer)
 
-    def look(self) -> None:
-        """Take a roster that this node's owner signed or brought, and renew the notices."""
+    def refresh(self) -> None:
+        """Load a roster that this node's owner signed or imported, and update the warnings."""
         if self._rosters.founder:
-            self._took(self._rosters.look())
-            self._remind()
+            self._report(self._rosters.look())
+            self._warn_of_expiry()
 
-    def _took(self, taken: RosterOutcome | None) -> None:
+    def _report(self, outcome: RosterOutcome | None) -> None:
         log = self._context.log
         rosters = self._rosters
-        if taken in (RosterOutcome.NEW, RosterOutcome.TWIN):
+        if outcome in (RosterOutcome.NEW, RosterOutcome.TWIN):
             log.info("roster", number=rosters.number, learners=len(rosters.learners()))
-        if taken is RosterOutcome.NEW:
+        if outcome is RosterOutcome.NEW:
             log.clear("roster_twice")
-        elif taken is RosterOutcome.TWIN:
+        elif outcome is RosterOutcome.TWIN:
             text = f"the founder signed two different rosters with number {rosters.number}; all nodes merge them"
             log.notice("roster_twice", text, "the founder should look at it (p2prl swarm roster) and sign another")
 
-    def _remind(self) -> None:
-        """Say in time that the learners' time ends, and that it has ended."""
+    def _warn_of_expiry(self) -> None:
+        """Warn before the learners' roster entries expire, and show an error once all have."""
         log = self._context.log
         rosters = self._rosters
         now = self._context.unix()
@@ -88,15 +89,17 @@ class RosterExchange:
             )
             return
         log.clear("no_roster")
-        mine = rosters.until(self._context.me)
-        last = rosters.until()
-        if last <= now:
-            text = f"no peer may train the model since {day(last)}: the time of all learners in the roster is over"
+        own_expiry = rosters.until(self._context.me)
+        last_expiry = rosters.until()
+        if last_expiry <= now:
+            text = (
+                f"no peer may train the model since {day(last_expiry)}: the time of all learners in the roster is over"
+            )
             log.notice("roster_ends", text, f"{RENEW}; check the clock of the machine that signs it", "error")
-        elif last - now < WARN_S:
-            text = f"the time of the last learner ends on {day(last)}; then nobody trains the model any more"
+        elif last_expiry - now < WARN_S:
+            text = f"the time of the last learner ends on {day(last_expiry)}; then nobody trains the model any more"
             log.notice("roster_ends", text, RENEW)
-        elif now < mine < now + WARN_S:
-            log.notice("roster_ends", f"this node's time as a learner ends on {day(mine)}", RENEW)
+        elif now < own_expiry < now + WARN_S:
+            log.notice("roster_ends", f"this node's time as a learner ends on {day(own_expiry)}", RENEW)
         else:
             log.clear("roster_ends")

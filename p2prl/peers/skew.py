@@ -34,7 +34,9 @@ class Skew(msgspec.Struct, frozen=True):
     def message(self) -> str:
         way = "ahead of" if self.offset_s > 0 else "behind"
         peers = "1 peer" if self.num_peers == 1 else f"{self.num_peers} peers"
-        return f"this clock is {abs(self.offset_s):.1f} s {way} the swarm's, as {peers} tell (limit {MAX_SKEW_S:g} s)"
+        return (
+            f"this clock is {abs(self.offset_s):.1f} s {way} the swarm's, according to {peers} (limit {MAX_SKEW_S:g} s)"
+        )
 
 
 def offset(sent_at: float, received_at: float, theirs: float) -> float | None:

@@ -1,6 +1,6 @@
-"""The other nodes of the swarm: which are alive, their directory records, their reputations.
+"""The owner of all state about other nodes: liveness, `PeerInfo` records from the DHT directory, and reputations.
 
-This object alone knows the state of peers, in memory and in the tables `addresses`, `standings` and `marks`.
+It persists them in the database tables `addresses`, `standings` (reputations) and `marks` (a key-value table).
 """
 
 from collections.abc import Sequence, Set
@@ -9,7 +9,7 @@ from p2prl import __version__
 from p2prl.core.context import NodeContext
 from p2prl.network.addresses import LAN, to_publish
 from p2prl.peers import reputation
-from p2prl.peers.membership import Member, Membership, Recorded
+from p2prl.peers.membership import Member, Membership, RecordOutcome
 from p2prl.peers.reputation import Reputations, Standing, TrainedKeys, VerdictCounts
 from p2prl.records import WIRE_SCHEMAS, Hello, PeerInfo, Verdict, Version
 from p2prl.runtime.accelerator import accelerator_bytes
@@ -17,7 +17,7 @@ from p2prl.runtime.database import Database, mark
 from p2prl.runtime.releases import Outdated
 
 MAX_ADDRESSES = 256
-NEW_GROUPS = 10  # good ones, until a peer is no longer new
+NEW_GROUPS = 10  # good rollout groups after which a key counts as proven instead of new
 
 
 def saved_addresses(database: Database, root: bytes) -> list[str]:
@@ -38,13 +38,13 @@ class Peers:
         self._members = Membership(context.me, boot_id, is_new=self.is_new, network_of=network_of, votes=votes)
         context.transport.limit_key = self.limit_key
         context.transport.is_new = self.is_new
-        self._mark = mark("trained_keys", context.recipe.root_id)
-        saved = database.run("SELECT value FROM marks WHERE name = ?", (self._mark,))
+        self._trained_key = mark("trained_keys", context.recipe.root_id)
+        saved = database.run("SELECT value FROM marks WHERE name = ?", (self._trained_key,))
         self._trained = TrainedKeys(NEW_GROUPS, saved[0][0] if saved else b"")
         rows = database.run("SELECT peer, good, bad, at FROM standings")
         self._reputations = Reputations({peer: Standing(*rest) for peer, *rest in rows})
         self.joined = False
-        self.num_listed = 0  # members of the swarm, as the directory tells
+        self.num_listed = 0  # members of the swarm, as estimated from the directory
         self.num_by_leader = 0  # the same as the leader counts them; 0 while we lead
         self.skew_s = 0.0  # this machine's clock minus the swarm's
         self.reachability = "unknown"  # of this node's port from outside: yes or no
@@ -60,7 +60,7 @@ class Peers:
         return sorted(self.live() - {self._context.me})
 
     def probable(self) -> frozenset[str]:
-        """Return peers that are probably there, most of a large swarm that this node knows."""
+        """Return the peers heard in the last minutes. In a large swarm these are many more than `live`."""
         return self._members.probable(self._context.now())
 
     def num_members(self) -> int:
@@ -70,9 +70,9 @@ class Peers:
     def heard(self, peer: str) -> None:
         self._members.heard(peer, self._context.now())
 
-    def has_place(self, peer: str) -> bool:
+    def has_slot(self, peer: str) -> bool:
         """Whether the table of peers would take this one now."""
-        return self._members.has_place(peer, self._context.now())
+        return self._members.has_slot(peer, self._context.now())
 
     def answered(self, peer: str, rtt_s: float = -1.0, held: Version | None = None) -> None:
         """Note that a call to `peer` succeeded; `rtt_s` is its round trip, if it was measured; `held` is its version."""
@@ -96,12 +96,12 @@ class Peers:
 
     # -- directory records ------------------------------------------------------------------------------------------
 
-    def record(self, info: PeerInfo) -> Recorded:
+    def record(self, info: PeerInfo) -> RecordOutcome:
         """Take a verified directory record."""
         return self._members.record(info, self._context.now())
 
     def has_record(self, hello: Hello) -> bool:
-        """Whether the record of this run of the peer is here, or would find no place."""
+        """Whether the record of this run of the peer is here, or the table has no slot for the peer."""
         member = self._members.get(hello.peer_id)
         return member is None or (member.info is not None and member.info.boot_id == hello.boot_id)
 
@@ -150,14 +150,14 @@ class Peers:
         context = self._context
         software = f"p2prl {__version__}"
         return Hello(
-            context.me,
-            self.boot_id,
-            context.swarm,
-            context.recipe.name,
-            WIRE_SCHEMAS,
-            software,
-            context.unix(),
-            context.rosters.mark,
+            peer_id=context.me,
+            boot_id=self.boot_id,
+            swarm=context.swarm,
+            recipe=context.recipe.name,
+            wire_schemas=WIRE_SCHEMAS,
+            software=software,
+            clock=context.unix(),
+            roster=context.rosters.mark,
         )
 
     def known_addresses(self) -> tuple[str, ...]:
@@ -167,9 +167,9 @@ class Peers:
 
     def save_addresses(self) -> None:
         """Keep the newest MAX_ADDRESSES addresses that the user named, or at which peers answered. Raises StoreError."""
-        named = self._context.config.swarm.join
+        bootstraps = self._context.config.swarm.join
         context = self._context
-        if addresses := (*named, *self._members.good_addresses()):
+        if addresses := (*bootstraps, *self._members.good_addresses()):
             with self._database.transaction():
                 rows = [(address, context.recipe.root_id) for address in addresses]
                 self._database.run_each("INSERT OR REPLACE INTO addresses (address, swarm) VALUES (?, ?)", rows)
@@ -189,24 +189,26 @@ class Peers:
         return peer != self._context.me and reputation.quarantined(standing, self._context.unix())
 
     def is_stranger(self, peer: str) -> bool:
-        """Whether this is neither a learner nor we, in a swarm that strangers can join."""
+        """Whether this is an untrusted worker: another node of a public swarm that is not on the roster of learners."""
         context = self._context
         return bool(context.rosters.founder) and peer != context.me and not context.rosters.may_learn(peer)
 
     def trained(self, workers: Sequence[bytes], anew: bool = False) -> None:
         """Count the groups of new versions, by `Manifest.makers`. Raises StoreError.
 
-        `anew`: forget all counts first, as versions were taken back, whose learner may have named any workers.
+        `anew`: forget all counts first, after a rollback: the revoked learner may have credited any keys.
         """
         if anew:
             self._trained = TrainedKeys(NEW_GROUPS)
         if self._context.rosters.founder and (self._trained.add(workers) or anew):
-            self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (self._mark, self._trained.to_bytes()))
+            self._database.run(
+                "INSERT OR REPLACE INTO marks VALUES (?, ?)", (self._trained_key, self._trained.to_bytes())
+            )
 
     def is_new(self, peer: str) -> bool:
         """Whether this is a stranger with few good groups so far, or in quarantine.
 
-        With verifiable sampling, admission earns nothing: it takes typed completions too, which only an audit finds.
+        With verifiable sampling, admission earns nothing: it accepts forged completions too, which only an audit finds.
         """
         if not self.is_stranger(peer):
             return False
@@ -215,7 +217,7 @@ class Peers:
         return max(num_admitted, self._trained.count(peer)) < NEW_GROUPS or self.is_quarantined(peer)
 
     def limit_key(self, peer: str) -> str:
-        """Return the owner of a set of limits: the peer, or all new peers of one network."""
+        """Return the key of the peer's rate limits. New peers of one IP network share theirs."""
         network = self._context.transport.network(peer)
         return network if network not in ("", LAN) and self.is_new(peer) else peer
 
@@ -227,6 +229,9 @@ class Peers:
 
     def save_reputations(self) -> None:
         """Save the reputations that changed. Raises StoreError."""
-        rows = [(peer, each.good, each.bad, each.at) for peer, each in self._reputations.take_changed().items()]
+        rows = [
+            (peer, standing.good, standing.bad, standing.at)
+            for peer, standing in self._reputations.take_changed().items()
+        ]
         if rows:
             self._database.run_each("INSERT OR REPLACE INTO standings VALUES (?, ?, ?, ?)", rows)

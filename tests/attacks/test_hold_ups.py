@@ -90,7 +90,7 @@ def test_47_a_peer_that_sends_a_data_file_drop_by_drop_keeps_no_newcomer_out(mem
         guest.set_rates(None, rate)
         cheat.serve_stream(peer_files.METHOD, drip)
         peer_files.serve_data(honest, recipe, founder)
-        taking = peer_files.take_data(recipe, home, guest, ["cheat", "honest"], lambda error: None, print)
+        taking = peer_files.download_data(recipe, home, guest, ["cheat", "honest"], lambda error: None, print)
         await asyncio.wait_for(taking, 120)
         assert not peer_files.missing(recipe, home)
 

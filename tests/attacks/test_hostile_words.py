@@ -50,8 +50,8 @@ def test_29_no_word_of_a_card_makes_its_founder_one_that_the_user_knows() -> Non
 
 def test_36_new_keys_bring_no_cards_of_invented_swarms(memory_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else a few of them would fill the list of swarms that each node keeps."""
-    monkeypatch.setattr(card_exchange, "FIRST_S", 1.0)
-    monkeypatch.setattr(card_exchange, "PAUSE_S", 1.0)
+    monkeypatch.setattr(card_exchange, "FIRST_DELAY_S", 1.0)
+    monkeypatch.setattr(card_exchange, "INTERVAL_S", 1.0)
 
     @besieged(num_nodes=4)
     async def attack(siege: Siege) -> None:
@@ -76,9 +76,9 @@ def test_36_new_keys_bring_no_cards_of_invented_swarms(memory_path: Path, monkey
 
 
 def test_36_the_dht_brings_the_cards_of_learners_alone(memory_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(card_exchange, "FIRST_S", 1.0)
-    monkeypatch.setattr(card_exchange, "PAUSE_S", 1.0)
-    monkeypatch.setattr(card_exchange, "MAX_PASSED", 0)  # none goes from peer to peer
+    monkeypatch.setattr(card_exchange, "FIRST_DELAY_S", 1.0)
+    monkeypatch.setattr(card_exchange, "INTERVAL_S", 1.0)
+    monkeypatch.setattr(card_exchange, "MAX_CARDS_SENT", 0)  # none goes from peer to peer
 
     @besieged(num_nodes=3)
     async def attack(siege: Siege) -> None:

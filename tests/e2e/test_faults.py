@@ -49,7 +49,7 @@ def test_a_clock_that_is_off_stops_a_newcomer_when_three_peers_tell(make_node) -
     late = make_node("late").start(*relays, *join, launcher=skewed(-60))
     assert late.process is not None
     assert late.process.wait(60) == 6, late.log
-    assert "s behind the swarm's, as 3 peers tell" in late.log
+    assert "s behind the swarm's, according to 3 peers" in late.log
     assert "NTP" in late.log
     assert "Traceback" not in late.log
     for node in (first, *others):  # the one wrong clock is told of nowhere, and stops nobody
@@ -71,7 +71,7 @@ def test_a_clock_that_goes_wrong_later_is_told_of_and_ends_nothing(make_node) ->
     assert "clock_skew" not in late.health()
     late.wait(lambda: late.health().get("clock_skew", {}).get("level") == "error", "the clock in the status")
     late.wait(lambda: late.now() == "degraded", "degraded")
-    told = "7.0 s ahead of the swarm's, as 3 peers tell"  # a call during the jump measures half of it
+    told = "7.0 s ahead of the swarm's, according to 3 peers"  # a call during the jump measures half of it
     late.wait(lambda: told in late.health().get("clock_skew", {}).get("message", ""), "the whole offset")
     assert late.end() == 0
 
@@ -94,7 +94,7 @@ def test_a_clock_that_two_peers_dispute_is_only_told_of(make_node) -> None:
     early.wait(lambda: "clock_skew" in early.health(), "a warning about the clock")
     item = early.health()["clock_skew"]
     assert item["level"] == "warning"
-    assert "ahead of the swarm's, as 1 peer tell" in item["message"]
+    assert "ahead of the swarm's, according to 1 peer" in item["message"]
     assert "NTP" in item["fix"]
     assert early.end() == 0
 

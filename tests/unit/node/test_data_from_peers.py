@@ -7,7 +7,7 @@ import pytest
 from p2prl.environments.data.rows import data_hash
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.node import peer_files
-from p2prl.node.peer_files import missing, serve_data, take_from_peers
+from p2prl.node.peer_files import download_from_peers, missing, serve_data
 from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.paths import Home
@@ -40,7 +40,7 @@ def recipe_for(swarm: Swarm, digest: str, name: str = "dataset:capitals.jsonl") 
 async def join(swarm: Swarm, recipe: Recipe, home: Home) -> list[str]:
     said: list[str] = []
     guest = MeteredTransport(swarm.network.transport("guest"), SystemClock())
-    await take_from_peers(recipe, home, guest, list(swarm.learner.context.transport.addresses()), said.append)
+    await download_from_peers(recipe, home, guest, list(swarm.learner.context.transport.addresses()), said.append)
     return said
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import PreflightFailed
-from p2prl.node.disk import SLACK, assess, check_needs, check_room, free_bytes, versions_need
+from p2prl.node.disk import SLACK, assess, check_needs, check_room, free_bytes, space_for_versions
 from p2prl.planning.resources import floor_bytes
 from p2prl.runtime.paths import Home
 
@@ -36,7 +36,7 @@ def test_it_does_not_flap_on_its_own_small_writes(version: int, changes: list[in
 
 def test_downloads_to_one_disk_are_added_up(tmp_path: Path) -> None:
     free = shutil.disk_usage(tmp_path).free
-    check_needs([(tmp_path, 1000), versions_need(tmp_path / "none yet", 1000)])
+    check_needs([(tmp_path, 1000), space_for_versions(tmp_path / "none yet", 1000)])
     check_needs([(tmp_path, free // 3), (tmp_path / "a", free // 3)])
     with pytest.raises(PreflightFailed, match="too small for this model and its versions.*--home.*HF_HOME"):
         check_needs([(tmp_path, free * 2 // 3), (tmp_path / "a" / "b", free * 2 // 3)])

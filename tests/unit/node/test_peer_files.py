@@ -7,7 +7,7 @@ import pytest
 from p2prl.errors import ConfigError
 from p2prl.models.load import prepare
 from p2prl.network.metered_transport import MeteredTransport
-from p2prl.node.peer_files import is_wanted, take_from_peers
+from p2prl.node.peer_files import download_from_peers, lacks_model
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ModelSection
 from p2prl.runtime.clock import SystemClock
@@ -44,20 +44,20 @@ async def take(swarm: Swarm, host: Node, recipe: Recipe, home: Home) -> tuple[bo
     said: list[str] = []
     home.create()
     guest = MeteredTransport(swarm.network.transport("guest"), SystemClock())
-    return await take_from_peers(recipe, home, guest, list(host.context.transport.addresses()), said.append), said
+    return await download_from_peers(recipe, home, guest, list(host.context.transport.addresses()), said.append), said
 
 
 async def test_the_model_is_where_a_download_from_the_hub_would_be(swarm: Swarm, tmp_path: Path) -> None:
     digest, files = model(tmp_path / "model")
     host, home, recipe = swarm.learner, Home.locate(tmp_path / "home"), recipe_of(swarm, digest, files)
     await host.context.transport.start()
-    assert is_wanted(recipe, home)
+    assert lacks_model(recipe, home)
     taken, said = await take(swarm, host, recipe, home)
     assert not taken and "trying its source" in said[-1], "it serves no model yet"
     serve_model(host.context.transport, host.fetcher.served, tmp_path / "model", list_files(tmp_path / "model"))
     taken, said = await take(swarm, host, recipe, home)
     assert taken, said
-    assert not is_wanted(recipe, home)
+    assert not lacks_model(recipe, home)
     found = prepare(SOURCE, home.models, said.append)
     assert found.hash == digest and found.folder is not None and (found.folder / "config.json").read_text() == CONFIG
     assert not list(home.models.glob(".*.peers")), "nothing is left of the download"
@@ -70,4 +70,4 @@ async def test_a_recipe_whose_hashes_contradict_each_other_is_refused(swarm: Swa
     serve_model(host.context.transport, host.fetcher.served, tmp_path / "model", list_files(tmp_path / "model"))
     with pytest.raises(ConfigError, match="contradicts itself"):
         await take(swarm, host, recipe, home)
-    assert is_wanted(recipe, home)
+    assert lacks_model(recipe, home)

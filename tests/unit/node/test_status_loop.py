@@ -8,7 +8,7 @@ import msgspec
 from p2prl.config import NodeConfig
 from p2prl.leadership.state import NONE_IS_ABLE
 from p2prl.models.shape import BUILTIN
-from p2prl.node.status_loop import MEETING_S, StatusLoop
+from p2prl.node.status_loop import DISCOVERY_S, StatusLoop
 from p2prl.planning.engine import Machine
 from p2prl.planning.machine import Hardware, make_plan
 from p2prl.recipe import find
@@ -36,15 +36,15 @@ def test_a_swarm_without_a_learner_says_what_would_fit(open_node_stores: MakeSto
     plan = make_plan(find("addition")[0], BUILTIN, Hardware(Machine("cpu", 10**9, frozenset()), 10**9))
     loops: Any = SimpleNamespace()
     status, notices = StatusLoop(stores, loops, plan), stores.context.log.notices
-    status.look_for_learners()
+    status.warn_if_no_learner()
     assert NONE_IS_ABLE not in notices, "peers are not known yet"
-    clock.ahead_s = MEETING_S
-    status.look_for_learners()
+    clock.ahead_s = DISCOVERY_S
+    status.warn_if_no_learner()
     assert 1e9 < plan.needed_bytes < 1.5e9 and "2 GB of free memory" in notices[NONE_IS_ABLE].fix, "1 GB is too little"
     other = factories.identity(1).peer_id
     held = Version(0, 0, bytes(32))
     info = msgspec.structs.replace(stores.peers.describe(held), peer_id=other, boot_id=b"another1", can_learn=True)
     stores.peers.record(info)
     stores.peers.heard(other)
-    status.look_for_learners()
+    status.warn_if_no_learner()
     assert NONE_IS_ABLE not in notices

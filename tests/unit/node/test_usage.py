@@ -6,7 +6,7 @@ import psutil
 
 from p2prl.environments.display import Shown, ShownCompletion, Turn, readable
 from p2prl.node.sensors import measure_cpu
-from p2prl.node.status import best_here
+from p2prl.node.status import best_on_disk
 from p2prl.node.usage import UsageMeter, parse_gpus
 from p2prl.recipe import find
 from p2prl.telemetry.status import GpuUsage, VersionRow, WayRow
@@ -43,8 +43,8 @@ def test_the_best_version_is_one_that_can_be_rebuilt_here():
         VersionRow(step=step, version=str(step), reward=step / 10, ways=(WayRow(base_step=step - 1, held=step != 3),))
         for step in (4, 3, 2, 1)
     ]
-    assert best_here(rows, 0, None) == ("2", 0.2)
-    assert best_here(rows[:2], 0, None) is None
+    assert best_on_disk(rows, 0, None) == ("2", 0.2)
+    assert best_on_disk(rows[:2], 0, None) is None
 
 
 def test_only_the_demos_sums_are_turned_around_and_their_tokens_stay():

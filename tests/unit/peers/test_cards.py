@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from p2prl.errors import ConfigError, PeerError
 from p2prl.peers import cards
-from p2prl.peers.cards import Cards, Listed, cards_in, choose, is_for_strangers, read_card
+from p2prl.peers.cards import Cards, Listed, cards_in, choose, has_only_public_addresses, read_card
 from p2prl.runtime import codec
 from p2prl.runtime.identity import unique_name
 from tests import factories
@@ -100,11 +100,11 @@ def test_a_strangers_card_leads_to_no_machine_at_home() -> None:
     private = ("/ip4/192.168.1.1/tcp/1", "/ip4/127.0.0.1/tcp/1", "/dns/localhost/tcp/1", "/dns/printer.local/tcp/1")
     private += tuple(f"/dns4/{name}/tcp/1" for name in ("localhost.", "printer.LOCAL", "127.1", "10.0x1"))
     for host in (*public, *private):
-        assert is_for_strangers(listed(addresses=(f"{host}/p2p/{peer}",))) == (host in public)
+        assert has_only_public_addresses(listed(addresses=(f"{host}/p2p/{peer}",))) == (host in public)
 
 
 def test_the_releases_entry_points_are_signed_cards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert all(map(is_for_strangers, cards.released(0.0)))
+    assert all(map(has_only_public_addresses, cards.released(0.0)))
     monkeypatch.setattr(cards, "RELEASED", tmp_path / "list")
     cards.RELEASED.write_text(f"# swarms\n{listed().text}\n")
     assert cards.released(NOW) == [listed()] and cards.released(NOW + 1e6) == []

@@ -14,7 +14,7 @@ from p2prl.config import NodeConfig, SwarmSection
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import P2prlError
 from p2prl.node.stores import Stores
-from p2prl.peers.loop import WELL_KNOWN, PeersLoop
+from p2prl.peers.loop import MANY_PEERS, PeersLoop
 from p2prl.peers.record_exchange import READ_S, RecordExchange
 from p2prl.recipe import find
 from p2prl.records import Hello, PeerInfo
@@ -79,7 +79,7 @@ def test_a_learner_that_knows_many_peers_calls_ten_in_a_round(open_node_stores: 
     loop = loop_of(stores)
     for each in peers[: num_peers // 2]:
         stores.peers.heard(each)
-    loop._met = dict.fromkeys(peers[:WELL_KNOWN], True)
+    loop._greeted = dict.fromkeys(peers[:MANY_PEERS], True)
     called = loop._to_greet(frozenset({*peers, learner}))
     assert learner in called and 8 <= len(called) - 1 <= 10
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.peers.membership import RECLASSIFIED, Liveness, Membership, MembershipRules, Recorded
+from p2prl.peers.membership import MAX_RECLASSIFIED, Liveness, Membership, MembershipRules, RecordOutcome
 from p2prl.records import WIRE_SCHEMAS, PeerInfo, Version
 
 ME = "12D3KooW" + "m" * 38
@@ -47,15 +47,21 @@ def test_older_sequences_and_superseded_boots_are_ignored():
         members.record(info(peer(0), sequence, boot), 1.0)
         for sequence, boot in [(5, b"boot_one"), (5, b"boot_one"), (4, b"boot_one"), (6, b"boot_one"), (0, b"boot_two")]
     ]
-    assert results == [Recorded.NEW, Recorded.OLD, Recorded.OLD, Recorded.UPDATED, Recorded.UPDATED]
-    assert members.record(info(peer(0), 99, b"boot_one"), 2.0) is Recorded.OLD
+    assert results == [
+        RecordOutcome.NEW,
+        RecordOutcome.OLD,
+        RecordOutcome.OLD,
+        RecordOutcome.UPDATED,
+        RecordOutcome.UPDATED,
+    ]
+    assert members.record(info(peer(0), 99, b"boot_one"), 2.0) is RecordOutcome.OLD
     assert members.infos()[peer(0)].boot_id == b"boot_two"
 
 
 def test_our_own_id_elsewhere_is_a_clash():
     members = table()
-    assert members.record(info(ME), 1.0) is Recorded.OWN
-    assert members.record(info(ME, boot_id=b"otherbox"), 1.0) is Recorded.CLASH
+    assert members.record(info(ME), 1.0) is RecordOutcome.OWN
+    assert members.record(info(ME, boot_id=b"otherbox"), 1.0) is RecordOutcome.CLASH
     assert members.members() == ()
 
 
@@ -80,10 +86,10 @@ def test_a_full_table_drops_who_was_never_heard_and_keeps_the_living():
     members = table(max_peers=2)
     members.heard(peer(0), 1.0)
     members.record(info(peer(1)), 1.0)
-    assert members.record(info(peer(2)), 2.0) is Recorded.NEW
+    assert members.record(info(peer(2)), 2.0) is RecordOutcome.NEW
     members.heard(peer(3), 2.0)
     assert [m.peer_id for m in members.members()] == [peer(0), peer(3)]
-    assert members.record(info(peer(4)), 2.0) is Recorded.FULL
+    assert members.record(info(peer(4)), 2.0) is RecordOutcome.FULL
     members.heard(peer(4), 60.0)
     assert [m.peer_id for m in members.members()] == [peer(3), peer(4)]
 
@@ -221,10 +227,10 @@ def test_a_node_that_does_not_vote_believes_longer_that_peers_live():
 
 
 def test_peers_that_have_proven_themselves_make_room_for_new_ones():
-    proven, num = set[str](), 3 * RECLASSIFIED
+    proven, num = set[str](), 3 * MAX_RECLASSIFIED
     members = Membership(ME, BOOT, MembershipRules(max_new=num), is_new=lambda one: one not in proven)
     for each in range(num):
         members.heard(f"key {each}", 1.0)
-    assert not members.has_place("another", 2.0)
+    assert not members.has_slot("another", 2.0)
     proven.add(f"key {num - 1}")
-    assert any(members.has_place("another", now) for now in (3.0, 4.0, 5.0))
+    assert any(members.has_slot("another", now) for now in (3.0, 4.0, 5.0))

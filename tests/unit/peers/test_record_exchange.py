@@ -21,11 +21,11 @@ from tests import factories
 
 
 @pytest.mark.parametrize(
-    ("age_s", "is_news", "due"),
+    ("age_s", "is_urgent", "due"),
     [(float("inf"), False, True), (4.9, True, False), (5.0, True, True), (299.0, False, False), (500.0, False, True)],
 )
-def test_our_record_is_renewed_before_it_ends_and_soon_with_news(age_s: float, is_news: bool, due: bool) -> None:
-    assert is_due(100.0, 100.0 - age_s, is_news) is due
+def test_our_record_is_renewed_before_it_ends_and_soon_with_news(age_s: float, is_urgent: bool, due: bool) -> None:
+    assert is_due(100.0, 100.0 - age_s, is_urgent) is due
 
 
 @pytest.mark.parametrize("num_peers", [3, 100, 10_000])
@@ -58,7 +58,7 @@ async def test_a_record_that_nobody_took_is_put_again(stores: Stores, monkeypatc
 
     monkeypatch.setattr(context.transport, "put", taken)
     for _ in range(4):
-        await records.look()
+        await records.refresh()
     assert num_put == 2
 
 
@@ -66,7 +66,7 @@ async def test_a_new_record_has_a_new_number_by_which_peers_notice_it(stores: St
     records = RecordExchange(stores.context, stores.peers, lambda: stores.versions.head, nobody, fail)
     for speed, sequence in ((0, 1), (0, 1), (500, 2)):
         stores.context.measures.learn_speed = speed
-        await records.look()
+        await records.refresh()
         assert records.sequence == sequence
     info = stores.peers.describe(stores.versions.head, 1)
     other = msgspec.structs.replace(info, peer_id=factories.identity(3).peer_id)

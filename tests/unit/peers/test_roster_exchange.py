@@ -45,17 +45,17 @@ def sign(stores: Stores, *peers: str, days: float, number: int = 1) -> None:
 
 def test_the_owner_hears_weeks_before_that_training_ends_and_when_it_has(stores: Stores, clock: HandClock) -> None:
     exchange = RosterExchange(stores.context)
-    exchange.look()
+    exchange.refresh()
     assert "has no roster" in stores.context.log.notices["no_roster"].message
     sign(stores, ME, OTHER, days=30)
-    exchange.look()
+    exchange.refresh()
     assert notice(stores) == ("", "") and "no_roster" not in stores.context.log.notices
     clock.now += 10 * DAY_S
-    exchange.look()
+    exchange.refresh()
     level, text = notice(stores)
     assert level == "warning" and "the time of the last learner ends on 2026-10-21" in text
     clock.now += 21 * DAY_S
-    exchange.look()
+    exchange.refresh()
     level, text = notice(stores)
     assert level == "error" and text.startswith("no peer may train the model since 2026-10-21")
 
@@ -72,7 +72,7 @@ def test_a_learner_hears_that_its_own_time_ends(stores: Stores) -> None:
     times = {ME: 9 * DAY_S, OTHER: 90 * DAY_S}
     learners = tuple(RosterLearner(peer, int(factories.NOW + for_s)) for peer, for_s in times.items())
     stores.context.rosters.take(codec.sign_record(Roster(1, learners), FOUNDER, RECIPE.swarm_id))
-    RosterExchange(stores.context).look()
+    RosterExchange(stores.context).refresh()
     assert notice(stores) == ("warning", "this node's time as a learner ends on 2026-09-30")
 
 
@@ -84,7 +84,7 @@ def test_two_rosters_with_one_number_are_told(stores: Stores) -> None:
         exchange._took(rosters.take(codec.sign_record(made, FOUNDER, RECIPE.swarm_id)))
     assert "two different rosters with number 1" in stores.context.log.notices["roster_twice"].message
     sign(stores, ME, days=90, number=2)
-    exchange.look()
+    exchange.refresh()
     exchange._took(rosters.take(codec.sign_record(Roster(3, ()), FOUNDER, RECIPE.swarm_id)))
     assert "roster_twice" not in stores.context.log.notices
 
