@@ -6,6 +6,7 @@ A child process does the work, and validates the recipe's objective where that n
 import asyncio
 import json
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -81,11 +82,7 @@ async def try_objective(recipe: Recipe) -> None:
 
 async def ask_child(what: str, module: str, *arguments: str, progress: int | None = None) -> dict:
     """Run a module that prints one line of JSON, and return that. Raises the error that it names."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", "-m", module, *arguments,
-        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=progress,
-    )  # fmt: skip
-    output, _ = await process.communicate()
+    output = await _run_module(module, arguments, progress)
     try:
         reply = json.loads(output.decode().strip().splitlines()[-1])
     except (IndexError, ValueError):
@@ -93,3 +90,12 @@ async def ask_child(what: str, module: str, *arguments: str, progress: int | Non
     if "error" in reply:
         raise _FAILURES.get(reply["exit_code"], ConfigError)(reply["error"])
     return reply
+
+
+async def _run_module(module: str, arguments: Sequence[str], stderr: int | None) -> bytes:
+    command = (sys.executable, "-P", "-m", module, *arguments)
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=stderr
+    )
+    output, _ = await process.communicate()
+    return output

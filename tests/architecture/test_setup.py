@@ -102,3 +102,18 @@ def test_the_lock_has_one_fitting_version_of_all_that_any_extra_names() -> None:
         for each in map(Requirement, names):
             assert each.specifier.contains(lock[canonicalize_name(each.name)]), f"{each}: run bin/lock"
     assert f"uv_version={lock['uv']}\n" in (ROOT / "bin/setup-venv").read_text()
+
+
+@pytest.mark.parametrize(("second_pin", "exit_code"), [("torch==2.0", 0), ("numpy==2.0", 1)])
+def test_lock_drops_markers_and_refuses_two_versions_of_a_package(checkout, second_pin, exit_code):
+    shutil.copy(ROOT / "bin/lock", checkout / "bin/lock")
+    (checkout / "resolved").write_text(f"numpy==1.0 ; python_version < '3.12'\n{second_pin}\n")
+    (checkout / ".venv/bin").mkdir(parents=True)
+    script(checkout / ".venv/bin/uv", 'echo "$*" > asked; cp resolved configs/constraints.txt')
+    done = subprocess.run(
+        [checkout / "bin/lock", "--upgrade-package", "torch"], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == exit_code
+    assert (checkout / "asked").read_text().endswith("--upgrade-package torch\n")
+    assert (checkout / "configs/constraints.txt").read_text() == f"numpy==1.0\n{second_pin}\n"
+    assert ("numpy" in done.stderr) == bool(exit_code)

@@ -15,7 +15,7 @@ from tests.bench.report import Report, read_lines
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
-def test_off_policy_runs_are_paired_and_as_stale_as_they_say(tmp_path, warm_start):
+def test_off_policy_runs_are_paired_and_as_stale_as_they_say(tmp_path):
     raw = tmp_path / "runs.jsonl"
     words = ["addition", "--steps", "4", "--staleness", "2", "--raw", str(raw), "--home", str(tmp_path), "--json"]
     result = CliRunner().invoke(off_policy, words, catch_exceptions=False)

@@ -1,7 +1,9 @@
 """The commands of docs/benchmarks.md that have no test of their own: at their smallest size, or on the stored runs."""
 
+import json
 import runpy
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -57,6 +59,25 @@ def test_a_script_runs_to_its_report(command, heading, monkeypatch, capfd):
     monkeypatch.setattr(engine_client, "SILENCE_TIMEOUT_S", engine_client.SILENCE_TIMEOUT_S)  # scripts raise it
     runpy.run_module(f"tests.bench.{sys.argv[0]}", run_name="__main__", alter_sys=True)
     assert heading in capfd.readouterr().out
+
+
+@pytest.mark.long
+@pytest.mark.needs("trl")
+def test_trl_trains_on_a_recipe():
+    command = [sys.executable, "-m", "tests.bench.trl_run", "--steps", "2"]
+    run = json.loads(subprocess.check_output(command, cwd=RESULTS.parents[2]))
+    assert "trl:linear:0.0003" in run.values()
+    assert run["curve"][0][1] == pytest.approx(0.73, abs=0.05)
+
+
+@pytest.mark.long
+@pytest.mark.needs("trl")
+@pytest.mark.timeout(1800)
+def test_a_version_is_timed_beside_trl():
+    result = CliRunner().invoke(
+        bench, ["version", "--case", "short", "--trl", "generate", "--json"], catch_exceptions=False
+    )
+    assert json.loads(result.stdout)["cases"]["short"]["times_trl"] > 0, result.output
 
 
 def test_the_readme_plot_comes_from_the_stored_runs(tmp_path, monkeypatch):

@@ -15,6 +15,8 @@ from p2prl.environments.data.rows import data_hash
 from p2prl.runtime.paths import Home
 from tests.bench.staleness import TASKS, RunSpec, recipe_of
 
+pytestmark = pytest.mark.usefixtures("prepare_in_process")
+
 
 def p2prl(home: Path, *args: str) -> Result:
     return CliRunner(env={"P2PRL_HOME": "", "NO_COLOR": "1"}).invoke(group, ["--home", str(home), "recipe", *args])

@@ -1,5 +1,4 @@
 from collections import Counter
-from collections.abc import Sequence
 
 import pytest
 from hypothesis import given
@@ -11,6 +10,7 @@ from p2prl.environments.mixture import Mixture, own_index
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.environments.scorer import Scorer
 from p2prl.recipe import sections
+from tests.unit.environments.test_scorer import CodePoints
 
 
 class Named:
@@ -26,17 +26,6 @@ class Named:
         if answer == "raise":
             raise LookupError("broken")
         return float(answer == str(index)), "said"
-
-
-class CodePoints:
-    def encode_prompt(self, text: str) -> list[int]:
-        return [ord(character) for character in text]
-
-    def encode_turn(self, text: str, last: int) -> list[int]:
-        return self.encode_prompt(text)
-
-    def decode(self, ids: Sequence[int]) -> str:
-        return "".join(map(chr, ids))
 
 
 def mixture(*weights: float) -> Mixture:

@@ -19,7 +19,7 @@ from p2prl.runtime.fork_server import Forked, ForkServer
 SETUP = Setup("builtin:addition", "", (END_ID,), PAD_ID)
 
 
-async def test_an_engine_starts_serves_and_ends(warm_start: ForkServer, tmp_path: Path) -> None:
+async def test_an_engine_starts_serves_and_ends(tmp_path: Path) -> None:
     with (tmp_path / "log").open("ab", buffering=0) as log:
         first, second = engine_child(1, log), engine_child(1, log)
         ready, _ = await asyncio.gather(first.start(SETUP), second.start(SETUP))
@@ -45,7 +45,7 @@ async def test_a_child_starts_by_itself_where_the_warm_start_has_ended(
         await Child("p2prl.no_such_module", (), Reply, environ={}).start(None)
 
 
-def test_it_ends_with_its_owner(warm_start: ForkServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_ends_with_its_owner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(room.SOCKET)
     other = ForkServer()
     folder, process = Path(os.environ[room.SOCKET]).parent, other._process
