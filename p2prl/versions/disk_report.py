@@ -1,4 +1,7 @@
-"""Report the versions on this node's disk, the reasons for keeping them, and the progress towards a better one. Pure."""
+"""Report the versions on this node's disk, why each is kept, and the progress towards a better one. Pure.
+
+A state is a version's full weights. A content is a downloadable file: a delta, or an anchor (a published state).
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -7,11 +10,12 @@ import msgspec
 from p2prl.records import Hash, Manifest, Version
 from p2prl.versions.chain.routes import ANCHOR, Garbage, Held, Needs, cheapest, has_anchor, sources_of, to_collect
 
+# These, and ANCHOR, are the values of `Holding.kept`.
 NEWEST = "newest"
 OLDER = "within max age"
 CHAIN = "leads to the newest"
 GARBAGE = "not needed"
-PULLED = "a peer takes it"  # these, and ANCHOR, are why a version is kept
+PULLED = "a peer takes it"
 
 
 class ContentFile(msgspec.Struct, frozen=True):
@@ -24,7 +28,7 @@ class ContentFile(msgspec.Struct, frozen=True):
 
 
 class Holding(msgspec.Struct, frozen=True):
-    """A version. `state_bytes` is 0 when its state is not on the disk; `kept` is "" when none of its files are."""
+    """A version's files on disk. `state_bytes` is 0 without its state. `kept` says why they are kept; "" without files."""
 
     version: Version
     published_at: float
@@ -62,7 +66,7 @@ class Holdings(msgspec.Struct, frozen=True):
 
     @property
     def num_bytes(self) -> int:
-        return sum(each.held_bytes for each in self.versions) + self.ahead.num_bytes + self.others.num_bytes
+        return sum(holding.held_bytes for holding in self.versions) + self.ahead.num_bytes + self.others.num_bytes
 
 
 def holdings(
@@ -70,17 +74,17 @@ def holdings(
 ) -> Holdings:
     """Make the report. `chain` and `beside` are as in `to_collect`, `base` is version 0."""
     garbage = to_collect(chain, held, needs, beside)
-    found = tuple(_holding(manifest, chain[0].version, held, garbage, needs) for manifest in chain)
+    versions = tuple(_holding(manifest, chain[0].version, held, garbage, needs) for manifest in chain)
     on_chain = _names(chain)
     ahead = _names(beside) - _names(chain)
     files = [*held.states.items(), *held.contents.items(), *held.parts.items()]
     others = [size for name, size in files if name not in on_chain | ahead]
     return Holdings(
-        found,
-        _awaited(chain, beside, held, base),
-        _sum(size for name, size in files if name in ahead),
-        _sum(others),
-        garbage,
+        versions=versions,
+        awaited=_awaited(chain, beside, held, base),
+        ahead=_sum(size for name, size in files if name in ahead),
+        others=_sum(others),
+        garbage=garbage,
     )
 
 
@@ -113,7 +117,7 @@ def _awaited(chain: Sequence[Manifest], beside: Sequence[Manifest], held: Held, 
 
 
 def _order(manifest: Manifest) -> tuple[int, int, int]:
-    """Order heads as `version_tree.py` does."""
+    """Order heads by groups, term and step, like `tree.order_key`."""
     return manifest.num_groups, manifest.version.term, manifest.version.step
 
 

@@ -1,4 +1,4 @@
-"""All versions that this node knows: their manifests, the head, the weights on disk.
+"""All policy versions that this node knows: their manifests (signed records), the head in use, the weights on disk.
 
 This object alone knows the state of versions, in memory and on disk. A manifest is kept only when it is signed
 by a peer that may learn, has the votes for a new term, and has plausible sizes. A head is adopted only when its weights are
@@ -31,7 +31,7 @@ from p2prl.step_records import StepReport
 from p2prl.versions.chain import routes
 from p2prl.versions.chain.contents import max_content_bytes
 from p2prl.versions.chain.credit import step_row
-from p2prl.versions.chain.manifest import Parent, Trained, check_mandate, make_manifest
+from p2prl.versions.chain.manifest import Parent, Trained, check_votes, make_manifest
 from p2prl.versions.chain.table import ManifestTable
 from p2prl.versions.chain.tree import OrderKey, VersionTree, order_key
 from p2prl.versions.sync.candidates import HeadCandidates
@@ -42,7 +42,7 @@ from p2prl.versions.weight_files import WeightStore
 SETTLED = 64  # newest versions that are saved again at the start
 MILESTONE_EVERY = 1024  # versions
 MAX_CHAIN_BYTES = 64 * 2**20  # for the head's chain
-MAX_BESIDE = 4096
+MAX_BESIDE = 4096  # manifests on side branches
 MAX_BESIDE_BYTES = 16 * 2**20  # for all side branches except the followed one
 
 
@@ -72,21 +72,23 @@ def surplus(beside: Mapping[bytes, SideManifest], spared: AbstractSet[bytes]) ->
 
     `spared` are always kept. This set must include the ancestors of its members.
     """
-    loose = {name: each for name, each in beside.items() if name not in spared}
-    num_bytes = sum(each.num_bytes for each in loose.values())
-    num_children = Counter(each.parent_id for each in beside.values())
-    leaves = [(each.key, name) for name, each in loose.items() if not num_children[name]]
+    evictable = {manifest_id: manifest for manifest_id, manifest in beside.items() if manifest_id not in spared}
+    num_bytes = sum(manifest.num_bytes for manifest in evictable.values())
+    num_children = Counter(manifest.parent_id for manifest in beside.values())
+    leaves = [
+        (manifest.key, manifest_id) for manifest_id, manifest in evictable.items() if not num_children[manifest_id]
+    ]
     heapq.heapify(leaves)
-    gone: list[bytes] = []
-    while leaves and (num_bytes > MAX_BESIDE_BYTES or len(loose) - len(gone) > MAX_BESIDE):
-        _, name = heapq.heappop(leaves)
-        parent_id = loose[name].parent_id
-        gone.append(name)
-        num_bytes -= loose[name].num_bytes
+    evicted: list[bytes] = []
+    while leaves and (num_bytes > MAX_BESIDE_BYTES or len(evictable) - len(evicted) > MAX_BESIDE):
+        _, manifest_id = heapq.heappop(leaves)
+        parent_id = evictable[manifest_id].parent_id
+        evicted.append(manifest_id)
+        num_bytes -= evictable[manifest_id].num_bytes
         num_children[parent_id] -= 1
-        if parent_id in loose and not num_children[parent_id]:
-            heapq.heappush(leaves, (loose[parent_id].key, parent_id))
-    return gone
+        if parent_id in evictable and not num_children[parent_id]:
+            heapq.heappush(leaves, (evictable[parent_id].key, parent_id))
+    return evicted
 
 
 def newest(
@@ -136,7 +138,7 @@ class HeadMove(NamedTuple):
 
 
 class Pins(NamedTuple):
-    """What must stay beside the head. `preferred` is downloaded if it is missing."""
+    """Files and manifests to keep in addition to the head's. `preferred` is downloaded if it is missing."""
 
     states: tuple[Hash, ...] = ()
     preferred: Version | None = None
@@ -172,8 +174,8 @@ class Versions:
         self._subscribers: list[Callable[[HeadMove], None]] = []
         self._pins: Callable[[], Pins] = Pins
         self._metrics: Callable[[], Mapping[str, float]] = dict
-        context.rosters.on_change = self.obey_roster
-        self.obey_roster()
+        context.rosters.on_change = self.apply_roster
+        self.apply_roster()
 
     @property
     def head(self) -> Version:
@@ -182,7 +184,7 @@ class Versions:
 
     @property
     def head_counts(self) -> bool:
-        """Whether the founder's roster lets the head count; always true in a swarm without a founder."""
+        """Whether the head is valid under the founder's roster; always true in a swarm without a founder."""
         return self.tree.counts(self.head_id)
 
     @property
@@ -191,7 +193,7 @@ class Versions:
         return self.tree.link(self.head_id).num_groups
 
     def age_of(self, version: Version) -> int | None:
-        """Return the number of versions from `version` to the head, or fewer for a forgotten one; None if it is unknown."""
+        """Return the staleness of `version`, in versions: a lower bound if it was pruned, None if it is unknown."""
         age = self.tree.age(self.head_id, version)
         at_least = self.head.step - version.step
         return at_least if age is None and at_least > self._context.recipe.learner.max_age else age
@@ -199,9 +201,9 @@ class Versions:
     def history(self) -> Iterator[tuple[bytes, Manifest]]:
         """Yield the head's chain from the newest manifest back, as far as it is whole and in memory."""
         manifest_id = self.head_id
-        while (found := self.known.get(manifest_id)) is not None:
-            yield manifest_id, found.manifest
-            manifest_id = found.manifest.parent_id
+        while (known := self.known.get(manifest_id)) is not None:
+            yield manifest_id, known.manifest
+            manifest_id = known.manifest.parent_id
 
     def beside(self) -> list[Manifest]:
         """Return the manifests in memory that are not on the head's chain."""
@@ -212,13 +214,13 @@ class Versions:
         return manifest_id != self.head_id and self.tree.best((manifest_id, self.head_id)) == manifest_id
 
     def may_be_better(self, manifest_id: bytes, num_groups: int, version: Version) -> bool:
-        """Whether to follow a head of which a peer says this."""
+        """Whether a head that a peer announces would beat ours, if the peer's claims are true."""
         if manifest_id in self.tree:
             return self.is_better(manifest_id)
         return order_key(num_groups, version) > self.tree.key(self.head_id)
 
-    def obey_roster(self) -> None:
-        """Assess all versions by the newest roster, and go back to the newest one that counts, where the head does not."""
+    def apply_roster(self) -> None:
+        """Revalidate all versions under the newest roster. If the head is now invalid, roll back to a valid version."""
         roster = self._context.rosters.newest
         if roster is None:
             return
@@ -228,10 +230,10 @@ class Versions:
             self._context.log.notice(
                 "going_back", text, "wait; if it lasts, no peer has that version: tell the founder"
             )
-            counting = filter(
+            valid = filter(
                 self.tree.counts, () if self._context.rosters.has_stopped else self.tree.ancestors(self.head_id)
             )
-            self.candidates.announced(next(counting, roster.go_on_from), "", self.leader)
+            self.candidates.announced(next(valid, roster.go_on_from), "", self.leader)
             self.news.set()
 
     def heard_of(self, manifest_id: bytes, holder: str) -> None:
@@ -245,7 +247,7 @@ class Versions:
         self.leader = leader
 
     def retry(self, manifest_id: bytes, holder: str) -> None:
-        """Do as `heard_of` does, without the pause that the holder's failures have earned."""
+        """Like `heard_of`, but clear the holder's backoff first."""
         self.candidates.forgive(holder)
         self.heard_of(manifest_id, holder)
 
@@ -340,8 +342,8 @@ class Versions:
 
     def manifest(self, manifest_id: bytes) -> Manifest | None:
         """Return the manifest, if it is in memory."""
-        found = self.known.get(manifest_id)
-        return None if found is None else found.manifest
+        known = self.known.get(manifest_id)
+        return None if known is None else known.manifest
 
     def manifests(self) -> tuple[Manifest, ...]:
         """Return all manifests in memory. May be called from a thread."""
@@ -349,8 +351,8 @@ class Versions:
 
     def signed(self, manifest_id: bytes) -> bytes | None:
         """Return the signed manifest, from memory or disk."""
-        found = self.known.get(manifest_id)
-        return self.table.get(manifest_id) if found is None else found.signed
+        known = self.known.get(manifest_id)
+        return self.table.get(manifest_id) if known is None else known.signed
 
     def is_of(self, manifest_id: bytes, term: int, learner: str) -> bool:
         """Whether this manifest is known (and so verified), and has this term and learner."""
@@ -360,7 +362,7 @@ class Versions:
     def has_version_of(self, term: int, learner: str) -> bool:
         """Whether any manifest in memory has this term and learner."""
         manifests = (known.manifest for known in reversed(self.known.values()))
-        return any((each.version.term, each.learner) == (term, learner) for each in manifests)
+        return any((manifest.version.term, manifest.learner) == (term, learner) for manifest in manifests)
 
     def check(self, manifest: Manifest) -> None:
         """Make the checks that don't need the parent. Raises BadRecord."""
@@ -377,7 +379,7 @@ class Versions:
         parent = self.tree.link(manifest.parent_id) if manifest.parent_id in self.tree else None
         is_same_term = parent and (parent.version.term, parent.learner) == (manifest.version.term, manifest.learner)
         if not is_same_term and not after:
-            check_mandate(manifest, self._context.swarm)
+            check_votes(manifest, self._context.swarm)
         if self.tree.add(manifest_id, manifest, after):
             self.known[manifest_id] = KnownManifest(manifest, signed)
             term = manifest.version.term
@@ -400,21 +402,21 @@ class Versions:
         if parent is not None and (parent.version.term, parent.learner) == (report.version.term, self._context.me):
             votes = ()  # the first manifest of the term has them
         report.metrics.update(self._metrics())
-        grown_on = Parent(self.head, self.head_id, self.num_groups)
+        head = Parent(self.head, self.head_id, self.num_groups)
         context = self._context
         roster = self._context.rosters.number
         manifest = make_manifest(
-            report,
-            grown_on,
-            context.me,
-            groups,
-            votes,
-            context.unix(),
-            roster,
-            receipts,
-            difficulty,
-            strikes,
-            screened_out,
+            report=report,
+            parent=head,
+            learner=context.me,
+            groups=groups,
+            votes=votes,
+            now=context.unix(),
+            roster=roster,
+            receipts=receipts,
+            difficulty=difficulty,
+            strikes=strikes,
+            screened_out=screened_out,
         )
         signed = context.sign_record(manifest)
         manifest_id = codec.signed_id(signed)

@@ -1,4 +1,4 @@
-"""The weights on this node's disk: state files by state hash, contents (deltas, unfinished anchors) by content hash.
+"""The weight files on this node's disk, by hash: states (full weights) and contents (downloaded deltas and anchors).
 
 A file gets its name only after it was synced to the disk, so a named file is whole, even after a crash.
 Half-written files are deleted at the start. Later damage is found when a file is used. Methods may block: call them in a
@@ -32,7 +32,7 @@ def staged_path(folder: Path, kind: str) -> Path:
 
 
 class WeightStore:
-    """Call `open` first."""
+    """An index of the weight files on disk. Call `open` first."""
 
     def __init__(self, states: Path, blobs: Path) -> None:
         self._states = states
@@ -49,9 +49,9 @@ class WeightStore:
 
     def look(self) -> None:
         """List the files without changing any, as another process may be writing here."""
-        with self._explained("read"):
-            self._state_bytes = dict(_named(self._states))
-            self._content_bytes = dict(_named(self._blobs))
+        with self._as_store_error("read"):
+            self._state_bytes = dict(_hashed_files(self._states))
+            self._content_bytes = dict(_hashed_files(self._blobs))
             names = {bytes.fromhex(path.name[1 : 1 + _NAME_CHARS]) for path in left_over(self._blobs)}
             self._part_bytes = {name: part_bytes(self._blobs, name) for name in names}
 
@@ -61,13 +61,13 @@ class WeightStore:
         Complete files of dead processes are added to the list, so that they can be deleted when they are not needed.
         """
         ours = f".{spare_pid}{STAGED}"
-        with self._explained("tidy"):
+        with self._as_store_error("tidy"):
             for folder in (self._states, self._blobs):
-                for left in [*folder.glob(f".*{STAGED}"), *folder.glob(f"*/.*{STAGED}")]:
-                    if not left.name.endswith(ours):
-                        left.unlink(missing_ok=True)
+                for path in [*folder.glob(f".*{STAGED}"), *folder.glob(f"*/.*{STAGED}")]:
+                    if not path.name.endswith(ours):
+                        path.unlink(missing_ok=True)
             for table, folder in ((self._state_bytes, self._states), (self._content_bytes, self._blobs)):
-                for name, num_bytes in _named(folder):
+                for name, num_bytes in _hashed_files(folder):
                     table.setdefault(name, num_bytes)
 
     @property
@@ -93,7 +93,7 @@ class WeightStore:
     def add_state(self, staged: Path, name: Hash) -> None:
         """Give a verified state its name. `staged` is removed even when that fails."""
         try:
-            with self._explained("keep"):
+            with self._as_store_error("keep"):
                 commit(staged, self.state_path(name))
         finally:
             staged.unlink(missing_ok=True)
@@ -101,10 +101,10 @@ class WeightStore:
 
     def found_state(self, name: Hash) -> None:
         """List a state that another process may have written."""
-        _list(self._state_bytes, name, self.state_path(name))
+        _update_index(self._state_bytes, name, self.state_path(name))
 
     def found_content(self, name: Hash) -> None:
-        _list(self._content_bytes, name, self.content_path(name))
+        _update_index(self._content_bytes, name, self.content_path(name))
         if name in self._content_bytes:
             self._part_bytes.pop(name, None)
 
@@ -124,11 +124,11 @@ class WeightStore:
     def drop_content(self, name: Hash) -> None:
         self.collect(Garbage(frozenset(), frozenset({name})))
 
-    def drop_parts(self, but: AbstractSet[Hash]) -> None:
-        """Delete the partial files of unfinished downloads, except for the contents `but`."""
-        names = {name.hex() for name in but}
-        self._part_bytes = {name: num_bytes for name, num_bytes in self._part_bytes.items() if name in but}
-        self._unlink(left for left in left_over(self._blobs) if left.name[1 : 1 + _NAME_CHARS] not in names)
+    def drop_parts(self, keep: AbstractSet[Hash]) -> None:
+        """Delete the partial files of unfinished downloads, except those of the contents in `keep`."""
+        names = {name.hex() for name in keep}
+        self._part_bytes = {name: num_bytes for name, num_bytes in self._part_bytes.items() if name in keep}
+        self._unlink(path for path in left_over(self._blobs) if path.name[1 : 1 + _NAME_CHARS] not in names)
 
     def collect(self, garbage: Garbage) -> None:
         """Delete files and remove them from the list. Raises StoreError only after trying all."""
@@ -146,12 +146,12 @@ class WeightStore:
                 path.unlink(missing_ok=True)
             except OSError as error:
                 failures.append(error)
-        with self._explained("drop"):
+        with self._as_store_error("drop"):
             if failures:
                 raise failures[0]
 
     @contextmanager
-    def _explained(self, what: str) -> Iterator[None]:
+    def _as_store_error(self, what: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
@@ -179,7 +179,7 @@ def wrong_content(path: Path, name: Hash) -> str:
         return str(error.strerror or error)
 
 
-def _named(folder: Path) -> Iterable[tuple[Hash, int]]:
+def _hashed_files(folder: Path) -> Iterable[tuple[Hash, int]]:
     for path in folder.glob("??/*"):
         if len(path.name) == _NAME_CHARS and path.name.startswith(path.parent.name):
             try:
@@ -188,7 +188,7 @@ def _named(folder: Path) -> Iterable[tuple[Hash, int]]:
                 continue
 
 
-def _list(table: dict[Hash, int], name: Hash, path: Path) -> None:
+def _update_index(table: dict[Hash, int], name: Hash, path: Path) -> None:
     try:
         table[name] = path.stat().st_size
     except OSError:

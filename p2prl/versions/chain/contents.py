@@ -1,7 +1,7 @@
-"""Describe the file of a content: its size, the hashes of its pieces, and a name that is the hash of both.
+"""Hash and check contents: the files that peers download to get a version, either a weight delta or the full weights.
 
-A name stands for one size and one list of pieces. So a piece from any peer is right when it matches the list,
-and a file can be checked by its name alone. Functions that read files block: call them in a thread.
+A content's name is the hash of its size and of its pieces' hashes. So a piece from any peer is correct if it matches the
+list, and a file can be verified by its name alone. Functions that read files block: call them in a thread.
 """
 
 import json
@@ -68,19 +68,19 @@ def max_content_bytes(base: Path, lora: Lora | None) -> int:
 
     Raises BadRecord or StoreError for a base that can't be read.
     """
-    with open_state(base) as (places, _):
-        shapes = [(place.name, place.shape) for place in places] if lora is None else list(_adapters(places, lora))
-    whole_bytes = sum(place.end - place.begin for place in places)
+    with open_state(base) as (tensors, _):
+        shapes = [(tensor.name, tensor.shape) for tensor in tensors] if lora is None else list(_adapters(tensors, lora))
+    whole_bytes = sum(tensor.end - tensor.begin for tensor in tensors)
     adapter_bytes = sum(BF16_BYTES * prod(shape) for _, shape in shapes)
     header = sum(ENTRY_BYTES + len(json.dumps(name)) for name, _ in shapes)
     return SLACK_BYTES + header + (whole_bytes if lora is None else adapter_bytes)
 
 
-def _adapters(places: Sequence[TensorPlace], lora: Lora) -> Iterable[tuple[str, tuple[int, ...]]]:
+def _adapters(tensors: Sequence[TensorPlace], lora: Lora) -> Iterable[tuple[str, tuple[int, ...]]]:
     """Yield both halves of each target's adapter; of all matrices when a target is no tensor's name."""
-    matrices = [place for place in places if len(place.shape) == 2]
-    layers = {place.name: place.name.removesuffix(".weight").rpartition(".")[2] for place in matrices}
-    targets = [place for place in matrices if layers[place.name] in lora.targets]
-    for place in targets if set(lora.targets) <= set(layers.values()) else matrices:
-        for side, half in zip(place.shape, ("lora_a", "lora_b"), strict=True):
-            yield f"{place.name}.{half}", (side, lora.rank)
+    matrices = [tensor for tensor in tensors if len(tensor.shape) == 2]
+    layers = {tensor.name: tensor.name.removesuffix(".weight").rpartition(".")[2] for tensor in matrices}
+    targets = [tensor for tensor in matrices if layers[tensor.name] in lora.targets]
+    for tensor in targets if set(lora.targets) <= set(layers.values()) else matrices:
+        for side, half in zip(tensor.shape, ("lora_a", "lora_b"), strict=True):
+            yield f"{tensor.name}.{half}", (side, lora.rank)

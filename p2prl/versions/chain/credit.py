@@ -29,7 +29,7 @@ HEAD = "p2prl-receipt:"
 
 
 class Credit(msgspec.Struct, frozen=True):
-    """Groups of one peer that versions were trained on, of all groups; `versions` that used some of the peer's."""
+    """A peer's contribution: `groups` out of `of_groups` trained groups, spread over `versions` versions."""
 
     groups: int = 0
     of_groups: int = 0
@@ -40,7 +40,7 @@ class Credit(msgspec.Struct, frozen=True):
 
 
 class Receipt(Wire, frozen=True):
-    """Says what its signer gave up to the version of a manifest."""
+    """States its signer's contribution up to the version of a manifest."""
 
     manifest_id: Hash
     groups: Count
@@ -66,7 +66,7 @@ def stored(signed: bytes) -> Manifest:
 
 
 def kept_in(path: Path) -> Iterator[Manifest]:
-    """Yield the old manifests that `history` kept for this node."""
+    """Yield the pruned manifests that `follower.History` saved as proof of this node's work."""
     return (stored(row.signed) for row in Journal(path).rows())
 
 
@@ -75,17 +75,17 @@ def credit_of(manifests: Iterable[Manifest], peer: str, since: float = 0.0) -> C
 
     The groups of missing versions between these count as other peers' work.
     """
-    found = Credit()
+    total = Credit()
     steps = set[int]()
     first = 2**53
     last = 0
-    for each in manifests:
-        if each.published_at >= since and each.version.step not in steps:
-            steps.add(each.version.step)
-            found += credit_in(each, peer)
-            first = min(first, each.num_groups - len(each.group_ids))
-            last = max(last, each.num_groups)
-    return Credit(found.groups, max(found.of_groups, last - first), found.versions)
+    for manifest in manifests:
+        if manifest.published_at >= since and manifest.version.step not in steps:
+            steps.add(manifest.version.step)
+            total += credit_in(manifest, peer)
+            first = min(first, manifest.num_groups - len(manifest.group_ids))
+            last = max(last, manifest.num_groups)
+    return Credit(total.groups, max(total.of_groups, last - first), total.versions)
 
 
 def midnight(unix: float) -> float:
@@ -139,14 +139,18 @@ def learner_rows(history: Iterable[tuple[Hash, Manifest]]) -> dict[str, LearnerR
         receipts = [receipt for manifest in recent for receipt in manifest.parts if receipt.member == peer]
         speed = next((receipt.speed for receipt in receipts if receipt.speed), 0)
         rows[peer] = LearnerRow(
-            num, num / groups.total(), speed, len(receipts), sum(receipt.checked for receipt in receipts)
+            groups=num,
+            share=num / groups.total(),
+            tokens_per_s=speed,
+            parts=len(receipts),
+            checked=sum(receipt.checked for receipt in receipts),
         )
     return rows
 
 
 def groups_by_learner(manifest: Manifest) -> Counter[str]:
     """Return how many of a version's groups each learner computed the gradient of."""
-    found = Counter({manifest.learner: 0 if manifest.parts else len(manifest.group_ids)})
+    counts = Counter({manifest.learner: 0 if manifest.parts else len(manifest.group_ids)})
     for receipt in manifest.parts:
-        found[receipt.member] += receipt.num_groups
-    return found
+        counts[receipt.member] += receipt.num_groups
+    return counts

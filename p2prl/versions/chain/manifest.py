@@ -1,9 +1,9 @@
-"""Make, compress and check the manifest of a version. Pure.
+"""Make, compress and check a manifest: the signed record of a version's parent, groups, files and metrics. Pure.
 
 Every node gets each manifest and passes it on, so size matters. Ids are most of a manifest's bytes. Where versions follow
 each other quickly, manifests list short ids: the first PREFIX_BYTES, and zeros for the rest, which compression takes out.
 
-Invariant: of groups with one short id a node admits only the first, so a worker that finds two gains nothing.
+A node admits only the first group with a given short id, so a worker gains nothing by finding a collision.
 """
 
 import math
@@ -19,31 +19,31 @@ from p2prl.runtime import codec
 from p2prl.step_records import REWARD_HIGH, StepReport
 
 PREFIX_BYTES = 8  # two of a million ids collide with a chance of 3e-8
-QUICK_S = 3.0  # between two versions
-COMPRESSED = zlib.compress(b"")[:1]  # of each compressed manifest
-_REST = bytes(32 - PREFIX_BYTES)
+QUICK_S = 3.0  # versions that follow each other faster than this list short ids
+COMPRESSED = zlib.compress(b"")[:1]  # the first byte of every compressed manifest
+_PADDING = bytes(32 - PREFIX_BYTES)
 
 
 def short_id(group_id: Hash) -> Hash:
-    return group_id[:PREFIX_BYTES] + _REST
+    return group_id[:PREFIX_BYTES] + _PADDING
 
 
 def span_of(group_id: Hash) -> tuple[Hash, Hash]:
     """Return the lowest and the highest id with the same prefix."""
-    return short_id(group_id), group_id[:PREFIX_BYTES] + b"\xff" * len(_REST)
+    return short_id(group_id), group_id[:PREFIX_BYTES] + b"\xff" * len(_PADDING)
 
 
 def is_short(group_id: Hash) -> bool:
-    return group_id.endswith(_REST)
+    return group_id.endswith(_PADDING)
 
 
 def is_quick(manifest: Manifest | None) -> bool:
-    """Whether a version came within QUICK_S of its parent, so that more will come before the next lease for everybody."""
+    """Whether a version came within QUICK_S of its parent, so that more will come before the next swarm-wide lease."""
     return manifest is not None and any(map(is_short, manifest.group_ids[:1]))
 
 
 def compressed(signed: bytes, before: bytes) -> bytes:
-    """Return a manifest without what the one `before` it has said already: keys, the names of metrics, most workers."""
+    """Compress a manifest with the previous one as dictionary: they share keys, metric names and most workers."""
     writer = zlib.compressobj(zdict=before)
     return writer.compress(signed) + writer.flush()
 
@@ -62,7 +62,7 @@ def decompressed(data: bytes, before: bytes = b"") -> bytes:
     return signed
 
 
-def check_mandate(manifest: Manifest, swarm: bytes) -> None:
+def check_votes(manifest: Manifest, swarm: bytes) -> None:
     """Check that a majority of the electorate, which the votes name, granted this term to this learner."""
     voters: set[str] = set()
     electorate: tuple[str, ...] | None = None
@@ -114,8 +114,8 @@ def make_manifest(
     screened_out: Sequence[Hash] = (),
 ) -> Manifest:
     metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
-    # Releases that know no founder need whole ids, and so does a standby that repeats a step from its parts.
     max_metrics = 2 * MAX_METRICS if REWARD_HIGH in report.metrics else MAX_METRICS
+    # Releases without founders need full ids, and so does a standby that replays a step from its partial gradients.
     took_s = report.wall_s + report.metrics.get("wait_s", math.inf)
     listed = short_id if roster and not receipts and took_s < QUICK_S else bytes
     return Manifest(

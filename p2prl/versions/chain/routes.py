@@ -1,7 +1,8 @@
 """Choose the cheapest way to get a version, the contents to publish with the next one, and the files to delete. Pure.
 
-A version has one source or more: an anchor (its whole state file), or a delta from another version. A state is named by
-its hash, so two versions with the same weights share it.
+A state is a file with a version's full weights. It is named by its hash, so versions with the same weights share it. A
+content is a downloadable file: an anchor (a published state), or a delta from another version. Each content of a version is
+a source for it.
 
 A path begins at a state on the disk or at an anchor, and each source begins where the one before ended. The
 head's state and files in use are never garbage; everything else that is kept fits the budget. A manifest is checked before
@@ -25,7 +26,7 @@ DELTA = "delta"
 MAX_VERSION_BYTES = 2**40
 ANCHOR_SHARE = 0.25  # of a state's bytes: when the deltas since the last anchor are larger, the next anchor is due
 ANCHOR_EVERY = 256  # versions at most, however small their deltas
-CUMULATIVE_EVERY = 16  # versions after an anchor
+CUMULATIVE_EVERY = 16  # every so many versions after an anchor, a delta from that anchor is published too
 KEEP_ANCHORS = 2
 KEEP_PULLED = 4  # more anchors that are kept because peers are downloading them
 
@@ -107,11 +108,11 @@ def has_anchor(manifest: Manifest) -> bool:
 
 def sources_of(manifests: Iterable[Manifest]) -> dict[Version, tuple[WeightSource, ...]]:
     """Return all sources by the version that they give."""
-    found: dict[Version, tuple[WeightSource, ...]] = {}
+    by_version: dict[Version, tuple[WeightSource, ...]] = {}
     for manifest in manifests:
         sources = (WeightSource(manifest.version, content, manifest.learner) for content in manifest.contents)
-        found[manifest.version] = (*found.get(manifest.version, ()), *sources)
-    return found
+        by_version[manifest.version] = (*by_version.get(manifest.version, ()), *sources)
+    return by_version
 
 
 def cheapest(
@@ -132,8 +133,8 @@ def cheapest(
     A node that has only the base, at step `start`, takes an anchor when two anchors are newer, since other nodes have
     deleted the old deltas (see `to_collect`). They keep the deltas since a state that it downloaded lately.
     """
-    numbers = itertools.count()  # versions need no order among equals
-    queue: list[tuple] = [(0, 0, next(numbers), target, (), 0, False)]
+    tie_breaker = itertools.count()
+    queue: list[tuple] = [(0, 0, next(tie_breaker), target, (), 0, False)]
     done = set[Version]()
     last_resort = None
     while queue:
@@ -146,9 +147,9 @@ def cheapest(
         if version in done:
             continue
         done.add(version)
-        found = sources.get(version, ())
-        num_newer = num_anchors + any(source.content.kind == ANCHOR for source in found)
-        for source in found:
+        version_sources = sources.get(version, ())
+        num_newer = num_anchors + any(source.content.kind == ANCHOR for source in version_sources)
+        for source in version_sources:
             content = source.content
             name = source.content.content_hash
             if name in without or source.id in wrong:
@@ -159,7 +160,7 @@ def cheapest(
             entry = (
                 num_bytes + cost,
                 num_sources + 1,
-                next(numbers),
+                next(tie_breaker),
                 content.base,
                 (source, linked),
                 num_newer,
@@ -170,6 +171,7 @@ def cheapest(
 
 
 def _unlinked(linked: tuple) -> Iterable[WeightSource]:
+    """Yield the sources of a linked list of (source, tail) pairs."""
     while linked:
         source, linked = linked
         yield source
@@ -210,8 +212,8 @@ def to_publish(chain: Iterable[Manifest], base: Version, state_bytes: int) -> Ne
 class Needs(msgspec.Struct, frozen=True):
     """`max_age` in versions is the recipe's, `budget` in bytes the owner's.
 
-    `states` are being read, `contents` downloaded or applied; peers are downloading `pulled` from us.
-    `audits`: this node audits sampling, or may have to at any moment.
+    `states` are being read, `contents` are being downloaded or applied, and peers are downloading `pulled` from us.
+    `audits`: this node audits rollouts, or may have to at any moment.
     """
 
     max_age: int
@@ -223,6 +225,8 @@ class Needs(msgspec.Struct, frozen=True):
 
 
 Rank = tuple[int, int]  # importance and step: the lowest goes first when the budget is too small
+# Importance, lowest first: states cached for audits, old files, the files that audits rebuild from, files that peers need,
+# partial downloads, and files that are never deleted.
 AUDITED, OLD, ROOT, PULLED, PART, ALWAYS = range(6)
 NUM_RECENT = 4  # versions under which most audited groups were sampled
 
@@ -253,9 +257,9 @@ def to_collect(chain: Iterable[Manifest], held: Held, needs: Needs, beside: Sequ
     kept = {(kind, name): tables[kind][name] for kind, name in ranks if name in tables[kind]}
     total = sum(kept.values())
     lasting = {name for kind, name, rank in on_chain if kind == "state" and rank[0] >= ROOT}
-    passing_bytes = sum(held.states.get(name, 0) for name in needs.states - lasting) if needs.audits else 0
+    temporary_bytes = sum(held.states.get(name, 0) for name in needs.states - lasting) if needs.audits else 0
     for key in sorted(kept, key=lambda key: (ranks[key], key)):
-        if total - passing_bytes * (ranks[key][0] >= ROOT) <= needs.budget or ranks[key][0] == ALWAYS:
+        if total - temporary_bytes * (ranks[key][0] >= ROOT) <= needs.budget or ranks[key][0] == ALWAYS:
             break
         total -= kept.pop(key)
     return Garbage(*(frozenset(name for name in table if (kind, name) not in kept) for kind, table in tables.items()))
@@ -286,20 +290,28 @@ def _on_chain(chain: Sequence[Manifest], held: Held, needs: Needs) -> Iterator[t
     if needs.audits:
         yield from _for_audits(chain, held, needs.max_age)
     state_bytes = max(held.states.values(), default=0)
-    since = list(itertools.accumulate((manifest.contents[0].content_bytes for manifest in chain), initial=0))
-    pulled = [{each.kind for each in manifest.contents if each.content_hash in needs.pulled} for manifest in chain]
+    delta_bytes_since = list(
+        itertools.accumulate((manifest.contents[0].content_bytes for manifest in chain), initial=0)
+    )
+    pulled = [
+        {content.kind for content in manifest.contents if content.content_hash in needs.pulled} for manifest in chain
+    ]
     last_pulled = max((number for number, kinds in enumerate(pulled) if kinds), default=-1)
-    anchors = [number for number, each in enumerate(chain) if has_anchor(each) and each.version.hash in held.states]
-    taken = [number for number in anchors if ANCHOR in pulled[number]]
-    taken = [n for n in taken if n == anchors[0] or 2.5 * state_bytes + since[n] <= needs.budget][:KEEP_PULLED]
-    for number in {*anchors[:KEEP_ANCHORS], *taken}:
+    anchors = [
+        number for number, manifest in enumerate(chain) if has_anchor(manifest) and manifest.version.hash in held.states
+    ]
+    pulled_anchors = [number for number in anchors if ANCHOR in pulled[number]]
+    pulled_anchors = [
+        n for n in pulled_anchors if n == anchors[0] or 2.5 * state_bytes + delta_bytes_since[n] <= needs.budget
+    ][:KEEP_PULLED]
+    for number in {*anchors[:KEEP_ANCHORS], *pulled_anchors}:
         version = chain[number].version
-        if since[number] <= state_bytes or number in taken:
-            yield "state", version.hash, (PULLED if number in (taken or anchors[:1]) else OLD, version.step)
+        if delta_bytes_since[number] <= state_bytes or number in pulled_anchors:
+            yield "state", version.hash, (PULLED if number in (pulled_anchors or anchors[:1]) else OLD, version.step)
     oldest = anchors[KEEP_ANCHORS - 1] if len(anchors) >= KEEP_ANCHORS else len(chain)
     for number, manifest in enumerate(chain):
         step = manifest.version.step
-        is_linked = number <= oldest and since[number] <= state_bytes
+        is_linked = number <= oldest and delta_bytes_since[number] <= state_bytes
         if not is_linked and chain[0].version.step - step > needs.max_age and number > last_pulled:
             return
         rank = (PULLED if number <= last_pulled else OLD) if number else ALWAYS, step
@@ -325,9 +337,9 @@ def _for_audits(chain: Sequence[Manifest], held: Held, max_age: int) -> Iterator
 
 def rebuildable(manifests: Iterable[Manifest], held: Held, base: Version) -> set[Hash]:
     """Return the states that are on the disk, or follow from those by deltas on the disk."""
-    found = {base.hash, *held.states}
-    for manifest in sorted(manifests, key=lambda each: each.version.step):
-        deltas = (each for each in manifest.contents if each.content_hash in held.contents)
-        if any(each.base is not None and each.base.hash in found for each in deltas):
-            found.add(manifest.version.hash)
-    return found
+    states = {base.hash, *held.states}
+    for manifest in sorted(manifests, key=lambda manifest: manifest.version.step):
+        deltas = (content for content in manifest.contents if content.content_hash in held.contents)
+        if any(content.base is not None and content.base.hash in states for content in deltas):
+            states.add(manifest.version.hash)
+    return states

@@ -34,8 +34,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Journal:
-    """A second copy of the manifests in an append-only file, so that a node alone keeps its chain if its database is
-    corrupt.
+    """An append-only second copy of the manifests, so that a lone node keeps its chain if its database is corrupt.
 
     Invariants: a row counts only if its checksum matches, and reading never raises, whatever the file holds. The next
     write overwrites a half-written row, so that later rows can be read. Manifests are signed, and are verified when they
@@ -127,8 +126,9 @@ def _read(file: BinaryIO) -> Iterator[tuple[Row, int]]:
         yield row, file.tell()
 
 
-# Older releases had one head for all recipes. It counts when the swarm has none of its own.
-GOOD_STEP = "good_step"  # mark of the version that is preferred while newer ones are doubtful
+# Key, in the key-value table `marks`, of the step that is preferred while newer versions are suspect.
+GOOD_STEP = "good_step"
+# Older releases had one head for all recipes. It is used when the swarm has none of its own.
 HEAD = "SELECT value FROM marks WHERE name IN (?, 'head') ORDER BY name = 'head' LIMIT 1"
 SLACK_BYTES = 6 * 2**20  # by which the journal grows before it is written anew
 INSERT = "INSERT OR IGNORE INTO manifests VALUES (?, ?, ?, ?, ?)"
@@ -149,7 +149,7 @@ class ManifestTable:
                 database.notice += f" {len(rows)} versions were restored from the journal."
 
     def save(self, manifest_id: bytes, signed: bytes, term: int, step: int, after: bytes = b"") -> None:
-        """Save a manifest. `after` is the next older one that is here, unless that is its parent."""
+        """Save a manifest. `after` is its nearest stored ancestor, if that is not its parent."""
         if self.get(manifest_id) is None:
             self._unsaved[manifest_id] = Row(manifest_id, signed, term, step, after)
         self._flush()
@@ -178,16 +178,16 @@ class ManifestTable:
 
     def forget(self, manifest_ids: Iterable[bytes], after: Mapping[bytes, bytes] = {}) -> None:
         """Delete manifests. `after` has the next older manifest for each one that loses its parent."""
-        gone = set(manifest_ids)
-        self._unsaved = {name: row for name, row in self._unsaved.items() if name not in gone}
+        deleted = set(manifest_ids)
+        self._unsaved = {name: row for name, row in self._unsaved.items() if name not in deleted}
         if after:
             self._flush()
         with self._database.transaction():
-            self._database.run_each("DELETE FROM manifests WHERE id = ?", [(each,) for each in gone])
+            self._database.run_each("DELETE FROM manifests WHERE id = ?", [(manifest_id,) for manifest_id in deleted])
             self._database.run_each("UPDATE manifests SET parent = ?2 WHERE id = ?1", list(after.items()))
 
     async def compact(self) -> None:
-        """Rid a grown journal of the deleted manifests. Others may be saved meanwhile. Raises StoreError."""
+        """Rewrite a grown journal without the deleted manifests. Saving may continue meanwhile. Raises StoreError."""
         old = self._journal
         if old is not None and (since := old.num_bytes) > self._compacted_bytes + SLACK_BYTES:
             new = Journal(staged := self._database.path.with_suffix(".manifests.part"))

@@ -40,21 +40,20 @@ OrderKey = tuple[bool, int, int, int, int]
 
 
 def order_key(num_groups: int, version: Version, counts: bool = True) -> OrderKey:
-    """Return a key for the order of chains. The greatest is followed.
+    """Return the sort key of a chain. Nodes follow the greatest.
 
-    First comes whether the version counts, then more groups, higher term, higher step, lower hash.
-
-    Invariants: the order is total, and the same on all nodes that have the same roster and know the same versions. A head
-    that goes on from the roster's version comes before every other, however long the other's chain is: one new roster
-    undoes what a stolen key did.
+    It compares validity under the roster (`counts`), then more groups, higher term, higher step, lower hash. The order is
+    total, and the same on all nodes that have the same roster and know the same versions. A valid head beats every invalid
+    one, however long that chain is, so one new roster undoes what a stolen key did.
     """
     return counts, num_groups, version.term, version.step, -int.from_bytes(version.hash, "big")
 
 
 class ValidVersions:
-    """The versions that count: the one that the roster goes on from, and what the roster's learners made of it.
+    """The versions that are valid under the founder's roster, its signed list of learners.
 
-    All count where there is no roster.
+    These are the version that the roster resumes from, and its descendants made by those learners. Without a roster, all
+    versions are valid.
     """
 
     def __init__(self) -> None:
@@ -143,15 +142,15 @@ class MissingParent(BadRecord):
 class VersionTree:
     """The tree of one swarm, from its base version.
 
-    The chain of one head is in focus: kept as a list with the set of its groups. A question about another head moves the
-    focus there, which costs as much as the branches are long.
+    One head's chain is cached ("in focus") with the set of its groups. A query about another head moves the focus there, in
+    time proportional to the length of both branches.
     """
 
     def __init__(self, base: Version, *, max_batch: int = 1024) -> None:
         self._max_batch = max_batch
-        root = Link(BASE_ID, base, BASE_ID, "", 0)
+        root = Link(id=BASE_ID, version=base, parent_id=BASE_ID, learner="", num_groups=0)
         self._links: dict[bytes, Link] = {BASE_ID: root}
-        self._counted = ValidVersions()
+        self._valid = ValidVersions()
         self._by_version: dict[Version, tuple[bytes, ...]] = {base: (BASE_ID,)}
         self._chain: dict[bytes, None] = {BASE_ID: None}  # ids of the chain in focus, the oldest first
         self._tip = BASE_ID  # of the chain in focus
@@ -185,30 +184,30 @@ class VersionTree:
         self._check(manifest, parent_id)
         version = manifest.version
         link = self._links[manifest_id] = Link(
-            manifest_id,
-            version,
-            parent_id,
-            manifest.learner,
-            manifest.num_groups,
-            manifest.group_ids,
-            manifest.group_rewards,
-            manifest.group_answers,
-            manifest.roster,
+            id=manifest_id,
+            version=version,
+            parent_id=parent_id,
+            learner=manifest.learner,
+            num_groups=manifest.num_groups,
+            group_ids=manifest.group_ids,
+            group_rewards=manifest.group_rewards,
+            group_answers=manifest.group_answers,
+            roster=manifest.roster,
         )
-        self._counted.assess(link)
+        self._valid.assess(link)
         self._by_version[version] = (*self._by_version.get(version, ()), manifest_id)
         return True
 
     def obey(self, roster: Roster) -> None:
-        """Decide by this roster from now on which versions count."""
-        self._counted.obey(roster, sorted(self._links.values(), key=lambda link: link.version.step))
+        """Revalidate all versions under this roster, and use it from now on."""
+        self._valid.obey(roster, sorted(self._links.values(), key=lambda link: link.version.step))
 
     def counts(self, manifest_id: bytes) -> bool:
-        """Whether the founder's roster lets this known version count; always true where there is no roster."""
-        return manifest_id in self._counted
+        """Whether this known version is valid under the founder's roster; always true without a roster."""
+        return manifest_id in self._valid
 
     def key(self, manifest_id: bytes) -> OrderKey:
-        """Return the place of a known version in the order of chains."""
+        """Return the `order_key` of a known version."""
         link = self._links[manifest_id]
         return order_key(link.num_groups, link.version, self.counts(manifest_id))
 
@@ -297,18 +296,21 @@ class VersionTree:
     def in_gaps(self, head: bytes) -> list[Link]:
         """Return the versions beside the chain at steps that the chain skips. A node that was away has such versions."""
         steps = {link.version.step for link in self.chain(head)}
-        beside = map(self.link, self._links.keys() - self._chain.keys())
-        found: dict[bytes, Link] = {}
-        for link in sorted(beside, key=lambda link: link.version.step):
+        off_chain = map(self.link, self._links.keys() - self._chain.keys())
+        in_gap: dict[bytes, Link] = {}
+        for link in sorted(off_chain, key=lambda link: link.version.step):
             is_skipped = link.version.step < self._step(head) and link.version.step not in steps
-            if is_skipped and (link.parent_id in self._chain or link.parent_id in found):
-                found[link.id] = link
-        return list(found.values())
+            if is_skipped and (link.parent_id in self._chain or link.parent_id in in_gap):
+                in_gap[link.id] = link
+        return list(in_gap.values())
 
     def parents_without(self, gone: AbstractSet[bytes]) -> dict[bytes, bytes]:
         """Return the nearest remaining ancestor of each version whose parent is among `gone`."""
         orphans = (link for link in self._links.values() if link.parent_id in gone and link.id not in gone)
-        return {link.id: next(each for each in self.ancestors(link.parent_id) if each not in gone) for link in orphans}
+        return {
+            link.id: next(ancestor for ancestor in self.ancestors(link.parent_id) if ancestor not in gone)
+            for link in orphans
+        }
 
     def skip(self, head: bytes, gone: AbstractSet[bytes], parents: Mapping[bytes, bytes]) -> None:
         """Drop ancestors of `head` with their groups. `parents` is the result of `parents_without`."""
@@ -324,7 +326,7 @@ class VersionTree:
         """Drop versions, which must include their descendants and none of the chain in focus."""
         for manifest_id in manifest_ids:
             version = self._links.pop(manifest_id).version
-            self._counted.forget(manifest_id)
+            self._valid.forget(manifest_id)
             left = tuple(other for other in self._by_version[version] if other != manifest_id)
             if left:
                 self._by_version[version] = left
@@ -335,13 +337,13 @@ class VersionTree:
 
     def _check(self, manifest: Manifest, parent_id: bytes) -> None:
         parent = self._links.get(parent_id)
-        who = manifest.learner
+        learner = manifest.learner
         name = f"manifest of version {manifest.version}"
         if parent is None:
-            raise MissingParent(f"the parent of the {name} is unknown here", parent_id, peer=who)
+            raise MissingParent(f"the parent of the {name} is unknown here", parent_id, peer=learner)
         check_child(manifest, parent, self._max_batch)
         if not self._used(parent_id).isdisjoint(manifest.group_ids):
-            raise BadRecord(f"the {name} trains on a group that its chain already used", peer=who)
+            raise BadRecord(f"the {name} trains on a group that its chain already used", peer=learner)
 
     def _used(self, tip: bytes) -> AbstractSet[bytes]:
         """Return the groups of the chain of `tip` without moving the focus, so that side branches don't slow the head."""

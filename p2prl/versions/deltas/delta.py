@@ -1,4 +1,4 @@
-"""Encode what a training step changed in a state as a small, bit-exact delta, and apply deltas. Blocking; no torch.
+"""Encode the change between two states (weight files) as a small, bit-exact delta, and apply deltas. Blocking; no torch.
 
     encode:  both states, chunk by chunk -> difference -> frames -> file
     apply:   parent, chunk by chunk -> patch by one delta after the other -> file -> its state hash
@@ -50,7 +50,7 @@ class DeltaInfo(msgspec.Struct, frozen=True):
 class _Chunk(msgspec.Struct, frozen=True):
     """A run of the tensors' bytes in the order of their names, all fp16 or none."""
 
-    pieces: tuple[tuple[int, int], ...]  # their places in a file
+    pieces: tuple[tuple[int, int], ...]  # (begin, end) byte offsets in the file
     is_fp16: bool
     num_bytes: int
     offset: int  # among the bytes of all tensors
@@ -74,18 +74,18 @@ def encode(parent: Path, child: Path, out: Path, *, threads: int = 1, of_child: 
             words = _words(before, old_data, scratch, "parent"), _words(after, new_data, scratch, "child")
             return difference(*words, before.is_fp16, scratch)
 
-        num_parameters = sum(prod(place.shape) for place in new)
+        num_parameters = sum(prod(tensor.shape) for tensor in new)
         hashes = state_hash(parent), of_child or state_hash(child)
-        with closing(_in_order(changes, pairs, threads)) as found:
-            return write(out, found, *hashes, num_parameters)
+        with closing(_parallel_map(changes, pairs, threads)) as chunk_changes:
+            return write(out, chunk_changes, *hashes, num_parameters)
 
 
 def write(out: Path, changes: Iterable[Changes], of_parent: bytes, of_child: bytes, num_parameters: int) -> DeltaInfo:
     """Write a delta whose changes are known, chunk by chunk."""
-    with _written(out) as file:
+    with _atomic_write(out) as file:
         writer = Writer(file)
-        for one in changes:
-            writer.add(one)
+        for chunk_changes in changes:
+            writer.add(chunk_changes)
         num_bytes = writer.finish(of_parent, of_child, num_parameters)
     return DeltaInfo(num_bytes, writer.num_changed, num_parameters)
 
@@ -106,11 +106,11 @@ def apply(
     headers = [read_header(delta) for delta in deltas]
     _require_chain(headers, expected)
     ends = [verified_bytes(delta) for delta in deltas]
-    with open_state(parent) as (places, data), ExitStack() as stack:
-        num_parameters = sum(prod(place.shape) for place in places)
+    with open_state(parent) as (tensors, data), ExitStack() as stack:
+        num_parameters = sum(prod(tensor.shape) for tensor in tensors)
         if any(header.num_parameters != num_parameters for header in headers):
             raise BadRecord("a delta is for a state of another size; fetch the delta of this version")
-        chunks = list(_chunks(places))
+        chunks = list(_chunks(tensors))
         num_words = [chunk.num_words for chunk in chunks]
         changes = [
             stack.enter_context(closing(read_changes(delta, num_words, end)))
@@ -127,10 +127,10 @@ def apply(
             content = words.view(np.uint8)[: chunk.num_bytes].data
             _write_at(file.fileno(), content, len(head) + chunk.offset)
 
-        head = _head(places)
-        with _written(out) as file:
+        head = _state_header(tensors)
+        with _atomic_write(out) as file:
             _write_at(file.fileno(), memoryview(head), 0)
-            with closing(_in_order(write_child, zip(chunks, *changes, strict=True), threads)) as done:
+            with closing(_parallel_map(write_child, zip(chunks, *changes, strict=True), threads)) as done:
                 deque(done, maxlen=0)
             if state_hash(Path(file.name)) != expected:
                 raise BadRecord(_wrong_result(parent, headers[0]))
@@ -140,7 +140,7 @@ def apply(
 
 
 def _require_same(old: Sequence[TensorPlace], new: Sequence[TensorPlace]) -> None:
-    before, after = ({place.name: (place.dtype, place.shape) for place in places} for places in (old, new))
+    before, after = ({tensor.name: (tensor.dtype, tensor.shape) for tensor in tensors} for tensors in (old, new))
     added = sorted(after.keys() - before.keys())
     removed = sorted(before.keys() - after.keys())
     if added or removed:
@@ -174,16 +174,16 @@ def _wrong_result(parent: Path, header: Header) -> str:
 # -- states ---------------------------------------------------------------------------------------------------------
 
 
-def _chunks(places: Sequence[TensorPlace]) -> Iterator[_Chunk]:
+def _chunks(tensors: Sequence[TensorPlace]) -> Iterator[_Chunk]:
     """Cut the tensors into full chunks, across their borders; only the last one of a type is shorter."""
     offset = 0
-    for is_fp16, group in groupby(places, lambda place: place.dtype == "F16"):
+    for is_fp16, group in groupby(tensors, lambda tensor: tensor.dtype == "F16"):
         pieces: list[tuple[int, int]] = []
         left = 2 * CHUNK_WORDS
-        for place in group:
-            begin = place.begin
-            while begin < place.end:
-                end = min(place.end, begin + left)
+        for tensor in group:
+            begin = tensor.begin
+            while begin < tensor.end:
+                end = min(tensor.end, begin + left)
                 pieces.append((begin, end))
                 left -= end - begin
                 begin = end
@@ -208,13 +208,13 @@ def _words(chunk: _Chunk, data: mmap, scratch: Scratch, name: str) -> np.ndarray
     return content.view("<u2")
 
 
-def _head(places: Sequence[TensorPlace]) -> bytes:
+def _state_header(tensors: Sequence[TensorPlace]) -> bytes:
     """Return the header of a state file, as `models.state.write_payloads` writes it."""
     tree: dict[str, object] = {}
     begin = 0
-    for place in places:
-        end = begin + place.end - place.begin
-        tree[place.name] = {"dtype": place.dtype, "shape": list(place.shape), "data_offsets": [begin, end]}
+    for tensor in tensors:
+        end = begin + tensor.end - tensor.begin
+        tree[tensor.name] = {"dtype": tensor.dtype, "shape": list(tensor.shape), "data_offsets": [begin, end]}
         begin = end
     text = json.dumps(tree, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
@@ -222,7 +222,7 @@ def _head(places: Sequence[TensorPlace]) -> bytes:
 
 
 @contextmanager
-def _written(path: Path) -> Iterator[BinaryIO]:
+def _atomic_write(path: Path) -> Iterator[BinaryIO]:
     """Open a file that replaces `path` when the block succeeds, and is deleted otherwise."""
     staged = path.with_name(f".{path.name}.{os.getpid()}.staged")
     try:
@@ -242,11 +242,11 @@ def _write_at(descriptor: int, content: memoryview, offset: int) -> None:
         offset = offset + num_bytes
 
 
-def _in_order(work: Callable[[T, Scratch], R], items: Iterable[T], threads: int) -> Generator[R]:
+def _parallel_map(work: Callable[[T, Scratch], R], items: Iterable[T], threads: int) -> Generator[R]:
     """Map `work` over `items` in several threads, each with its own scratch, and yield the results in order."""
     idle = [Scratch() for _ in range(threads)]
 
-    def one(item: T) -> R:
+    def run(item: T) -> R:
         scratch = idle.pop()
         try:
             return work(item, scratch)
@@ -254,12 +254,12 @@ def _in_order(work: Callable[[T, Scratch], R], items: Iterable[T], threads: int)
             idle.append(scratch)
 
     if threads == 1:
-        yield from map(one, items)
+        yield from map(run, items)
         return
     waiting: deque[Future[R]] = deque()
     with ThreadPoolExecutor(threads) as pool:
         for item in items:
-            waiting.append(pool.submit(one, item))
+            waiting.append(pool.submit(run, item))
             if len(waiting) > _WAITING_PER_THREAD * threads:
                 yield waiting.popleft().result()
         while waiting:

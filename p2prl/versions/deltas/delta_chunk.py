@@ -32,13 +32,13 @@ class Changes(NamedTuple):
 
 
 def difference(parent: np.ndarray, child: np.ndarray, is_fp16: bool, scratch: Scratch) -> Changes:
-    places = _changed_places(parent, child)
-    if not len(places):
+    positions = _changed_positions(parent, child)
+    if not len(positions):
         nothing = np.zeros(0, np.int64)
         return Changes(np.zeros(NUM_CLASSES, np.int64), nothing, nothing, nothing > 0)
     classes = Classes(parent, is_fp16, scratch)
-    places = places[np.argsort(classes.of(places), kind="stable")]
-    return changes_of(classes.ranks(places), classes.first_ranks[:-1], parent[places], child[places])
+    positions = positions[np.argsort(classes.of(positions), kind="stable")]
+    return changes_of(classes.ranks(positions), classes.first_ranks[:-1], parent[positions], child[positions])
 
 
 def changes_of(ranks: np.ndarray, first_ranks: np.ndarray, old: np.ndarray, new: np.ndarray) -> Changes:
@@ -58,18 +58,18 @@ def patch(words: np.ndarray, changes: Changes, is_fp16: bool, scratch: Scratch) 
     if not changes.num_changes:
         return
     classes = Classes(words, is_fp16, scratch)
-    places = classes.places(_ranks(changes, classes.first_ranks))
-    old = words[places]
+    positions = classes.positions(_ranks(changes, classes.first_ranks))
+    old = words[positions]
     steps = np.where(changes.shrinks != (old >= _SIGN), -1, 1) * (changes.sizes + 1)
-    words[places] = _words(_ordered(old) + steps)
+    words[positions] = _words(_ordered(old) + steps)
 
 
-def _changed_places(parent: np.ndarray, child: np.ndarray) -> np.ndarray:
-    found = [
+def _changed_positions(parent: np.ndarray, child: np.ndarray) -> np.ndarray:
+    blocks = [
         begin + np.flatnonzero(parent[begin : begin + _BLOCK] != child[begin : begin + _BLOCK])
         for begin in range(0, len(parent), _BLOCK)
     ]
-    return np.concatenate(found)
+    return np.concatenate(blocks)
 
 
 def _ranks(changes: Changes, first_ranks: np.ndarray) -> np.ndarray:

@@ -85,7 +85,7 @@ def _unpacked(packed: memoryview, num_bytes: int) -> bytes:
 
 
 class _Tables:
-    """The symbol of each context and slot, its frequency, and the slot's place among the slots of that symbol."""
+    """The symbol of each context and slot, its frequency, and the slot's offset among the slots of that symbol."""
 
     def __init__(self, packed: memoryview, num_contexts: int) -> None:
         plain = _unpacked(packed, 2 * num_contexts * NUM_SYMBOLS)
@@ -96,13 +96,13 @@ class _Tables:
         self.used = sums > 0
         self.symbol = np.zeros((num_contexts, _SLOTS), np.uint8)
         self.frequency = np.zeros((num_contexts, _SLOTS), np.uint16)
-        self.place = np.zeros((num_contexts, _SLOTS), np.uint16)
+        self.offset = np.zeros((num_contexts, _SLOTS), np.uint16)
         for context in np.flatnonzero(self.used):
             row = frequencies[context]
             symbols = np.repeat(np.arange(NUM_SYMBOLS, dtype=np.uint8), row)
             self.symbol[context] = symbols
             self.frequency[context] = row[symbols]
-            self.place[context] = np.arange(_SLOTS) - (row.cumsum() - row)[symbols]
+            self.offset[context] = np.arange(_SLOTS) - (row.cumsum() - row)[symbols]
 
 
 # -- states ---------------------------------------------------------------------------------------------------------
@@ -133,7 +133,7 @@ def _pop(contexts: np.ndarray, tables: _Tables, states: np.ndarray, words: np.nd
     if not tables.used[np.unique(contexts)].all():
         raise BadRecord("a delta lacks a table that it needs; fetch it from another peer")
     first_slots = contexts.astype(np.uint32) << np.uint32(_BITS)
-    symbol, frequency, place = (table.reshape(-1) for table in (tables.symbol, tables.frequency, tables.place))
+    symbol, frequency, offset = (table.reshape(-1) for table in (tables.symbol, tables.frequency, tables.offset))
     symbols = np.empty(len(contexts), np.uint8)
     taken = 0
     num_lanes = len(states)
@@ -142,7 +142,7 @@ def _pop(contexts: np.ndarray, tables: _Tables, states: np.ndarray, words: np.nd
         lanes = states[: len(slots)]
         slots = slots | (lanes & np.uint32(_SLOTS - 1))
         symbols[begin : begin + len(slots)] = symbol[slots]
-        lanes[:] = frequency[slots] * (lanes >> np.uint32(_BITS)) + place[slots]
+        lanes[:] = frequency[slots] * (lanes >> np.uint32(_BITS)) + offset[slots]
         empty = np.flatnonzero(lanes < _MIN_STATE)
         if taken + len(empty) > len(words):
             raise BadRecord("a delta's symbols end too early; fetch it from another peer")

@@ -83,15 +83,15 @@ def read_changes(delta: Path, chunk_words: Sequence[int], end: int) -> Generator
                     num_chunks += 1
                     num_changed = num_changed + changes.num_changes
                     if num_changed > header.num_changed:  # the header limits the time that applying takes
-                        raise _false(delta)
+                        raise _count_mismatch(delta)
                     yield changes
             if file.tell() != end or num_changed != header.num_changed:
-                raise _false(delta)
+                raise _count_mismatch(delta)
     except OSError as error:
         raise _unreadable(delta, error) from error
 
 
-def _false(delta: Path) -> BadRecord:
+def _count_mismatch(delta: Path) -> BadRecord:
     return BadRecord(
         f"the delta {delta.name} has more or fewer changes than its header says; fetch it from another peer"
     )
@@ -161,7 +161,9 @@ class Writer:
 def pack(chunks: Sequence[Changes]) -> bytes:
     counts = np.concatenate([changes.counts for changes in chunks])
     count_symbols, count_bits = symbols_of(counts, np.zeros(len(counts), bool))
-    gaps, sizes = (np.concatenate(parts) for parts in zip(*((one.gaps, one.sizes) for one in chunks), strict=True))
+    gaps, sizes = (
+        np.concatenate(parts) for parts in zip(*((chunk.gaps, chunk.sizes) for chunk in chunks), strict=True)
+    )
     shrinks = np.concatenate([changes.shrinks for changes in chunks])
     gap_symbols, gap_bits = symbols_of(gaps, np.zeros(len(gaps), bool))
     size_symbols, size_bits = symbols_of(sizes, shrinks)
@@ -186,7 +188,7 @@ def unpack(data: memoryview, chunk_words: Sequence[int]) -> list[Changes]:
         raise BadRecord(f"a delta has {len(data)} bytes too many in a frame; fetch it from another peer")
     ends = changes_in.cumsum()
     slices = [slice(end - num, end) for end, num in zip(ends.tolist(), changes_in.tolist(), strict=True)]
-    return [Changes(by_chunk[number], gaps[one], sizes[one], shrinks[one]) for number, one in enumerate(slices)]
+    return [Changes(by_chunk[number], gaps[span], sizes[span], shrinks[span]) for number, span in enumerate(slices)]
 
 
 def _contexts(counts: np.ndarray) -> np.ndarray:

@@ -27,9 +27,9 @@ def symbols_of(numbers: np.ndarray, flags: np.ndarray) -> tuple[np.ndarray, byte
     num_bits = _num_bits(symbols)
     planes = []
     for bit in range(int(num_bits.max(initial=0))):
-        deep = num_bits > bit
-        numbers = numbers[deep]
-        num_bits = num_bits[deep]
+        has_bit = num_bits > bit
+        numbers = numbers[has_bit]
+        num_bits = num_bits[has_bit]
         planes.append(np.packbits(((numbers >> bit) & 1).astype(np.uint8)).tobytes())
     return symbols | (flags.astype(np.uint8) << np.uint8(7)), b"".join(planes)
 
@@ -45,10 +45,10 @@ def numbers_of(symbols: np.ndarray, data: memoryview) -> tuple[np.ndarray, np.nd
     large = num_bits > 0
     numbers[large] = (4 + (numbers[large] & 3)) << num_bits[large]
     for bit in range(int(num_bits.max(initial=0))):
-        places = np.flatnonzero(num_bits > bit)
-        plane = take(data, -(-len(places) // 8))
+        indices = np.flatnonzero(num_bits > bit)
+        plane = take(data, -(-len(indices) // 8))
         data = data[len(plane) :]
-        numbers[places] |= np.unpackbits(np.frombuffer(plane, np.uint8), count=len(places)).astype(np.int64) << bit
+        numbers[indices] |= np.unpackbits(np.frombuffer(plane, np.uint8), count=len(indices)).astype(np.int64) << bit
     return numbers, flags, data
 
 

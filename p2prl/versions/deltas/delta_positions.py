@@ -1,4 +1,4 @@
-"""Renumber the places of a chunk so that words with the same exponent (a class) lie together.
+"""Renumber the positions of a chunk so that words with the same exponent (a class) lie together.
 
 A word's exponent decides how likely a step changes it: updates are about as large as the learning rate for all weights,
 and one shows when it is a good part of the weight's last bit. So changes are spread evenly within a class, and the gaps
@@ -24,14 +24,14 @@ class Scratch:
     """Arrays that a thread reuses for each chunk, since allocating them would take as long as the work."""
 
     def __init__(self) -> None:
-        self._kept: dict[str, np.ndarray] = {}
+        self._buffers: dict[str, np.ndarray] = {}
 
     def array(self, name: str, length: int, dtype: DTypeLike) -> np.ndarray:
         """Return an uninitialised array. The last array of this name is no longer valid."""
-        kept = self._kept.get(name)
-        if kept is None or len(kept) < length:
-            kept = self._kept[name] = np.empty(length, dtype)
-        return kept[:length]
+        buffer = self._buffers.get(name)
+        if buffer is None or len(buffer) < length:
+            buffer = self._buffers[name] = np.empty(length, dtype)
+        return buffer[:length]
 
 
 class Classes:
@@ -54,25 +54,25 @@ class Classes:
         np.cumsum(counts, out=self._before[1:], dtype=np.uint32)
         self.first_ranks = self._before[:: self._lanes].astype(np.int64)  # of each class, and the end
 
-    def of(self, places: np.ndarray) -> np.ndarray:
-        """Return the class of each place."""
-        return self._class_of[places]
+    def of(self, positions: np.ndarray) -> np.ndarray:
+        """Return the class of each position."""
+        return self._class_of[positions]
 
-    def ranks(self, places: np.ndarray) -> np.ndarray:
-        lanes = self._class_of[places].astype(np.int64) * self._lanes + (places >> 6)
-        below = (np.uint64(1) << (places & 63).astype(np.uint64)) - np.uint64(1)
+    def ranks(self, positions: np.ndarray) -> np.ndarray:
+        lanes = self._class_of[positions].astype(np.int64) * self._lanes + (positions >> 6)
+        below = (np.uint64(1) << (positions & 63).astype(np.uint64)) - np.uint64(1)
         return self._before[lanes].astype(np.int64) + np.bitwise_count(self._masks[lanes] & below)
 
-    def places(self, ranks: np.ndarray) -> np.ndarray:
+    def positions(self, ranks: np.ndarray) -> np.ndarray:
         """Invert `ranks`. Raises BadRecord for a rank that no word has."""
         if len(ranks) and not 0 <= ranks.min() <= ranks.max() < self._before[-1]:
             raise BadRecord("a delta changes a weight that isn't there; fetch it from another peer")
         lanes = np.searchsorted(self._before, ranks, side="right") - 1
         left = ranks - self._before[lanes]
-        places = (lanes % self._lanes) * 64 + _nth_bit(self._masks[lanes], left)
-        if len(places) and places.max() >= self.num_words:
+        positions = (lanes % self._lanes) * 64 + _nth_bit(self._masks[lanes], left)
+        if len(positions) and positions.max() >= self.num_words:
             raise BadRecord("a delta changes a weight past the end; fetch it from another peer")
-        return places
+        return positions
 
     def _bit_planes(self, scratch: Scratch) -> np.ndarray:
         """Return the bits of all class numbers: [_PLANES, lanes]."""
@@ -96,23 +96,23 @@ def _classes(words: np.ndarray, is_fp16: bool) -> np.ndarray:
 def _fill_masks(masks: np.ndarray, planes: np.ndarray) -> None:
     """Compute for each class which words belong to it: `masks` [NUM_CLASSES, lanes]."""
     masks[0] = ~np.uint64(0)
-    have = 1
+    num_filled = 1
     for plane in planes:
-        np.bitwise_and(masks[:have], plane, out=masks[have : 2 * have])
-        masks[:have] ^= masks[have : 2 * have]
-        have *= 2
+        np.bitwise_and(masks[:num_filled], plane, out=masks[num_filled : 2 * num_filled])
+        masks[:num_filled] ^= masks[num_filled : 2 * num_filled]
+        num_filled *= 2
 
 
 def _nth_bit(lanes: np.ndarray, n: np.ndarray) -> np.ndarray:
     """Find in each lane the set bit that has `n` set bits below it, by halving."""
     lanes = lanes.copy()
     left = n.astype(np.uint64)
-    place = np.zeros(len(lanes), np.uint64)
+    position = np.zeros(len(lanes), np.uint64)
     for width in (32, 16, 8, 4, 2, 1):
         low = lanes & np.uint64((1 << width) - 1)
         count = np.bitwise_count(low).astype(np.uint64)
         above = left >= count
         left -= np.where(above, count, np.uint64(0))
-        place += np.where(above, np.uint64(width), np.uint64(0))
+        position += np.where(above, np.uint64(width), np.uint64(0))
         lanes = np.where(above, lanes >> np.uint64(width), low)
-    return place.astype(np.int64)
+    return position.astype(np.int64)

@@ -1,11 +1,13 @@
-"""Checks that a chain that came without most of its old versions is the learners', and signs and passes on such proof.
+"""Verifies with the learners that a chain with gaps is the swarm's real one.
 
-Leader and standby each sign a checkpoint of their chain now and then. All nodes keep the newest ones, so that a newcomer can
-join while no learner answers. A learner that answers is believed before its checkpoint.
+A node that joins late gets only the newest manifests and the milestones (old manifests that every node keeps), so it can't
+check the parent links. It asks learners to confirm the chain instead. The leader and the standby also sign a checkpoint of
+their chain periodically. All nodes keep the newest ones, so that a node can join while no learner is reachable. A learner's
+live reply overrides its checkpoint.
 
-Two learners must confirm the chain, and more must confirm than deny it; one is enough only where it answers and
-no other does, or where the roster has no other. A learner confirms what it has on its own head's chain: one of the newest
-manifests, and all older ones: no signer is checked before the version that the roster goes on from.
+Two learners must confirm the chain, and more must confirm than deny it. One is enough only if it is the only one to reply,
+or the only one on the roster. A learner confirms if its own chain has one of the newest manifests and all of the older
+ones. All are required because signers are not checked before the version that the roster resumes from.
 """
 
 import asyncio
@@ -21,13 +23,13 @@ from p2prl.runtime import codec
 from p2prl.versions.store import SETTLED, Versions, is_milestone
 
 METHOD = "chain"
-SIGNED = "signed_chain"  # the second is a call and a topic
+SIGNED = "signed_chain"  # both an RPC method and a gossip topic
 SIGN_EVERY = 3 * SETTLED // 4  # versions: all nodes have the last SETTLED without a gap
 MAX_SIGNED = 4
 MAX_SIGNED_BYTES = 512
 MAX_ASKED = 8
 MAX_MILESTONES = 1900
-MAX_NEWEST = 64  # together less than a call may have
+MAX_NEWEST = 64  # with MAX_MILESTONES, within the size limit of a call
 ASK_S = 3.0
 
 
@@ -56,7 +58,7 @@ class Signed(Wire, frozen=True):
 
 def checkpoint_of(chain: Mapping[int, Hash], step: int) -> ChainCheckpoint:
     """Return the checkpoint at a step, from a chain's ids by step."""
-    milestones = b"".join(chain[each] for each in sorted(chain) if 0 < each < step and is_milestone(each))
+    milestones = b"".join(chain[earlier] for earlier in sorted(chain) if 0 < earlier < step and is_milestone(earlier))
     return ChainCheckpoint(chain.get(step, codec.ZERO_HASH), step, codec.content_hash(milestones))
 
 
@@ -65,14 +67,14 @@ class ChainCheck:
         self._context = context
         self._versions = versions
         self.validators: Callable[[], Set[str]] = frozenset  # the leader and the standby
-        self._signed = versions.table.checkpoints()
-        self._signed_step = 0  # signed, by signer
+        self._signed = versions.table.checkpoints()  # signed checkpoints, by signer
+        self._signed_step = 0  # the step of our last checkpoint
         context.transport.serve(METHOD, self._handle)
         context.transport.serve(SIGNED, self._serve_signed)
         context.transport.subscribe(SIGNED, self._on_signed)
 
     async def confirm(self, ids: Sequence[Hash], steps: Sequence[int], num_whole: int, peers: Sequence[str]) -> None:
-        """Raise Stale, or Unreachable for want of proof, unless learners have this `Branch` too."""
+        """Have learners confirm a `Branch`. Raises Stale if they deny it, Unreachable if too few vouch for it."""
         leader = self._versions.leader
         rosters = self._context.rosters
         learners = [peer for peer in dict.fromkeys((leader, *peers)) if peer and rosters.may_learn(peer)][:MAX_ASKED]
@@ -80,19 +82,19 @@ class ChainCheck:
         starts = range(num_whole, len(ids), MAX_MILESTONES)
         bodies = [codec.encode(ChainRequest(spaced, tuple(ids[start : start + MAX_MILESTONES]))) for start in starts]
         chain = self._chain() | dict(zip(steps, ids, strict=True))
-        replies, found = await asyncio.gather(
+        replies, fetched = await asyncio.gather(
             asyncio.gather(*(self._ask(peer, bodies) for peer in learners)),
             asyncio.gather(*(self._fetch(peer, chain, steps[:num_whole]) for peer in peers[:MAX_SIGNED])),
         )
         confirmations = {peer: reply for peer, reply in zip(learners, replies, strict=True) if reply is not None}
-        signed = {signer: data for each in found for signer, data in each.items()}
+        signed = {signer: data for checkpoints in fetched for signer, data in checkpoints.items()}
         if not confirmations and len(signed) < (1 if len(rosters.learners()) == 1 else 2):
             raise Unreachable("no learner answers whether a long chain is the swarm's, and too few have signed it")
         confirmations = dict.fromkeys(signed, True) | confirmations
-        num_ours = sum(confirmations.values())
-        if num_ours < min(2, len(confirmations)) or 2 * num_ours <= len(confirmations):
+        num_confirmed = sum(confirmations.values())
+        if num_confirmed < min(2, len(confirmations)) or 2 * num_confirmed <= len(confirmations):
             # An honest branch that lost looks the same as a forged one.
-            raise Stale(f"{num_ours} of {len(confirmations)} learners have the chain that a peer sent")
+            raise Stale(f"{num_confirmed} of {len(confirmations)} learners have the chain that a peer sent")
         self._keep(signed)
 
     async def sign_when_due(self) -> None:
@@ -126,7 +128,7 @@ class ChainCheck:
             self._keep({publisher: data})
 
     def _keep(self, signed: Mapping[str, bytes]) -> None:
-        older = [each for each in self._signed.items() if each[0] not in signed]
+        older = [item for item in self._signed.items() if item[0] not in signed]
         self._signed = dict([*older, *signed.items()][-MAX_SIGNED:])
         try:
             self._versions.table.save_checkpoints(self._signed)
@@ -139,7 +141,7 @@ class ChainCheck:
     async def _fetch(self, peer: str, chain: Mapping[int, Hash], newest: Sequence[int]) -> dict[str, bytes]:
         """Return a peer's checkpoints of this chain at one of its `newest` steps, by signer."""
         context = self._context
-        found = dict[str, bytes]()
+        checkpoints = dict[str, bytes]()
         try:
             for data in codec.decode(
                 await context.transport.call(peer, SIGNED, b"", timeout_s=ASK_S), Signed
@@ -147,10 +149,10 @@ class ChainCheck:
                 signed = codec.verify_record(data, ChainCheckpoint, context.swarm)
                 fits = signed.record.step in newest and signed.record == checkpoint_of(chain, signed.record.step)
                 if fits and self._may_sign(signed.signer):
-                    found[signed.signer] = data
+                    checkpoints[signed.signer] = data
         except PeerError as error:
             context.log.debug("a peer sends no checkpoints of the chain", peer=peer, why=str(error)[:200])
-        return found
+        return checkpoints
 
     async def _ask(self, peer: str, bodies: Sequence[bytes]) -> bool | None:
         """Return whether a learner confirms all parts of a chain; None without its reply."""
@@ -170,7 +172,7 @@ class ChainCheck:
         if versions.head_id == codec.ZERO_HASH:
             raise Unreachable("this node has only version 0")
         newest, milestones = (
-            [versions.tree.is_on_chain(versions.head_id, each) for each in ids]
+            [versions.tree.is_on_chain(versions.head_id, manifest_id) for manifest_id in ids]
             for ids in (request.newest, request.milestones)
         )
         return codec.encode(ChainReply(any(newest) and all(milestones)))

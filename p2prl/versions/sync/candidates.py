@@ -1,8 +1,8 @@
-"""Choose the next head to follow among those that peers named.
+"""Choose the next head (newest version of a chain) to sync to, among those that peers announced.
 
-The table is bounded and has the newest head of each holder. The leader's head comes first, then the one that has
-waited longest. After each failure a holder is left alone for longer (the leader for a second), so that a peer that names
-heads without serving them does not block the heads of others.
+The table is bounded and has the newest head of each announcing peer, its holder. The leader's head comes first, then the
+one that has waited longest. A holder that fails gets exponential backoff (the leader only a second), so that a peer that
+announces heads without serving them does not block the others.
 """
 
 from collections import OrderedDict
@@ -13,8 +13,8 @@ FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 300.0
 MIN_S = 1e-3  # a shorter wait may be below the clock's resolution
 MAX_HOLDERS = 64
-REPEAT_S = 10.0  # at most between two leases for everybody
-NUM_ASKS = 2  # between these
+REPEAT_S = 10.0  # the longest interval between two leases that the leader gossips to all nodes
+NUM_ASKS = 2  # polls for newer versions within that interval
 NEWEST = b"newest"  # in place of a manifest id: whatever the upstream peer has
 
 
@@ -31,7 +31,7 @@ class _Pause(msgspec.Struct, frozen=True):
 
 
 class HeadCandidates:
-    """Holds no clock."""
+    """The queue of announced heads, with a backoff for each holder. Callers pass the time."""
 
     def __init__(self) -> None:
         self._announced: OrderedDict[str, bytes] = OrderedDict()  # the longest waiting first
@@ -39,7 +39,7 @@ class HeadCandidates:
         self._asks: list[float] = []  # when to ask for NEWEST
 
     def expect_more(self, now: float) -> None:
-        """Offer NEWEST a few times until the next lease for everybody. All nodes do so at about the same moments."""
+        """Schedule polls for NEWEST until the next swarm-wide lease. All nodes poll at about the same moments."""
         self._asks = [now + REPEAT_S * (1 + number) / (1 + NUM_ASKS) for number in range(NUM_ASKS)]
 
     def announced(self, manifest_id: bytes, holder: str, leader: str) -> None:

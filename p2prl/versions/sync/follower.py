@@ -1,10 +1,10 @@
-"""Follow the best head: fetch its manifests, then its weights by the cheapest path, and adopt it.
+"""Sync to the swarm's best head: fetch its manifests, then its weights by the cheapest path, and adopt it.
 
 A head is adopted only when its whole chain was checked and its weights verified; the old head stays in use until then.
 Waits end for lack of progress, and a new head of the leader interrupts a slow download from another peer.
 
-On a connection that is slower than the versions come, the node adopts what it has reached about once a minute and plans
-anew. Once the deltas that it lacks outweigh an anchor, that plan skips ahead to the anchor.
+If versions come faster than the connection can carry them, the node adopts what it has reached about once a minute and
+plans again. Once the missing deltas are larger than an anchor (the full weights), the plan skips to the anchor.
 """
 
 import asyncio
@@ -30,16 +30,16 @@ from p2prl.versions.sync.candidates import NEWEST, NUM_ASKS, REPEAT_S, Candidate
 from p2prl.versions.sync.manifests import FAILED_S, MAX_NEAR, ManifestExchange
 from p2prl.versions.sync.weights import Holders, WeightsFetcher
 
-WHOLE_BYTES = 6 * 2**20
-MAX_WHOLE = 2048  # of the newest manifests, which have no gap
+WHOLE_BYTES = 6 * 2**20  # size limit of the newest manifests, which are kept without gaps
+MAX_WHOLE = 2048  # limit on their number
 MAX_DROPPED = 32
 
 
 class History:
-    """Bounds the history of a node that stays: of old versions it keeps the milestones, like a node that joins late.
+    """Bounds a long-running node's history: of old versions it keeps only the milestones, like a node that joins late.
 
-    A manifest that names this node's work is in the journal before it leaves the chain. The version that the roster goes on
-    from stays. The event loop drops at most MAX_DROPPED versions at a time.
+    A manifest that credits this node's work is written to a journal before it is dropped. The version that the roster
+    resumes from is kept. At most MAX_DROPPED versions are dropped between two yields to the event loop.
     """
 
     def __init__(self, context: NodeContext, versions: Versions) -> None:
@@ -56,9 +56,8 @@ class History:
         await asyncio.sleep(0)
         while old := list(islice(self._old(), MAX_DROPPED)):
             await self._keep_own(old)
-            gone = {link.id for link in old} & {
-                link.id for link in islice(self._old(), MAX_DROPPED)
-            }  # after a new roster
+            # Check again: a new roster may have arrived during the wait.
+            gone = {link.id for link in old} & {link.id for link in islice(self._old(), MAX_DROPPED)}
             versions.thin(gone)
         await versions.table.compact()
 
@@ -68,14 +67,14 @@ class History:
         rosters = self._context.rosters
         mean_bytes = fmean([len(known.signed) for known in versions.known.values()] or [1])
         num_whole = max(min(MAX_WHOLE, WHOLE_BYTES / mean_bytes), self._context.recipe.learner.max_age + SETTLED + 1)
-        good = versions.pins().manifest_id  # learners may go back to this one
+        pinned_id = versions.pins().manifest_id  # learners may go back to this one
         for link in versions.tree.chain(versions.head_id) if versions.head_counts else ():
             if link.version.step >= versions.head.step - num_whole or link.id in versions.known:
                 return
             if (
                 not is_milestone(link.version.step, versions.base.step)
                 and not rosters.needs(link.id)
-                and link.id != good
+                and link.id != pinned_id
             ):
                 yield link
 
@@ -95,16 +94,17 @@ class History:
 
 
 GRACE_S = 10.0  # before a new head of the leader interrupts the download of another peer's head
-STANDS_S = 5.0  # without a byte, before any new head interrupts a download
-LOOK_S = 1.0
+STALLED_S = 5.0  # without a byte, before any new head interrupts a download
+POLL_S = 1.0
 PRUNE_EVERY = 16  # versions
-TURN = 1.1
-MAX_TURN_S = 5.0  # a turn takes so many times as long as the leader needs to send a delta
+TURN = 1.1  # a member's turn lasts this multiple of the time that the leader needs to send a delta
+MAX_TURN_S = 5.0  # if a turn would be longer, members don't take turns
 FAN_OUT = 8  # nodes that get a new manifest from the same peer
 FIRST_FAN_OUT = 4  # the same for the leader of a large swarm, which also serves the learners
 LARGE = 2 * FAN_OUT  # nodes
 SPREAD_S = 5.0  # after which nodes below an upstream peer ask learners for weights too
-WITHHELD_S = 2 * REPEAT_S / (1 + NUM_ASKS)  # of versions that a lease brings: twice as many as when all pass them on
+# Upstream peers are taken to withhold versions if a lease reveals a lag of this long: twice the polling interval.
+WITHHELD_S = 2 * REPEAT_S / (1 + NUM_ASKS)
 
 
 class Follower:
@@ -115,12 +115,14 @@ class Follower:
         self.manifests = ManifestExchange(context, versions)
         self.weights = WeightsFetcher(context, versions)
         self.history = History(context, versions)
-        self.committee: Callable[[], Sequence[bytes]] = tuple  # tags of its members, the ablest first
+        self.committee: Callable[[], Sequence[bytes]] = tuple  # tags of its members, in order of rank
         self._turn_at = -math.inf
-        self._named = b""  # the last head that the leader named, which orders the tree of `upstream`
-        self._asked_up_to = b""
-        self._shuns_until = -math.inf  # the newest version that asking has brought since
-        self._tidied = b""  # the head at which old files were deleted last; b"" after an attempt to follow another one
+        self._leader_head = b""  # the last head that the leader named, which orders the tree of `upstream`
+        self._polled_head = b""  # the newest head that polling has found since then
+        self._bypass_upstream_until = -math.inf  # until then, poll a learner instead
+        self._collected_head = (
+            b""  # the head at which old files were deleted last; b"" after an attempt to follow another one
+        )
         self._pruned_at = self._joined_at = 0  # steps of the head
 
     async def run(self) -> None:
@@ -134,25 +136,25 @@ class Follower:
         versions = self._versions
         now = self._context.now
         versions.settle()
-        await self._remake()
+        await self._rebuild_best()
         while True:
             await self.manifests.chain_check.sign_when_due()
-            await self._tidy()
+            await self._collect_garbage()
             with contextlib.suppress(TimeoutError):  # a failed candidate may be tried again
                 await asyncio.wait_for(versions.news.wait(), versions.candidates.wait_s(now()))
             versions.news.clear()
             if self._context.pause.saves_traffic:
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
                 continue
             candidate = versions.candidates.next(versions.leader, now())
             if candidate is None:
-                await self._mend()
+                await self._repair()
                 continue
             versions.news.set()  # there may be more
             if candidate.manifest_id != versions.head_id:
-                await self._try(candidate)
+                await self._try_candidate(candidate)
 
-    async def _try(self, candidate: Candidate) -> None:
+    async def _try_candidate(self, candidate: Candidate) -> None:
         context = self._context
         versions = self._versions
         following = asyncio.create_task(self._follow(candidate), name=f"follow a head of {candidate.holder}")
@@ -171,7 +173,7 @@ class Follower:
             versions.candidates.failed(candidate, versions.leader, context.now())
         finally:
             await end_tasks([following])
-            self._tidied = b""
+            self._collected_head = b""
 
     async def _follow(self, candidate: Candidate) -> None:
         versions = self._versions
@@ -180,13 +182,13 @@ class Follower:
         manifest_id, upstream = await fetch(candidate)
         served = self.manifests.reliable({upstream} - {""})
         began = self._context.now()
-        giver, only_until = await self._wait_for_turn(manifest_id)
+        source, only_until = await self._wait_for_turn(manifest_id)
 
         def holders() -> tuple[str, ...]:
             if self._context.now() < only_until:
-                return (giver,)
+                return (source,)
             is_late = self._context.now() - began >= SPREAD_S
-            return self._below(upstream, holder) if served and not is_late else self._holders(holder)
+            return self._non_learner_holders(upstream, holder) if served and not is_late else self._holders(holder)
 
         final_id = manifest_id
         if versions.is_better(final_id):
@@ -214,40 +216,40 @@ class Follower:
         versions = self._versions
         head = candidate.manifest_id
         holder = candidate.holder
-        above = self._above(head, holder)
+        above = self._upstream_peers(head, holder)
         began = context.now()
         await self.manifests.fetch(head, self._holders(holder), above)
         if holder == versions.leader and not context.rosters.may_learn(context.me):  # learners hear every lease
-            if self._asked_up_to and self._seconds_since(self._asked_up_to, head) > WITHHELD_S:
-                self._shuns_until = context.now() + FAILED_S
-            self._named = head
-            self._asked_up_to = b""
+            if self._polled_head and self._seconds_since(self._polled_head, head) > WITHHELD_S:
+                self._bypass_upstream_until = context.now() + FAILED_S
+            self._leader_head = head
+            self._polled_head = b""
             if is_quick(versions.manifest(head)):
                 versions.candidates.expect_more(began)
         return head, next((peer for peer in above if self.manifests.reliable({peer})), "")
 
     async def _fetch_newest(self, candidate: Candidate) -> tuple[bytes, str]:
-        """Do the same for the upstream peer's head. After such peers withheld versions, a learner takes their place."""
+        """Poll the upstream peer for newer manifests, or a learner if upstream peers recently withheld versions."""
         context = self._context
-        upstream = next(iter(self._above(self._named, candidate.holder)), "")
-        if context.now() < self._shuns_until:
+        upstream = next(iter(self._upstream_peers(self._leader_head, candidate.holder)), "")
+        if context.now() < self._bypass_upstream_until:
             learners = self.manifests.reliable({*context.rosters.learners()} - {candidate.holder})
             upstream = min(learners, key=lambda peer: blake3((context.me + peer).encode()).digest(), default="")
-        self._asked_up_to = await self.manifests.fetch_newest(upstream or candidate.holder)
-        return self._asked_up_to, upstream
+        self._polled_head = await self.manifests.fetch_newest(upstream or candidate.holder)
+        return self._polled_head, upstream
 
     def _seconds_since(self, older: bytes, head: bytes) -> float:
         """Return the time from the version after `older` to `head`, by the leader's clock."""
         since = takewhile(older.__ne__, islice(self._versions.tree.ancestors(head), MAX_NEAR))
-        times = [each.published_at for each in map(self._versions.manifest, since) if each is not None]
+        times = [manifest.published_at for manifest in map(self._versions.manifest, since) if manifest is not None]
         is_ancestor = older in self._versions.tree and self._versions.tree.common_ancestor(older, head) == older
         return times[0] - times[-1] if times and is_ancestor else 0.0
 
     async def _wait_for_turn(self, manifest_id: bytes) -> tuple[str, float]:
         """Wait until a member of the committee may ask for a delta of one piece; return the peer to ask, and until when.
 
-        A peer passes on whole pieces only, and a step waits for the members. So on slow connections each holder serves one
-        member at a time, the ablest first: the holders double with each turn.
+        A peer forwards only whole pieces, and a step waits for the members. So on slow connections each peer that has the
+        delta serves one member at a time, in order of rank, which doubles the number of holders with each turn.
         """
         context = self._context
         versions = self._versions
@@ -258,20 +260,21 @@ class Follower:
         leader = self._peers.infos().get(manifest.learner)
         delta = manifest.contents[0]
         turn_s = TURN * delta.content_bytes / leader.uplink if leader and leader.uplink else 0.0
-        place = tags.index(tag_of(context.me)) + 1
-        turn = place.bit_length() - 1
-        wanted = (tag_of(manifest.learner), *tags)[place - 2**turn]
-        giver = next((peer for peer in self._peers.probable() if tag_of(peer) == wanted), "")
-        if not giver or len(delta.pieces) > 1 or not 0 < turn_s < MAX_TURN_S:
+        position = tags.index(tag_of(context.me)) + 1
+        turn = position.bit_length() - 1
+        wanted = (tag_of(manifest.learner), *tags)[position - 2**turn]
+        source = next((peer for peer in self._peers.probable() if tag_of(peer) == wanted), "")
+        if not source or len(delta.pieces) > 1 or not 0 < turn_s < MAX_TURN_S:
             return "", -math.inf
         self._turn_at = context.now() + turn * turn_s
         await asyncio.sleep(turn * turn_s)
-        return giver, context.now() + LOOK_S + min(turn_s, LOOK_S)
+        return source, context.now() + POLL_S + min(turn_s, POLL_S)
 
-    def _above(self, manifest_id: bytes, holder: str) -> tuple[str, ...]:
+    def _upstream_peers(self, manifest_id: bytes, holder: str) -> tuple[str, ...]:
         """Return the peers to ask for the manifest before its holder, the upstream peer first.
 
-        In a large swarm a second peer and a learner follow: so many upstream peers are late that the leader can't step in.
+        In a large swarm, a second peer and a learner are fallbacks: too many upstream peers are late for the leader to
+        cover.
         """
         peers = self._peers
         me = self._context.me
@@ -281,33 +284,33 @@ class Follower:
             return ()  # learners are few, and one of them leads next: all must be up to date
         known = self.manifests.reliable(peers.probable())
         others = self.manifests.reliable(learners - {holder})
-        found = [upstream(manifest_id, holder, me, known - learners, size, others)]
-        for rest in (known - learners - {*found}, ()) if size > LARGE and holder == self._versions.leader else ():
-            found.append(upstream(manifest_id, holder, me, rest, size, others))
-        return tuple(dict.fromkeys(takewhile(bool, found)))
+        chosen = [upstream(manifest_id, holder, me, known - learners, size, others)]
+        for pool in (known - learners - {*chosen}, ()) if size > LARGE and holder == self._versions.leader else ():
+            chosen.append(upstream(manifest_id, holder, me, pool, size, others))
+        return tuple(dict.fromkeys(takewhile(bool, chosen)))
 
     async def _wait_for(self, following: asyncio.Task, candidate: Candidate) -> None:
         """Wait for `following`, or until the node is paused. Raises Unreachable when it is slow and there is another head."""
         context = self._context
         versions = self._versions
         began = self._context.now()
-        moved = self._num_moved()
-        moved_at = began
+        progress = self._progress_count()
+        progress_at = began
         while not following.done() and (versions.is_applying or not context.pause.saves_traffic):
-            await asyncio.wait({following}, timeout=LOOK_S)
-            before = moved
-            moved = self._num_moved()
+            await asyncio.wait({following}, timeout=POLL_S)
+            before = progress
+            progress = self._progress_count()
             now = context.now()
             reads_disk = any(transfer.reads_disk for transfer in versions.transfers.values())
-            if moved != before or versions.is_applying or reads_disk or now < self._turn_at:
-                moved_at = now
+            if progress != before or versions.is_applying or reads_disk or now < self._turn_at:
+                progress_at = now
             leader = versions.leader
             leader_waits = leader != candidate.holder and versions.candidates.is_ready(leader, now)
-            stands = now - moved_at >= STANDS_S and versions.candidates.any_ready(now)
-            if not following.done() and (stands or (leader_waits and now - began >= GRACE_S)):
+            is_stalled = now - progress_at >= STALLED_S and versions.candidates.any_ready(now)
+            if not following.done() and (is_stalled or (leader_waits and now - began >= GRACE_S)):
                 raise Unreachable("sends its head slowly, and another head can be followed", peer=candidate.holder)
 
-    def _num_moved(self) -> int:
+    def _progress_count(self) -> int:
         received = self._context.transport.traffic().received
         return received.get("weights", 0) + received.get("manifests", 0) + self.manifests.num_passed_over
 
@@ -315,39 +318,39 @@ class Follower:
         """Return all live peers. `first` is "" for the version that the founder's roster goes on from."""
         return tuple(peer for peer in dict.fromkeys((first, *self._peers.others())) if peer)
 
-    def _below(self, upstream: str, holder: str) -> tuple[str, ...]:
-        """Return the peers that get the weights from learners, as the whole swarm can't."""
+    def _non_learner_holders(self, upstream: str, holder: str) -> tuple[str, ...]:
+        """Return the upstream peer and the peers that are not learners: learners can't serve the whole swarm."""
         asked = {holder, *self._context.rosters.learners()} - {upstream}
         return tuple(peer for peer in self._holders(upstream) if peer not in asked)
 
-    async def _mend(self) -> None:
+    async def _repair(self) -> None:
         """Fetch damaged files again, or the preferred version, unless there is a new head."""
-        good = self._versions.pins().preferred
+        preferred = self._versions.pins().preferred
 
         def holders() -> tuple[str, ...]:
             return self._holders(self._versions.leader)
 
-        if good is not None and good.step < self._joined_at:
-            mending = asyncio.create_task(self._obtain_preferred(good, holders))
+        if preferred is not None and preferred.step < self._joined_at:
+            repair = asyncio.create_task(self._obtain_preferred(preferred, holders))
         elif self.weights.served.lost:
-            mending = asyncio.create_task(self.weights.mend(holders))
+            repair = asyncio.create_task(self.weights.mend(holders))
         else:
             return
         news = asyncio.create_task(self._versions.news.wait())
         try:
-            await asyncio.wait({mending, news}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({repair, news}, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            await end_tasks([mending, news])
+            await end_tasks([repair, news])
 
     async def _obtain_preferred(self, good: Version, holders: Holders) -> None:
-        """Get the last good version too, after joining under a doubtful one: `export` and `chat` take the good one."""
+        """Fetch the last cross-checked version too, after joining at a suspect one: `export` and `chat` prefer it."""
         try:
             await self.weights.obtain(good, holders)
         except PeerError as error:
             self._context.log.warning("no peer has the last version on which two learners agree", why=str(error)[:200])
         self._joined_at = 0
 
-    async def _remake(self) -> None:
+    async def _rebuild_best(self) -> None:
         """Build a better version than the head from deltas that are here, where its weights were lost."""
         versions = self._versions
         best = versions.tree.best((*versions.known, versions.head_id))
@@ -362,12 +365,12 @@ class Follower:
             text = "can't rebuild the newest version from the deltas on this disk; it will be downloaded"
             self._context.log.warning(text, why=str(error)[:200])
 
-    async def _tidy(self) -> None:
+    async def _collect_garbage(self) -> None:
         """Delete files that the new head made useless. Not for use while a head is followed."""
         head = self._versions.head
-        if self._tidied == self._versions.head_id:
+        if self._collected_head == self._versions.head_id:
             return
-        self._tidied = self._versions.head_id
+        self._collected_head = self._versions.head_id
         try:
             await self.weights.collect()
             self._context.log.clear("weights_kept")
@@ -384,21 +387,21 @@ def upstream(
 ) -> str:
     """Return the peer to ask for a new manifest before its holder, which can't send it to a whole swarm; or "".
 
-    The nodes form a tree below the holder, in the order of a hash that changes with each manifest. In a large swarm a node
-    knows some of its `num_members`: it estimates its place among all, and takes the nearest peer that it knows. A node that
-    knows none before it asks one of the `learners` that get each manifest from the holder.
+    The nodes form a distribution tree rooted at the holder, ordered by a hash that changes with each manifest. In a large
+    swarm a node knows only some of the `num_members`, so it estimates its rank among all and takes the nearest peer that it
+    knows. A node that knows no peer ahead of it asks one of the `learners`, which get each manifest from the holder.
     """
 
-    def place(peer: str) -> bytes:
+    def sort_key(peer: str) -> bytes:
         return blake3(manifest_id + peer.encode()).digest()
 
-    below = sorted({me, *peers} - {holder}, key=place)
-    index = below.index(me)
-    unknown = max(1.0, (num_members - 1) / len(below))  # members for each one that we know
-    rank = index if unknown == 1 else int.from_bytes(place(me)[:8]) * (num_members - 1) >> 64
+    ordered = sorted({me, *peers} - {holder}, key=sort_key)
+    index = ordered.index(me)
+    members_per_known = max(1.0, (num_members - 1) / len(ordered))  # members for each one that we know
+    rank = index if members_per_known == 1 else int.from_bytes(sort_key(me)[:8]) * (num_members - 1) >> 64
     position = (rank + (FAN_OUT - FIRST_FAN_OUT) * (num_members > LARGE)) // FAN_OUT
     if not position:
         return ""
     if index:
-        return below[min(int((position - 1) / unknown), index - 1)]
-    return min(learners, key=lambda learner: blake3(place(me) + learner.encode()).digest(), default="")
+        return ordered[min(int((position - 1) / members_per_known), index - 1)]
+    return min(learners, key=lambda learner: blake3(sort_key(me) + learner.encode()).digest(), default="")

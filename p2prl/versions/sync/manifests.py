@@ -1,12 +1,12 @@
-"""Fetch manifests from peers, from a head back to a known one, and serve ours.
+"""Fetch manifests (the signed records of versions) from peers, from a head back to a known one, and serve ours.
 
 Each manifest is checked when it arrives, and kept as bytes until the branch is complete. Each is by a learner, or before
 the version that the founder's roster goes on from. Their number and size are bounded, and they must come at a minimum rate,
 so that no slow or lying peer blocks this node.
 
-A node that is far behind gets the newest manifests and of the older ones only milestones, so that it joins a long chain as
-fast as a short one. Learners must confirm such a chain (`attestation`). It must have every milestone, and agree with those
-that this node has verified: only a chain without gaps can displace these.
+A node that is far behind gets the newest manifests and, of the older ones, only the milestones that every node keeps. So it
+joins a long chain as fast as a short one. Learners must confirm such a chain (`attestation`). It must have every milestone,
+and agree with those that this node has verified: only a chain without gaps can replace these.
 """
 
 import asyncio
@@ -30,16 +30,17 @@ MANIFESTS_S = 300.0  # for the manifests of one peer, and a second more for each
 MIN_BYTES_PER_S = 1000
 YIELD_EVERY = 32
 ITEM_S = 10.0  # timeout for one manifest
-NUM_NEAR = 3
-MAX_NEAR = 64  # manifests of ours that the first question names, and those that may answer it
-FAILED_S = 60.0
+NUM_NEAR = 3  # known manifests that the first, short request lists
+MAX_NEAR = 64  # the most manifests that a reply to it may have
+FAILED_S = 60.0  # for which an upstream peer that failed is not asked
 UPSTREAM_S = 2.0  # a peer that is asked for a head before it knows that head waits so long for it
 
 
 class ManifestsRequest(Wire, frozen=True):
     """Asks for the manifests from `head` back to any of `known`, the newest first.
 
-    With `within`, nothing is sent if there are more of them: a short question is enough for a node that follows each head.
+    With `within`, nothing is sent if more than that many are missing. It lets a node that is nearly in sync try a short
+    `known` list first.
     """
 
     head: bytes
@@ -66,8 +67,8 @@ class ManifestExchange:
         self._context = context
         self._versions = versions
         self._followed = codec.ZERO_HASH
-        self._failed: dict[str, float] = {}  # upstream peers that failed, and until when they get no questions
-        self.num_passed_over = 0  # upstream peers: going on to the next one is progress
+        self._failed: dict[str, float] = {}  # upstream peers that failed, and until when they are skipped
+        self.num_passed_over = 0  # upstream peers given up on; moving to the next one counts as progress
         self._arrived = asyncio.Event()  # set for an instant when manifests were kept
         self.chain_check = ChainCheck(context, versions)
         context.transport.serve_stream("manifests", self._serve)
@@ -86,7 +87,7 @@ class ManifestExchange:
         tree = self._versions.tree
         try:
             if head not in tree:
-                request = ManifestsRequest(head, self._known(), None, True, True, may_refer=True)
+                request = ManifestsRequest(head=head, known=self._known(), may_skip=True, may_pack=True, may_refer=True)
                 await self._fetch(request, peers, lambda: head in tree, upstream)
             self._followed = head
             self._context.log.clear("other_history")
@@ -102,12 +103,19 @@ class ManifestExchange:
         """Fetch the manifests that a peer has beyond our newest one, if it answers soon; return the newest one then."""
         tree = self._versions.tree
         newest = self._newest()
-        request = ManifestsRequest(codec.ZERO_HASH, (newest,), None, False, True, MAX_NEAR, True, self._step(newest))
+        request = ManifestsRequest(
+            head=codec.ZERO_HASH,
+            known=(newest,),
+            may_pack=True,
+            within=MAX_NEAR,
+            may_refer=True,
+            after=self._step(newest),
+        )
         try:
             async with asyncio.timeout(2 * UPSTREAM_S):
-                found = await self._take(peer, request, False, True)
-            await self._keep(found, request)
-            await self.fetch(tree.best((newest, *found.ids[:1])), ())
+                branch = await self._download(peer, request, is_vouched=False, is_upstream=True)
+            await self._keep(branch, request)
+            await self.fetch(tree.best((newest, *branch.ids[:1])), ())
         except (PeerError, TimeoutError) as error:
             self._context.log.debug("a peer sends no newer manifests", peer=peer, why=str(error)[:200])
             self._failed[peer] = self._context.now() + FAILED_S
@@ -116,7 +124,7 @@ class ManifestExchange:
 
     def _newest(self) -> bytes:
         tree = self._versions.tree
-        return tree.best(each for each in (self._followed, self._versions.head_id) if each in tree)
+        return tree.best(manifest_id for manifest_id in (self._followed, self._versions.head_id) if manifest_id in tree)
 
     def _step(self, manifest_id: bytes) -> int:
         return self._versions.tree.link(manifest_id).version.step
@@ -135,11 +143,13 @@ class ManifestExchange:
         """Return the newest manifests here, and ancestors of the head at growing distances."""
         chain = enumerate(self._versions.tree.ancestors(self._versions.head_id))
         spaced = [
-            name for number, name in islice(chain, MAX_MANIFESTS) if not number & (number - 1) or self._stays(name)
+            name
+            for number, name in islice(chain, MAX_MANIFESTS)
+            if not number & (number - 1) or self._is_permanent(name)
         ]
         return tuple(dict.fromkeys([*spaced, *list(self._versions.known)[-8:]]))
 
-    def _stays(self, manifest_id: bytes) -> bool:
+    def _is_permanent(self, manifest_id: bytes) -> bool:
         """Whether every node keeps this manifest."""
         return is_milestone(self._step(manifest_id), self._versions.base.step) or self._context.rosters.goes_on_from(
             manifest_id
@@ -153,13 +163,13 @@ class ManifestExchange:
         for peer in dict.fromkeys([*upstream, *peers]):
             try:
                 near = msgspec.structs.replace(request, known=request.known[:NUM_NEAR], within=MAX_NEAR)
-                found = await self._take(peer, near, is_vouched, peer in upstream)
-                found = found if found.ids else await self._take(peer, request, is_vouched, peer in upstream)
-                if found.num_whole < len(found.ids):
-                    await self.chain_check.confirm(found.ids, found.steps, found.num_whole, peers)
-                    if self._contradicts(found):
-                        found = await self._take_whole(peer, request, is_vouched)
-                await self._keep(found, request)
+                branch = await self._download(peer, near, is_vouched, peer in upstream)
+                branch = branch if branch.ids else await self._download(peer, request, is_vouched, peer in upstream)
+                if branch.num_whole < len(branch.ids):
+                    await self.chain_check.confirm(branch.ids, branch.steps, branch.num_whole, peers)
+                    if self._contradicts(branch):
+                        branch = await self._download_gapless(peer, request, is_vouched)
+                await self._keep(branch, request)
                 if done():
                     return
             except PeerError as error:
@@ -170,7 +180,7 @@ class ManifestExchange:
         raise failure
 
     def _contradicts(self, branch: Branch) -> bool:
-        """Whether the branch has another version at a step where our chain has a peer's version that counts."""
+        """Whether the branch conflicts with a valid version on our chain that another peer made."""
         tree = self._versions.tree
         theirs = dict(zip(branch.steps, branch.ids, strict=True))
         return any(
@@ -180,10 +190,10 @@ class ManifestExchange:
             for link in tree.chain(self._versions.head_id)
         )
 
-    async def _take_whole(self, peer: str, request: ManifestsRequest, is_vouched: bool) -> Branch:
+    async def _download_gapless(self, peer: str, request: ManifestsRequest, is_vouched: bool) -> Branch:
         """Return a branch without gaps, and tell the user when the peer has none."""
         try:
-            return await self._take(peer, msgspec.structs.replace(request, may_skip=False), is_vouched, False)
+            return await self._download(peer, msgspec.structs.replace(request, may_skip=False), is_vouched, False)
         except Unreachable:
             text = "peers follow other versions than those that this node verified, and can't show all of theirs"
             fix = (
@@ -205,16 +215,16 @@ class ManifestExchange:
             if request.version is None:
                 self._versions.follows(self._followed, signed.id)
 
-    async def _take(self, peer: str, request: ManifestsRequest, is_vouched: bool, is_upstream: bool) -> Branch:
+    async def _download(self, peer: str, request: ManifestsRequest, is_vouched: bool, is_upstream: bool) -> Branch:
         """Return the manifests of `peer`, back to one whose parent is known here, or to its oldest one.
 
         They stay encoded, since a decoded manifest takes four times the memory, and they may be false.
         """
-        left = MAX_BRANCH_BYTES
+        remaining_bytes = MAX_BRANCH_BYTES
         deadline = self._context.now() + MANIFESTS_S
         parent_id = codec.ZERO_HASH
         step = 0
-        found = list[bytes]()
+        manifests = list[bytes]()
         ids = list[bytes]()
         steps = list[int]()
         num_whole = 0
@@ -222,45 +232,55 @@ class ManifestExchange:
         rosters = self._context.rosters
         is_past = False  # whether the founder's roster goes on from a later version
         while True:
-            num_before = len(found)
-            is_cut = False
-            async for data in self._stream(peer, request, item_s, left):
+            num_before = len(manifests)
+            is_truncated = False
+            async for data in self._stream(peer, request, item_s, remaining_bytes):
                 if data is None:
-                    is_cut = True
+                    is_truncated = True
                     continue
                 deadline += len(data) / MIN_BYTES_PER_S
                 if self._context.now() > deadline:
                     raise Unreachable("sends its manifests too slowly", peer=peer)
-                item = decompressed(data, found[-1] if len(found) > num_before else self._common(request))
+                item = decompressed(
+                    data, manifests[-1] if len(manifests) > num_before else self._shared_dictionary(request)
+                )
                 signed = self._verified(item)
                 version = signed.record.version
                 is_past = is_past or rosters.goes_on_from(signed.id)
-                if found and parent_id != signed.id:
-                    stays = is_milestone(version.step, self._versions.base.step) or rosters.goes_on_from(signed.id)
-                    if not (request.may_skip and stays and milestone_before(step) <= version.step < step):
+                if manifests and parent_id != signed.id:
+                    is_permanent = is_milestone(version.step, self._versions.base.step) or rosters.goes_on_from(
+                        signed.id
+                    )
+                    if not (request.may_skip and is_permanent and milestone_before(step) <= version.step < step):
                         raise BadRecord("sent a manifest that is not the parent of the one before", peer=peer)
-                    num_whole = num_whole or len(found)
-                if found and version.step >= step:
+                    num_whole = num_whole or len(manifests)
+                if manifests and version.step >= step:
                     raise BadRecord("sent a manifest that is not older than the one before", peer=peer)
-                if not found and request.version is None and not request.after and request.head != signed.id:
+                if not manifests and request.version is None and not request.after and request.head != signed.id:
                     raise BadRecord("sent a manifest that was not requested", peer=peer)
                 self._versions.check(signed.record)
                 if not is_past:
-                    rosters.check_version(signed.record, is_vouched or bool(found))
-                found.append(item)
+                    rosters.check_version(signed.record, is_vouched or bool(manifests))
+                manifests.append(item)
                 ids.append(signed.id)
                 steps.append(version.step)
-                left = left - len(item)
+                remaining_bytes = remaining_bytes - len(item)
                 parent_id = signed.record.parent_id
                 step = version.step
-                if len(found) - num_before > MAX_MANIFESTS:
+                if len(manifests) - num_before > MAX_MANIFESTS:
                     raise BadRecord("sent more manifests than the limit", peer=peer)
-            if is_cut and (num_whole or len(found) == num_before):
+            if is_truncated and (num_whole or len(manifests) == num_before):
                 raise Truncated("the connection broke during manifests", peer=peer)
-            if (len(found) - num_before < MAX_MANIFESTS and not is_cut) or parent_id in self._versions.tree:
-                return Branch(found, ids, steps, num_whole or len(found))
-            may_skip = request.may_skip and is_cut
-            request = ManifestsRequest(parent_id, request.known, None, may_skip, request.may_pack, 0, request.may_refer)
+            if (len(manifests) - num_before < MAX_MANIFESTS and not is_truncated) or parent_id in self._versions.tree:
+                return Branch(manifests, ids, steps, num_whole or len(manifests))
+            may_skip = request.may_skip and is_truncated
+            request = ManifestsRequest(
+                head=parent_id,
+                known=request.known,
+                may_skip=may_skip,
+                may_pack=request.may_pack,
+                may_refer=request.may_refer,
+            )
 
     async def _stream(
         self, peer: str, request: ManifestsRequest, item_s: float, max_bytes: int
@@ -287,7 +307,7 @@ class ManifestExchange:
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(UPSTREAM_S):
-                while request.version is None and not is_here():  # we may be fetching it: see `follow.upstream`
+                while request.version is None and not is_here():  # we may be fetching it: see `follower.upstream`
                     await self._arrived.wait()
         if request.after and not is_here():
             return
@@ -295,7 +315,7 @@ class ManifestExchange:
         if head is None or head not in tree:
             raise Unreachable("this node does not know that head")
         wanted = self._wanted(head, request)
-        before = self._common(request)
+        before = self._shared_dictionary(request)
         for manifest_id in wanted if len(wanted) <= (request.within or len(wanted)) else ():
             signed = self._versions.signed(manifest_id)
             if signed is None:
@@ -303,7 +323,7 @@ class ManifestExchange:
             yield compressed(signed, before) if request.may_pack else signed
             before = signed if request.may_refer else b""
 
-    def _common(self, request: ManifestsRequest) -> bytes:
+    def _shared_dictionary(self, request: ManifestsRequest) -> bytes:
         """Return a manifest that both sides have, against which the first one is compressed; or b""."""
         return (self._versions.signed(request.known[0]) or b"") if request.after and request.known else b""
 
@@ -311,25 +331,25 @@ class ManifestExchange:
         """Return the manifests to send: all back to a known one, or the newest and milestones where that is far."""
         tree = self._versions.tree
         known = {*request.known}
-        found = list[bytes]()
+        ids = list[bytes]()
         for manifest_id in islice(tree.ancestors(head), MAX_MANIFESTS):
-            is_parent = not found or tree.link(found[-1]).version.step == tree.link(manifest_id).version.step + 1
+            is_parent = not ids or tree.link(ids[-1]).version.step == tree.link(manifest_id).version.step + 1
             if not is_parent and not request.may_skip:
                 raise Unreachable("this node has only the newest versions; update p2prl to join a chain of this length")
             if not is_parent or (manifest_id == codec.ZERO_HASH and request.may_skip):
                 break
             if manifest_id in known or manifest_id == codec.ZERO_HASH:
-                return found
-            found.append(manifest_id)
+                return ids
+            ids.append(manifest_id)
         if not request.may_skip:
-            return found
-        found = []
+            return ids
+        ids = []
         for manifest_id in tree.ancestors(head):
             if manifest_id == codec.ZERO_HASH:
                 break
-            is_new = manifest_id in self._versions.known and len(found) < MAX_MANIFESTS // 2
-            if manifest_id == head or is_new or self._stays(manifest_id):
-                found.append(manifest_id)
+            is_new = manifest_id in self._versions.known and len(ids) < MAX_MANIFESTS // 2
+            if manifest_id == head or is_new or self._is_permanent(manifest_id):
+                ids.append(manifest_id)
             if manifest_id in known:
                 break
-        return found
+        return ids

@@ -1,7 +1,7 @@
 """The files of the base model, which peers pass on as they do versions: its weights, config and tokenizer.
 
-A list is used only when its hash is the recipe's. So no name or size that a peer made up reaches the disk, and
-every piece is checked when it comes. A peer that sends anything else is blamed, and the next one is asked.
+A peer's file list is used only if its hash is the one in the recipe. So no name or size that a peer made up reaches the
+disk, and every piece is verified on arrival. A peer that sends anything else is blamed, and the next one is asked.
 """
 
 import asyncio
@@ -57,8 +57,8 @@ def list_files(folder: Path) -> ModelList:
     """Describe the files of a prepared model. The weights, which `prepare` has just checked, are read only once."""
     weights = _known_weights(folder) or content_of(folder / WEIGHTS_NAME, _KIND, None)
     small = {name: content_of(folder / name, _KIND, None) for name in SMALL_FILES if (folder / name).is_file()}
-    found = {**{name: each for name, each in small.items() if each.content_bytes}, WEIGHTS_NAME: weights}
-    result = ModelList(tuple(ModelFile(name, found[name]) for name in sorted(found)))
+    contents = {**{name: content for name, content in small.items() if content.content_bytes}, WEIGHTS_NAME: weights}
+    result = ModelList(tuple(ModelFile(name, contents[name]) for name in sorted(contents)))
     (folder / LIST_NAME).write_bytes(codec.encode(result))
     return result
 
@@ -82,8 +82,8 @@ def serve_model(
     """Give the list, and the files in `folder`, to peers that know their hash. `more`: other folders with their lists."""
     lists = ((folder, files), *more)
     served.model = {
-        file.content.content_hash: ServedFile(place / file.name, file.content.pieces)
-        for place, listed in lists
+        file.content.content_hash: ServedFile(directory / file.name, file.content.pieces)
+        for directory, listed in lists
         for file in listed.files
     }
     bodies = {listed.hash: codec.encode(listed) for _, listed in lists}
@@ -121,15 +121,15 @@ async def _fetch_list(transport: MeteredTransport, peer: str, name: Hash) -> Mod
     async with closing(transport.stream(peer, METHOD, name, max_bytes=MAX_LIST_BYTES)) as items:
         async for item in items:
             body += item
-    found = codec.decode(bytes(body), ModelList, limit=MAX_LIST_BYTES)
-    if found.hash != name:
+    listing = codec.decode(bytes(body), ModelList, limit=MAX_LIST_BYTES)
+    if listing.hash != name:
         raise BadRecord("served a list of other files than the recipe's model has", peer=peer)
-    names = [file.name for file in found.files]
+    names = [file.name for file in listing.files]
     if WEIGHTS_NAME not in names or names != sorted(set(names)) or not {*names} <= {*SMALL_FILES, WEIGHTS_NAME}:
         raise BadRecord("the recipe's model has files that no model needs", peer=peer)
-    for file in found.files:
+    for file in listing.files:
         check_content(file.content, MAX_CONTENT_BYTES if file.name == WEIGHTS_NAME else MAX_SMALL_BYTES)
-    return found
+    return listing
 
 
 async def fetch_files(

@@ -1,7 +1,8 @@
 """Finds the files that peers may download from us, and detects damaged ones.
 
-A state file is served as an anchor only when it has the same bytes. A damaged file is no longer served, and is
-fetched again. Whole files are read one at a time, whatever peers ask for.
+A local state file (a version's full weights) is served as that version's anchor (its published full weights) only if their
+bytes are identical. A damaged file is no longer served, and is fetched again. Whole files are hashed one at a time,
+whatever peers ask for.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ class ServedFiles:
         self._versions = versions
         self._files = versions.files
         self._anchors: dict[Hash, Hash] = {}  # the content hash of a state's file, by state, once the file was read
-        self._looking = Lock()
+        self._hashing_lock = Lock()
         self.model: Mapping[Hash, ServedFile] = {}  # the base model's files, where the recipe names their hash
         self.lost: set[Hash] = set()  # contents that were damaged here and have not been fetched again
         self.partials = PieceServer(
@@ -59,29 +60,33 @@ class ServedFiles:
         if (state := self._known(content_hash)) is not None:
             return state
         for state in filter(self._files.has_state, self._anchored(content_hash)):
-            self._read(state)
+            self._hash_state(state)
         return self._known(content_hash)
 
     def _known(self, content_hash: Hash) -> Hash | None:
         return next((state for state, name in tuple(self._anchors.items()) if name == content_hash), None)
 
-    def _read(self, state: Hash) -> None:
+    def _hash_state(self, state: Hash) -> None:
         """Hash the file. While another file is read, return at once, so that the peer is told that this one isn't here."""
-        if self._looking.acquire(blocking=False):
+        if self._hashing_lock.acquire(blocking=False):
             try:
                 if state not in self._anchors:
                     self._anchors[state] = name_of_file(self._files.state_path(state))
             except OSError:  # just deleted, or unreadable
                 return
             finally:
-                self._looking.release()
+                self._hashing_lock.release()
 
     def _anchored(self, content_hash: Hash) -> list[Hash]:
         """Return the states whose anchor this content is, according to the manifests."""
         contents = (
             (manifest.version.hash, content) for manifest in self._versions.manifests() for content in manifest.contents
         )
-        return [state for state, each in contents if each.content_hash == content_hash and each.kind == routes.ANCHOR]
+        return [
+            state
+            for state, content in contents
+            if content.content_hash == content_hash and content.kind == routes.ANCHOR
+        ]
 
     def _pieces(self, content_hash: Hash) -> tuple[Hash, ...]:
         if content_hash in self.model:
@@ -102,7 +107,7 @@ class ServedFiles:
 
     def _drop_damaged(self, content_hash: Hash) -> str:
         """Stop serving a file whose contents don't match its name, and return a description of it."""
-        with self._looking:
+        with self._hashing_lock:
             if self._files.has_content(content_hash):
                 if wrong_content(self._files.content_path(content_hash), content_hash):
                     self._files.drop_content(content_hash)

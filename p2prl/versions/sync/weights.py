@@ -1,4 +1,6 @@
-"""Fetch the weights of a version by the cheapest path, rebuild old ones, fetch damaged files again, and delete old files.
+"""Fetch the weights of a version by the cheapest path, rebuild old ones, repair damaged files, and delete old files.
+
+A state is a file with full weights. A content is a downloadable file: a delta, or an anchor (a published state).
 
 A state is used only when its hash is the version's. When a content has the right hash and gives a wrong state, its
 publisher is blamed and the content is never used again. When a path fails, the next cheapest is tried, also after an
@@ -28,7 +30,7 @@ from p2prl.versions.transfer.piece_scheduler import PATIENCE_S
 from p2prl.versions.transfer.transfer import DownloadContext, Options, fetch
 from p2prl.versions.weight_files import WeightStore, wrong_content, wrong_state
 
-MAX_REWRITES = 4  # times that one pass may change all weights, which a small delta can do
+MAX_REWRITES = 4  # limits the work of one pass, in multiples of all weights: even a small delta can change them all
 
 
 class Applier:
@@ -153,7 +155,7 @@ MAX_FETCHES = 4  # contents downloaded at once
 MAX_BAD = 4096
 UNSERVED_S = 60.0  # for which no path uses a content that no peer served
 OLD_S = 1.0  # until a content of an earlier version is given up, when all peers have said that they lack it
-LEG_S = 60.0  # of downloading, after which a node takes up the version that it has reached
+LEG_S = 60.0  # download time after which a node adopts the version that it has reached
 MIN_TIMED_S = 2.0  # a shorter download says little about the connection
 MAX_STATES = 4  # size limit of a path, in states; an honest path is an anchor and at most as many bytes of deltas
 
@@ -166,12 +168,12 @@ class WeightsFetcher:
         self._max_path_bytes = MAX_STATES * versions.max_bytes
         self._bad: OrderedDict[routes.SourceId, None] = OrderedDict()  # sources that gave a wrong result
         self._unserved: dict[Hash, float] = {}  # contents that no peer served lately, and until when they are avoided
-        self._in_work: frozenset[Hash] = frozenset()  # contents that are being downloaded or applied
+        self._in_progress: frozenset[Hash] = frozenset()  # contents that are being downloaded or applied
         self._bytes_per_s = 0.0  # of the last download; 0: it was quick
         self.served = ServedFiles(context, versions)
         base_path = versions.state_path(versions.base)
         self._applier = Applier(versions.files, versions.base, base_path, self._refuse, self.served.made)
-        self._surroundings = DownloadContext(
+        self._download_context = DownloadContext(
             clock=context.clock, blame=context.log.blame, partials=self.served.partials, running=versions.transfers
         )
 
@@ -186,8 +188,8 @@ class WeightsFetcher:
         start = self._versions.base.step
         return routes.cheapest(target, sources, states, contents, without, self._bad.keys(), held.parts, start)
 
-    async def obtain(self, target: Version, holders: Holders, giver: str = "") -> None:
-        """Fetch and build the weights of a version, small files from `giver`. Raises the last PeerError of all paths."""
+    async def obtain(self, target: Version, holders: Holders, first_peer: str = "") -> None:
+        """Fetch and build a version's weights, taking small files from `first_peer`. Raises the last path's PeerError."""
         failures: list[PeerError] = []
         if self._served_path(target) is None:
             self._unserved.clear()  # perhaps it was our network that failed
@@ -199,7 +201,7 @@ class WeightsFetcher:
                 failures.append(Unreachable(f"{what}, more than {MAX_STATES} times the size of a state"))
                 break
             try:
-                await self._walk(path, holders, "" if failures else giver)
+                await self._walk(path, holders, "" if failures else first_peer)
                 return
             except PeerError as error:
                 self._context.measures.not_applied(error.code)
@@ -221,33 +223,33 @@ class WeightsFetcher:
         unserved = frozenset(self._unserved)
         return self.plan(target, unserved | older) or self.plan(target, unserved)
 
-    async def _walk(self, path: routes.Path, holders: Holders, giver: str) -> None:
+    async def _walk(self, path: routes.Path, holders: Holders, first_peer: str) -> None:
         sources = path.sources
         base = path.base
-        self._in_work = frozenset(source.content.content_hash for source in sources)
+        self._in_progress = frozenset(source.content.content_hash for source in sources)
         try:
             with self._versions.reading(*([base] if base else []), *(source.version for source in sources)):
                 began = self._context.now()
-                await self._fetch(sources, holders, giver)
+                await self._fetch(sources, holders, first_peer)
                 took_s = self._context.now() - began
                 self._bytes_per_s = path.num_bytes / took_s if took_s >= MIN_TIMED_S else 0.0
                 with self._versions.applying():
                     await self._build(base, sources)
         finally:
-            for name in self._in_work:  # also files that were completed during a cancellation
+            for name in self._in_progress:  # also files that were completed during a cancellation
                 self._files.found_content(name)
-            self._in_work = frozenset()
+            self._in_progress = frozenset()
 
     async def _build(self, base: Version | None, sources: Sequence[WeightSource]) -> None:
         if sources and base is None:
-            await asyncio.to_thread(self._take_anchor, sources[0])
+            await asyncio.to_thread(self._install_anchor, sources[0])
             base = sources[0].version
             sources = sources[1:]
         if sources:
             assert base is not None, "a path begins at a state or an anchor"
             await self._apply(base, sources)
 
-    async def _fetch(self, sources: Sequence[WeightSource], holders: Holders, giver: str = "") -> None:
+    async def _fetch(self, sources: Sequence[WeightSource], holders: Holders, first_peer: str = "") -> None:
         context = self._context
         gate = asyncio.Semaphore(MAX_FETCHES)
 
@@ -256,14 +258,14 @@ class WeightsFetcher:
             seed = int.from_bytes(blake3(context.me.encode() + name).digest(length=8))  # repeatable in simulations
             try:
                 async with gate:
-                    options = Options(seed, PATIENCE_S if source.version == sources[-1].version else OLD_S, giver)
+                    options = Options(seed, PATIENCE_S if source.version == sources[-1].version else OLD_S, first_peer)
                     await fetch(
                         context.transport,
                         source.content,
                         holders,
                         context.home.blobs,
                         options=options,
-                        node=self._surroundings,
+                        node=self._download_context,
                     )
                 self._files.found_content(name)
             except PeerError:
@@ -272,9 +274,8 @@ class WeightsFetcher:
             finally:
                 self._files.found_part(name)
 
-        wanted = {
-            source.content.content_hash: source for source in sources
-        }  # steps that change nothing share a content
+        # Steps that change nothing share a content.
+        wanted = {source.content.content_hash: source for source in sources}
         missing = [source for name, source in wanted.items() if not self._files.has_content(name)]
         tasks = [asyncio.create_task(fetch_one(source), name=f"fetch {source.version}") for source in missing]
         try:
@@ -307,7 +308,9 @@ class WeightsFetcher:
         """Fetch damaged files again, from holders that have them."""
         for name in tuple(self.served.lost):
             sources = routes.sources_of(self._versions.manifests()).values()
-            source = next((source for each in sources for source in each if source.content.content_hash == name), None)
+            source = next(
+                (source for of_version in sources for source in of_version if source.content.content_hash == name), None
+            )
             try:
                 if source is not None and source.content.kind == routes.ANCHOR:
                     await self.obtain(source.version, holders)
@@ -319,7 +322,7 @@ class WeightsFetcher:
 
     # -- in threads -------------------------------------------------------------------------------------------------
 
-    def _take_anchor(self, source: WeightSource) -> None:
+    def _install_anchor(self, source: WeightSource) -> None:
         """Check an anchor and make it the state file."""
         content = source.content
         path = self._files.content_path(source.content.content_hash)
@@ -332,7 +335,7 @@ class WeightsFetcher:
         if why:
             self._refuse(source, why)
         self._files.add_state(path, source.version.hash)
-        self._files.found_content(content.content_hash)  # gone from there
+        self._files.found_content(content.content_hash)  # unlists it, since the file was moved
         self.served.is_anchor(content.content_hash, source.version.hash)
 
     async def _apply(self, base: Version, sources: Sequence[WeightSource]) -> None:
@@ -349,15 +352,17 @@ class WeightsFetcher:
         self._bad[source.id] = None
         if len(self._bad) > MAX_BAD:
             self._bad.popitem(last=False)
-        if not self._leads_elsewhere(source.content.content_hash):
+        if not self._is_needed_elsewhere(source.content.content_hash):
             self._files.drop_content(source.content.content_hash)
         text = f"the {source.content.kind} of version {source.version} is wrong ({why[:120]})"
         raise BadRecord(text, peer=source.learner)
 
-    def _leads_elsewhere(self, content_hash: Hash) -> bool:
+    def _is_needed_elsewhere(self, content_hash: Hash) -> bool:
         """Whether another version needs this file too. If so, a false manifest must not make us delete it."""
         sources = routes.sources_of(self._versions.manifests()).values()
-        others = (source for each in sources for source in each if source.content.content_hash == content_hash)
+        others = (
+            source for of_version in sources for source in of_version if source.content.content_hash == content_hash
+        )
         is_state = routes.ANCHOR, True  # an anchor that is here already as the state
         return any(
             source.id not in self._bad and (source.content.kind, self._files.has_state(source.version.hash)) != is_state
@@ -393,14 +398,14 @@ class WeightsFetcher:
         floor = versions.head.step - context.recipe.learner.max_age
         beside = [m for m in versions.beside() if m.version.step >= floor]  # one may be the next head
         pins = versions.pins()
-        if (good := pins.preferred) and not versions.has_state(good) and (path := self.plan(good)):
+        if (preferred := pins.preferred) and not versions.has_state(preferred) and (path := self.plan(preferred)):
             wanted = {source.version for source in path.sources}  # its download goes on between new heads
             beside += [manifest for manifest in history if manifest.version in wanted]
         needs = routes.Needs(
             context.recipe.learner.max_age,
             context.config.storage.cache,
             states=frozenset((*versions.in_use, *pins.states)),
-            contents=self._in_work,
+            contents=self._in_progress,
             pulled=versions.uploads.now(context.now()),
             audits=context.recipe.sampling.is_verifiable and context.can_learn,
         )

@@ -1,6 +1,6 @@
 """Move the files of versions between peers, in pieces of 4 MiB.
 
-How a content gets here, in the order of calls:
+How a content (a weight delta, or full weights) is downloaded, in the order of calls:
 
 1. `transfer.fetch` checks what the manifest says of the content, and opens a partial file (`partial.py`) that may hold pieces
    of an earlier attempt.

@@ -1,4 +1,4 @@
-"""The messages that peers exchange about the pieces of a content.
+"""The messages that peers exchange about the pieces of a content: a downloadable file, such as a weight delta.
 
 `have` (a call): HaveRequest -> HaveReply. `weights` (a stream): PieceRequest -> for each requested piece, in any order,
 a PieceHead, then `num_bytes` of the piece in items of at most `item_bytes`.
@@ -16,7 +16,7 @@ PIECES = "weights"
 MAX_PIECES = 2**16  # in one content: 256 GiB
 MAX_REQUESTED = 64  # pieces in one stream
 MAX_NAMED = 16  # peers in one message
-SMALL_BYTES = 128 * 2**10  # of a content that has arrived before a search for its holders would end
+SMALL_BYTES = 128 * 2**10  # a content this small downloads faster than a search for its holders takes
 MIN_ITEM_BYTES = 4 * 2**10  # except for the last item of a piece
 
 

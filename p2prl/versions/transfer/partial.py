@@ -1,4 +1,4 @@
-"""A content that is being downloaded: a sparse file into which only verified pieces are written.
+"""A partly downloaded content (a delta, or full weights): a sparse file into which only verified pieces are written.
 
 A piece is written only when its blake3 hash is the listed one; opening a file hashes again what is in it, so a
 piece that a crash left half-written is downloaded again. No file stays open, and all methods block: call them in threads.
@@ -42,10 +42,10 @@ def left_over(folder: Path) -> list[Path]:
 def part_bytes(folder: Path, content_hash: Hash) -> int:
     """Return how many bytes of a content were downloaded so far, which is the disk space of its sparse file."""
     try:
-        found = part_paths(folder, content_hash)[0].stat()
+        stat = part_paths(folder, content_hash)[0].stat()
     except OSError:
         return 0
-    return min(found.st_size, found.st_blocks * BLOCK_BYTES)
+    return min(stat.st_size, stat.st_blocks * BLOCK_BYTES)
 
 
 def commit(staged: Path, target: Path) -> None:

@@ -1,4 +1,4 @@
-"""Decide which pieces of a content to request from which peer: the rarest first, and late ones from a second peer. Pure.
+"""Decide which pieces of a file to request from which peer: the rarest first, and late ones from a second peer. Pure.
 
 A verified piece is never requested again; a piece is requested from a second (or third) peer only when the
 earlier ones would take much longer. A peer that fails or refuses is left alone for a while, longer each time; a slow one
@@ -26,16 +26,16 @@ STREAMS_PER_PIECE = 3
 REFRESH_S = 0.5  # until a peer that lacks pieces is asked again what it has
 SILENT_S = 1.5  # without a reply or progress, until others are tried
 STALLED_S = 30.0  # without progress, until a stream is given up
-FAILURE_PAUSE_S = 0.5
-MAX_FAILURE_PAUSE_S = 30.0  # doubled with each failure in a row
-REFUSAL_PAUSE_S = 0.2
-MAX_REFUSAL_PAUSE_S = 1.0  # as long as the peer has refused before
-MAX_FAILURES = 3
-MAX_LATE = 2  # failures in a row, or pieces that others delivered first, until a peer counts as slow
-LATE_FACTOR = 1.5
-LATE_S = 0.3  # a piece is late when it needs so much longer than usual
+FAILURE_PAUSE_S = 0.5  # backoff, doubled with each consecutive failure
+MAX_FAILURE_PAUSE_S = 30.0
+REFUSAL_PAUSE_S = 0.2  # the least backoff after a refusal; it grows with how long the peer has been refusing
+MAX_REFUSAL_PAUSE_S = 1.0
+MAX_FAILURES = 3  # consecutive failures until a peer counts as slow
+MAX_LATE = 2  # the same for pieces that other peers delivered first
+LATE_FACTOR = 1.5  # a piece is late if it needs this multiple of the usual time, plus LATE_S
+LATE_S = 0.3
 PAUSE_FACTOR = 3  # a stream that has paused for a time is expected to pause for so many times longer
-PATIENCE_S = 4.0  # without progress from any peer; less than `follow.STANDS_S`, so that another path is tried
+PATIENCE_S = 4.0  # without progress from any peer; below `follower.STALLED_S`, so that another path is tried
 REFUSED_PATIENCE_S = 120.0  # the same while peers refuse, as they may serve us later
 STARVING_S = 60.0  # without a piece
 
@@ -56,6 +56,8 @@ class Stop(msgspec.Struct, frozen=True):
 
 
 class Holder(msgspec.Struct):
+    """A peer that may have pieces, with its failures and backoff."""
+
     peer: str
     have: frozenset[int] = frozenset()
     has_answered: bool = False
@@ -70,12 +72,12 @@ class Holder(msgspec.Struct):
 
 class PieceStream(msgspec.Struct):
     peer: str
-    expected: set[int]  # with the current piece
-    began: float  # the current piece
+    expected: set[int]  # pieces still to come, including the current one
+    began: float  # when the current piece started
     moved: float  # when it last made progress
     current: int | None = None
     num_bytes: int = 0  # of the current piece
-    num_given: int = 0
+    num_delivered: int = 0
     num_refused: int = 0
 
 
@@ -90,11 +92,11 @@ class PieceScheduler:
         self.holders: dict[str, Holder] = {}
         self._streams: dict[int, PieceStream] = {}
         self._num_started = 0
-        self._moved = self._fed = now  # when we last made progress, and got the last piece
+        self._progress_at = self._last_piece_at = now  # when we last made progress, and got the last piece
         self._stops: list[Stop] = []
         self._random = source
         self._speed = 0.0  # bytes a second of a usual stream; 0 while no piece has come
-        self.min_speed = 0.0  # bytes a second: what a slower stream brings is no progress
+        self.min_speed = 0.0  # bytes a second, below which a stream does not count as making progress
         self.patience_s = PATIENCE_S  # once all peers have answered that they have nothing
 
     @property
@@ -130,49 +132,49 @@ class PieceScheduler:
 
     def begins(self, stream: int, index: int, now: float) -> bool:
         """A piece begins; False when it is no longer wanted: close the stream."""
-        found = self._streams[stream]
-        if index not in found.expected or index not in self._missing:
+        state = self._streams[stream]
+        if index not in state.expected or index not in self._missing:
             return False
-        found.current = index
-        found.began = now
-        found.moved = now
-        found.num_bytes = 0
+        state.current = index
+        state.began = now
+        state.moved = now
+        state.num_bytes = 0
         return True
 
     def received(self, stream: int, num_bytes: int, now: float) -> bool:
         """Part of a piece came; False when the stream is too slow: give it up."""
-        found = self._streams[stream]
-        found.num_bytes += num_bytes
-        if found.num_bytes >= self.min_speed * (now - found.began):
-            found.moved = self._moved = now
-        return now - found.moved <= STALLED_S
+        state = self._streams[stream]
+        state.num_bytes += num_bytes
+        if state.num_bytes >= self.min_speed * (now - state.began):
+            state.moved = self._progress_at = now
+        return now - state.moved <= STALLED_S
 
     def refused(self, stream: int, index: int, referrals: Sequence[str]) -> None:
-        found = self._streams[stream]
-        found.expected.discard(index)
-        found.num_refused += 1
+        state = self._streams[stream]
+        state.expected.discard(index)
+        state.num_refused += 1
         self.offer(referrals, referred=True)
 
     def arrived(self, stream: int, now: float) -> None:
         """The current piece is complete and will be verified."""
-        found = self._streams[stream]
-        if found.current in self._missing:  # otherwise another stream was faster
-            self._missing.discard(found.current)
-            self._verifying.add(found.current)
-        found.expected.discard(found.current)
-        if found.num_bytes == PIECE_BYTES:  # the speed of a short piece says little
-            speed = PIECE_BYTES / max(now - found.began, 1e-3)
+        state = self._streams[stream]
+        if state.current in self._missing:  # otherwise another stream was faster
+            self._missing.discard(state.current)
+            self._verifying.add(state.current)
+        state.expected.discard(state.current)
+        if state.num_bytes == PIECE_BYTES:  # the speed of a short piece says little
+            speed = PIECE_BYTES / max(now - state.began, 1e-3)
             self._speed = 0.5 * (self._speed + speed) if self._speed else speed
-        found.current = None
-        found.began = now
-        found.num_bytes = 0
-        found.num_given += 1
+        state.current = None
+        state.began = now
+        state.num_bytes = 0
+        state.num_delivered += 1
 
     def verified(self, peer: str, index: int, now: float) -> None:
         self._verifying.discard(index)
         self._missing.discard(index)
         holder = self.holders[peer]
-        self._fed = now
+        self._last_piece_at = now
         holder.num_failures = 0
         holder.refuses_since = None
         for number, stream in self._streams.items():
@@ -191,11 +193,11 @@ class PieceScheduler:
         self._stops += [Stop(number) for number, stream in self._streams.items() if stream.peer == peer]
 
     def ended(self, stream: int, now: float, *, failed: bool) -> None:
-        found = self._streams.pop(stream)
-        holder = self.holders[found.peer]
+        state = self._streams.pop(stream)
+        holder = self.holders[state.peer]
         if failed:
-            self.failed(found.peer, now)
-        elif found.num_refused and not found.num_given:
+            self.failed(state.peer, now)
+        elif state.num_refused and not state.num_delivered:
             if holder.refuses_since is None:
                 holder.refuses_since = now
             holder.paused_until = now + min(max(REFUSAL_PAUSE_S, now - holder.refuses_since), MAX_REFUSAL_PAUSE_S)
@@ -212,21 +214,23 @@ class PieceScheduler:
         """Whether no peer is of any use, or nothing came for too long."""
         if self._streams or self._verifying:
             return False
-        holders = [each for each in self.holders.values() if not each.is_corrupt]
-        max_failures = MAX_FAILURES if any(each.has_answered for each in holders) else 1
-        if all(each.num_failures >= max_failures and each.asked_at is None for each in holders):
+        holders = [holder for holder in self.holders.values() if not holder.is_corrupt]
+        max_failures = MAX_FAILURES if any(holder.has_answered for holder in holders) else 1
+        if all(holder.num_failures >= max_failures and holder.asked_at is None for holder in holders):
             return True
-        may_serve_later = any(each.refuses_since is not None and not each.num_failures for each in holders)
-        patience_s = self.patience_s if all(each.has_answered and not each.have for each in holders) else PATIENCE_S
-        return now - self._moved > (REFUSED_PATIENCE_S if may_serve_later else patience_s)
+        may_serve_later = any(holder.refuses_since is not None and not holder.num_failures for holder in holders)
+        patience_s = (
+            self.patience_s if all(holder.has_answered and not holder.have for holder in holders) else PATIENCE_S
+        )
+        return now - self._progress_at > (REFUSED_PATIENCE_S if may_serve_later else patience_s)
 
     def decide(self, now: float) -> list[Ask | Start | Stop]:
         stops = self._stops
         self._stops = []
         unrequested = self._missing.difference(*(stream.expected for stream in self._streams.values()))
-        return [*stops, *self._questions(len(unrequested), now), *self._starts(unrequested, now)]
+        return [*stops, *self._peers_to_ask(len(unrequested), now), *self._starts(unrequested, now)]
 
-    def _questions(self, num_unrequested: int, now: float) -> list[Ask]:
+    def _peers_to_ask(self, num_unrequested: int, now: float) -> list[Ask]:
         """Look for two holders of each unrequested piece. More questions would cost too much for a small content."""
         num_silent = sum(now - stream.moved > SILENT_S for stream in self._streams.values())
         num_wanted = min(2 * (num_unrequested + num_silent), NUM_HOLDERS)
@@ -292,7 +296,7 @@ class PieceScheduler:
     def _left_s(self, stream: PieceStream, index: int, now: float) -> float:
         """Estimate the seconds until a stream has delivered a piece; by its pauses while the usual speed is unknown."""
         before = {index} if index == stream.current else stream.expected
-        num_bytes = sum(piece_bytes(self._content.content_bytes, each) for each in before) - stream.num_bytes
+        num_bytes = sum(piece_bytes(self._content.content_bytes, piece) for piece in before) - stream.num_bytes
         by_rate = (now - stream.began) * num_bytes / stream.num_bytes if stream.num_bytes and self._speed else 0.0
         return max(by_rate, PAUSE_FACTOR * (now - stream.moved))
 
@@ -314,7 +318,7 @@ class PieceScheduler:
             or (holder.has_answered and holder.have.isdisjoint(pieces))
             or (holder.refuses_since is not None and holder.refuses_since <= long_ago)
         ]
-        return [*useless, *([self._me] if self._fed <= long_ago else [])][-MAX_NAMED:]
+        return [*useless, *([self._me] if self._last_piece_at <= long_ago else [])][-MAX_NAMED:]
 
     def _is_slow(self, holder: Holder) -> bool:
         return holder.num_late >= MAX_LATE or holder.num_failures >= MAX_FAILURES

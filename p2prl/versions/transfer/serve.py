@@ -1,4 +1,4 @@
-"""Serve the pieces of contents that we have, whole or partly.
+"""Serve the pieces of contents (weight deltas and full weights) that we have, whole or partly.
 
 A piece is hashed again before it is sent, so damaged files are not spread. No file is read on the event loop.
 Each stream has at most one piece in memory.
@@ -38,7 +38,7 @@ from p2prl.versions.transfer.upload_policy import HOLDER, LEARNER, OF_SMALL, Upl
 SOON_S = 1.0  # less than `piece_scheduler.SILENT_S`, after which the peer asks others
 
 
-class Held(NamedTuple):
+class LocalPieces(NamedTuple):
     """The hashes of all pieces of a content, and the pieces that we have."""
 
     pieces: tuple[Hash, ...] = ()
@@ -49,9 +49,9 @@ class Held(NamedTuple):
 class PieceServer:
     """Registers `have` and `weights` with the transport.
 
-    `find` returns the whole file of a content, `expect` the hashes of its pieces as a manifest lists them; neither may
-    block for long. `on_damage` is awaited when a piece is not as listed. Downloads put their files into `partials`. While
-    `spares()`, each piece is given to few peers.
+    `find` returns the whole file of a content, and `expect` the hashes of its pieces as a manifest lists them; neither may
+    block for long. `on_damage` is awaited when a piece does not match its hash. Downloads put their files into `partials`.
+    While `spares()` is true, as on the leader, each piece goes to only a few peers, to spare this node's uplink.
     """
 
     def __init__(
@@ -79,16 +79,16 @@ class PieceServer:
         transport.serve_stream(PIECES, self._serve_pieces)
 
     async def _serve_have(self, peer: str, body: bytes) -> bytes:
-        pieces, have, _ = await self._look_soon(codec.decode(body, HaveRequest).content_hash)
+        pieces, have, _ = await self._wait_for_pieces(codec.decode(body, HaveRequest).content_hash)
         return codec.encode(HaveReply(to_bits(tuple(have), len(pieces))))
 
-    async def _look_soon(self, content_hash: Hash) -> Held:
+    async def _wait_for_pieces(self, content_hash: Hash) -> LocalPieces:
         """Wait a moment for the first piece of a download: a reply without pieces would bring the same question again."""
         partial = self.partials.get(content_hash)
         if partial is not None and not partial.have:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(partial.begun.wait(), SOON_S)
-        return await asyncio.to_thread(self._look, content_hash)
+        return await asyncio.to_thread(self._local_pieces, content_hash)
 
     async def _serve_pieces(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         request = codec.decode(body, PieceRequest)
@@ -96,7 +96,7 @@ class PieceServer:
         policy = self._policy
         now = self._clock.monotonic
         item_bytes = max(MIN_ITEM_BYTES, min(request.item_bytes, self._item_bytes(), MAX_ITEM_BYTES))
-        pieces, have, is_small = await self._look_soon(name)
+        pieces, have, is_small = await self._wait_for_pieces(name)
         if not pieces:
             raise Unreachable("this node does not have that content")
         if max(request.indexes) >= len(pieces):
@@ -125,14 +125,14 @@ class PieceServer:
 
     # -- blocking ---------------------------------------------------------------------------------------------------
 
-    def _look(self, content_hash: Hash) -> Held:
+    def _local_pieces(self, content_hash: Hash) -> LocalPieces:
         partial = self.partials.get(content_hash)  # first, as the download may end in between
         if (path := self._find(content_hash)) is not None:
             pieces = self._expect(content_hash)
-            return Held(pieces, range(len(pieces)), _is_small(path))
+            return LocalPieces(pieces, range(len(pieces)), _is_small(path))
         if partial is None:
-            return Held()
-        return Held(partial.content.pieces, partial.have, partial.content.content_bytes <= SMALL_BYTES)
+            return LocalPieces()
+        return LocalPieces(partial.content.pieces, partial.have, partial.content.content_bytes <= SMALL_BYTES)
 
     def _read(self, content_hash: Hash, index: int) -> tuple[bytes, Hash]:
         """Return a piece and its hash. Raises Unreachable."""

@@ -1,4 +1,4 @@
-"""Download a content from many peers at once, verify each piece, and continue after a restart.
+"""Download a content (a weight file) from many peers at once, verify each piece, and resume after a restart.
 
 There is one download of a content at a time. Verified pieces survive every end of a download (an error, a cancellation, kill
 -9). Each stream must make progress, and no limit applies to the whole. At most one piece a stream and MAX_CHECKED more are in
@@ -43,10 +43,10 @@ MAX_CHECKED = 8  # pieces of one download that wait for the disk
 MAX_CORRUPT = 4096
 MIN_SPEED = 2000  # bytes a second for all streams together; or a third of our cap, if that is less
 FIRST_ITEM_BYTES = 32 * 2**10
-ITEM_S = 0.1  # that an item should take: only whole items show progress, and small ones cost time
+ITEM_S = 0.1  # target time for one chunk of a stream: only whole chunks show progress, and small ones add overhead
 ASK_S = 5.0
 TICK_S = 0.2  # between two decisions
-OFFER_S = 1.0  # between two looks at the list of holders
+OFFER_S = 1.0  # between two refreshes of the list of holders
 RATE_S = 2.0  # over which the shown rate is measured
 Holders = Callable[[], Sequence[str]]
 
@@ -64,7 +64,8 @@ class Progress(msgspec.Struct):
 class Options(msgspec.Struct, frozen=True):
     seed: int | None = None  # makes random choices repeatable
     patience_s: float = PATIENCE_S  # once all peers have said that they lack the content
-    giver: str = ""  # probably has it: a small content is requested there at once, and others are asked if that fails
+    # A peer that probably has the content. A small one is requested from it at once, and from others if that fails.
+    first_peer: str = ""
 
 
 class DownloadContext(msgspec.Struct):
@@ -140,15 +141,15 @@ class _Download:
         self._last_error: PeerError = Unreachable("no peer serves this content")
         self._offer_at = self._measured_at = now
         self._num_received = 0  # bytes since `_measured_at`
-        if options.giver and partial.content.content_bytes <= SMALL_BYTES and not self._scheduler.holders:
-            self._scheduler.offer([options.giver])
-            self._scheduler.answered(options.giver, frozenset({0}), now)
+        if options.first_peer and partial.content.content_bytes <= SMALL_BYTES and not self._scheduler.holders:
+            self._scheduler.offer([options.first_peer])
+            self._scheduler.answered(options.first_peer, frozenset({0}), now)
             self._offer_at += OFFER_S
 
     async def run(self) -> None:
         try:
             while not self._scheduler.is_done:
-                self._look_around()
+                self._refresh()
                 for action in self._scheduler.decide(self._now()):
                     self._do(action)
                 if self._scheduler.is_hopeless(self._now()):
@@ -165,7 +166,7 @@ class _Download:
     def _now(self) -> float:
         return self._node.clock.monotonic()
 
-    def _look_around(self) -> None:
+    def _refresh(self) -> None:
         """Offer the current holders to the scheduler, and measure our rate."""
         now = self._now()
         progress = self._progress
@@ -228,13 +229,12 @@ class _Download:
             self._last_error = error
             failed = True
         finally:
-            if (
-                self._scheduler.silent_s(start.stream, self._now()) > SILENT_S
-            ):  # perhaps its items were too large for the connection
+            # A silent stream's items may have been too large for the connection.
+            if self._scheduler.silent_s(start.stream, self._now()) > SILENT_S:
                 self._node.item_bytes = max(MIN_ITEM_BYTES, min(self._node.item_bytes // 4, FIRST_ITEM_BYTES))
             del self._streams[start.stream]
             self._scheduler.ended(start.stream, self._now(), failed=failed)
-            if len(self._scheduler.holders) == 1:  # the giver may have failed
+            if len(self._scheduler.holders) == 1:  # the first_peer may have failed
                 self._offer_at = self._now()
 
     async def _read_pieces(self, start: Start) -> None:
@@ -268,7 +268,7 @@ class _Download:
             if not item:
                 raise Truncated(f"a stream ended within piece {head.index}", peer=start.peer)
             if filled + len(item) > head.num_bytes:
-                raise self._broken(start.peer, f"more than piece {head.index} came")
+                raise self._protocol_error(start.peer, f"more than piece {head.index} came")
             buffer[filled : filled + len(item)] = item
             filled += len(item)
             self._num_received += len(item)
@@ -282,14 +282,14 @@ class _Download:
         try:
             head = codec.decode(item, PieceHead, limit=MAX_HEAD_BYTES)
         except PeerError as error:
-            raise self._broken(start.peer, str(error)) from None
+            raise self._protocol_error(start.peer, str(error)) from None
         if head.index not in start.indexes:
-            raise self._broken(start.peer, f"piece {head.index} was not requested")
+            raise self._protocol_error(start.peer, f"piece {head.index} was not requested")
         if head.num_bytes not in (0, piece_bytes(self._content.content_bytes, head.index)):
-            raise self._broken(start.peer, f"piece {head.index} does not have {head.num_bytes} bytes")
+            raise self._protocol_error(start.peer, f"piece {head.index} does not have {head.num_bytes} bytes")
         return head
 
-    def _broken(self, peer: str, why: str) -> PeerError:
+    def _protocol_error(self, peer: str, why: str) -> PeerError:
         error = BadRecord(f"a stream of pieces breaks its rules: {why}", peer=peer)
         self._node.blame(error)
         return error

@@ -45,8 +45,8 @@ class Upload(msgspec.Struct, eq=False):
     peer: str
     content: Hash
     began: float  # -inf when the peer got the piece from us before
-    moved: float
-    given_at: float | None = None
+    moved: float  # time of the last progress
+    given_at: float | None = None  # when the last byte was sent
 
     def is_running(self, rules: UploadRules, now: float) -> bool:
         return self.given_at is None and now - self.moved <= rules.stalled_s and now - self.began <= rules.slow_s
@@ -76,7 +76,8 @@ class UploadPolicy:
         others = [upload for upload in self._uploads.get((content, index), {}).values() if upload.peer != peer]
         running = list(self._running)
         if not self._is_new(peer):
-            others, running = ([each for each in some if not self._is_new(each.peer)] for some in (others, running))
+            others = [upload for upload in others if not self._is_new(upload.peer)]
+            running = [upload for upload in running if not self._is_new(upload.peer)]
         copies = tuple(upload.peer for upload in others if upload.is_copy(rules, without, now))
         busy = {upload.peer for upload in running if upload.content == content and upload.is_running(rules, now)}
         if (

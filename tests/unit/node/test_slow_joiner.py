@@ -48,8 +48,8 @@ async def grow(swarm: Swarm) -> None:
     """One version; what the learner does not need any more goes."""
     step = len(swarm.manifests) + 1
     swarm.grow(1, anchors=[step] if step % ANCHOR_EVERY == 1 else [])
-    swarm.learner.follower._tidied = b""
-    await swarm.learner.follower._tidy()
+    swarm.learner.follower._collected_head = b""
+    await swarm.learner.follower._collect_garbage()
 
 
 async def until_it_follows(swarm: Swarm, joiner: Node, each: Callable[[], None] = lambda: None) -> int:

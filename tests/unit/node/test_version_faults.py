@@ -184,10 +184,10 @@ async def test_what_can_not_be_dropped_keeps_nobody_from_the_next_head(
     node = await newcomer(swarm)
     with monkeypatch.context() as patch:
         patch.setattr(node.versions.files, "drop_parts", refuse)
-        await node.follower._tidy()
+        await node.follower._collect_garbage()
     assert node.context.log.notices["weights_kept"].message == "can't drop weights"
-    node.follower._tidied = b""
-    await node.follower._tidy()
+    node.follower._collected_head = b""
+    await node.follower._collect_garbage()
     assert "weights_kept" not in node.context.log.notices
 
 

@@ -36,7 +36,7 @@ async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "")
         ]
         versions.publish(report, groups, (vote,))
         if has_files:
-            await node.follower._tidy()
+            await node.follower._collect_garbage()
         elif step % PRUNE_EVERY == 0:
             await node.follower.history.thin()
 

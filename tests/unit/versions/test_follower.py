@@ -43,8 +43,8 @@ async def follow(node: Node, until: bytes) -> None:
 
 async def test_a_head_that_stands_still_gives_way_to_other_news(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds for the leader's own head too, whose content may never come."""
-    monkeypatch.setattr(follow_room, "STANDS_S", 0.3)
-    monkeypatch.setattr(follow_room, "LOOK_S", 0.05)
+    monkeypatch.setattr(follow_room, "STALLED_S", 0.3)
+    monkeypatch.setattr(follow_room, "POLL_S", 0.05)
     swarm.grow(3)
     node = swarm.node(1)
     silent = swarm.network.transport(factories.identity(9).peer_id)
@@ -67,8 +67,8 @@ async def test_a_head_that_stands_still_gives_way_to_other_news(swarm: Swarm, mo
 
 async def test_reading_what_came_before_is_no_standstill(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     """Half of a large version takes long to hash again: cut short each time, it would never come."""
-    monkeypatch.setattr(follow_room, "STANDS_S", 0.2)
-    monkeypatch.setattr(follow_room, "LOOK_S", 0.05)
+    monkeypatch.setattr(follow_room, "STALLED_S", 0.2)
+    monkeypatch.setattr(follow_room, "POLL_S", 0.05)
     swarm.grow(2)
     node = await swarm.newcomer(1)
     real, opened = Partial.open, []
@@ -96,7 +96,7 @@ async def test_a_newcomer_takes_manifests_and_weights_and_tidies_up(swarm: Swarm
     await follow(node, swarm.manifests[-1][0])
     assert holds(swarm, node, 20)
     assert saved_head(swarm, node) == swarm.manifests[-1][0]
-    await node.follower._tidy()
+    await node.follower._collect_garbage()
     assert node.steps() == [20]
 
 
@@ -116,7 +116,7 @@ def test_a_disk_that_fills_while_a_head_comes_stops_it_until_there_is_room(memor
         await asyncio.sleep(2.0)
         assert node.versions.transfers
         node.context.pause.disk_full = True
-        await asyncio.sleep(2 * follow_room.LOOK_S)
+        await asyncio.sleep(2 * follow_room.POLL_S)
         assert not node.versions.transfers
         serves = True
         await asyncio.sleep(60.0)

@@ -108,7 +108,7 @@ def test_a_chain_that_hides_a_milestone_is_refused(memory_path: Path, monkeypatc
         await swarm.connect(node)
         await lengthen(liar, LENGTH)
         link, shown = liar.versions.tree.link, {*MILESTONES} - {4}
-        monkeypatch.setattr(liar.follower.manifests, "_stays", lambda name: link(name).version.step in shown)
+        monkeypatch.setattr(liar.follower.manifests, "_is_permanent", lambda name: link(name).version.step in shown)
         with pytest.raises(BadRecord):
             await node.follower.manifests.fetch(liar.versions.head_id, (liar.context.me,))
         swarm.close()

@@ -270,7 +270,7 @@ async def test_a_node_that_starts_makes_its_newest_version_again_of_what_is_here
     again = swarm.node(1)
     assert again.versions.head == swarm.version(1)
     assert "weights_corrupt" in again.context.log.notices
-    await again.follower._remake()
+    await again.follower._rebuild_best()
     assert again.versions.head == swarm.version(3) and holds(swarm, again, 3)
 
 

@@ -18,14 +18,14 @@ def any_words(num: int, seed: int = 0) -> np.ndarray:
 @pytest.mark.parametrize("is_fp16", [False, True])
 def test_each_word_has_its_own_rank_ordered_by_class(num: int, is_fp16: bool) -> None:
     classes = Classes(any_words(num), is_fp16, Scratch())
-    places = np.arange(num)
-    ranks = classes.ranks(places)
+    positions = np.arange(num)
+    ranks = classes.ranks(positions)
     assert len(np.unique(ranks)) == num
-    assert (classes.places(ranks) == places).all()
-    in_order = classes.of(classes.places(np.sort(ranks)))
+    assert (classes.positions(ranks) == positions).all()
+    in_order = classes.of(classes.positions(np.sort(ranks)))
     assert (np.diff(in_order.astype(int)) >= 0).all()
     for number in range(NUM_CLASSES):
-        of_class = classes.of(places) == number
+        of_class = classes.of(positions) == number
         assert (ranks[of_class] >= classes.first_ranks[number]).all()
         assert (ranks[of_class] < classes.first_ranks[number + 1]).all()
         assert (np.diff(ranks[of_class]) == 1).all(), "within a class, ranks count up"
@@ -47,7 +47,7 @@ def test_a_rank_that_no_word_has_is_refused(num: int, ranks: list[int]) -> None:
     classes = Classes(weights(num, seed=num), False, Scratch())
     own = set(classes.ranks(np.arange(num)).tolist())
     if set(ranks) <= own:
-        assert set(classes.ranks(classes.places(np.array(ranks, np.int64))).tolist()) == set(ranks)
+        assert set(classes.ranks(classes.positions(np.array(ranks, np.int64))).tolist()) == set(ranks)
         return
     with pytest.raises(BadRecord):
-        classes.places(np.array(ranks, np.int64))
+        classes.positions(np.array(ranks, np.int64))

@@ -261,7 +261,8 @@ def test_a_small_content_comes_from_its_giver_without_a_question(memory_path: Pa
         holder, giver, *others = swarm.nodes
         content = holder.hold(data_of(SMALL_BYTES))
         await asyncio.gather(
-            giver.fetch(content, giver=holder.peer), *(node.fetch(content, giver=giver.peer) for node in others)
+            giver.fetch(content, first_peer=holder.peer),
+            *(node.fetch(content, first_peer=giver.peer) for node in others),
         )
         assert [dict(node.inner.num_calls) for node in others] == [{PIECES: 1}] * 8
 
@@ -282,7 +283,7 @@ def test_others_are_asked_when_the_giver_fails(memory_path: Path, fault: str, ma
         if fault == "is silent":
             swarm.network.partition([giver.peer], [fetcher.peer])
         began = now()
-        assert (await fetcher.fetch(content, giver=giver.peer)).read_bytes() == data
+        assert (await fetcher.fetch(content, first_peer=giver.peer)).read_bytes() == data
         assert now() - began < max_s
 
     virtual(program)
