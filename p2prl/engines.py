@@ -16,7 +16,7 @@ ENTRY_POINT_GROUP = "p2prl.engines"
 AUTO = "auto"
 GIB = 2**30
 PRECISIONS = {"float32": 4.0, "bfloat16": 2.0, "int8": 1.0625, "nf4": 0.5625}  # bytes of a weight in a layer
-WIDE = ("float32", "bfloat16")  # all else is widened to bfloat16 for each product
+WIDE = ("float32", "bfloat16")  # unquantised precisions; the others are dequantised to bfloat16 for each matmul
 
 
 class Needs(msgspec.Struct, frozen=True):
@@ -47,8 +47,8 @@ class EngineKind(msgspec.Struct, frozen=True, kw_only=True):
     package: str = ""  # the package that must be installed
     install: str = ""  # how to install the package
     runs_builtin: bool = True  # the built-in policy, which is no Hugging Face folder
-    copies_shared: bool = False  # stores embeddings twice that are also the output head
-    splits: bool = False  # a model over several GPUs
+    copies_shared: bool = False  # stores tied input and output embeddings twice
+    splits: bool = False  # can split a model over several GPUs
     precisions: tuple[str, ...] = WIDE
     takes_numbers: bool = False  # it samples by `messages.Generate.numbers`, as verifiable sampling requires
     needs_native_dtype: bool = False  # it refuses a dtype that the GPU only emulates
@@ -87,7 +87,7 @@ def names() -> tuple[str, ...]:
 
 def installed() -> frozenset[str]:
     return frozenset(names()) - {
-        each.name for each in BUILT_IN.values() if each.package and not find_spec(each.package)
+        kind.name for kind in BUILT_IN.values() if kind.package and not find_spec(kind.package)
     }
 
 
@@ -113,6 +113,7 @@ def precision_of(engine: str) -> str:
 
 
 def without_numbers(kind: EngineKind) -> str:
+    """Return the error message for an engine that can't sample with seeded random numbers."""
     return f"{kind.name} lacks the verifiable sampling that this recipe requires; set rollout.engine = transformers"
 
 

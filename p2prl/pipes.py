@@ -36,7 +36,7 @@ class BlockingPipe(Generic[T]):
 
     @classmethod
     def inherited(cls, fd: int, kind: Any) -> "BlockingPipe[T]":
-        """Open a child's end. From now on the child goes on when its daemon dies, even if `node/throttle.py` stopped it."""
+        """Open a child's end. The child gets SIGCONT when its daemon dies, in case `node/throttle.py` had suspended it."""
         if sys.platform.startswith("linux"):
             ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGCONT)
         return cls(socket.socket(fileno=fd), kind)

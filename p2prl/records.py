@@ -26,7 +26,7 @@ NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and w
 
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
 PeerId = Annotated[str, Meta(min_length=46, max_length=64, pattern=r"^[1-9A-HJ-NP-Za-km-z]+$")]
-Tag = Annotated[bytes, Meta(min_length=8, max_length=8)]  # stands for a peer, see `credit.tag_of`
+Tag = Annotated[bytes, Meta(min_length=8, max_length=8)]  # a short hash of a peer id or a prefix of a group id
 Address = Annotated[str, Meta(max_length=512)]
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 Token = Annotated[int, Meta(ge=0, lt=2**31)]
@@ -54,7 +54,7 @@ class Version(Wire, frozen=True, order=True):
 
 
 class Content(Wire, frozen=True):
-    """A file that gives a version. Any peer that holds the file serves it in pieces.
+    """A downloadable file from which a version's weights can be built. Any peer that has it serves it in pieces.
 
     `kind`: "anchor" for the whole state file, "delta" for the changes since the version `base`. `pieces`: the blake3 of each
     PIECE_BYTES. `content_hash` names the file: it is the blake3 of `content_bytes` and `pieces`.
@@ -83,14 +83,14 @@ class PartReceipt(Wire, frozen=True):
 class Manifest(Wire, frozen=True):
     """Describes a published version. Made and signed by the leader, read by every node.
 
-    Each of `contents` gives the version. The first one starts from `parent`, or is an anchor where a delta would not be
-    smaller. `num_groups` counts along the chain. `group_rewards[i]` is the mean reward of `group_ids[i]`, and `makers[i]`
-    the tag of its worker (`credit.tag_of`). The first manifest of a term carries its `votes` (signed `Vote`s). The base
-    model has no manifest: the `parent_id` of step 1 is 32 zero bytes. Without `parts`, `learner` computed the gradient
-    alone. `rho_on`: the effective sample size that the completions would have if fresh; `fresh_ess`: what is known of it, by
-    engines' precision.
+    Any one of `contents` yields the version's weights. The first is the delta from `parent`, or an anchor (the full
+    weights) where a delta would not be smaller. `num_groups` is cumulative along the chain. `group_rewards[i]` is the mean
+    reward of `group_ids[i]`, and `makers[i]` the tag of its worker (`tag_of`). The first manifest of a term carries its
+    `votes` (signed `Vote`s). The base model has no manifest: the `parent_id` of step 1 is 32 zero bytes. Without `parts`,
+    `learner` computed the gradient alone. `rho_on` is the effective sample size ratio that the batch would have if it were
+    on-policy, and `fresh_ess` has the statistics behind that estimate, by engine precision.
 
-    Where screening gave a group its place, `group_rewards[i]` is that of the group which it displaced. So their mean stays an
+    If screening put a group into the batch, `group_rewards[i]` is that of the group it displaced, so their mean stays an
     unbiased estimate of the policy's reward.
     """
 
@@ -112,7 +112,8 @@ class Manifest(Wire, frozen=True):
     parts: Annotated[tuple[PartReceipt, ...], Meta(max_length=1024)] = ()  # partial gradients
     fresh_ess: Annotated[dict[Name, FreshEss], Meta(max_length=8)] = {}
     difficulty: Annotated[bytes, Meta(max_length=MAX_DIFFICULTY_BYTES)] = b""  # see `groups.difficulty`
-    strikes: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_STRIKES)] = ()  # a member for each false gradient
+    # A committee member's id for each of its partial gradients that failed a check.
+    strikes: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_STRIKES)] = ()
     screened_out: Annotated[tuple[Tag, ...], Meta(max_length=MAX_SCREENED_OUT)] = ()  # prefixes of group ids
 
 
@@ -171,7 +172,7 @@ class Group(Wire, frozen=True):
     """One node's completions for one prompt, signed by their worker. Learners train on groups.
 
     All completions start under `versions[0]` with the same sampling parameters. `counter` rises by 1 with each group of the
-    worker, and the lottery gives the prompt index for (worker, versions[0], counter). The id is `codec.SignedRecord.id`.
+    worker, and a hash of (worker, versions[0], counter) determines the prompt index. The id is `codec.SignedRecord.id`.
     """
 
     maker: PeerId  # the worker that generated the rollouts
@@ -189,7 +190,7 @@ class Group(Wire, frozen=True):
 
     @property
     def has_advantage(self) -> bool:
-        return len({each.reward for each in self.trajectories}) > 1
+        return len({trajectory.reward for trajectory in self.trajectories}) > 1
 
     teaches = has_advantage  # its released name
 
@@ -220,7 +221,7 @@ class GroupHeader(Wire, frozen=True):
 
 
 class Announcement(Wire, frozen=True):
-    """Announces one worker's new groups to the leader and the standby. They pull those that don't come along."""
+    """Announces one worker's new groups to the leader and the standby, which pull the bodies that are not attached."""
 
     maker: PeerId  # the worker that generated the rollouts
     headers: Annotated[tuple[GroupHeader, ...], Meta(min_length=1, max_length=8)]
@@ -248,7 +249,7 @@ class Lease(Wire, frozen=True):
     new_allowance: Count = 0  # that of a new worker
     num_nodes: Count = 0
     members: Annotated[tuple[Tag, ...], Meta(max_length=32)] = ()  # of the leader's committee
-    signed_at: Count = 0  # unix seconds by the leader's clock, which shows a replay; 0: not told
+    signed_at: Count = 0  # unix seconds by the leader's clock, which exposes replays; 0: not set
 
 
 class RosterLearner(Wire, frozen=True):
@@ -261,8 +262,8 @@ class RosterLearner(Wire, frozen=True):
 class Roster(Wire, frozen=True):
     """Names the learners of a swarm. Signed by the founder that the recipe names; the highest number counts.
 
-    The swarm goes on from the version whose manifest is `go_on_from` (32 zero bytes: version 0). A later version counts when
-    its learner is in this roster, expired or not, and made it under roster `since` or a newer one.
+    Training resumes from the version whose manifest is `go_on_from` (32 zero bytes: version 0). A later version is valid if
+    its learner is in this roster, expired or not, and made it under roster number `since` or a newer one.
     """
 
     number: Annotated[int, Meta(ge=1, le=2**53)]
@@ -272,7 +273,7 @@ class Roster(Wire, frozen=True):
 
 
 class Successor(Wire, frozen=True):
-    """Continues a swarm under another recipe. Signed for the parent swarm by its founder, or among friends by any member.
+    """Continues a swarm under another recipe. Signed by the parent swarm's founder, or by any member if it has none.
 
     `parent` and `recipe` are the two recipes' texts, and `roster` is the successor's first roster, signed. `curves` has the
     training curves up to the successor's first version, each with one value for each of `steps`: members that were not
@@ -331,7 +332,7 @@ class PeerInfo(Wire, frozen=True):
     name: Name
     role: Annotated[str, Meta(max_length=16)]
     addresses: Annotated[tuple[Address, ...], Meta(max_length=16)]
-    held: Version
+    held: Version  # the node's head: the newest version whose weights it has
     can_learn: bool
     accelerator_bytes: Count  # memory of the best accelerator, 0 without one
     software: Name

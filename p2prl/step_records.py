@@ -34,7 +34,8 @@ class StepInput(msgspec.Struct, frozen=True):
     """The data of one optimiser step. `ages[g][v]` is the staleness of `groups[g].versions[v]`, in versions before `parent`.
 
     Without `parts` the trainer computes the gradient of all groups itself; with them, they cover the groups in their order.
-    The trainer writes a delta from each of `bases`, the parent first, and an anchor if `anchor` or no delta pays.
+    The trainer writes a delta from each of `bases`, the parent first. It also publishes the full weights (an anchor) if
+    `anchor` is set or a delta would not be smaller.
     """
 
     groups: tuple[Group, ...]
@@ -42,13 +43,13 @@ class StepInput(msgspec.Struct, frozen=True):
     ages: tuple[tuple[Count, ...], ...]
     parent: Version
     term: Count
-    rho_on: float  # 0.0: to be measured
+    rho_on: float  # effective sample size ratio of on-policy data; 0.0: to be measured
     fresh: tuple[Group, ...] = ()  # more fresh groups, only to measure rho_on
     bases: tuple[DeltaBase, ...] = ()
     anchor: bool = False
     parts: tuple[PartFile, ...] = ()  # partial gradients
-    fresh_ess: dict[str, FreshEss] = {}  # as the parent has it
-    chances: dict[Hash, float] = {}  # of each group's prompt to be sampled, relative to a uniform lottery
+    fresh_ess: dict[str, FreshEss] = {}  # the parent's statistics for rho_on, by engine precision
+    chances: dict[Hash, float] = {}  # sampling probability of each group's prompt, relative to uniform
     reward_range: tuple[float, float] = UNIT_RANGE  # the objective sees these rewards as 0 and 1
 
 

@@ -1,5 +1,7 @@
 """Decoupled PPO: a proximal policy between sampler and learner, approximated (a3po) or recomputed (decoupled_ppo).
 
+p and q are a token's log-probs under the trained and the behaviour policy, age is its staleness, and sg stops gradients.
+
 Notation, a token: d = max(age, 1); log prox = sg(q / d + (1 - 1/d) p); r = exp(p - log prox);
 w = sg(exp(log prox - q)); w r = exp(p - q) always; A = R - mean of the prompt group, the same on every
 token; N tokens before any is dropped.

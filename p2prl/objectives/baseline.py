@@ -1,4 +1,4 @@
-"""The place and name that VCPO's baseline had in 0.1.0."""
+"""The import path and name that VCPO's baseline had in 0.1.0."""
 
 from p2prl.objectives.vcpo import min_variance_advantage
 

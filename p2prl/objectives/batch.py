@@ -1,5 +1,7 @@
 """The completions that an objective sees, as padded tensors.
 
+In formulas, p and q are a token's log-probs under the trained policy and the behaviour policy.
+
 Invariants: a completion without a usable token (none sampled, a log-prob or reward that is not finite) is dropped before
 anything is counted; padding has no influence; losses and gradients of the micro-batches that `split` returns sum to those of
 the whole batch.
@@ -32,7 +34,7 @@ class Batch:
     mask: Tensor  # bool [B, T], the tokens that the policy itself sampled
     behavior_logp: Tensor  # float [B, T], as recorded when they were sampled
     reward: Tensor  # float [B]
-    age: Tensor  # long [B, T], versions
+    age: Tensor  # long [B, T], staleness in versions
     score_norm: Tensor | None = None  # float [B], norm of the gradient of the completion's summed log-prob
     prox_logp: Tensor | None = None  # float [B, T], under the proximal policy
     log_expectation: Tensor = _PREPARED  # float [B], GEPO's log E of the completion's group
@@ -48,7 +50,7 @@ class Batch:
 
     @property
     def live(self) -> Tensor:
-        """bool [B]: the completions that count."""
+        """bool [B]: the completions with at least one unmasked token."""
         return self.mask.any(1)
 
     @property

@@ -1,5 +1,8 @@
 """GEPO's group expectation weights (arXiv 2508.17850), alone and with VCPO's baseline: gepo, gepo_vcpo.
 
+Notation: p and q are a token's log-probs under the trained and the behaviour policy, and lp and lq their means over a
+completion. Age is staleness in versions. A "near" completion is almost on-policy, and the "band" is the clipping range.
+
 Invariants: one expectation a prompt group, over all its completions, computed before any shuffle or split; always in log
 space; adding a constant to every token's q and p of a group changes nothing; with the mean baseline gepo_vcpo has the
 gradient of gepo; equal rewards and groups of one give no gradient, apart from that of a KL penalty.
@@ -52,8 +55,8 @@ def drift(batch: Batch, logp: Tensor) -> Tensor:
 
     Log-ratios within +-20. Source: the KL penalty of the code of HeteroRL's authors.
     """
-    moved = -token_log_ratio(batch, logp).clamp(-LOG_WEIGHT_LIMIT, LOG_WEIGHT_LIMIT)
-    return within_completion(batch, torch.expm1(moved) - moved)
+    reverse_log_ratio = -token_log_ratio(batch, logp).clamp(-LOG_WEIGHT_LIMIT, LOG_WEIGHT_LIMIT)
+    return within_completion(batch, torch.expm1(reverse_log_ratio) - reverse_log_ratio)
 
 
 def band(batch: Batch, clip: float | None, age_band: bool) -> tuple[Tensor, Tensor]:
@@ -154,8 +157,8 @@ def gepo(
     loss = -completion_mean(batch, torch.minimum(weight * batch.advantage, bounded * batch.advantage))
     if kl:
         loss = loss + kl * completion_mean(batch, drift(batch, logp))
-    held = weight.detach()
-    return loss, weight_metrics(batch, held, is_clipped(batch, held, low, high))
+    detached_weight = weight.detach()
+    return loss, weight_metrics(batch, detached_weight, is_clipped(batch, detached_weight, low, high))
 
 
 @objective(
@@ -185,8 +188,8 @@ def gepo_vcpo(
     omega_i = live_i w_i (see `vcpo`), which is the plain mean where score norms are not known. logp [B, T]; the
     rest [B]. `age_band`: A-3PO's band of the completion's age instead of 1 -+ clip. `clip_high`, `near` and `kl`: see `gepo`.
 
-    Of stale data the clip takes mostly the wrong completions; what lives in the group then has one reward, b_g equals it, and
-    the gradient is 0. `baseline_over="all"` sets omega_i = w_i: the baseline of the whole group, which keeps it.
+    On stale data the clip removes mostly wrong completions. The unclipped rest of a group then has one reward, b_g equals
+    it, and the gradient is 0. `baseline_over="all"` prevents that with omega_i = w_i, the baseline of the whole group.
 
     With `min_spread`, R_i - b_g is divided by the standard deviation of the group's rewards, as in GRPO, but by no less than
     `min_spread`. At 0.35, the spread of one wrong completion in 8, small differences are not blown up to a whole advantage.
@@ -196,12 +199,12 @@ def gepo_vcpo(
     require_one_of(("live", "all"), baseline_over=baseline_over)
     log_weights, low, high = weigh(batch, logp, clip, clip_high, age_band, near, near_age, near_from)
     weight = log_weights.exp()
-    held = weight.detach()
-    clipped = is_clipped(batch, held, low, high)
+    detached_weight = weight.detach()
+    clipped = is_clipped(batch, detached_weight, low, high)
     advantage = batch.advantage
     min_variance = baseline == "min_variance" and batch.score_norm is not None
     if min_variance:
-        omega = held if baseline_over == "all" else torch.where(clipped, 0.0, held)
+        omega = detached_weight if baseline_over == "all" else torch.where(clipped, 0.0, detached_weight)
         advantage = min_variance_advantage(batch, omega, leave_one_out=leave_one_out)
     if min_spread is not None:
         advantage = advantage / batch.group_spread.clamp(min=min_spread)
@@ -209,7 +212,7 @@ def gepo_vcpo(
     if kl:
         loss = loss + kl * completion_mean(batch, drift(batch, logp))
     share = completion_share(batch, torch.full_like(batch.live, min_variance))
-    return loss, weight_metrics(batch, held, clipped) | {"baseline_min_variance": share}
+    return loss, weight_metrics(batch, detached_weight, clipped) | {"baseline_min_variance": share}
 
 
 near_answers = near_completions  # its released name

@@ -1,4 +1,4 @@
-"""The place that `gepo.gepo_vcpo` had in 0.1.0."""
+"""The import path that `gepo.gepo_vcpo` had in 0.1.0."""
 
 from p2prl.objectives.gepo import gepo_vcpo
 

@@ -1,5 +1,7 @@
 """Statistics of prompt groups over flat tensors.
 
+`index` [B] is each completion's group, `number` the number of groups, and `live` [B] masks the usable completions.
+
 Invariants: every completion belongs to exactly one group; nothing depends on the order of completions; log space where
 probabilities are added.
 """

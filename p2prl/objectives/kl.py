@@ -1,4 +1,4 @@
-"""The KL divergence between the behaviour policy and the policy in training, on the sampled tokens."""
+"""The KL divergence between the behaviour policy q and the policy in training p, on the sampled tokens."""
 
 import torch
 from torch import Tensor

@@ -1,5 +1,7 @@
 """Penalties that a recipe can add to any objective: the distance from the base model, and entropy below a floor.
 
+Notation: p and b are a token's log-probs under the policy and the base model, r its importance ratio, H the entropy.
+
 Invariants: a term depends on its own token alone, so that micro-batches of a batch add up. On fresh completions its
 expected gradient is that of the exact penalty over the whole vocabulary. Stale tokens weigh their importance ratio, at most
 MAX_RATIO.
@@ -22,8 +24,8 @@ def base_kl(batch: Batch, logp: Tensor) -> Tensor:
 def entropy_gap(batch: Batch, logp: Tensor, floor: float) -> Tensor:
     """r max(0, floor - H), with the gradient (p + H) dp for -dH, so that no logits are kept for the backward pass."""
     assert batch.entropy is not None
-    held = logp.detach()
-    gap = floor - batch.entropy + (held + batch.entropy) * (logp - held)
+    detached_logp = logp.detach()
+    gap = floor - batch.entropy + (detached_logp + batch.entropy) * (logp - detached_logp)
     return _weight(batch, logp) * (batch.entropy < floor) * gap
 
 

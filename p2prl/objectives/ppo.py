@@ -1,5 +1,7 @@
 """Token-level ratios with PPO's clip: grpo, dr_grpo, dapo.
 
+p and q are a token's log-probs under the trained policy and the behaviour policy.
+
 Notation: r = exp(p - q) a token [B, T]; S = min(r A, clip(r, 1 - eps, 1 + eps) A); A' = (R - mean) / (sd + 1e-4) and
 A = R - mean of the prompt group [B], the same on every token of a completion; B completions, T_i tokens of completion i.
 

@@ -55,13 +55,13 @@ OBJECTIVES = Objectives()
 
 
 def _installed() -> dict[str, EntryPoint]:
-    found: dict[str, EntryPoint] = {}
+    installed: dict[str, EntryPoint] = {}
     for point in entry_points(group=ENTRY_POINT_GROUP):
-        if point.name in BUILT_IN or point.name in found:
-            other = "p2prl itself" if point.name in BUILT_IN else found[point.name].value
+        if point.name in BUILT_IN or point.name in installed:
+            other = "p2prl itself" if point.name in BUILT_IN else installed[point.name].value
             raise ConfigError(
                 f"{point.value} registers an objective {point.name!r}, which {other} has too; "
                 "uninstall one of them, or ask its author for another name"
             )
-        found[point.name] = point
-    return found
+        installed[point.name] = point
+    return installed

@@ -1,4 +1,6 @@
-"""One ratio a completion: reinforce (none at all), gspo, tis, mis, vespo.
+"""Objectives with sequence-level importance ratios: gspo, tis, mis, vespo, and reinforce, which has none.
+
+p and q are a token's log-probs under the trained policy and the behaviour policy, and sg stops gradients.
 
 Notation: l = sum of (p - q) over a completion's tokens, lp and lq means over them [B]; A' and A as in `ppo`; T_i tokens.
 

@@ -1,5 +1,7 @@
 """Other trust regions for a token's ratio: cispo, m2po, dppo, minpro, r2vpo.
 
+p and q are a token's log-probs under the trained policy and the behaviour policy, and sg stops gradients.
+
 Notation: r = exp(p - q) a token [B, T]; A' = (R - mean) / (sd + 1e-4) of the prompt group [B]; N tokens of the batch.
 
 Invariant: every loss is a sum over tokens divided by N; a token that a mask drops still counts in N.
@@ -65,13 +67,13 @@ def dppo(
     require_one_of(("tv", "kl"), divergence=divergence)
     require_positive(threshold=threshold, cap=cap)
     advantage = normalised_advantage(batch)[:, None]
-    held = logp.detach()
+    p = logp.detach()
     q = torch.where(batch.mask, batch.behavior_logp, 0.0)
-    grown = torch.exp(held) - torch.exp(q)
-    moved = grown.abs() if divergence == "tv" else _binary_kl(q, held)
+    probability_change = torch.exp(p) - torch.exp(q)
+    distance = probability_change.abs() if divergence == "tv" else _binary_kl(q, p)
     limit = _DPPO_THRESHOLDS[divergence] if threshold is None else threshold
-    dropped = (moved > limit) & torch.where(advantage > 0, grown > 0, grown < 0)
-    weight = token_ratio(batch, held).clamp(max=cap)
+    dropped = (distance > limit) & torch.where(advantage > 0, probability_change > 0, probability_change < 0)
+    weight = token_ratio(batch, p).clamp(max=cap)
     loss = -token_mean(batch, torch.where(dropped, 0.0 * logp, weight * advantage * logp))
     return loss, {"token_clip_fraction": token_share(batch, dropped)}
 
