@@ -31,7 +31,7 @@ def run_ranks(work: Callable[[Ranks, Path], Any], count: int, folder: Path) -> l
 def main(path: str, name: str, folder: str, count: str, number: str) -> None:
     torch.set_num_threads(1)
     work, ranks = runpy.run_path(path)[name], Ranks(int(number), int(count))
-    ranks.meet(f"{folder}/meeting")
+    ranks.init_process_group(f"{folder}/meeting")
     Path(folder, f"result {number}").write_bytes(pickle.dumps(work(ranks, Path(folder))))
     ranks.all_gather(None)  # nobody leaves while another one needs it
 

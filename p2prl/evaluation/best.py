@@ -40,7 +40,7 @@ class BestKeeper:
         self._seen: object = None
 
     def moved(self, version: Version) -> None:
-        """Take a new version of the head's chain, and the score that came with it."""
+        """Handle a new version of the head's chain, and the score that came with it."""
         seen = self._store.results.newest, self._context.rosters.number
         if seen != self._seen:
             self._seen = seen
@@ -49,19 +49,21 @@ class BestKeeper:
             self.update(version)
 
     def update(self, candidate: Version | None = None) -> None:
-        """Keep a candidate, give the newest median to its version, and drop versions that the founder took back."""
+        """Keep a candidate, record the newest median reward, and drop versions that the founder revoked."""
         versions = self._versions
         states = self._context.home.states
         newest = self._store.results.newest
         try:
-            kept = {each.version: each.path for each in _kept(states)}
+            kept = {best.version: best.path for best in _kept(states)}
             is_new = candidate is not None and candidate not in kept
             if candidate is not None and is_new and candidate.step and versions.has_state(candidate):
                 kept[candidate] = versions.state_path(candidate)
-            for version in [each for each in kept if self._is_revoked(each)]:
+            for version in [kept_version for kept_version in kept if self._is_revoked(kept_version)]:
                 if NAME.fullmatch((path := kept.pop(version)).name):
                     path.unlink()
-            scored = max((each for each in kept if newest and each.step == newest.step), default=None)
+            scored = max(
+                (kept_version for kept_version in kept if newest and kept_version.step == newest.step), default=None
+            )
             is_in_range = newest and (self._context.recipe.has_reward_code or 0.0 <= newest.score.reward <= 1.0)
             if newest and scored and is_in_range:
                 is_final = newest.num_nodes > self._context.recipe.eval.nodes
@@ -72,27 +74,27 @@ class BestKeeper:
             self._context.log.warning("the best version is not kept", why=str(error)[:200])
 
     def _is_revoked(self, version: Version) -> bool:
-        found = self._versions.tree.find(version)
-        return found is not None and not self._versions.tree.counts(found)
+        manifest_id = self._versions.tree.find(version)
+        return manifest_id is not None and not self._versions.tree.counts(manifest_id)
 
 
 def find_best(states: Path) -> Best | None:
     """Return the best version that was kept in this folder."""
-    return max((each for each in _kept(states) if each.reward != UNSCORED), default=None)
+    return max((best for best in _kept(states) if best.reward != UNSCORED), default=None)
 
 
 def keep_if_best(states: Path, version: Version, weights: Path, reward: float, is_final: bool = True) -> None:
     """Set a version's reward. Keep the best one, and the newest one until its reward is final. Raises OSError."""
     path = states / f"best-{_as_text(reward)}-{version.term}.{version.step}.{version.hash.hex()}"
-    if before := [each.path for each in _kept(states) if each.version == version]:
+    if before := [best.path for best in _kept(states) if best.version == version]:
         before[0].rename(path)
     else:
         os.link(weights, path)
-    settled = sorted(_kept(states), key=lambda each: each.version)
+    settled = sorted(_kept(states), key=lambda best: best.version)
     if not is_final or settled[-1].version != version:
         settled.pop()
-    for each in sorted(settled)[:-1]:
-        each.path.unlink(missing_ok=True)
+    for best in sorted(settled)[:-1]:
+        best.path.unlink(missing_ok=True)
 
 
 def _as_text(reward: float) -> str:
@@ -102,10 +104,10 @@ def _as_text(reward: float) -> str:
 
 
 def _kept(states: Path) -> list[Best]:
-    found = []
+    kept = []
     for path in states.glob("best-*"):
         if parts := NAME.fullmatch(path.name):
-            reward, term, step, name = parts.groups()
+            reward, term, step, digest = parts.groups()
             value = UNSCORED if reward == _UNSCORED_TEXT else float(reward)
-            found.append(Best(value, Version(int(term), int(step), bytes.fromhex(name)), path))
-    return found
+            kept.append(Best(value, Version(int(term), int(step), bytes.fromhex(digest)), path))
+    return kept

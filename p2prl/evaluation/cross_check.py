@@ -1,8 +1,9 @@
-"""Learners check each other's versions: one that publishes bad weights, or lies about them, is stopped by two others.
+"""Learners cross-check each other's versions, and two of them can stop one that publishes bad weights or false scores.
 
-Only learners of the newest roster have an opinion, and none on themselves. A single one is only a warning.
-A learner that is sure stays so, and all learners repeat it, until the founder names a version to go on from. So all nodes
-come to one result, whatever they heard first, whenever they joined, and also after a restart.
+A validator is a learner on the founder's newest roster that evaluates another learner's versions itself (`scores.py`). It
+gossips its result as an `Opinion`. One validator's suspicion only raises a notice. After CONCLUSIVE_AFTER suspect versions
+in a row, its opinion is conclusive: all learners store and repeat it until the founder names a version to resume from. So
+all nodes reach the same result, whatever they heard first, whenever they joined, and also after a restart.
 """
 
 import asyncio
@@ -23,37 +24,32 @@ from p2prl.versions.chain.table import GOOD_STEP
 from p2prl.versions.store import Versions
 
 TOPIC = "opinion"
-SPEAK_S = 10.0
-EXPIRES_S = 600.0  # for opinions that are not sure
-DOUBTFUL = 3  # versions in a row that make sure
+PUBLISH_EVERY_S = 10.0
+EXPIRES_S = 600.0  # for opinions that are not conclusive
+CONCLUSIVE_AFTER = 3  # consecutive suspect versions
 MIN_VALIDATORS = 2
 NOTICE = "doubtful_versions"
 STOPPED = "stopped_learner"
 
 
 class Opinion(Wire, frozen=True):
-    """The result of a validator's cross-check.
-
-    Says what a validator thinks of the newest versions. `learner` made the doubtful ones; `agreed` is the newest good one.
-
-    `since` is that of the roster: an opinion ends when the founder names a version to go on from.
-    """
+    """The result of a validator's cross-check of the newest versions."""
 
     judge: PeerId  # the validator: a learner that has evaluated the versions itself
-    learner: Annotated[str, Meta(max_length=64)]
-    num_doubtful: Count
-    reward: float  # of the last one that was scored
-    agreed: Hash
+    learner: Annotated[str, Meta(max_length=64)]  # who is responsible for the suspect versions; "" if there are none
+    num_doubtful: Count  # consecutive suspect versions
+    reward: float  # of the last version that was scored
+    agreed: Hash  # manifest id of the newest version whose published score the validator confirmed
     agreed_step: Count  # 0: none is known to be good
-    since: Count
+    since: Count  # `Roster.since`: an opinion lapses when the founder names a version to resume from
 
     @property
-    def is_sure(self) -> bool:
-        return self.num_doubtful >= DOUBTFUL
+    def is_conclusive(self) -> bool:
+        return self.num_doubtful >= CONCLUSIVE_AFTER
 
     @property
-    def good(self) -> tuple[bool, int, bytes]:
-        """The place of `agreed` in an order in which the oldest comes first."""
+    def rollback_order(self) -> tuple[bool, int, bytes]:
+        """A sort key that puts the oldest confirmed version first, and opinions without one last."""
         return not self.agreed_step, self.agreed_step, self.agreed
 
 
@@ -64,55 +60,54 @@ class CrossCheck:
         self._versions = versions
         self._store = store
         self._newest: dict[str, tuple[Opinion, float]] = {}  # by validator, with the time at which it was heard
-        self._sure: dict[tuple[str, str], tuple[Opinion, bytes]] = {}  # by validator and learner, as signed
+        self._conclusive: dict[tuple[str, str], tuple[Opinion, bytes]] = {}  # by validator and learner, as signed
         self._good_step = -1  # as it was saved last
         self._scored_since = self._since
         if context.rosters.founder:
             context.transport.subscribe(TOPIC, self._on_opinion)
             for data in self._saved():
-                self._take(codec.verify_record(data, Opinion, context.swarm).record, data)
+                self._record(codec.verify_record(data, Opinion, context.swarm).record, data)
             self._conclude()
 
     async def run(self) -> None:
-        """Tell all nodes what this one thinks, again and again for those that join."""
+        """Publish this node's opinion periodically, so that nodes that join later get it too."""
         context = self._context
         while True:
-            if (opinion := self._own()) is not None:
-                self._take(opinion, context.sign_record(opinion))
+            if (opinion := self._own_opinion()) is not None:
+                self._record(opinion, context.sign_record(opinion))
             self._conclude()
-            announced = (
-                [signed for _, signed in self._sure.values()] if context.can_learn else []
-            )  # their validators may be gone
-            if opinion is not None and not opinion.is_sure:
+            # Learners repeat conclusive opinions, since their validators may have left.
+            announced = [signed for _, signed in self._conclusive.values()] if context.can_learn else []
+            if opinion is not None and not opinion.is_conclusive:
                 announced.append(context.sign_record(opinion))
             for data in announced:
                 try:
                     await context.transport.publish(TOPIC, data)
                 except PeerError as error:
                     context.log.blame(error)
-            await asyncio.sleep(SPEAK_S)
+            await asyncio.sleep(PUBLISH_EVERY_S)
 
-    def _own(self) -> Opinion | None:
+    def _own_opinion(self) -> Opinion | None:
         context = self._context
         scores = self._store.scores
         roster = self._context.rosters.newest
-        last = scores.doubtful[-1] if scores.doubtful else scores.agreed
+        last = scores.suspects[-1] if scores.suspects else scores.agreed
         if roster is None or last is None or not context.can_learn:
             return None
-        learner = scores.doubtful[0].head.learner if scores.doubtful else ""
+        learner = scores.suspects[0].head.learner if scores.suspects else ""
         good = scores.agreed and (scores.agreed.head.manifest_id, scores.agreed.head.version.step)
         if good is None:  # this node has validated for a short time only
-            others = (each for each, _ in self._newest.values() if each.judge != learner)
-            best = max(others, key=lambda each: each.agreed_step, default=None)
+            others = (opinion for opinion, _ in self._newest.values() if opinion.judge != learner)
+            best = max(others, key=lambda opinion: opinion.agreed_step, default=None)
             good = (best.agreed, best.agreed_step) if best else (roster.go_on_from, 0)
-        return Opinion(context.me, learner, len(scores.doubtful), last.reward, *good, roster.since)
+        return Opinion(context.me, learner, len(scores.suspects), last.reward, *good, roster.since)
 
     def _on_opinion(self, publisher: str, data: bytes) -> None:
         opinion = codec.verify_record(data, Opinion, self._context.swarm, owner=lambda record: record.judge).record
         self._context.rosters.check(publisher, "cross-checks versions")
-        if publisher != opinion.judge and not (opinion.is_sure and self._context.rosters.names(opinion.judge)):
+        if publisher != opinion.judge and not (opinion.is_conclusive and self._context.rosters.names(opinion.judge)):
             raise BadRecord("sent a cross-check of another learner", peer=publisher)  # a replay
-        self._take(opinion, data)
+        self._record(opinion, data)
         self._conclude()
 
     @property
@@ -120,19 +115,19 @@ class CrossCheck:
         roster = self._context.rosters.newest
         return -1 if roster is None else roster.since
 
-    def _take(self, opinion: Opinion, data: bytes) -> None:
+    def _record(self, opinion: Opinion, data: bytes) -> None:
         if opinion.learner == opinion.judge or opinion.since != self._since:
             return
         self._newest[opinion.judge] = opinion, self._context.now()
-        if opinion.is_sure:
-            name = opinion.judge, opinion.learner
-            before = self._sure.get(name)
-            if before is None or opinion.good < before[0].good:
-                self._sure[name] = opinion, data
+        if opinion.is_conclusive:
+            key = opinion.judge, opinion.learner
+            before = self._conclusive.get(key)
+            if before is None or opinion.rollback_order < before[0].rollback_order:
+                self._conclusive[key] = opinion, data
                 self._save()
 
     def _conclude(self) -> None:
-        """Stop learners that two others are sure of, and tell this node's owner of a doubt."""
+        """Stop learners with two conclusive opinions against them, and show a notice while any version is suspect."""
         rosters = self._context.rosters
         log = self._context.log
         now = self._context.now()
@@ -140,46 +135,55 @@ class CrossCheck:
             self._scored_since = self._since
             self._store.scores.agreed = None
             self._store.scores.forget()
-        self._sure = {name: each for name, each in self._sure.items() if each[0].since == self._since}
+        self._conclusive = {key: entry for key, entry in self._conclusive.items() if entry[0].since == self._since}
         self._newest = {
             validator: (opinion, at)
             for validator, (opinion, at) in self._newest.items()
             if now - at < EXPIRES_S and opinion.since == self._since and rosters.may_learn(validator)
         }
-        self._stop_learners([opinion for opinion, _ in self._sure.values()])
-        doubts = [each for each, _ in self._newest.values() if each.num_doubtful and rosters.may_learn(each.learner)]
-        self._store.scores.is_doubted = bool(doubts)
-        accused = {each.learner for each in doubts}
-        agreed = [
-            (each.agreed_step, each.agreed) for validator, (each, _) in self._newest.items() if validator not in accused
+        self._stop_learners([opinion for opinion, _ in self._conclusive.values()])
+        suspicions = [
+            opinion
+            for opinion, _ in self._newest.values()
+            if opinion.num_doubtful and rosters.may_learn(opinion.learner)
         ]
-        good, good_id = max(agreed, default=(0, b""))
-        manifest = self._versions.manifest(good_id) if doubts else None
+        self._store.scores.is_disputed = bool(suspicions)
+        accused = {opinion.learner for opinion in suspicions}
+        agreed = [
+            (opinion.agreed_step, opinion.agreed)
+            for validator, (opinion, _) in self._newest.items()
+            if validator not in accused
+        ]
+        good_step, good_id = max(agreed, default=(0, b""))
+        manifest = self._versions.manifest(good_id) if suspicions else None
         self._store.scores.preferred = manifest and manifest.version
-        self._save_good_step(good if doubts else -1)
-        if not doubts:
+        self._save_good_step(good_step if suspicions else -1)
+        if not suspicions:
             log.clear(NOTICE)
             return
         text = (
-            f"a learner doubts the newest versions of the model: it measures a reward of {doubts[-1].reward:.2f}. "
+            f"a learner doubts the newest versions of the model: it measures a reward of {suspicions[-1].reward:.2f}. "
             f"The last version on which two learners agree is {self._good_step}"
         )
         log.notice(NOTICE, text, "the founder should look at it; p2prl swarm roster --go-on-from VERSION goes back")
 
-    def _stop_learners(self, sure: Iterable[Opinion]) -> None:
+    def _stop_learners(self, conclusive: Iterable[Opinion]) -> None:
         against: dict[str, list[Opinion]] = {}
-        for opinion in filter(lambda each: each.learner, sure):  # version 0 has none
+        for opinion in filter(lambda opinion: opinion.learner, conclusive):  # version 0 has none
             against.setdefault(opinion.learner, []).append(opinion)
         stopped = {learner: opinions for learner, opinions in against.items() if len(opinions) >= MIN_VALIDATORS}
         if not stopped:
             self._context.log.clear(STOPPED)
             return
-        good = min((opinion for opinions in stopped.values() for opinion in opinions), key=lambda each: each.good)
-        if self._context.rosters.stop(frozenset(stopped), good.agreed):
+        oldest = min(
+            (opinion for opinions in stopped.values() for opinion in opinions),
+            key=lambda opinion: opinion.rollback_order,
+        )
+        if self._context.rosters.stop(frozenset(stopped), oldest.agreed):
             self._store.scores.forget()
         names = " and ".join(map(friendly_name, sorted(stopped)))
-        text = f"two learners stopped {names} for bad versions; the training went on from version {good.agreed_step}"
-        fix = f"the founder should decide: p2prl swarm revoke NAME --go-on-from {good.agreed_step}"
+        text = f"two learners stopped {names} for bad versions; the training went on from version {oldest.agreed_step}"
+        fix = f"the founder should decide: p2prl swarm revoke NAME --go-on-from {oldest.agreed_step}"
         self._context.log.notice(STOPPED, text, fix)
 
     # -- the database -----------------------------------------------------------------------------------------------
@@ -189,14 +193,14 @@ class CrossCheck:
         return msgspec.msgpack.decode(rows[0][0], type=list[bytes]) if rows else []
 
     def _save(self) -> None:
-        """Save who is sure."""
-        self._set_mark("opinions", msgspec.msgpack.encode([signed for _, signed in self._sure.values()]))
+        """Save the conclusive opinions."""
+        self._save_value("opinions", msgspec.msgpack.encode([signed for _, signed in self._conclusive.values()]))
 
     def _save_good_step(self, step: int) -> None:
-        """Save the version that `p2prl export` prefers while newer ones are doubtful; -1: none are."""
+        """Save the step that `p2prl export` prefers while newer versions are suspect; -1 if none is."""
         if step != self._good_step:
             self._good_step = step
-            self._set_mark(GOOD_STEP, step)
+            self._save_value(GOOD_STEP, step)
 
-    def _set_mark(self, name: str, value: object) -> None:
+    def _save_value(self, name: str, value: object) -> None:
         self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (mark(name, self._context.swarm), value))

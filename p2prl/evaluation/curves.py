@@ -46,7 +46,9 @@ def held_out(evaluations: Evaluations, head: int, start: int | None = None) -> R
     for step, score in scores.items():
         rows[step] = {"eval_reward": score.reward}
         rows[step] |= {"eval_error": score.error} if score.error else {}
-        rows[step] |= {f"eval_set_{number}": each for number, each in enumerate(score.sets, 1) if each is not None}
+        rows[step] |= {
+            f"eval_set_{number}": reward for number, reward in enumerate(score.sets, 1) if reward is not None
+        }
     if newest and newest.step in rows and evaluations.average is not None:
         rows[newest.step]["eval_average"] = evaluations.average
     return rows

@@ -1,8 +1,8 @@
-"""Says which nodes evaluate a version on held-out prompts, and brings their scores to the leader.
+"""Decides which nodes evaluate a version on held-out prompts, and sends their scores to the leader.
 
-Each version that is due is evaluated by the leader, if it has an engine, and by `eval.nodes` others, which its hash chooses.
-In a swarm with a founder, learners evaluate versions for themselves too: see `evaluation/cross_check.py`. A node evaluates
-only versions whose weights it has. Strangers with few good groups have no say.
+Each version that is due is evaluated by the leader, if it has an engine, and by `eval.nodes` others, chosen by its hash. In
+a swarm with a founder, learners also evaluate versions to check the leader: see `evaluation/cross_check.py`. A node
+evaluates only versions whose weights it has. Scores from new peers, which have few verified groups, are ignored.
 """
 
 import asyncio
@@ -34,7 +34,8 @@ METHOD = "score"
 class ScoreReport(Wire, frozen=True):
     """Mean rewards of held-out prompts under a version: the recipe's own, then each of its sets that could be evaluated.
 
-    `sets` has a place for each set. Releases before 0.2 don't know it, and drop reports without the reward of a set.
+    `sets` has an entry for each set, None if it was not evaluated. Releases before 0.2 don't know this field, and drop
+    reports that lack the reward of a set.
     """
 
     version: Version
@@ -44,9 +45,10 @@ class ScoreReport(Wire, frozen=True):
 
 
 class Trial(NamedTuple):
-    """`is_cross_check`: only for this node's own cross-check of the learner.
+    """An evaluation that this node must run.
 
-    `averaged`: versions whose mean is evaluated, too.
+    `is_cross_check`: the score only serves this node's check of the learner, and is not reported. `averaged`: versions
+    whose mean weights are evaluated too.
     """
 
     head: Head
@@ -68,10 +70,10 @@ class Evaluator:
         context.transport.serve(METHOD, self._on_score)
 
     def due(self) -> Trial | None:
-        """Return the version that this node must evaluate now; it is due no more."""
+        """Pop the evaluation that this node must run now, if any."""
         scores = self._store.scores
         leadership = self._leadership
-        validates = self._is_validator and (leadership.stands_by() or scores.is_doubted)
+        validates = self._is_validator and (leadership.stands_by() or scores.is_disputed)
         scores.is_scored_here = leadership.leads or validates
         if not (leadership.leads or leadership.leader) or (due := scores.take_due()) is None:
             return None
@@ -99,7 +101,7 @@ class Evaluator:
             await asyncio.to_thread(path.unlink, missing_ok=True)
 
     def averaged(self, step: int, reward: float) -> None:
-        """Take the reward of the weights that `average` gave."""
+        """Record the reward of the averaged weights from `average`."""
         self._store.results.take_average(step, reward)
 
     @property
@@ -117,14 +119,14 @@ class Evaluator:
     def _is_chosen(self, version: Version) -> bool:
         infos = self._peers.infos()
         others = [peer for peer, info in infos.items() if info.role in ("full", "rollout") and self._can_score(peer)]
-        able = {self._context.me, *others} - {self._leadership.leader}
-        place = {peer: blake3(version.hash + peer.encode()).digest() for peer in able}
+        eligible = {self._context.me, *others} - {self._leadership.leader}
+        sort_keys = {peer: blake3(version.hash + peer.encode()).digest() for peer in eligible}
         wanted = self._context.recipe.eval.nodes
         num_members = self._peers.num_members()
         knows_few = num_members > 2 * (len(infos) + 1) and not self._context.recipe.has_reward_code
-        if knows_few:  # we know a small part of them: take our chance
-            return int.from_bytes(place[self._context.me][:8]) * num_members < wanted << 64
-        return self._context.me in sorted(able, key=place.__getitem__)[:wanted]
+        if knows_few:  # too few to rank: choose ourselves with probability wanted / num_members
+            return int.from_bytes(sort_keys[self._context.me][:8]) * num_members < wanted << 64
+        return self._context.me in sorted(eligible, key=sort_keys.__getitem__)[:wanted]
 
     def private_prompts(self, num_prompts: int | None) -> list[int]:
         """Return training prompts that follow from this node's key, if it checks another learner's versions.
@@ -141,7 +143,7 @@ class Evaluator:
     async def tried(
         self, trial: Trial, score: Score, seen: tuple[float, float] = UNIT_RANGE, private: Score | None = None
     ) -> None:
-        """Count a score of ours, and bring it to the leader.
+        """Record the score of a finished evaluation, and report it to the leader.
 
         `seen`: the lowest and highest reward of a completion. `private`: the score on `private_prompts`.
         """
@@ -154,10 +156,10 @@ class Evaluator:
             scores.measured(trial.head, Measurement(score.reward, score.error, version.step), on_private)
         if trial.is_cross_check:
             return
-        self._take(self._context.me, version, score)
+        self._record(self._context.me, version, score)
         if not self._leadership.leads and (leader := self._leadership.leader):
-            tried = (each for each in score.sets if each is not None)
-            report = ScoreReport(version, (score.reward, *tried), score.error, score.sets)
+            set_rewards = (reward for reward in score.sets if reward is not None)
+            report = ScoreReport(version, (score.reward, *set_rewards), score.error, score.sets)
             try:
                 await self._context.transport.call(leader, METHOD, codec.encode(report))
             except PeerError as error:
@@ -173,13 +175,13 @@ class Evaluator:
         if not self._can_score(peer):
             return b""
         tree = self._versions.tree
-        found = tree.find(report.version)
-        is_ours = found is not None and tree.is_on_chain(self._versions.head_id, found)
+        manifest_id = tree.find(report.version)
+        is_on_chain = manifest_id is not None and tree.is_on_chain(self._versions.head_id, manifest_id)
         is_due = bool(self._store.scores.every) and not self._store.scores.is_last(report.version)
-        if is_ours and is_due and not self._peers.is_new(peer) and not self._peers.is_quarantined(peer):
-            self._take(peer, report.version, Score(report.rewards[0], report.error, sets))
+        if is_on_chain and is_due and not self._peers.is_new(peer) and not self._peers.is_quarantined(peer):
+            self._record(peer, report.version, Score(report.rewards[0], report.error, sets))
         return b""
 
-    def _take(self, peer: str, version: Version, score: Score) -> None:
+    def _record(self, peer: str, version: Version, score: Score) -> None:
         self._store.results.take(peer, version.step, score, self._versions.head.step)
         self._best.update(version)

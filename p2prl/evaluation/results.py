@@ -58,15 +58,16 @@ class Evaluations:
             return
         self._scores[peer] = score
         scores = self._scores.values()
-        rewards = [each.reward for each in scores]
+        rewards = [node_score.reward for node_score in scores]
         sets = (
-            [one for one in column if one is not None] for column in zip(*(each.sets for each in scores), strict=True)
+            [reward for reward in column if reward is not None]
+            for column in zip(*(node_score.sets for node_score in scores), strict=True)
         )
         medians = tuple(median(column) if column else None for column in sets)
-        found = Score(median(rewards), median(each.error for each in scores), medians)
-        self.newest = Evaluation(step, found, len(rewards), max(rewards) - min(rewards))
+        combined = Score(median(rewards), median(node_score.error for node_score in scores), medians)
+        self.newest = Evaluation(step, combined, len(rewards), max(rewards) - min(rewards))
         if step == self._start:
-            self.base = found
+            self.base = combined
 
     def take_average(self, step: int, reward: float) -> None:
         """Note the reward of the mean weights up to `step`, unless a later version was evaluated meanwhile."""
@@ -90,19 +91,19 @@ class Evaluations:
         }
 
     def read(self, metrics: Mapping[str, float]) -> None:
-        """Take over what another learner's manifest says."""
-        given = {name: value for name, value in metrics.items() if math.isfinite(value)}
+        """Adopt the evaluation results in another learner's manifest."""
+        finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
         numbers = range(1, self.num_sets + 1)
-        if "eval_base" in given:
-            self.base = Score(given["eval_base"], sets=tuple(given.get(f"eval_base_{each}") for each in numbers))
-        if "eval_reward" in given and "eval_step" in given:
-            step = int(given["eval_step"])
-            sets = tuple(given.get(f"eval_reward_{each}") for each in numbers)
-            score = Score(given["eval_reward"], given.get("eval_error", 0.0), sets)
+        if "eval_base" in finite:
+            self.base = Score(finite["eval_base"], sets=tuple(finite.get(f"eval_base_{number}") for number in numbers))
+        if "eval_reward" in finite and "eval_step" in finite:
+            step = int(finite["eval_step"])
+            sets = tuple(finite.get(f"eval_reward_{number}") for number in numbers)
+            score = Score(finite["eval_reward"], finite.get("eval_error", 0.0), sets)
             if self.newest is None or step != self.newest.step:
                 self._scores = {}
-            self.average = given.get("eval_average")
-            self.newest = Evaluation(step, score, int(given.get("eval_nodes", 1)), given.get("eval_spread", 0.0))
+            self.average = finite.get("eval_average")
+            self.newest = Evaluation(step, score, int(finite.get("eval_nodes", 1)), finite.get("eval_spread", 0.0))
 
 
 def _rewards(name: str, score: Score) -> dict[str, float]:
@@ -112,8 +113,9 @@ def _rewards(name: str, score: Score) -> dict[str, float]:
 
 
 def scores_by_step(manifests: Iterable[Manifest]) -> dict[int, float]:
-    """Return the reward on held-out prompts of each version of which the manifests tell it."""
+    """Return the held-out rewards that the manifests report, by step."""
     published = (
-        (each.metrics.get("eval_step", math.nan), each.metrics.get("eval_reward", math.nan)) for each in manifests
+        (manifest.metrics.get("eval_step", math.nan), manifest.metrics.get("eval_reward", math.nan))
+        for manifest in manifests
     )
     return {int(step): reward for step, reward in published if math.isfinite(step) and math.isfinite(reward)}

@@ -1,11 +1,12 @@
-"""Scores of versions on held-out prompts: the learner's own, and a cross-check of them.
+"""Tracks which versions are due for evaluation, and compares this node's scores with those that the leader publishes.
 
-A version is doubtful if a learner says that it measured something else than this node, or if it scores less than half of what
-the best one did here, on the held-out prompts or on training prompts that only this node knows.
-Both sample their own completions for the same prompts, so small differences are chance.
+A version is suspect if a learner's published score differs from the one measured here, or if it scores less than half of
+the best version here, on the held-out prompts or on training prompts that only this node knows. Each node samples its own
+completions, so small differences are noise.
 
-What other nodes tell a learner never makes its versions doubtful. To blame for a false score is who published it,
-not who made the version. The last version of a learner is due too, so that nobody leaves bad weights to the next one unseen.
+A score that a learner only relays from other nodes never makes its versions suspect. A false score is blamed on its
+publisher, not on the version's author. A learner's last version is always due, so that it can't hand bad weights to the
+next leader unnoticed.
 """
 
 import math
@@ -14,10 +15,10 @@ from typing import NamedTuple
 
 from p2prl.records import Hash, Version
 
-ERRORS = 3.0  # standard errors that two scores may differ by
-SLACK = 0.05  # and so much more: an error of few prompts is not well known
-REMEMBERED = 8
-CROSS_CHECK_EVERY = 2  # of the versions that the leader scores
+MAX_STANDARD_ERRORS = 3.0  # standard errors that two scores may differ by
+SLACK = 0.05  # extra tolerance, since a standard error from few prompts is itself noisy
+REMEMBERED = 8  # versions in each table
+CROSS_CHECK_EVERY = 2  # the standby checks one in this many of the evaluated versions
 
 
 class Measurement(NamedTuple):
@@ -48,53 +49,59 @@ class Scores:
         """`start` is the step of the chain's base, which is due as well."""
         self._start = start
         self._average = average
-        self._recent = list[Version]()  # of the chain, that an average will need
+        self._recent = list[Version]()  # recent versions that weight averaging will need
         self.every = every
         self._max_error = 0.5 / math.sqrt(max(1, num_prompts))
-        self._due: dict[bool, Head] = {}  # the newest one, by whether it is one in `every`
+        self._due: dict[bool, Head] = {}  # True: the newest periodic version; False: a former leader's last one
         self.is_scored_here = False  # whether this node scores versions now
-        self.is_doubted = False  # whether a learner doubts the newest versions
+        self.is_disputed = False  # whether any validator suspects the newest versions
         self.preferred: Version | None = None  # meanwhile, the newest one on which two learners agree
-        self.on_move: Callable[[Version], None] = lambda version: None  # where versions are scored at all
-        self.agreed: Scored | None = None
-        self.doubtful: tuple[Scored, ...] = ()  # in a row
-        self._ours: dict[int, tuple[Head, Measurement]] = {}
-        self._best = -math.inf  # reward that was measured here
+        self.on_move: Callable[[Version], None] = lambda version: None  # called only if evaluation is enabled
+        self.agreed: Scored | None = None  # the newest version whose published score was confirmed here
+        self.suspects: tuple[Scored, ...] = ()  # consecutive suspect versions
+        self._measured: dict[int, tuple[Head, Measurement]] = {}
+        self._best = -math.inf  # the highest reward measured here
         self._private: dict[int, Measurement] = {}  # on this node's own prompts, by step
         self._best_private = -math.inf
-        self._seen: tuple[float, float] | None = None  # lowest and highest reward of reward code, as measured here
+        self._reward_range: tuple[float, float] | None = (
+            None  # lowest and highest reward of reward code, as measured here
+        )
         self._published: dict[int, tuple[Measurement, str]] = {}
 
     @property
     def kept(self) -> tuple[Hash, ...]:
-        """States that are needed to score the versions that are due, and the preferred one."""
-        due = [head.version for usual, head in self._due.items() if self.is_scored_here or not usual]
+        """Hashes of the weights to keep on disk: those that due evaluations need, and the preferred version's."""
+        due = [head.version for is_periodic, head in self._due.items() if self.is_scored_here or not is_periodic]
         if self.is_scored_here and self._recent:
             next_step = (self._recent[-1].step // self.every + 1) * self.every
-            due += [each for step in (next_step, *(one.step for one in due)) for each in self.to_average(step)]
+            due += [
+                averaged
+                for step in (next_step, *(due_version.step for due_version in due))
+                for averaged in self.to_average(step)
+            ]
         return tuple(version.hash for version in filter(None, (*due, self.preferred)))
 
     def to_average(self, step: int) -> list[Version]:
         """Return the versions whose mean is scored beside that of `step`. Version 0 is none of them."""
-        return [each for each in self._recent if max(0, step - self._average) < each.step <= step]
+        return [version for version in self._recent if max(0, step - self._average) < version.step <= step]
 
     def take_due(self) -> Head | None:
-        """Return the oldest version that is due; it is due no more."""
+        """Pop the oldest version that is due."""
         first = min(self._due, key=lambda kind: self._due[kind].version.step, default=None)
         return None if first is None else self._due.pop(first)
 
     def is_last(self, version: Version) -> bool:
-        """Whether a version is due, if at all, because its learner made no more: all other learners score it."""
+        """Whether a version is off the periodic schedule, so that it can only be due as a former leader's last one."""
         return bool(version.step % self.every) and version.step != self._start
 
     def needs_cross_check(self, version: Version) -> bool:
-        """Whether the standby should score this version: half of those that are due, and all while there is a doubt."""
-        return version.step // self.every % CROSS_CHECK_EVERY == 0 or self.is_doubted or bool(self.doubtful)
+        """Whether the standby should score this version: half of those that are due, and all while any is suspect."""
+        return version.step // self.every % CROSS_CHECK_EVERY == 0 or self.is_disputed or bool(self.suspects)
 
     def moved(self, head: Head, parent: Head | None = None) -> None:
-        """Take a version of the head's chain; the same ones are due on all nodes."""
+        """Update the schedule for a new version of the head's chain. The same versions are due on all nodes."""
         if self.every and self._average > 1 and -head.version.step % self.every < self._average:
-            earlier = [each for each in self._recent if each.step < head.version.step]
+            earlier = [version for version in self._recent if version.step < head.version.step]
             self._recent = [*earlier, head.version][-2 * self._average :]
         if self.every and parent and parent.learner not in ("", head.learner) and parent.version.step % self.every:
             self._due[False] = parent
@@ -104,48 +111,51 @@ class Scores:
             self.on_move(head.version)
 
     def published(self, evaluation: Measurement, learner: str = "") -> None:
-        """Take the score that `learner` publishes as its own, or "" for one that it has from other nodes."""
+        """Record a score from a manifest. `learner` claims to have measured it; "" if it was relayed from other nodes."""
         _put(self._published, evaluation.step, (evaluation, learner))
         self._compare(evaluation.step)
 
     def saw(self, low: float, high: float) -> None:
-        """Widen the range that counts as 0 to 1. It is our own, since a leader could state one that hides anything."""
-        before = self._seen or (low, high)
-        self._seen = min(low, before[0]), max(high, before[1])
+        """Widen the range that rewards are normalised by.
+
+        It is measured here: a leader could claim one that hides anything.
+        """
+        before = self._reward_range or (low, high)
+        self._reward_range = min(low, before[0]), max(high, before[1])
 
     def _scaled(self, evaluation: Measurement) -> Measurement:
-        low, high = self._seen or (0.0, 1.0)
+        low, high = self._reward_range or (0.0, 1.0)
         width = high - low or max(1.0, abs(low))
         return evaluation._replace(reward=(evaluation.reward - low) / width, error=evaluation.error / width)
 
     def measured(self, head: Head, evaluation: Measurement, private: Measurement | None = None) -> None:
-        """Take a score of another learner's version that was measured here, and that on our own prompts."""
+        """Record this node's scores of another learner's version, on the held-out prompts and on its private ones."""
         if private is not None:
             _put(self._private, private.step, private)
             self._best_private = max(self._best_private, private.reward)
-        _put(self._ours, evaluation.step, (head, evaluation))
+        _put(self._measured, evaluation.step, (head, evaluation))
         self._best = max(self._best, evaluation.reward)
         self._compare(evaluation.step)
 
     def forget(self) -> None:
-        """Begin anew, where the training went back to an older version, which may do worse."""
-        self.doubtful = ()
+        """Reset the history after a rollback, since the older version may score lower."""
+        self.suspects = ()
         self._best = -math.inf
         self._best_private = -math.inf
         self._private.clear()
-        self._ours.clear()
+        self._measured.clear()
         self._published.clear()
 
     def _has_collapsed(self, evaluation: Measurement, best_reward: float) -> bool:
         """Whether a score is below half of the best one, by more than chance."""
         scaled = self._scaled(evaluation)
         best = self._scaled(evaluation._replace(reward=best_reward))
-        return scaled.reward + ERRORS * scaled.error + SLACK < best.reward / 2
+        return scaled.reward + MAX_STANDARD_ERRORS * scaled.error + SLACK < best.reward / 2
 
     def _compare(self, step: int) -> None:
-        if step not in self._ours:
+        if step not in self._measured:
             return
-        (head, ours) = self._ours[step]
+        (head, ours) = self._measured[step]
         (theirs, learner) = self._published.get(step, (None, ""))
         scaled = self._scaled(ours)
         differs = False
@@ -157,16 +167,16 @@ class Scores:
             ours = private
         if (differs and learner) or ours is private or self._has_collapsed(ours, self._best):
             scored = Scored(head._replace(learner=learner) if differs and learner else head, ours.reward)
-            if scored not in self.doubtful:
-                self.doubtful = (*self.doubtful, scored)[-REMEMBERED:]
+            if scored not in self.suspects:
+                self.suspects = (*self.suspects, scored)[-REMEMBERED:]
         elif theirs is not None and not differs:
             self.agreed = Scored(head, ours.reward)
-            self.doubtful = ()
+            self.suspects = ()
 
 
 def differ(one: Measurement, other: Measurement) -> bool:
     """Whether two scores of one version differ by more than chance."""
-    return not abs(one.reward - other.reward) <= ERRORS * math.hypot(one.error, other.error) + SLACK
+    return not abs(one.reward - other.reward) <= MAX_STANDARD_ERRORS * math.hypot(one.error, other.error) + SLACK
 
 
 def _put(table: dict, step: int, value: object) -> None:

@@ -37,6 +37,6 @@ def paired(rewards: RewardsByPrompt, baseline: RewardsByPrompt) -> dict[str, Any
         "reward": difference,
         "standard_error": error,
         "num_prompts": len(differences),
-        "better": sum(each > 0 for each in differences),
-        "worse": sum(each < 0 for each in differences),
+        "better": sum(change > 0 for change in differences),
+        "worse": sum(change < 0 for change in differences),
     }

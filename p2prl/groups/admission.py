@@ -1,4 +1,7 @@
-"""Rules that a group must pass before it is trained on. Each refusal has a code, and a sentence for the group's worker.
+"""The rules that a rollout group must pass before it is trained on.
+
+Each refusal has a code, and a message for the group's worker (`Group.maker`). The "lottery" is the verifiable assignment of
+prompts to workers in `prompt_assignment`.
 
 `examine` comes before the rewards are recomputed, and `conclude` after that.
 
@@ -22,12 +25,13 @@ from p2prl.records import Completion, Group, Sampling, Verdict, Version
 from p2prl.runtime.codec import limit_of
 
 MAX_LOGPROB = 1e-4  # rounding may lift the log-prob of a certain token a little over 0
-SURE_BYTES = bytes([*range(0x38), *range(0x80, 0xFF)])  # highest bytes of float32s that are finite and below that
+# The most significant bytes of the float32 values that are certainly finite and below MAX_LOGPROB.
+VALID_HIGH_BYTES = bytes([*range(0x38), *range(0x80, 0xFF)])
 REWARD_TOLERANCE = 1e-6
 MAX_VERDICT_MESSAGE = 256
-PROMPT_BYTES = 512 * 2**10  # for a group without its completions: a prompt of 100,000 tokens
+PROMPT_BYTES = 512 * 2**10  # size budget of a group without its completions: a prompt of 100,000 tokens
 COMPLETION_BYTES = 4096  # for a completion without its tokens
-TOKEN_BYTES = 13  # an id, a log-prob, its part of the segments
+TOKEN_BYTES = 13  # a token id, its log-prob, and its share of the segments
 
 REASONS: dict[str, str] = {
     "wrong_maker": "The group names a different peer than the one that signed it.",
@@ -122,18 +126,20 @@ def rules_of(
 
 def max_bytes(rules: AdmissionRules) -> int:
     """Return the largest size of a signed group under these rules. Larger groups are not pulled."""
-    given = rules.turns.max_given_tokens if rules.turns.max_turns > 1 else 0
-    completion_bytes = COMPLETION_BYTES + TOKEN_BYTES * (rules.turns.max_turns * rules.sampling.max_new_tokens + given)
+    num_environment_tokens = rules.turns.max_given_tokens if rules.turns.max_turns > 1 else 0
+    completion_bytes = COMPLETION_BYTES + TOKEN_BYTES * (
+        rules.turns.max_turns * rules.sampling.max_new_tokens + num_environment_tokens
+    )
     return min(limit_of(Group), PROMPT_BYTES + (rules.hard_group_size or rules.group_size) * completion_bytes)
 
 
 def examine(group: Group, group_id: bytes, signer: str, rules: AdmissionRules, known: AdmissionLookups) -> str:
     """Return the reason to refuse the group, "" when its rewards can be recomputed. Cheap checks come first."""
     return (
-        _wrong_terms(group, signer, rules)
+        _wrong_settings(group, signer, rules)
         or already_here(group, group_id, known)
         or _wrong_age(group, rules, known)
-        or _wrong_lottery(group, rules, known)
+        or _wrong_prompt_assignment(group, rules, known)
         or _wrong_completions(group, rules)
     )
 
@@ -165,7 +171,7 @@ def refusal(group_id: bytes, reason: str, detail: str = "") -> Verdict:
 # -- the checks, each giving a code or "" ---------------------------------------------------------------------------
 
 
-def _wrong_terms(group: Group, signer: str, rules: AdmissionRules) -> str:
+def _wrong_settings(group: Group, signer: str, rules: AdmissionRules) -> str:
     if group.maker != signer:
         return "wrong_maker"
     if group.environment != rules.environment:
@@ -188,26 +194,27 @@ def _wrong_terms(group: Group, signer: str, rules: AdmissionRules) -> str:
 def already_here(group: Group, group_id: bytes, known: AdmissionLookups) -> str:
     if known.seen(group_id):
         return "duplicate"
-    held = known.group_at(group.maker, group.counter)
-    return "counter_reused" if held is not None and held != group_id else ""
+    existing_id = known.group_at(group.maker, group.counter)
+    return "counter_reused" if existing_id is not None and existing_id != group_id else ""
 
 
 def _wrong_age(group: Group, rules: AdmissionRules, known: AdmissionLookups) -> str:
     ages = [age for version in group.versions if (age := known.age_of(version)) is not None]
     if len(ages) < len(group.versions):
         return "unknown_version"
-    # A step leaves out tokens with too old a stamp, and each first version gives another prompt and other random numbers.
+    # A step masks tokens that are too stale, and each first version yields another prompt and other random numbers. With
+    # verifiable sampling, a worker must not exploit either.
     goes_back = any(version.step < group.versions[0].step for version in group.versions)
     hides_tokens = rules.is_verifiable and (goes_back or max(ages) > rules.max_age)
     return "too_old" if hides_tokens or min(ages) > rules.max_age else ""
 
 
-def _wrong_lottery(group: Group, rules: AdmissionRules, known: AdmissionLookups) -> str:
+def _wrong_prompt_assignment(group: Group, rules: AdmissionRules, known: AdmissionLookups) -> str:
     size = known.group_size(group.versions[0], group.prompt_index) if known.group_size else rules.group_size
     if size is None:
         return "unknown_version"
-    drawn = known.lottery(group.maker, group.versions[0], group.counter)
-    if group.prompt_index != drawn:
+    assigned_index = known.lottery(group.maker, group.versions[0], group.counter)
+    if group.prompt_index != assigned_index:
         return "bad_lottery"
     return "" if len(group.trajectories) == size else "wrong_size"
 
@@ -219,7 +226,7 @@ def _wrong_completions(group: Group, rules: AdmissionRules) -> str:
         return "bad_segments"
     for trajectory in group.trajectories:
         completion = trajectory.completion
-        runs = runs_of(completion.segments)
+        runs = runs_of(completion.segments)  # lengths of the alternating spans of policy and environment tokens
         reason = (
             _wrong_segments(completion, runs)
             or _wrong_turns(completion, runs, rules)
@@ -228,8 +235,8 @@ def _wrong_completions(group: Group, rules: AdmissionRules) -> str:
         )
         if reason:
             return reason
-    together = b"".join(trajectory.completion.logprobs for trajectory in group.trajectories)
-    return "" if are_logprobs(together) else "bad_logprobs"
+    all_logprobs = b"".join(trajectory.completion.logprobs for trajectory in group.trajectories)
+    return "" if are_logprobs(all_logprobs) else "bad_logprobs"
 
 
 def _wrong_segments(completion: Completion, runs: tuple[int, ...]) -> str:
@@ -247,8 +254,10 @@ def _wrong_turns(completion: Completion, runs: tuple[int, ...], rules: Admission
         return ""
     if sum(runs[1::2]) > rules.turns.max_given_tokens:
         return "bad_turns"
-    both = zip(completion.segments, completion.segments[1:], strict=False)
-    return "" if all(segment.drawn or segment.version == before.version for before, segment in both) else "bad_segments"
+    pairs = zip(completion.segments, completion.segments[1:], strict=False)
+    return (
+        "" if all(segment.drawn or segment.version == before.version for before, segment in pairs) else "bad_segments"
+    )
 
 
 def _wrong_tokens(completion: Completion, runs: tuple[int, ...], rules: AdmissionRules) -> str:
@@ -293,7 +302,7 @@ def _in_vocabulary(tokens: tuple[int, ...], rules: AdmissionRules) -> bool:
 
 def are_logprobs(data: bytes) -> bool:
     """Whether these are little-endian float32 log-probs, finite and not above 0."""
-    if not data[3::4].translate(None, SURE_BYTES):
+    if not data[3::4].translate(None, VALID_HIGH_BYTES):
         return True
     values = array("f", data)
     if sys.byteorder == "big":

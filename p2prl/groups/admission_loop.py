@@ -39,19 +39,19 @@ class UnknownVersions:
     def __init__(self, context: NodeContext, learn: Learn) -> None:
         self._context = context
         self._learn = learn
-        self._asked: dict[Version, asyncio.Task] = {}
+        self._fetches: dict[Version, asyncio.Task] = {}
 
     async def learn(self, versions: Sequence[Version], peers: tuple[str, ...]) -> None:
         """Return when the manifests have come, or no peer has them. The newest goes first: usually it is enough."""
         for version in sorted(versions, reverse=True):
-            if version not in self._asked:
-                if len(self._asked) >= MAX_VERSIONS:
+            if version not in self._fetches:
+                if len(self._fetches) >= MAX_VERSIONS:
                     return
-                self._asked[version] = asyncio.create_task(self._ask(peers, version), name="ask for a branch")
-            await asyncio.wait({self._asked[version]})
+                self._fetches[version] = asyncio.create_task(self._ask(peers, version), name="ask for a branch")
+            await asyncio.wait({self._fetches[version]})
 
     async def stop(self) -> None:
-        await end_tasks(self._asked.values())
+        await end_tasks(self._fetches.values())
 
     async def _ask(self, peers: tuple[str, ...], version: Version) -> None:
         try:
@@ -65,7 +65,7 @@ class UnknownVersions:
         except StoreError as error:
             self._context.log.error("can't fetch the versions that a group was sampled under", why=str(error)[:200])
         finally:
-            del self._asked[version]
+            del self._fetches[version]
 
 
 MAX_ARRIVED = 1024  # groups that wait to be checked
@@ -79,7 +79,7 @@ class ArrivedGroup(NamedTuple):
 
 
 class AdmissionLoop:
-    """`learn` fetches the manifests of a version from peers."""
+    """Verifies, scores and admits incoming groups. `learn` fetches the manifests of a version from peers."""
 
     def __init__(
         self,
@@ -99,7 +99,7 @@ class AdmissionLoop:
         self._verdicts = verdicts
         self._environment = environment
         self._rules = rules
-        self._known = admission.AdmissionLookups(
+        self._lookups = admission.AdmissionLookups(
             age_of=versions.age_of,
             seen=groups.has_verdict,
             group_at=groups.at_counter,
@@ -108,14 +108,14 @@ class AdmissionLoop:
         )
         self.max_bytes = admission.max_bytes(rules)
         self._unknown = UnknownVersions(context, learn)
-        self._held: dict[asyncio.Task, None] = {}
+        self._awaiting_manifests: dict[asyncio.Task, None] = {}
         self._arrived: asyncio.Queue[ArrivedGroup] = asyncio.Queue(MAX_ARRIVED)
 
     def _lottery(self, worker: str, version: Version, counter: int) -> int:
         return prompt_index(worker, version, counter, self._rules.num_prompts, self._groups.difficulty(version).tickets)
 
     def _group_size(self, version: Version, index: int) -> int | None:
-        """Return None for a version that may be invented: `age_of` takes any old step for a forgotten one."""
+        """Return None for a version that may be made up: `age_of` assumes that any very old version was pruned."""
         is_known = self._versions.tree.find(version) is not None and self._groups.knows_difficulty(version)
         return self._groups.difficulty(version).group_size(index) if is_known else None
 
@@ -129,14 +129,16 @@ class AdmissionLoop:
             return
         self._groups.arrived(signed.id)
         unknown = [version for version in signed.record.versions if self._versions.age_of(version) is None]
-        if unknown and len(self._held) < MAX_HELD and not self._peers.is_quarantined(signed.signer):
-            learning = self._learn_first(ArrivedGroup(signed, data), unknown, (peer, signed.signer))
-            self._held[task := asyncio.create_task(learning, name="a group of unknown versions")] = None
-            task.add_done_callback(lambda done: self._held.pop(done, None))
+        if unknown and len(self._awaiting_manifests) < MAX_HELD and not self._peers.is_quarantined(signed.signer):
+            learning = self._fetch_versions_then_queue(ArrivedGroup(signed, data), unknown, (peer, signed.signer))
+            self._awaiting_manifests[task := asyncio.create_task(learning, name="a group of unknown versions")] = None
+            task.add_done_callback(lambda done: self._awaiting_manifests.pop(done, None))
         else:
             await self._arrived.put(ArrivedGroup(signed, data))
 
-    async def _learn_first(self, arrived: ArrivedGroup, unknown: Sequence[Version], peers: tuple[str, ...]) -> None:
+    async def _fetch_versions_then_queue(
+        self, arrived: ArrivedGroup, unknown: Sequence[Version], peers: tuple[str, ...]
+    ) -> None:
         await self._unknown.learn(unknown, tuple(dict.fromkeys(peers)))
         await self._arrived.put(arrived)
 
@@ -149,7 +151,7 @@ class AdmissionLoop:
             await self._validate(batch)
 
     async def stop(self) -> None:
-        await end_tasks(self._held)
+        await end_tasks(self._awaiting_manifests)
         await self._unknown.stop()
 
     async def _validate(self, batch: Sequence[ArrivedGroup]) -> None:
@@ -160,9 +162,9 @@ class AdmissionLoop:
             if self._peers.is_quarantined(signed.signer):
                 reason = "quarantined"
             else:
-                reason = admission.examine(signed.record, signed.id, signed.signer, self._rules, self._known)
+                reason = admission.examine(signed.record, signed.id, signed.signer, self._rules, self._lookups)
             if reason in ("too_old", "unknown_version") and self._is_behind(signed.record):
-                self._groups.let_come_again([signed.id])
+                self._groups.allow_repull([signed.id])
             elif reason:
                 self._refuse(arrived, admission.refusal(signed.id, reason))
             else:
@@ -174,7 +176,7 @@ class AdmissionLoop:
             results = await self._environment.score_groups([arrived.signed.record for arrived in examined])
             await self._conclude(examined, results)
         except P2prlError as error:  # the environment failed, or the disk
-            self._groups.let_come_again([arrived.signed.id for arrived in examined])
+            self._groups.allow_repull([arrived.signed.id for arrived in examined])
             if isinstance(error, StoreError):
                 raise
             self._context.log.warning("groups could not be validated; they will be pulled again", why=str(error)[:200])
@@ -182,11 +184,11 @@ class AdmissionLoop:
         self._peers.save_reputations()
 
     def _is_behind(self, group: Group) -> bool:
-        """Whether this node is yet to follow the group's versions: ages count from its own head, in both directions."""
+        """Whether this node has yet to sync to the group's versions, so that it can't judge their staleness."""
         versions = self._versions
         if versions.leader == self._context.me:  # a newcomer that was alone may lead, and then find a better chain
             return any(map(versions.is_better, filter(None, map(versions.tree.find, group.versions))))
-        return max(each.step for each in group.versions) > versions.head.step
+        return max(version.step for version in group.versions) > versions.head.step
 
     async def _conclude(self, examined: Sequence[ArrivedGroup], results: Sequence[ScoringResult]) -> None:
         for arrived, result in zip(examined, results, strict=True):
@@ -194,7 +196,7 @@ class AdmissionLoop:
             await self._groups.make_room()
             signed = arrived.signed
             verdict = admission.conclude(signed.record, signed.id, result)
-            if reason := admission.already_here(signed.record, signed.id, self._known):  # earlier in this batch
+            if reason := admission.already_here(signed.record, signed.id, self._lookups):  # earlier in this batch
                 verdict = admission.refusal(signed.id, reason)
             if verdict.admitted:
                 self._groups.admit(signed.record, signed.id, arrived.data)

@@ -1,8 +1,9 @@
 """Chooses the rollout groups to audit, and decides from an audit whether a group is forged.
 
 Workers must sample with seeded random numbers that a learner can recompute. A completion made any other way is forged. An
-audit (`trainer/audits.py`) gives each completion's log-likelihood ratio of forged to honest. `log_bet` combines these into
-the group's ratio, and a sequential test (`logprob_check`) accumulates the groups' ratios for each worker.
+audit (`trainer/audits.py`) gives each completion's log-likelihood ratio of forged to honest. `log_likelihood_ratio`
+combines these into the group's ratio, and a sequential test (`logprob_check`) accumulates the groups' ratios for each
+worker.
 
 A new or suspect worker is on probation: all its groups are audited before a step trains on them. Other groups are audited
 at random. A worker whose group fails is flagged, and its probation starts again.
@@ -111,7 +112,7 @@ class Audits:
         * "undrawn_maker": the worker is a proven cheater, so its other groups count as forged too.
         * "weights_gone": the group failed under another version's weights, which proves nothing.
         """
-        log_ratio = log_bet(evidence)
+        log_ratio = log_likelihood_ratio(evidence)
         is_cheater = is_exact and self._workers.is_implausible(worker, [log_ratio])
         is_cumulative_failure = log_ratio > LOG_SUSPECT_LIMIT and self._workers.log_statistic(worker) > LOG_LIMIT
         if is_cheater or is_cumulative_failure or log_ratio > (LOG_LIMIT if is_exact else 0.0):
@@ -133,8 +134,8 @@ def _put(table: dict[Key, Value], key: Key, value: Value) -> None:
         del table[next(iter(table))]
 
 
-def log_bet(evidence: Sequence[float]) -> float:
-    """Return a group's log-likelihood ratio of forged to honest (its "bet"), from that of each completion."""
+def log_likelihood_ratio(evidence: Sequence[float]) -> float:
+    """Return a group's log-likelihood ratio of forged to honest, from that of each completion."""
     log_ratios = [math.fsum(_log_mix(fraction, log_odds) for log_odds in evidence) for fraction in FORGED_FRACTIONS]
     largest = max(log_ratios)
     return largest + math.log(math.fsum(math.exp(log_ratio - largest) for log_ratio in log_ratios) / len(log_ratios))

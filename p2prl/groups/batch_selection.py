@@ -1,15 +1,17 @@
-"""Choose the admitted groups that the next step trains on.
+"""Choose the admitted rollout groups that the next step trains on.
 
-When there are more groups than needed, a group's chance does not depend on its age, so neither on the length of its
-completions nor on the speed of its worker. Each group has one place in a random order, which it keeps: with a new draw each
-step, groups that arrive young would have more draws than others. Only groups that have waited for OVERDUE versions go before
-that order. A batch has at most `groups_per_step` groups, each once; at most half of them come from one peer when three or
-more peers have groups; none is older than `max_age`. The order of the entries does not matter. At most a quarter comes from
-new peers, however many these are, unless no other peer has had groups for `longest_wait_s`: keys cost nothing. New peers
-take turns in that quarter, so a flood of groups keeps no newcomer out.
+When there is a surplus, a group's chance does not depend on its staleness (`age`), and so not on the length of its
+completions or the speed of its worker. Each group keeps one position in a random order: reshuffling at every step would
+give more chances to groups that arrive fresh. Only groups that have waited for OVERDUE versions jump the queue.
 
-With `max_beside`, groups without a gradient come on top of these, as many as the order has beside them. So a step still sees
-how many of all groups are solved.
+* A batch has at most `groups_per_step` distinct groups, none staler than `max_age`. The input order does not matter.
+* When three or more workers have groups, at most half of a batch comes from one of them.
+* New workers (those with few verified groups) together fill at most a quarter, because identities cost nothing. The cap is
+  lifted when no other worker has had groups for `longest_wait_s`. They take turns within that quarter, so a flood of groups
+  can't starve a newcomer.
+
+With `max_zero_advantage`, groups whose rewards are all equal don't count towards the batch size. Those that the order puts
+among the selected groups are added on top, so a step still sees what fraction of all groups is solved.
 """
 
 import itertools
@@ -24,7 +26,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Group
 
 CAPPED_FROM_WORKERS = 3
-OVERDUE = 4  # versions of waiting, after which a group goes first: it holds a place of its worker's in-flight quota
+OVERDUE = 4  # versions of waiting after which a group goes first: it uses up its worker's in-flight quota
 NEW = ""  # stands for all new workers together
 
 
@@ -37,9 +39,9 @@ class Entry(msgspec.Struct, frozen=True):
     admitted_at: float
     has_advantage: bool = True  # its completions have different rewards
     is_new: bool = False  # few groups of its worker were checked so far
-    queued: int = 0  # place of a new worker in the queue of them all
+    queued: int = 0  # a new worker's position in the queue of new workers
     num_waited: int = 0  # versions since this leader first saw it
-    reward_variance: float = 0.0  # for screening; the draw does not look at it
+    reward_variance: float = 0.0  # used by screening, ignored here
 
     @property
     def source(self) -> str:
@@ -50,7 +52,7 @@ class SelectionRules(msgspec.Struct, frozen=True):
     groups_per_step: int
     longest_wait_s: float
     max_age: int
-    max_beside: int = 0  # groups without a gradient, which then take no place of a step
+    max_zero_advantage: int = 0  # extra groups with equal rewards; 0: such groups count towards `groups_per_step`
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -63,12 +65,12 @@ class Choice(msgspec.Struct, frozen=True):
 
 def rules_of(recipe: Recipe) -> SelectionRules:
     learner = recipe.learner
-    max_beside = learner.max_groups - learner.groups_per_step
-    return SelectionRules(learner.groups_per_step, learner.longest_wait_s, learner.max_age, max_beside)
+    max_zero_advantage = learner.max_groups - learner.groups_per_step
+    return SelectionRules(learner.groups_per_step, learner.longest_wait_s, learner.max_age, max_zero_advantage)
 
 
 def num_places(has_advantage: Sequence[bool], recipe: Recipe) -> int:
-    """Return how many of the places of a step some groups take, given which of these groups have a gradient."""
+    """Return how many batch slots some groups fill, given which of them have non-zero advantages."""
     learner = recipe.learner
     if not learner.fill_step:
         return len(has_advantage)
@@ -76,10 +78,10 @@ def num_places(has_advantage: Sequence[bool], recipe: Recipe) -> int:
 
 
 def num_usable(entries: Iterable[Entry], rules: SelectionRules) -> tuple[int, int]:
-    """Return how many groups of proven workers could take a place of a step, and how many of new ones."""
-    young = (entry for entry in entries if entry.age is not None and entry.age <= rules.max_age)
-    found = Counter(entry.is_new for entry in young if entry.has_advantage or not rules.max_beside)
-    return found[False], found[True]
+    """Return how many groups could fill a batch slot: (those of proven workers, those of new workers)."""
+    usable = (entry for entry in entries if entry.age is not None and entry.age <= rules.max_age)
+    counts = Counter(entry.is_new for entry in usable if entry.has_advantage or not rules.max_zero_advantage)
+    return counts[False], counts[True]
 
 
 def choose(
@@ -96,7 +98,7 @@ def choose(
     if not usable:
         return Choice((), dropped, rules.longest_wait_s)
     usable = in_order(usable, secret)
-    counted = [entry for entry in usable if entry.has_advantage or not rules.max_beside]
+    counted = [entry for entry in usable if entry.has_advantage or not rules.max_zero_advantage]
     batch = _fair(_new_first(counted), rules.groups_per_step)
     waited_s = now - max(since, min(entry.admitted_at for entry in usable))
     is_full = len(batch) == rules.groups_per_step and not all(entry.is_new for entry in batch)
@@ -104,21 +106,23 @@ def choose(
         return Choice((), dropped, min(rules.longest_wait_s, rules.longest_wait_s - waited_s))
     if len(counted) < len(usable):
         until = usable.index(batch[-1]) if len(batch) < len(counted) else len(usable)
-        beside = [entry for entry in usable[:until] if not entry.has_advantage]
-        batch += _fair(beside, rules.max_beside)
+        zero_advantage = [entry for entry in usable[:until] if not entry.has_advantage]
+        batch += _fair(zero_advantage, rules.max_zero_advantage)
         if num_proven := sum(not entry.is_new for entry in batch):
-            places = itertools.count()
-            batch = [entry for entry in batch if not entry.is_new or next(places) < num_proven // (NEWCOMER_ONE_IN - 1)]
+            new_counter = itertools.count()
+            batch = [
+                entry for entry in batch if not entry.is_new or next(new_counter) < num_proven // (NEWCOMER_ONE_IN - 1)
+            ]
     return Choice(tuple(entry.id for entry in batch), dropped, 0.0)
 
 
 def in_order(entries: Iterable[Entry], secret: bytes) -> list[Entry]:
-    """Return the groups in the order of the draw: overdue ones, then all others at random."""
+    """Return the groups in selection order: overdue ones first, then the others in a random order keyed by `secret`."""
     return sorted(entries, key=lambda entry: (-max(entry.num_waited, OVERDUE - 1), blake3(secret + entry.id).digest()))
 
 
 def with_newcomer(choice: Choice, entries: Sequence[Entry], rules: SelectionRules) -> Choice:
-    """Give a new key one place in a batch that has none, as when it is too small for a quarter of it to be a group."""
+    """Give a new worker one slot in a batch that has none, as when a quarter of the batch is less than one group."""
     chosen = set(choice.batch)
     new = [entry for entry in entries if entry.is_new and entry.age is not None and entry.age <= rules.max_age]
     if not chosen or not new or any(entry.id in chosen for entry in new):
@@ -131,8 +135,10 @@ def with_newcomer(choice: Choice, entries: Sequence[Entry], rules: SelectionRule
 def _new_first(ordered: list[Entry]) -> list[Entry]:
     """Return the groups of new workers, one of each in turn, and then all others."""
     rounds = defaultdict[str, Iterator[int]](itertools.count)
-    new = sorted((each for each in ordered if each.is_new), key=lambda each: (next(rounds[each.maker]), each.queued))
-    return [*new, *(each for each in ordered if not each.is_new)]
+    new = sorted(
+        (entry for entry in ordered if entry.is_new), key=lambda entry: (next(rounds[entry.maker]), entry.queued)
+    )
+    return [*new, *(entry for entry in ordered if not entry.is_new)]
 
 
 def _fair(ordered: list[Entry], limit: int) -> list[Entry]:
@@ -141,8 +147,10 @@ def _fair(ordered: list[Entry], limit: int) -> list[Entry]:
     All new workers count as one, which has at most a quarter beside others.
     """
     sources = {entry.source for entry in ordered}
-    half = 2 if len(sources) >= CAPPED_FROM_WORKERS else 1
-    one_in = dict.fromkeys(sources, half) | ({NEW: NEWCOMER_ONE_IN} if NEW in sources and len(sources) > 1 else {})
+    worker_divisor = 2 if len(sources) >= CAPPED_FROM_WORKERS else 1
+    one_in = dict.fromkeys(sources, worker_divisor) | (
+        {NEW: NEWCOMER_ONE_IN} if NEW in sources and len(sources) > 1 else {}
+    )
     caps = {source: limit // divisor or (source != NEW) for source, divisor in one_in.items()}
     taken: Counter[str] = Counter()
     batch: list[Entry] = []
@@ -150,7 +158,7 @@ def _fair(ordered: list[Entry], limit: int) -> list[Entry]:
         if taken[entry.source] < caps[entry.source] and len(batch) < limit:
             taken[entry.source] += 1
             batch.append(entry)
-    # Where the others have less than their part of the batch, the last groups of a source wait for the next step.
+    # If the batch is not full, a source may still exceed its share. Its last groups then wait for the next step.
     while (surplus := _surplus(taken, one_in)) is not None:
         last = max(number for number, entry in enumerate(batch) if entry.source == surplus)
         del batch[last]
@@ -168,17 +176,17 @@ def _surplus(taken: Counter[str], one_in: dict[str, int]) -> str | None:
 def age_quantiles(groups: Sequence[Group], ages: Sequence[Sequence[int]], shares: Sequence[float]) -> tuple[float, ...]:
     """Return quantiles of the sampled tokens' ages. `ages[g][v]` is the age of `groups[g].versions[v]`, in versions."""
     tokens: Counter[int] = Counter()
-    for group, of_versions in zip(groups, ages, strict=True):
+    for group, version_ages in zip(groups, ages, strict=True):
         for trajectory in group.trajectories:
             for segment in trajectory.completion.segments:
-                tokens[of_versions[segment.version]] += segment.num_tokens * segment.drawn
+                tokens[version_ages[segment.version]] += segment.num_tokens * segment.drawn
     total = sum(tokens.values())
-    found = []
+    quantiles = []
     for share in shares:
         below = 0
         for age in sorted(tokens):
             below += tokens[age]
             if below >= share * total:
-                found.append(float(age))
+                quantiles.append(float(age))
                 break
-    return tuple(found) or (0.0,) * len(shares)
+    return tuple(quantiles) or (0.0,) * len(shares)

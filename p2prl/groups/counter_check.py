@@ -1,13 +1,15 @@
-"""Finds workers that choose the counters of their groups: these give the prompts, and the random numbers of all tokens.
+"""Detect workers that cherry-pick their prompts or random numbers.
 
-Counters follow on, but learners don't see every group, and a restart skips some. So each group is a bet at fair odds against
-the hypothesis that at least one in MAX_SKIPPED groups arrives and that one time in CRASHES anything may happen, as in
-`logprob_check`. Who chooses among a few hundred counters or more is found after some groups.
+Both are derived from a group's counter and its first policy version, so a worker could try many and keep those it likes.
+Two sequential likelihood-ratio tests, with the statistic of `logprob_check`, look for that:
 
-A group's first version gives prompt and numbers too. A later counter has an older version only where the training went back,
-so a second bet is against workers that choose among the last versions.
+* Counters. An honest worker's are consecutive, but a learner misses some groups and a restart skips some counters. The null
+  hypothesis is that at least one in MAX_SKIPPED groups arrives, and that one gap in CRASH_ONE_IN is arbitrary. A worker
+  that picks among a few hundred counters or more is detected after some groups.
+* Versions. An honest worker's later counter has an older version only after a rollback. That is common for a worker that
+  picks among recent versions.
 
-Gaps never refuse a group; a worker whose counters follow on again is cleared; the tables are bounded.
+Detection refuses no group, and a worker is cleared when its counters are consecutive again. The tables are bounded.
 """
 
 import math
@@ -16,43 +18,49 @@ from collections import deque
 from p2prl.groups.logprob_check import MAX_WORKERS, after
 
 MAX_SKIPPED = 32
-CRASHES = 20
-CHOSEN_BACK = 0.3  # share of chosen versions that are older than the one before
-LOG_LIMIT = math.log(1e4)
-REMEMBERED = 64  # counters of each worker
+CRASH_ONE_IN = 20
+OLDER_VERSION_PROBABILITY = 0.3  # probability that a cherry-picked version is older than the previous group's
+LOG_LIMIT = math.log(1e4)  # detection threshold of either statistic
+HISTORY_LENGTH = 64  # counters kept for each worker
 
 
 class CounterCheck:
     def __init__(self) -> None:
-        self._seen: dict[str, deque[tuple[int, int]]] = {}
-        self._levels: dict[str, tuple[float, ...]] = {}  # of the bets on counters and on versions
+        self._history: dict[str, deque[tuple[int, int]]] = {}  # by worker: recent (counter, step) pairs
+        self._log_statistics: dict[str, tuple[float, ...]] = {}  # by worker: (counter test, version test)
 
     def add(self, worker: str, counter: int, step: int = 0) -> None:
-        """Take the counter of a group, and the step of its first version."""
-        seen = self._seen.pop(worker, None) or deque(maxlen=REMEMBERED)
-        self._seen[worker] = seen  # the last one in the table now
-        near, near_step = min(seen, key=lambda other: abs(counter - other[0]), default=(counter, step))
-        seen.append((counter, step))
-        if near != counter:
-            goes_back = (counter - near) * (step - near_step) < 0
-            odds = CHOSEN_BACK * CRASHES if goes_back else (1 - CHOSEN_BACK) / (1 - 1 / CRASHES)
-            bets = (log_bet(abs(counter - near)), math.log(odds))
-            levels = self._levels.get(worker, (-math.inf,) * 2)
-            self._levels[worker] = tuple(  # bounded, so that a worker can be cleared
-                min(after(level, [bet]), 2 * LOG_LIMIT) for level, bet in zip(levels, bets, strict=True)
+        """Update both tests with a group's counter and the step of its first version."""
+        history = self._history.pop(worker, None) or deque(maxlen=HISTORY_LENGTH)
+        self._history[worker] = history  # reinserted as the most recently used
+        nearest, nearest_step = min(history, key=lambda other: abs(counter - other[0]), default=(counter, step))
+        history.append((counter, step))
+        if nearest != counter:
+            goes_back = (counter - nearest) * (step - nearest_step) < 0
+            version_ratio = (
+                OLDER_VERSION_PROBABILITY * CRASH_ONE_IN
+                if goes_back
+                else (1 - OLDER_VERSION_PROBABILITY) / (1 - 1 / CRASH_ONE_IN)
             )
-        if len(self._seen) > MAX_WORKERS:
-            forgotten = next(iter(self._seen))
-            del self._seen[forgotten]
-            self._levels.pop(forgotten, None)
+            log_ratios = (log_likelihood_ratio(abs(counter - nearest)), math.log(version_ratio))
+            statistics = self._log_statistics.get(worker, (-math.inf,) * 2)
+            self._log_statistics[worker] = tuple(  # bounded, so that a worker can be cleared
+                min(after(statistic, [log_ratio]), 2 * LOG_LIMIT)
+                for statistic, log_ratio in zip(statistics, log_ratios, strict=True)
+            )
+        if len(self._history) > MAX_WORKERS:
+            evicted = next(iter(self._history))
+            del self._history[evicted]
+            self._log_statistics.pop(evicted, None)
 
-    def are_chosen(self, worker: str) -> bool:
-        return any(level > LOG_LIMIT for level in self._levels.get(worker, ()))
+    def is_cherry_picking(self, worker: str) -> bool:
+        """Whether either test finds that the worker cherry-picks."""
+        return any(statistic > LOG_LIMIT for statistic in self._log_statistics.get(worker, ()))
 
 
-def log_bet(gap: int) -> float:
-    """Return the log of the bet on a counter that is so far from the nearest one seen."""
-    chosen = 1 / (gap * (gap + 1))
-    arrives = max(1 / gap, 1 / MAX_SKIPPED)
-    by_chance = arrives * (1 - arrives) ** (gap - 1)  # the greatest under the hypothesis
-    return math.log(chosen / ((1 - 1 / CRASHES) * by_chance + chosen / CRASHES))
+def log_likelihood_ratio(gap: int) -> float:
+    """Return the log-likelihood ratio of cherry-picked to honest, for a counter `gap` away from the nearest one seen."""
+    p_picked = 1 / (gap * (gap + 1))
+    arrival_rate = max(1 / gap, 1 / MAX_SKIPPED)
+    p_honest = arrival_rate * (1 - arrival_rate) ** (gap - 1)  # the maximum likelihood under the null hypothesis
+    return math.log(p_picked / ((1 - 1 / CRASH_ONE_IN) * p_honest + p_picked / CRASH_ONE_IN))

@@ -1,7 +1,8 @@
 """Keeps the completions of evaluated versions for the first held-out prompts, so that people can read two side by side.
 
-At most MAX_VERSIONS files, spread over the whole run; the first and the newest stay. Texts are kept, not signed
-groups: a peer could send those to a learner, which would blame their worker for prompts outside the lottery.
+At most MAX_VERSIONS files are kept, spread over the whole run, always with the first and the newest. They contain texts and
+not signed groups: a peer could replay those to a learner, which would blame their worker for using prompts that it was not
+assigned.
 """
 
 import asyncio
@@ -39,10 +40,12 @@ class Evaluated(Wire, frozen=True):
 
     def written(self) -> list[TrainedSample]:
         """Return the groups that can be shown."""
-        about = str(self.version), self.version.step, self.maker, self.name, self.at
-        groups = (each for each in self.groups if 0 < len(each.answers) <= MAX_COMPLETIONS)
-        means = ((sum(one.reward for one in each.answers) / len(each.answers), each) for each in groups)
-        return [TrainedSample(*about, mean, each) for mean, each in means if math.isfinite(mean)]
+        origin = str(self.version), self.version.step, self.maker, self.name, self.at
+        groups = (group for group in self.groups if 0 < len(group.answers) <= MAX_COMPLETIONS)
+        means = (
+            (sum(completion.reward for completion in group.answers) / len(group.answers), group) for group in groups
+        )
+        return [TrainedSample(*origin, mean, group) for mean, group in means if math.isfinite(mean)]
 
 
 async def keep_evaluated(
@@ -50,8 +53,8 @@ async def keep_evaluated(
 ) -> None:
     """Keep the texts of an evaluation's first groups. Raises OSError."""
     first = sorted(groups, key=lambda group: group.prompt_index)[:MAX_PROMPTS]
-    most = MAX_CHARACTERS // (2 * context.recipe.environment.max_turns - 1)
-    shown = tuple([await shown_group(environment, group, most) for group in first])
+    max_characters = MAX_CHARACTERS // (2 * context.recipe.environment.max_turns - 1)
+    shown = tuple([await shown_group(environment, group, max_characters) for group in first])
     await asyncio.to_thread(
         write_evaluated, context.home.evaluated, Evaluated(version, context.me, context.name, context.unix(), shown)
     )
@@ -62,15 +65,15 @@ def write_evaluated(folder: Path, evaluated: Evaluated) -> None:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     (folder / str(evaluated.version.step)).write_bytes(codec.encode(evaluated))
     if len(steps := _steps(folder)) > MAX_VERSIONS:
-        place = min(range(1, len(steps) - 1), key=lambda place: steps[place + 1] - steps[place - 1])
-        (folder / str(steps[place])).unlink()
+        index = min(range(1, len(steps) - 1), key=lambda index: steps[index + 1] - steps[index - 1])
+        (folder / str(steps[index])).unlink()
 
 
 def read_evaluated(folder: Path, step: int) -> Evaluated | None:
     """Return the completions of the version nearest to `step`."""
-    for near in sorted(_steps(folder), key=lambda each: abs(each - step)):
+    for nearest in sorted(_steps(folder), key=lambda saved_step: abs(saved_step - step)):
         try:
-            return codec.decode((folder / str(near)).read_bytes(), Evaluated, limit=MAX_BYTES)
+            return codec.decode((folder / str(nearest)).read_bytes(), Evaluated, limit=MAX_BYTES)
         except (OSError, PeerError):  # half written, or just deleted
             continue
     return None
@@ -90,7 +93,7 @@ async def shown_group(environment: EnvironmentPort, group: Group, max_characters
     return Shown(
         group.prompt_index,
         cut_middle(prompt.text, max_characters),
-        tuple(_cut(each, max_characters) for each in completions),
+        tuple(_cut(completion, max_characters) for completion in completions),
     )
 
 

@@ -1,10 +1,12 @@
 """Exchange rollout groups with peers: announce them, deliver small ones, pull and serve the bodies of the others.
 
-Only the validators, which are the leader and the standby, hear of groups and pull them, no more at a time than they can
-check. A worker announces its waiting groups again, at once to a new leader, and digests find the groups that were missed.
-Small bodies come with their first announcement, which saves a call, and wait for their turn like those that are pulled.
+A group's header is announced first, and its body (the signed group) is pulled later. Only the validators, which are the
+leader and the standby, receive announcements, and they pull no more at a time than they can check. A worker repeats the
+announcement of its waiting groups periodically, and at once to a new leader. Digests (lists of known id prefixes) find the
+groups that were still missed.
 
-A pull may take any time while its bytes keep coming, so a slow uplink only makes a worker's groups late.
+Small bodies are sent with their first announcement, which saves a call, but queue like those that are pulled. A pull has no
+time limit while its bytes keep coming, so a slow uplink only delays a worker's groups.
 """
 
 import asyncio
@@ -119,24 +121,24 @@ class Digests:
         return codec.encode(DigestReply(offers, versions.head, versions.head_id, versions.num_groups))
 
 
-ANNOUNCE = "announce"  # a call; a topic among releases before 0.2
+ANNOUNCE = "announce"  # an RPC method; also a gossip topic, for releases before 0.2
 DELIVER = "announce/group"  # the same with bodies, whose bytes count as those of groups
-PULLS = b"pulls"  # the reply of a validator with a download cap, for which calls would not wait
+PULLS = b"pulls"  # a validator's reply if it has a download cap: it wants to pull, since deliveries bypass the cap
 QUARANTINED = b"quarantined"  # the reply to a worker whose groups are not pulled
 HEADERS_PER_ANNOUNCEMENT = 8
-SMALL_BYTES = 4096
-MAX_DELIVERED = 512  # of a body that may be delivered; bodies that wait for their turn
-AGAIN_S = 15.0
-MAX_AGAIN_S = 120.0  # between two announcements of the same waiting groups, doubled with each
+SMALL_BYTES = 4096  # the largest body that is delivered with its announcement
+MAX_DELIVERED = 512  # delivered bodies that may wait in memory
+REANNOUNCE_S = 15.0  # between two announcements of the same waiting groups; doubles each time
+MAX_REANNOUNCE_S = 120.0
 RETRY_S = 2.0  # after an announcement that did not arrive
 TICK_S = 0.25
 PULL_LIMIT = 256
-PULL_S = 60.0  # in which a pull must bring MIN_PROGRESS_BYTES
+PULL_S = 60.0  # a pull times out unless it receives MIN_PROGRESS_BYTES in this time
 MIN_PROGRESS_BYTES = 4096
-ITEM_BYTES = 16 * 2**10  # of a body's stream, so that a slow connection shows progress too
-SLOW_S = 4.0  # after which a pull that moves no longer holds a place in the queue
+ITEM_BYTES = 16 * 2**10  # chunk size of a body's stream: small, so that a slow connection shows progress too
+SLOW_S = 4.0  # after this time, a pull that still makes progress frees its slot in the queue
 MAX_SLOW = 128  # such pulls at a time, a quarter of them from new keys; further ones end after PULL_S
-MAX_SLOW_EACH = 8  # of one peer, or of the new keys of one network
+MAX_SLOW_PER_PEER = 8  # of one peer, or of the new keys of one network
 ITEM_S = 30.0
 
 
@@ -172,14 +174,13 @@ class GroupExchange:
         self._wake = asyncio.Event()
         self._tasks: dict[asyncio.Task, None] = {}
         self._random = random.Random(context.me)
-        self._again_s = AGAIN_S
+        self._reannounce_s = REANNOUNCE_S
         self._digests = Digests(context, peers, versions, leadership, groups, self._random)
         self._validators = frozenset[str]()  # peers that know of our groups
-        self._slow: dict[pull_queue.Pull, bool] = {}  # pulls under way, and whether their peer is a new key
-        self._pulling = set[str]()  # those of them that want no deliveries
-        self._delivered = OrderedDict[
-            tuple[str, Hash], bytes
-        ]()  # by worker and id; the oldest give way, and are pulled
+        self._slow: dict[pull_queue.Pull, bool] = {}  # slow pulls in progress -> whether the peer is a new worker
+        self._pull_only = set[str]()  # validators that want no deliveries
+        # Bodies by (worker, group id). The oldest are evicted, and then pulled instead.
+        self._delivered = OrderedDict[tuple[str, Hash], bytes]()
         if context.can_learn:
             context.transport.subscribe(ANNOUNCE, self._on_gossip)
         context.transport.serve(ANNOUNCE, self._on_announcement)
@@ -194,13 +195,13 @@ class GroupExchange:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wake.wait(), TICK_S)
             self._wake.clear()
-            self._pull_some()
+            self._start_pulls()
             self._announce_to_new_validators()
             now = context.now()
             if now >= self._groups.announce_at:
-                fresh_s = AGAIN_S / 2 if self._groups.announce_at else 0.0
-                self._again_s = min(2 * self._again_s, MAX_AGAIN_S)
-                self._groups.announce_at = now + self._again_s * self._random.uniform(0.75, 1.25)
+                fresh_s = REANNOUNCE_S / 2 if self._groups.announce_at else 0.0
+                self._reannounce_s = min(2 * self._reannounce_s, MAX_REANNOUNCE_S)
+                self._groups.announce_at = now + self._reannounce_s * self._random.uniform(0.75, 1.25)
                 self._announce_again(fresh_s)
             if now >= next_digest or self._digests.is_new_leader():
                 next_digest = now + DIGEST_S
@@ -224,8 +225,8 @@ class GroupExchange:
 
     def announce(self, headers: Sequence[GroupHeader], validators: AbstractSet[str] | None = None) -> None:
         """Announce groups of this node to the peers that validate them, the leader and the standby."""
-        self._again_s = AGAIN_S
-        self._groups.announce_at = min(self._groups.announce_at, self._context.now() + AGAIN_S)
+        self._reannounce_s = REANNOUNCE_S
+        self._groups.announce_at = min(self._groups.announce_at, self._context.now() + REANNOUNCE_S)
         self._announce_to(headers, self._validators if validators is None else validators, are_new=validators is None)
 
     def _announce_to(self, headers: Sequence[GroupHeader], validators: AbstractSet[str], are_new: bool = False) -> None:
@@ -239,7 +240,7 @@ class GroupExchange:
         for start in range(0, len(headers), HEADERS_PER_ANNOUNCEMENT):
             record = Announcement(context.me, tuple(headers[start : start + HEADERS_PER_ANNOUNCEMENT]))
             try:
-                is_delivered = delivers and validator not in self._pulling and await self._deliver(validator, record)
+                is_delivered = delivers and validator not in self._pull_only and await self._deliver(validator, record)
                 if not is_delivered and await self._call(validator, ANNOUNCE, record) is None:
                     await context.transport.publish(ANNOUNCE, context.sign_record(record))
             except PeerError as error:
@@ -253,7 +254,7 @@ class GroupExchange:
         bodies = tuple(self._groups.body(header.id) or b"" for header in record.headers)
         reply = await self._call(validator, DELIVER, Delivery(record, bodies))
         if reply in (None, PULLS):
-            self._pulling.add(validator)
+            self._pull_only.add(validator)
         return reply is not None
 
     async def _call(self, validator: str, method: str, record: Wire) -> bytes | None:
@@ -271,7 +272,7 @@ class GroupExchange:
     def _announce_to_new_validators(self) -> None:
         before = self._validators
         self._validators = self._leadership.validators() - {self._context.me}
-        self._pulling &= self._validators
+        self._pull_only &= self._validators
         if new := self._validators - before:
             self.announce([row.header for row in self._groups.waiting()], new)
 
@@ -283,15 +284,15 @@ class GroupExchange:
 
     def _on_gossip(self, publisher: str, data: bytes) -> None:
         signed = codec.verify_record(data, Announcement, self._context.swarm, owner=lambda record: record.maker)
-        self._take(signed.record)
+        self._accept(signed.record)
 
     async def _on_announcement(self, peer: str, body: bytes) -> bytes:
-        self._take_from(peer, codec.decode(body, Announcement))
+        self._accept_from(peer, codec.decode(body, Announcement))
         return QUARANTINED if self._peers.is_quarantined(peer) else b""
 
     async def _on_delivery(self, peer: str, body: bytes) -> bytes:
         delivery = codec.decode(body, Delivery)
-        self._take_from(peer, delivery.announcement)
+        self._accept_from(peer, delivery.announcement)
         if self._peers.is_quarantined(peer):
             return QUARANTINED
         if self._leadership.stands_by():
@@ -301,12 +302,12 @@ class GroupExchange:
                 self._delivered.popitem(last=False)
         return PULLS if self._context.transport.rates[1] else b""
 
-    def _take_from(self, peer: str, record: Announcement) -> None:
+    def _accept_from(self, peer: str, record: Announcement) -> None:
         if record.maker != peer:
             raise BadRecord("announced groups of another peer", peer=peer)
-        self._take(record)
+        self._accept(record)
 
-    def _take(self, record: Announcement) -> None:
+    def _accept(self, record: Announcement) -> None:
         self._peers.heard(record.maker)
         if not self._peers.is_quarantined(record.maker):
             self._context.measures.metrics.gossip_duplicates.inc(self._groups.heard(record))
@@ -314,7 +315,7 @@ class GroupExchange:
 
     # -- bodies -----------------------------------------------------------------------------------------------------
 
-    def _pull_some(self) -> None:
+    def _start_pulls(self) -> None:
         if self._leadership.stands_by() and not (self._context.pause.disk_full or self._leadership.is_far_ahead()):
             busy = {pull.peer for pull in self._slow}
             for pull in self._groups.to_pull(PULL_LIMIT, self._peers.is_new, self._peers.limit_key, busy):
@@ -329,7 +330,7 @@ class GroupExchange:
             self._groups.ignore(header.id for header in pull.headers if header.content_bytes > max_bytes)
         try:
             async with asyncio.timeout(PULL_S) as deadline:
-                await self._take_bodies(pull.peer, wanted, self._extender(pull, deadline))
+                await self._take_bodies(pull.peer, wanted, self._progress_callback(pull, deadline))
         except TimeoutError:
             log.blame(Unreachable(f"sent too little of the requested groups in {PULL_S:.0f} s"), pull.peer)
         except PeerError as error:
@@ -339,7 +340,7 @@ class GroupExchange:
             self._groups.not_sent(wanted, pull.peer)
         self._wake.set()
 
-    def _extender(self, pull: pull_queue.Pull, deadline: asyncio.Timeout) -> Callable[[int], None]:
+    def _progress_callback(self, pull: pull_queue.Pull, deadline: asyncio.Timeout) -> Callable[[int], None]:
         """Return a function that counts a pull's bytes, and moves its deadline while they keep coming."""
         began = self._context.now()
         num_new_bytes = 0
@@ -347,20 +348,20 @@ class GroupExchange:
         def on_bytes(num_bytes: int) -> None:
             nonlocal num_new_bytes
             num_new_bytes += num_bytes
-            if self._context.now() - began >= SLOW_S and self._let_finish(pull) and num_new_bytes >= MIN_PROGRESS_BYTES:
+            if self._context.now() - began >= SLOW_S and self._mark_slow(pull) and num_new_bytes >= MIN_PROGRESS_BYTES:
                 num_new_bytes = 0
                 deadline.reschedule(asyncio.get_running_loop().time() + PULL_S)
 
         return on_bytes
 
-    def _let_finish(self, pull: pull_queue.Pull) -> bool:
+    def _mark_slow(self, pull: pull_queue.Pull) -> bool:
         """Count a pull among the slow ones, if there is room."""
         if pull not in self._slow:
             is_new = self._peers.is_new(pull.peer)
             num_of_owner = [self._peers.limit_key(other.peer) for other in self._slow].count(
                 self._peers.limit_key(pull.peer)
             )
-            has_room = len(self._slow) < MAX_SLOW and num_of_owner < MAX_SLOW_EACH
+            has_room = len(self._slow) < MAX_SLOW and num_of_owner < MAX_SLOW_PER_PEER
             if not has_room or (is_new and sum(self._slow.values()) >= MAX_SLOW // NEWCOMER_ONE_IN):
                 return False
             self._slow[pull] = is_new
@@ -382,7 +383,7 @@ class GroupExchange:
         max_bytes = self._admission.max_bytes
         parts = bytearray()
         body = codec.encode(GroupsRequest(ids))
-        limit = (max_bytes + max_bytes // 1024 + 1) * len(ids) + 1024  # each item has a byte of its own
+        limit = (max_bytes + max_bytes // 1024 + 1) * len(ids) + 1024  # each item has a flag byte
         async for item in self._context.transport.stream(peer, "group", body, item_timeout_s=ITEM_S, max_bytes=limit):
             on_bytes(len(item))
             parts += item[1:]

@@ -44,7 +44,7 @@ class LogprobCheck:
 
 
 def after(log_statistic: float, log_ratios: Sequence[float]) -> float:
-    """Return the log of R after these completions; -inf before the first."""
+    """Return the log of the statistic R after these completions. It starts at -inf."""
     for log_ratio in log_ratios:
         if math.isfinite(log_ratio):
             log_statistic = _log1p_exp(log_statistic) + log_ratio - MARGIN

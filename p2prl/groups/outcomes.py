@@ -5,30 +5,30 @@ from collections import Counter, deque
 from statistics import fmean, median, median_low
 
 TRAINED = ""  # an outcome; the others are reasons for giving a group up
-SCREENED_OUT = "screened_out"  # it competed for a place, which is a use and no loss
+SCREENED_OUT = "screened_out"  # the group lost in screening, which counts as used and not as wasted
 PASSED_OVER = "passed_over"  # the leader had the group in time, and it grew too old there
 QUEUE_S = "queue_s"  # in a manifest's metrics: the mean time from the admission of its groups to its publication
-REMEMBERED = 16
-TIMED = 32
-ROUNDS = 3
+REMEMBERED = 16  # outcomes kept
+NUM_TIMINGS = 32  # timing samples kept
+ROUNDS = 3  # rounds kept; a round is one group's time in flight, which starts after the previous round ended
 ROUND_MARGIN = 2.0  # the first group of a round is one of its quickest
 MIN_STRETCH = 1.25  # less is noise
 MAX_STRETCH = 8.0
 
 
 class Outcomes:
-    """Times are monotonic seconds."""
+    """Recent outcomes and in-flight times of this node's groups. Times are monotonic seconds."""
 
     def __init__(self, now: float) -> None:
         self.num_trained = 0
         self.num_screened_out = 0
         self.used_at = now  # when a group was last trained on or screened out, or the node started
         self.admitted_at = float("-inf")
-        self.quarantined_by = ""  # the leader that said so last
+        self.quarantined_by = ""  # the leader that last reported this node as quarantined
         self.num_lost_in_a_row = 0
         self._recent = deque[str](maxlen=REMEMBERED)
-        self._flights_s = deque[float](maxlen=TIMED)
-        self._queues_s = deque[float](maxlen=TIMED)
+        self._flights_s = deque[float](maxlen=NUM_TIMINGS)
+        self._queues_s = deque[float](maxlen=NUM_TIMINGS)
         self._rounds_s = deque[float]([0.0], maxlen=ROUNDS)  # flights that don't overlap in time
         self._round_began_at = now
 
@@ -51,7 +51,7 @@ class Outcomes:
             self._round_began_at = now
 
     def saw_version(self, queue_s: float) -> None:
-        """Take QUEUE_S of a new head, whoever's groups it has; 0: it does not tell."""
+        """Record the QUEUE_S metric of a new head, whoever generated its groups; 0 means unknown."""
         if 0 < queue_s < math.inf:
             self._queues_s.append(queue_s)
 

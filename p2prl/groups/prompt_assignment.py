@@ -1,4 +1,4 @@
-"""Choose a worker's next prompt, and the random number of each token, so that all can check and none can choose.
+"""Derive a worker's prompts and per-token random numbers from a hash, so that any peer can verify them and none can choose.
 
 Held-out indices (`HELD_OUT_FROM` and up) are never sampled: they are for evaluation alone.
 """
@@ -25,7 +25,7 @@ def prompt_index(
 ) -> int:  # fmt: skip
     """Return the index of the prompt, below `num_prompts` (None: any training index).
 
-    Its chance is in proportion to its `tickets`, from 1 to MAX_TICKETS: indices are sampled until one wins.
+    A prompt's probability is proportional to its weight `tickets(index)`, from 1 to MAX_TICKETS, by rejection sampling.
     """
     digest = _digest(_RULE, worker, version, counter)
     while True:

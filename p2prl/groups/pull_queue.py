@@ -1,13 +1,14 @@
 """The queue of announced groups: known, wanted, being pulled, or here. It holds no clock and no socket.
 
-A group's announcer is the peer that told us of it: its worker, or a peer that offered it in a digest exchange.
+A group's announcer is the peer that we learnt of it from: its worker, or a peer that offered it in a digest exchange. A new
+key is a peer with few verified groups. An owner is the key under which announcers share their limits.
 
 * A group counts as new once, however often it is announced.
 * Every table is bounded, also for each announcer. When one is full, the announcer with the most groups loses one, so that no
   peer can displace the groups of others, not even in another worker's name.
 * Pulls rotate among announcers, with few bodies at once for each, so that a silent peer delays only its own groups. New keys
   together have a quarter of the pulls, and those of one network count as one announcer.
-* A pull that is slow but moves gives up its place to others, and has no deadline here.
+* A slow pull that still makes progress frees its slot for others, and has no deadline here.
 * A peer that announces another worker's group id is only one more source for it. A body is requested from one source at a
   time, and given up after `max_attempts`.
 """
@@ -25,29 +26,30 @@ from p2prl.versions.chain.manifest import PREFIX_BYTES, is_short, short_id
 
 IsNew = Callable[[str], bool]
 Owner = Callable[[str], str]
-RENEWED = 32
-MAX_CLASSIFIED = 128  # in one look
+NUM_RECLASSIFIED = 32  # cached classifications that expire in each refresh
+MAX_CLASSIFIED = 128  # in each refresh
 UNCLASSIFIED = ("", True)
 
 
 class Announcers:
-    """Remembers for a moment which announcers are new keys, and which share one place.
+    """Caches each announcer's owner, and whether it is a new key.
 
-    Free keys can make them thousands, so one look classifies at most MAX_CLASSIFIED. Those that wait count as one new key.
+    Keys cost nothing, so there may be thousands, and one refresh classifies at most MAX_CLASSIFIED. Those not yet
+    classified count together as one new key.
     """
 
     def __init__(self) -> None:
         self._classified: dict[str, tuple[str, bool]] = {}  # the longest ago first
 
-    def look(self, announcers: Iterable[str], is_new: IsNew, owner_of: Owner) -> None:
+    def refresh(self, announcers: Iterable[str], is_new: IsNew, owner_of: Owner) -> None:
         """Classify new announcers, and again those that were classified longest ago."""
-        for announcer in list(islice(self._classified, RENEWED)):
+        for announcer in list(islice(self._classified, NUM_RECLASSIFIED)):
             del self._classified[announcer]
         for announcer in islice(filterfalse(self._classified.__contains__, announcers), MAX_CLASSIFIED):
             self._classified[announcer] = owner_of(announcer), is_new(announcer)
 
     def of(self, announcers: Iterable[str]) -> Iterator[tuple[str, bool]]:
-        """Yield the name that each announcer shares with those of its place, and whether it is new."""
+        """Yield (owner, is new) for each announcer."""
         return map(self._classified.get, announcers, repeat(UNCLASSIFIED))
 
     def forget(self, announcer: str) -> None:
@@ -55,7 +57,7 @@ class Announcers:
 
 
 class Shares:
-    """The ids of each announcer's groups, the oldest first. Finds the one with the most without a look at all."""
+    """The ids of each announcer's groups, oldest first, indexed by count so that finding the largest needs no scan."""
 
     def __init__(self) -> None:
         self.ids: dict[str, OrderedDict[bytes, None]] = {}
@@ -89,8 +91,8 @@ class Shares:
             self._by_size.setdefault(after, OrderedDict())[announcer] = None
 
 
-MAX_SEEN = 2048
-MAX_EXPIRED = 512  # groups in one call of `to_pull` and `expire`; the others follow in the next ones
+MAX_SEEN = 2048  # groups that one call of `to_pull` scans; later calls cover the others
+MAX_EXPIRED = 512  # the same for `expire`
 
 
 def never(peer: str) -> bool:
@@ -139,23 +141,23 @@ class _Entry:
         self.worker = worker
         self.announcer = announcer
         self.heard_at = now
-        self.sources: dict[str, int] = {worker: 0}  # -> failures with it
-        self.have = False
+        self.sources: dict[str, int] = {worker: 0}  # failed pulls by peer
+        self.have = False  # whether the body is here
         self.given_up = False
         self.attempts = 0
-        self.next_at = 0.0
-        self.asked = ""
+        self.next_at = 0.0  # earliest time of the next attempt
+        self.asked = ""  # the peer that the body is being pulled from
         self.deadline = 0.0
 
 
 class PullQueue:
-    """Holds no clock and no socket."""
+    """Tracks announced groups, and decides which bodies to pull from which peer."""
 
     def __init__(self, rules: PullRules | None = None) -> None:
         self._rules = rules or PullRules()
         self._entries: dict[bytes, _Entry] = {}  # the longest known first
         self._by_step: dict[int, dict[bytes, _Entry]] = {}  # the same, by the step of their first version
-        self._start = 0  # of the groups that the last `to_pull` saw
+        self._start = 0  # offset at which the last `to_pull` began its scan
         self._shares = Shares()
         self._announcers = Announcers()
         self._done: OrderedDict[bytes, None] = OrderedDict()
@@ -170,17 +172,17 @@ class PullQueue:
 
     def heard(self, announcement: Announcement, now: float) -> tuple[GroupHeader, ...]:
         """Take an announcement; return the headers that are new."""
-        return self._learn(announcement.maker, announcement.headers, now, announcement.maker)
+        return self._add_headers(announcement.maker, announcement.headers, now, announcement.maker)
 
     def announced(
         self, holder: str, worker: str, headers: Iterable[GroupHeader], now: float
     ) -> tuple[GroupHeader, ...]:
         """Take `worker`'s groups that `holder` offered in a digest exchange, as a source in case the worker fails."""
-        return self._learn(worker, headers, now, holder)
+        return self._add_headers(worker, headers, now, holder)
 
     def own(self, worker: str, header: GroupHeader, now: float) -> None:
         """Add a group whose body is here."""
-        self._learn(worker, (header,), now, worker)
+        self._add_headers(worker, (header,), now, worker)
         self.have(header.id)
 
     def have(self, group_id: bytes) -> None:
@@ -207,7 +209,7 @@ class PullQueue:
     ) -> tuple[Pull, ...]:
         """Return the pulls to start now, with at most `limit` bodies on their way; groups of the newest versions first.
 
-        `owner_of` gives the same name to announcers that share one place. Those that are `busy` get no further pull.
+        Announcers with the same `owner_of` share one limit. Those that are `busy` get no further pull.
         """
         for group_id in tuple(self._asked):
             entry = self._entries.get(group_id)
@@ -222,12 +224,14 @@ class PullQueue:
         self._start = self._start + MAX_SEEN if self._start + MAX_SEEN < len(self._entries) else 0
         by_step = (self._by_step[step].values() for step in sorted(self._by_step, reverse=True))
         entries = itertools.islice(itertools.chain.from_iterable(by_step), self._start, self._start + MAX_SEEN)
-        ready = [each for each in entries if not (each.have or each.given_up or each.asked) and now >= each.next_at]
-        ready = [each for each in ready if each.announcer not in busy]
+        ready = [
+            entry for entry in entries if not (entry.have or entry.given_up or entry.asked) and now >= entry.next_at
+        ]
+        ready = [entry for entry in ready if entry.announcer not in busy]
         if ready:
-            self._announcers.look(self._shares.ids, is_new, owner_of)
+            self._announcers.refresh(self._shares.ids, is_new, owner_of)
         batches: dict[str, list[GroupHeader]] = {}
-        for entry in itertools.islice(self._rotated(ready, room, limit // 4), room):
+        for entry in itertools.islice(self._round_robin(ready, room, limit // 4), room):
             # The source with the fewest failures; of several, the first one, which is the worker.
             peer = min(entry.sources, key=entry.sources.__getitem__)
             entry.asked = peer
@@ -241,7 +245,7 @@ class PullQueue:
             for i in range(0, len(headers), size)
         )
 
-    def _rotated(self, ready: list[_Entry], room: int, max_new: int) -> Iterator[_Entry]:
+    def _round_robin(self, ready: list[_Entry], room: int, max_new: int) -> Iterator[_Entry]:
         """Rotate among the announcers, each up to its limit of bodies being pulled, and all new ones up to `max_new`.
 
         It stops at the first entries of `room` announcers: there may be thousands.
@@ -259,8 +263,8 @@ class PullQueue:
             num_first_new += is_new and number == 0
             if len(rounds[0]) == room:
                 break
-        places = itertools.count()
-        return (entry for entry, is_new in itertools.chain(*rounds) if not is_new or next(places) < new_room)
+        new_counter = itertools.count()
+        return (entry for entry, is_new in itertools.chain(*rounds) if not is_new or next(new_counter) < new_room)
 
     def forget(self, group_ids: Iterable[bytes]) -> None:
         """Drop groups for good: they are not pulled, not in digests, and don't count as new again."""
@@ -271,7 +275,7 @@ class PullQueue:
     def trained(self, listed: Sequence[bytes]) -> None:
         """Forget the groups that manifests list. Short ids stand for groups whose bodies are not here."""
         if prefixes := {group_id[:PREFIX_BYTES] for group_id in listed if is_short(group_id)}:
-            for group_id in [each for each in self._entries if each[:PREFIX_BYTES] in prefixes]:
+            for group_id in [known_id for known_id in self._entries if known_id[:PREFIX_BYTES] in prefixes]:
                 self._drop(group_id)
         self.forget(listed)
 
@@ -284,12 +288,14 @@ class PullQueue:
     def expire(self, now: float, max_age_s: float, min_step: int = 0, grace_s: float = 0.0) -> tuple[bytes, ...]:
         """Forget groups that were announced over `max_age_s` ago, or begun before the version of step `min_step`.
 
-        With `grace_s`, the latter have so long to be pulled.
+        The latter are kept for `grace_s` after their announcement, so that they can still be pulled.
         """
-        known_long = itertools.takewhile(lambda each: now - self._entries[each].heard_at > max_age_s, self._entries)
+        known_long = itertools.takewhile(
+            lambda group_id: now - self._entries[group_id].heard_at > max_age_s, self._entries
+        )
         early = (entry for step, entries in self._by_step.items() if step < min_step for entry in entries.values())
         begun_early = (
-            each.header.id for each in early if not grace_s or not (each.asked or now - each.heard_at < grace_s)
+            entry.header.id for entry in early if not grace_s or not (entry.asked or now - entry.heard_at < grace_s)
         )
         old = tuple(dict.fromkeys(itertools.islice(itertools.chain(known_long, begun_early), MAX_EXPIRED)))
         self.forget(old)
@@ -314,12 +320,14 @@ class PullQueue:
         """Number of bodies that are not here yet and not given up."""
         return sum(1 for entry in self._entries.values() if not (entry.have or entry.given_up))
 
-    def _learn(self, worker: str, headers: Iterable[GroupHeader], now: float, source: str) -> tuple[GroupHeader, ...]:
+    def _add_headers(
+        self, worker: str, headers: Iterable[GroupHeader], now: float, source: str
+    ) -> tuple[GroupHeader, ...]:
         new = []
         for header in headers:
             entry = self._entries.get(header.id)
             if entry is not None:
-                self._another_source(entry, header, source, now)
+                self._add_source(entry, header, source, now)
                 continue
             if header.id in self._done or short_id(header.id) in self._done:
                 continue
@@ -349,7 +357,7 @@ class PullQueue:
         if entry.announcer not in self._shares.ids:
             self._announcers.forget(entry.announcer)
 
-    def _another_source(self, entry: _Entry, header: GroupHeader, source: str, now: float) -> None:
+    def _add_source(self, entry: _Entry, header: GroupHeader, source: str, now: float) -> None:
         if source == entry.worker != entry.announcer:  # the worker now announces a group that another peer told of
             self._uncharge(entry)
             entry.announcer = source

@@ -34,11 +34,11 @@ ASK_TIMEOUT_S = 30.0
 STANDBY_ASKS_S = 1.0
 WORKER_ASKS_S = 10.0
 IDLE_S = 0.5
-NEW_KEYS_SHARE = 0.25  # of the time
+NEW_KEYS_SHARE = 0.25  # of the scoring time
 ATTEMPTS = 2
 RETRY_S = 5.0
 NOTICE = "reward_failed"
-CLEAR_AFTER = 32  # groups in a row without a failure
+CLEAR_AFTER = 32  # consecutive groups without a failure that clear the notice
 
 
 class RewardsRequest(Wire, frozen=True):
@@ -62,23 +62,23 @@ class RewardExchange:
     async def fetch(self, leader: str, group_ids: Sequence[Hash]) -> dict[Hash, Rewards]:
         """Return the records that `leader` has, and keep those of groups that are here. Raises PeerError.
 
-        The leader's word counts: a record may be signed by an earlier leader, and it replaces one that we have.
+        The current leader is authoritative: its record replaces ours, even if an earlier leader signed it.
         """
-        found: dict[Hash, Rewards] = {}
+        records: dict[Hash, Rewards] = {}
         for start in range(0, len(group_ids), MAX_ASKED):
             asked = tuple(group_ids[start : start + MAX_ASKED])
             body = codec.encode(RewardsRequest(asked))
             max_bytes = len(asked) * codec.limit_of(Rewards)
             async for signed in self._context.transport.stream(leader, METHOD, body, max_bytes=max_bytes):
                 record = codec.verify_record(signed, Rewards, self._context.swarm).record
-                if record.group_id not in asked or record.group_id in found:
+                if record.group_id not in asked or record.group_id in records:
                     raise BadRecord("sent rewards that were not asked for", peer=leader)
                 self._groups.keep_rewards(record, signed)
-                found[record.group_id] = record
-        return found
+                records[record.group_id] = record
+        return records
 
     async def run(self) -> None:
-        """Learn the rewards of the groups that are stored here."""
+        """Poll the leader for the rewards of the groups that are stored here."""
         leadership = self._leadership
         while True:
             await asyncio.sleep(STANDBY_ASKS_S if leadership.stands_by() else WORKER_ASKS_S)
@@ -112,7 +112,7 @@ class ScoringLoop:
         self._environment = environment
         self._failures = Counter[Hash]()
         self._retry_at: dict[Hash, float] = {}
-        self._new_keys_at = 0.0  # when they may be served again
+        self._new_keys_at = 0.0  # when groups of new workers may be scored again
         self._num_clean = 0
 
     async def run(self) -> None:

@@ -1,8 +1,8 @@
-"""Rewards from a founder's reward code, on their way into a training step. Pure.
+"""Attach the rewards of a recipe's custom reward code to groups, and normalise them for a training step. Pure.
 
-Such rewards have any scale, while the step-size rules (`min_spread`, `solved`, `kl_base`, difficulty) speak of 0 to 1. So
-each step has a range, which the trainer maps to 0 and 1: the lowest and highest reward so far, drawn slowly towards those
-of recent steps so that an outlier is forgotten. Scaling or shifting all rewards then changes no step.
+Such rewards have any scale, while the step-size rules (`min_spread`, `solved`, `kl_base`, difficulty) assume 0 to 1. So
+each step has a range, which the trainer maps to [0, 1]: the lowest and highest reward so far, decayed towards those of
+recent steps so that an outlier is forgotten. Training is then invariant to scaling or shifting all rewards.
 """
 
 import math
@@ -58,9 +58,9 @@ def next_range(before: Range | None, groups: Iterable[Group]) -> Range:
     return min(low, before[0] + FORGETTING * (low - before[0])), max(high, before[1] + FORGETTING * (high - before[1]))
 
 
-def usable(found: Range | None) -> Range:
+def usable(reward_range: Range | None) -> Range:
     """Return a range with a width, which the trainer can divide by."""
-    low, high = found or UNIT_RANGE
+    low, high = reward_range or UNIT_RANGE
     return (low, high) if high > low else (low, low + max(1.0, abs(low)))
 
 
@@ -69,7 +69,7 @@ def normalised(group: Group, reward_range: Range) -> Group:
     if reward_range == UNIT_RANGE:
         return group
     low, high = reward_range
-    scaled = (replace(each, reward=(each.reward - low) / (high - low)) for each in group.trajectories)
+    scaled = (replace(trajectory, reward=(trajectory.reward - low) / (high - low)) for trajectory in group.trajectories)
     return replace(group, trajectories=tuple(scaled))
 
 

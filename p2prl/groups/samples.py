@@ -3,8 +3,8 @@
 Learners keep a sample of all groups (`table`), other nodes of their own ones only. A new leader has none from before, so a
 node shows the leader's groups and its own together.
 
-Invariants: a peer that asks gets ids alone, then fetches the groups as a learner does; a group from a peer counts only
-with its worker's signature; long texts are cut. Texts are foreign: whoever shows them escapes them.
+A peer that asks gets only ids, and then fetches the groups as a learner does. A group from a peer needs its worker's
+signature. Long texts are truncated. Texts are untrusted, so whoever displays them must escape them.
 """
 
 import asyncio
@@ -33,9 +33,9 @@ METHOD = "sample"
 EVALUATED = "evaluated"
 ASK_S = 5.0  # for the leader's whole reply
 SEARCH_S = 5.0
-MAX_SEARCHED = 1024  # for texts among groups that are here
-MAX_CHARACTERS = 20_000
-MAX_PAGE_CHARACTERS = 2**21  # of a prompt or a turn; about as many of all that is shown at once
+MAX_SEARCHED = 1024  # local groups that a text search covers
+MAX_CHARACTERS = 20_000  # of a prompt or a turn
+MAX_PAGE_CHARACTERS = 2**21  # roughly, of all texts in one reply
 
 
 class SampleRequest(Wire, frozen=True):
@@ -56,7 +56,7 @@ class EvaluatedRequest(Wire, frozen=True):
     step: Count
 
 
-def place(order: str, step: int, reward: float) -> tuple[float, int]:
+def sort_key(order: str, step: int, reward: float) -> tuple[float, int]:
     """Return the key that sorts groups as `table.ORDERS` does."""
     return {"best": -reward, "worst": reward}.get(order, 0.0), -step
 
@@ -83,9 +83,9 @@ class SampleReader:
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         return codec.encode(SampleReply(tuple(row.id for row in self._own(codec.decode(body, SampleRequest), SAMPLE))))
 
-    def _own(self, request: SampleRequest, most: int) -> list[StoredGroup]:
+    def _own(self, request: SampleRequest, limit: int) -> list[StoredGroup]:
         order = request.order if request.order in ORDERS else "newest"
-        rows = self._groups.sample(order, request.step, request.maker, most)
+        rows = self._groups.sample(order, request.step, request.maker, limit)
         return [row for row in rows if row.has_rewards or not self._context.recipe.has_reward_code]
 
     async def read(self, order: str, step: int | None, peer: str, task: str, limit: int) -> Reading:
@@ -106,25 +106,26 @@ class SampleReader:
             except (PeerError, TimeoutError):
                 note = "the leader did not answer, so these are groups of this node alone"
         own = self._own(request, MAX_SEARCHED if task else limit)
-        places = {name: place(order, each.versions[0].step, reward_mean(each)) for name, each in fetched.items()}
-        places |= {row.id: place(order, row.version.step, row.reward_mean) for row in own}
-        ids = sorted(places, key=lambda name: (places[name], name))
-        found = await self._written(
-            filter(None, (fetched.get(name) or self._stored(name) for name in ids)), task, limit
-        )
-        if task and len(found) < limit and len(ids) >= SAMPLE and not note:
-            note = f"{len(found)} found among at most {len(ids)} groups; name a version or a peer to search others"
-        return Reading(source, note, found)
+        keys = {
+            group_id: sort_key(order, group.versions[0].step, reward_mean(group)) for group_id, group in fetched.items()
+        }
+        keys |= {row.id: sort_key(order, row.version.step, row.reward_mean) for row in own}
+        ids = sorted(keys, key=lambda group_id: (keys[group_id], group_id))
+        groups = filter(None, (fetched.get(group_id) or self._stored(group_id) for group_id in ids))
+        samples = await self._matching_samples(groups, task, limit)
+        if task and len(samples) < limit and len(ids) >= SAMPLE and not note:
+            note = f"{len(samples)} found among at most {len(ids)} groups; name a version or a peer to search others"
+        return Reading(source, note, samples)
 
     async def compare(self, step: int | None, beside: int, task: str, limit: int) -> Reading:
         """Return pairs of groups: the completions of two evaluated versions to one held-out prompt. None is the newest."""
-        one, other = [await self._evaluated(each) for each in (beside, 2**53 if step is None else step)]
-        if one is None or other is None or one.version == other.version:
+        baseline, other = [await self._evaluated(target) for target in (beside, 2**53 if step is None else step)]
+        if baseline is None or other is None or baseline.version == other.version:
             return Reading(note="only evaluated versions can be compared, and no two of them are near these numbers")
         others = {group.shown.index: group for group in other.written()}
-        wanted = (group for group in one.written() if task.casefold() in group.shown.prompt.casefold())
+        wanted = (group for group in baseline.written() if task.casefold() in group.shown.prompt.casefold())
         pairs = [(group, others[group.shown.index]) for group in wanted if group.shown.index in others]
-        is_exact = beside == one.version.step and step in (None, other.version.step)
+        is_exact = beside == baseline.version.step and step in (None, other.version.step)
         note = "" if is_exact else "these are the nearest versions that were evaluated"
         recipe = self._context.recipe
         groups = (replace(group, shown=readable(group.shown, recipe)) for pair in pairs[:limit] for group in pair)
@@ -134,7 +135,7 @@ class SampleReader:
         """Return the completions of the version nearest to `step`, of those that this node and the leader have."""
         context = self._context
         leader = self._leadership.leader
-        found = [await asyncio.to_thread(read_evaluated, context.home.evaluated, step)]
+        candidates = [await asyncio.to_thread(read_evaluated, context.home.evaluated, step)]
         if leader not in ("", context.me):
             try:
                 async with asyncio.timeout(ASK_S / 2):
@@ -143,30 +144,36 @@ class SampleReader:
                         item async for item in context.transport.stream(leader, EVALUATED, body, max_bytes=MAX_BYTES)
                     ]
                 sent = (codec.decode(item, Evaluated, limit=MAX_BYTES) for item in items[:1])
-                found += [each for each in sent if each.maker == leader]
+                candidates += [evaluated for evaluated in sent if evaluated.maker == leader]
             except (PeerError, TimeoutError) as error:  # it may be of an older release
                 context.log.debug("the leader sent no evaluated completions", why=str(error)[:200])
-        return min(filter(None, found), key=lambda each: abs(each.version.step - step), default=None)
+        return min(filter(None, candidates), key=lambda evaluated: abs(evaluated.version.step - step), default=None)
 
     async def _serve_evaluated(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         step = codec.decode(body, EvaluatedRequest).step
-        if found := await asyncio.to_thread(read_evaluated, self._context.home.evaluated, step):
-            yield codec.encode(found)
+        if evaluated := await asyncio.to_thread(read_evaluated, self._context.home.evaluated, step):
+            yield codec.encode(evaluated)
 
     def _names(self) -> dict[str, str]:
         """Return the names of this node and its peers, by id."""
         return {self._context.me: self._context.name} | {peer: info.name for peer, info in self._peers.infos().items()}
 
-    async def _ask(self, leader: str, request: SampleRequest, most: int) -> dict[Hash, Group]:
-        """Return the leader's first `most` groups for a request, by id."""
+    async def _ask(self, leader: str, request: SampleRequest, limit: int) -> dict[Hash, Group]:
+        """Return the leader's first `limit` groups for a request, by id."""
         reply = codec.decode(await self._context.transport.call(leader, METHOD, codec.encode(request)), SampleReply)
-        ids = reply.ids[:most]
+        ids = reply.ids[:limit]
         signed = [self._verify_record(body) async for body in self._exchange.bodies(leader, ids)] if ids else []
-        found = {each.id: each.record for each in signed if each.record.versions and each.record.trajectories}
+        groups = {
+            verified.id: verified.record
+            for verified in signed
+            if verified.record.versions and verified.record.trajectories
+        }
         if not self._context.recipe.has_reward_code:
-            return found
-        records = await self._exchange.rewards.fetch(leader, tuple(found))
-        return {name: self._groups.rewarded(name, found[name], record) for name, record in records.items()}
+            return groups
+        records = await self._exchange.rewards.fetch(leader, tuple(groups))
+        return {
+            group_id: self._groups.rewarded(group_id, groups[group_id], record) for group_id, record in records.items()
+        }
 
     def _stored(self, group_id: Hash) -> Group | None:
         body = self._groups.body(group_id)
@@ -175,23 +182,25 @@ class SampleReader:
     def _verify_record(self, body: bytes) -> codec.SignedRecord[Group]:
         return codec.verify_record(body, Group, self._context.swarm, owner=lambda group: group.maker)
 
-    async def _written(self, groups: Iterable[Group], task: str, limit: int) -> tuple[TrainedSample, ...]:
-        """Return the first `limit` groups with these texts; an empty `task` fits all."""
+    async def _matching_samples(self, groups: Iterable[Group], task: str, limit: int) -> tuple[TrainedSample, ...]:
+        """Decode groups to text, and return the first `limit` that contain `task`. An empty `task` matches all."""
         names = self._names()
-        found = []
+        samples = []
         until = self._context.now() + SEARCH_S
-        most = min(MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * self._context.recipe.sampling.max_group_size))
+        max_characters = min(
+            MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * self._context.recipe.sampling.max_group_size)
+        )
         for group in groups:
-            if len(found) == limit or self._context.now() > until:
+            if len(samples) == limit or self._context.now() > until:
                 break
-            shown = readable(await shown_group(self._environment, group, most), self._context.recipe)
-            about = [group.environment, shown.prompt, *(completion.detail for completion in shown.answers)]
-            about += [turn.text for completion in shown.answers for turn in completion.turns]
-            about += [completion.readable_text for completion in shown.answers]
-            if task and not any(task.casefold() in text.casefold() for text in about):
+            shown = readable(await shown_group(self._environment, group, max_characters), self._context.recipe)
+            texts = [group.environment, shown.prompt, *(completion.detail for completion in shown.answers)]
+            texts += [turn.text for completion in shown.answers for turn in completion.turns]
+            texts += [completion.readable_text for completion in shown.answers]
+            if task and not any(task.casefold() in text.casefold() for text in texts):
                 continue
             version = group.versions[0]
             name = names.get(group.maker) or friendly_name(group.maker)
             at = group.made_at if math.isfinite(group.made_at) else 0.0
-            found.append(TrainedSample(str(version), version.step, group.maker, name, at, reward_mean(group), shown))
-        return tuple(found)
+            samples.append(TrainedSample(str(version), version.step, group.maker, name, at, reward_mean(group), shown))
+        return tuple(samples)

@@ -1,11 +1,11 @@
 """Turn surplus rollouts into better batches: train on the groups whose rewards vary most. No I/O, no clock.
 
-A group's advantages, and so its gradient, grow with the spread of its rewards. `batch_selection` first draws a batch,
-without a look at rewards, lengths or arrival times. Further waiting groups then challenge those of the draw, and the losers
-are screened out. Each group competes once.
+A group's advantages, and so its gradient, grow with the variance of its rewards. `batch_selection` first samples a batch at
+random, ignoring rewards, lengths and arrival times. Further waiting groups ("challengers") then compete with the sampled
+ones, and the losers are screened out. Each group competes once.
 
-Screening decides which of a worker's groups are trained on, and hardly how many: its total stays within SLACK of what the
-blind draws gave it. So invented variance buys no places, and a worker whose rewards vary little loses none.
+Screening decides which of a worker's groups are trained on, but hardly how many: its total stays within SLACK of what
+random sampling gave it. So faked variance gains no batch slots, and a worker whose rewards vary little loses none.
 """
 
 from collections import Counter
@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-SLACK = 4  # places; it lets workers with a single waiting group compete with each other
+SLACK = 4  # batch slots; lets workers with a single waiting group compete with each other
 
 
 class Candidate(NamedTuple):
@@ -25,7 +25,7 @@ class Candidate(NamedTuple):
 
 
 class Screened(NamedTuple):
-    """`balances` has, for each worker that took part, the places that it was drawn for minus those that it got, in total."""
+    """`balances`: for each worker that took part, its total of randomly sampled slots minus the slots that it got."""
 
     kept: tuple[bytes, ...]
     screened_out: tuple[bytes, ...]
@@ -40,32 +40,32 @@ def reward_variance(rewards: Sequence[float]) -> float:
     return float(f"{fmean((reward - mean) ** 2 for reward in rewards):.9g}")
 
 
-def screen(drawn: Sequence[Candidate], challengers: Sequence[Candidate], balances: Mapping[str, int]) -> Screened:
-    """Keep as many groups as were drawn. Of equal ones the earlier wins, so both sequences must be in random order.
+def screen(sampled: Sequence[Candidate], challengers: Sequence[Candidate], balances: Mapping[str, int]) -> Screened:
+    """Keep as many groups as were sampled. Ties go to the earlier group, so both sequences must be in random order.
 
-    No worker gets more than half of the places, unless it was drawn for more.
+    No worker gets more than half of the slots, unless random sampling gave it more.
 
     >>> screen([Candidate(b"solved", "ann", 0.0)], [Candidate(b"mixed", "bo", 0.25)], {})
     Screened(kept=(b'mixed',), screened_out=(b'solved',), balances={'bo': -1, 'ann': 1})
     """
-    ranked = sorted((*drawn, *challengers), key=lambda group: -group.variance)
-    num_drawn = Counter(group.worker for group in drawn)
-    due = {group.worker: balances.get(group.worker, 0) + num_drawn[group.worker] for group in ranked}
+    ranked = sorted((*sampled, *challengers), key=lambda group: -group.variance)
+    num_sampled = Counter(group.worker for group in sampled)
+    entitled = {group.worker: balances.get(group.worker, 0) + num_sampled[group.worker] for group in ranked}
     owed: list[Candidate] = []
     allowed: list[Candidate] = []
     num_seen = Counter[str]()
     for group in ranked:
         worker = group.worker
         num_seen[worker] += 1
-        most = min(due[worker] + SLACK, max(num_drawn[worker], len(drawn) // 2, 1))
-        if num_seen[worker] <= due[worker] - SLACK:
+        limit = min(entitled[worker] + SLACK, max(num_sampled[worker], len(sampled) // 2, 1))
+        if num_seen[worker] <= entitled[worker] - SLACK:
             owed.append(group)
-        elif num_seen[worker] <= most:
+        elif num_seen[worker] <= limit:
             allowed.append(group)
-    kept = {group.id: group.worker for group in (*owed, *allowed)[: len(drawn)]}
+    kept = {group.id: group.worker for group in (*owed, *allowed)[: len(sampled)]}
     num_kept = Counter(kept.values())
     return Screened(
         kept=tuple(kept),
         screened_out=tuple(group.id for group in ranked if group.id not in kept),
-        balances={worker: num - num_kept[worker] for worker, num in due.items()},
+        balances={worker: num - num_kept[worker] for worker, num in entitled.items()},
     )

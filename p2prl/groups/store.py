@@ -25,16 +25,16 @@ from p2prl.runtime.database import Database
 from p2prl.versions.chain.manifest import short_id
 from p2prl.versions.store import HeadMove, Versions
 
-MAX_WANTED = 1024
+MAX_WANTED = 1024  # trained groups whose rewards are yet to be fetched
 MAX_REASONS = 64  # different reasons for refusals that the leader may name
 KNOWN_S = 3600.0  # an announced group that was not trained on by then is forgotten
-STALE_START_S = 120.0  # to pull a group whose first tokens are too old, and whose later ones may not be
+STALE_START_S = 120.0  # time to pull a group whose first tokens are too stale, but whose later ones may not be
 KEEP_BODIES_S = 600.0  # bodies of trained groups are kept so long: they are needed again if their branch loses
 MAX_BODIES_BYTES = 512 * 2**20
-LARGE_BYTES = 2**17
-LARGE_TOKENS = 2**14  # of a group whose signature takes long enough to be worth a thread
-LOG_BYTES = 2**21
-ROW_BYTES = 2**15  # of the database's log: half of what SQLite lets it grow to; for a group's row
+LARGE_BYTES = 2**17  # larger groups are verified in a thread
+LARGE_TOKENS = 2**14  # larger groups are signed in a thread
+LOG_BYTES = 2**21  # checkpoint SQLite's write-ahead log at this size, half of its own threshold
+ROW_BYTES = 2**15  # estimated growth of that log for a group's row, without the body
 T = TypeVar("T")
 
 
@@ -59,47 +59,47 @@ class Groups:
         self.counts = Counts()
         self.outcomes = Outcomes(context.now())
         self._in_time: set[Hash] = set()  # our waiting groups that reached the leader with half of `max_age` to spare
-        self._newest: dict[Hash, Version] = {}  # of waiting groups whose first version is too old
+        self._newest: dict[Hash, Version] = {}  # newest version of each waiting group whose first is too stale
         self._database = database
         self._logged_bytes = 0
-        self.period: int | None = None  # of the prompts, once the environment has started
-        # Whether we share the in-flight quota of new workers, until the leader's verdicts say it.
+        self.period: int | None = None  # after how many indices the prompts repeat; set when the environment starts
+        # Whether this node has the in-flight quota of new workers: a guess until the leader's verdicts arrive.
         self.is_new_worker = bool(context.rosters.founder) and not context.can_learn
         self.ready = asyncio.Event()  # set when there is more to train on
         self.arrived_unscored = asyncio.Event()
         self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us
         self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
         versions.subscribe(self._head_moved)
-        self._drop_unread()
+        self._drop_unreadable()
         for row in self._table.own_waiting():
             self._queue.own(row.maker, row.header, context.now())
 
-    def _drop_unread(self) -> None:
+    def _drop_unreadable(self) -> None:
         """Drop waiting groups that another release made and this one can't read."""
         unread = [row.id for row in self._table.to_train() if self._read(self._table.body(row.id)) is None]
         self.drop(unread, "unread")
 
-    # -- the lottery ------------------------------------------------------------------------------------------------
+    # -- prompt difficulty ------------------------------------------------------------------------------------------
 
     def knows_difficulty(self, version: Version) -> bool:
         """Whether this node can tell which prompts are sampled under a version."""
         return (
             not self._context.recipe.sampling.by_difficulty
             or version.step == self._versions.base.step
-            or self._table_of(version) is not None
+            or self._difficulty_table(version) is not None
         )
 
     def difficulty(self, version: Version) -> Difficulty:
         """Return a version's table; without its manifest, one in which no prompt was seen."""
-        return Difficulty(self._context.recipe, self.period, self._table_of(version) or b"")
+        return Difficulty(self._context.recipe, self.period, self._difficulty_table(version) or b"")
 
     def chances(self, group_ids: Sequence[Hash], groups: Sequence[Group]) -> dict[Hash, float]:
-        """Return `StepInput.chances`."""
+        """Return `StepInput.chances`: the sampling probability of each group's prompt, relative to uniform."""
         tables = {version: self.difficulty(version) for version in {group.versions[0] for group in groups}}
-        found = (tables[group.versions[0]].chance(group.prompt_index) for group in groups)
-        return dict(zip(group_ids, found, strict=True))
+        chances = (tables[group.versions[0]].chance(group.prompt_index) for group in groups)
+        return dict(zip(group_ids, chances, strict=True))
 
-    def _table_of(self, version: Version) -> bytes | None:
+    def _difficulty_table(self, version: Version) -> bytes | None:
         manifest = self._versions.manifest(self._versions.tree.find(version) or b"")
         return None if manifest is None else manifest.difficulty
 
@@ -110,14 +110,14 @@ class Groups:
         return self._table.next_counters(num)
 
     async def keep(self, group: Group) -> GroupHeader | None:
-        """Do as `made` does; other tasks go on while a large group is signed."""
+        """Like `made`, but sign a large group in a thread."""
         if sum(len(trajectory.completion.token_ids) for trajectory in group.trajectories) <= LARGE_TOKENS:
             return self.made(group)
         await self.make_room()
         return self.made(group, await asyncio.to_thread(self._context.sign_record, group))
 
     def made(self, group: Group, signed: bytes = b"") -> GroupHeader | None:
-        """Keep a group of ours and return its header; None when it is too large for the swarm."""
+        """Save a group generated here and return its header; None when it is too large for the swarm."""
         signed = signed or self._context.sign_record(group)
         if len(signed) > codec.limit_of(Group):
             why = f"it has {len(signed)} bytes, over the limit of {codec.limit_of(Group)}"
@@ -138,14 +138,14 @@ class Groups:
         self.arrived_unscored.set()
 
     async def make_room(self) -> None:
-        """Empty the database's log when it is half full, so that saving the next group doesn't hold up other tasks."""
+        """Checkpoint the write-ahead log in a thread when it is half full, so that a later save doesn't block the loop."""
         if self._logged_bytes >= LOG_BYTES:
             self._logged_bytes = 0
             await asyncio.to_thread(self._database.checkpoint)
 
     def waiting(self) -> list[StoredGroup]:
         """Return our groups that are in no manifest yet, and drop those that are too old to be trained on."""
-        return self._without_old(self._table.own_waiting())
+        return self._drop_stale(self._table.own_waiting())
 
     def num_own_waiting(self) -> int:
         return len(self._table.own_waiting())
@@ -165,13 +165,13 @@ class Groups:
             self._newest[row.id] = max(group.versions, key=attrgetter("step")) if group else row.version
         return self._versions.age_of(self._newest[row.id])
 
-    def _without_old(self, rows: Sequence[StoredGroup]) -> list[StoredGroup]:
+    def _drop_stale(self, rows: Sequence[StoredGroup]) -> list[StoredGroup]:
         """Drop the groups that are too old to be trained on, and return the others."""
-        old = {row.id: None for row in rows if not self._is_young(row)}
+        old = {row.id: None for row in rows if not self._is_fresh_enough(row)}
         self.drop(old, "too_old")
         return [row for row in rows if row.id not in old]
 
-    def _is_young(self, row: StoredGroup) -> bool:
+    def _is_fresh_enough(self, row: StoredGroup) -> bool:
         age = self.staleness(row)
         return age is not None and age <= self._context.recipe.learner.max_age
 
@@ -194,7 +194,7 @@ class Groups:
 
     async def verify_record(self, data: bytes) -> codec.SignedRecord[Group]:
         """Verify and decode a group, while other tasks go on. Raises PeerError."""
-        return await _aside(
+        return await _in_thread_if_large(
             lambda data: codec.verify_record(data, Group, self._context.swarm, owner=attrgetter("maker")), data
         )
 
@@ -210,7 +210,7 @@ class Groups:
         """Never pull these groups."""
         self._queue.forget(group_ids)
 
-    def let_come_again(self, group_ids: Sequence[Hash]) -> None:
+    def allow_repull(self, group_ids: Sequence[Hash]) -> None:
         """Forget groups that could not be checked, so that they are pulled again after the next digest exchange."""
         self._queue.forget(group_ids)
         self._queue.reopen(group_ids)
@@ -255,7 +255,7 @@ class Groups:
         """Return the waiting groups that have no rewards yet, and drop those that are too old to be trained on."""
         if not self._context.recipe.has_reward_code:
             return []
-        return self._without_old([row for row in self._table.to_train() if not row.has_rewards])
+        return self._drop_stale([row for row in self._table.to_train() if not row.has_rewards])
 
     def take_wanted_rewards(self, limit: int) -> list[Hash]:
         """Return groups to ask the leader's rewards for. Those that were trained on are asked for once."""
@@ -308,13 +308,13 @@ class Groups:
 
     def load(self, group_ids: Iterable[Hash]) -> dict[Hash, Group]:
         """Read groups for a step, and drop those that can't be read."""
-        found = {group_id: self._read(self._table.body(group_id)) for group_id in group_ids}
-        self.drop([group_id for group_id, group in found.items() if group is None], "lost")
-        return {group_id: self.rewarded(group_id, group) for group_id, group in found.items() if group is not None}
+        groups = {group_id: self._read(self._table.body(group_id)) for group_id in group_ids}
+        self.drop([group_id for group_id, group in groups.items() if group is None], "lost")
+        return {group_id: self.rewarded(group_id, group) for group_id, group in groups.items() if group is not None}
 
     async def load_one(self, group_id: Hash) -> dict[Hash, Group]:
-        """Do the same for one group, while other tasks go on."""
-        if (group := await _aside(self._read, self._table.body(group_id) or b"")) is None:
+        """Like `load` for one group, which is decoded in a thread if it is large."""
+        if (group := await _in_thread_if_large(self._read, self._table.body(group_id) or b"")) is None:
             self.drop([group_id], "lost")
         return {} if group is None else {group_id: self.rewarded(group_id, group)}
 
@@ -337,7 +337,7 @@ class Groups:
         self.outcomes.admitted_at = self._context.now()
 
     def admitted_at(self, group_id: Hash, newest: Version) -> None:
-        """Note that the leader had a group of ours by its version `newest`, which tells whose doing an expiry is."""
+        """Record that the leader had our group by version `newest`. If that was early, an expiry is not our fault."""
         for row in self._table.unused([group_id]):
             if 2 * (newest.step - row.version.step) <= self._context.recipe.learner.max_age:
                 self._in_time.add(group_id)
@@ -378,19 +378,19 @@ class Groups:
                 self._queue.trained([*listed])
 
     def _head_moved(self, move: HeadMove) -> None:
-        self._mark(move.returned, move.trained)
+        self._mark_trained(move.returned, move.trained)
         self._screened_out(move.screened_out)
 
-    def _mark(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
+    def _mark_trained(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
         """Mark the groups of the head's new versions as trained; groups of an abandoned branch wait again."""
-        if returned := self._table.whole_ids(returned):
+        if returned := self._table.full_ids(returned):
             self._table.unmark_trained(returned)
             self._queue.reopen(returned)
             for row in filter(None, map(self._table.get, returned)):
                 if row.state in ("own", "admitted"):
                     self._queue.own(row.maker, row.header, self._context.now())
             self.announce_at = 0.0
-        trained = self._table.whole_ids(trained)
+        trained = self._table.full_ids(trained)
         own = [row for row in self._table.unused(trained) if row.own]
         self._table.mark_trained(trained, self._context.unix())
         self._queue.trained(trained)
@@ -415,7 +415,7 @@ class Groups:
             self._context.now(), KNOWN_S, horizon, 0.0 if recipe.sampling.is_verifiable else STALE_START_S
         )
         if not self._leads:  # the leader drops them as it chooses a batch, and counts them for the quota
-            self._without_old([row for row in self._table.to_train() if row.version.step < horizon])
+            self._drop_stale([row for row in self._table.to_train() if row.version.step < horizon])
         self._in_time = set(self.still_waiting(self._in_time))
         self._newest = {row.id: self._newest[row.id] for row in self._table.unused(self._newest)}
 
@@ -431,7 +431,7 @@ class Groups:
         await asyncio.to_thread(self._table.prune, MAX_BODIES_BYTES, older_than, num_young)
 
 
-async def _aside(read: Callable[[bytes], T], data: bytes) -> T:
+async def _in_thread_if_large(read: Callable[[bytes], T], data: bytes) -> T:
     return await asyncio.to_thread(read, data) if len(data) > LARGE_BYTES else read(data)
 
 

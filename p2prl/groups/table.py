@@ -5,8 +5,8 @@ was pruned or never came. Our own groups that wait for the learner are never pru
 each sees only its own groups. Rows of groups that no step has used are also kept in memory, since the loops ask for them many
 times a second. Not thread-safe, but for `prune`.
 
-For people to read, the bodies of a sample of trained groups stay: SAMPLE groups of each version that sampled them, the same
-on every node that has them all, as long as there is room.
+The bodies of a sample of trained groups are kept for inspection, as long as there is room: SAMPLE groups for each policy
+version, the same ones on every node that has them all.
 """
 
 from collections.abc import Collection, Iterable
@@ -23,14 +23,15 @@ SAMPLE = 64
 MAX_SAMPLED = 4096
 MAX_SAMPLE_BYTES = 128 * 2**20  # of all versions
 MAX_TRAINED = 50_000  # ids of trained groups that are remembered, unless younger groups can still be trained on
-STATES = ("own", "held", "admitted", "refused", "dropped")  # "trained" is a mark of its own; "held": older releases
+# "trained" is a separate column. Only older releases write "held".
+STATES = ("own", "held", "admitted", "refused", "dropped")
 UNUSED = ("own", "admitted")  # states in which a step may use a group
 ORDERS = {  # of the sample
     "newest": "step DESC, id",
     "best": "reward_mean DESC, step DESC, id",
     "worst": "reward_mean, step DESC, id",
 }
-# Columns after `body` are not read here: for each row that means to read the whole body.
+# Avoids the columns after `body`: SQLite would read each row's whole body to reach them.
 _SAMPLED = f"""
     SELECT rowid FROM (
         SELECT rowid, ROW_NUMBER() OVER newest AS number, SUM(content_bytes) OVER newest AS total FROM (
@@ -93,10 +94,10 @@ class GroupTable:
                 header.reward_mean, header.num_answers, group.made_at, now, len(signed), trained, signed, self._swarm,
                 group.has_advantage, reward_variance([trajectory.reward for trajectory in group.trajectories]),
             )  # fmt: skip
-            places = ", ".join("?" * len(values))
-            is_added = self._db.run(f"INSERT OR IGNORE INTO groups VALUES ({places}) RETURNING 1", values)
+            placeholders = ", ".join("?" * len(values))
+            is_added = self._db.run(f"INSERT OR IGNORE INTO groups VALUES ({placeholders}) RETURNING 1", values)
         if is_added:
-            self._look_at((header.id,))
+            self._refresh_cache((header.id,))
 
     def save_rewards(self, record: Rewards, signed: bytes) -> None:
         """Save the rewards of a group that is here. It keeps its place in the order of waiting groups."""
@@ -123,10 +124,10 @@ class GroupTable:
         assert state in STATES, state
         rows = [(state, reason, now, group_id) for group_id in group_ids]
         self._db.run_each("UPDATE groups SET state = ?, reason = ?, updated_at = ? WHERE id = ?", rows)
-        self._look_at(group_ids)
+        self._refresh_cache(group_ids)
 
-    def _look_at(self, group_ids: Iterable[bytes]) -> None:
-        """Take up the new state of these groups in memory."""
+    def _refresh_cache(self, group_ids: Iterable[bytes]) -> None:
+        """Reload these groups' rows into the in-memory cache."""
         for group_id in group_ids:
             self._unused.pop(group_id, None)
             row = self.get(group_id)
@@ -147,34 +148,36 @@ class GroupTable:
         """Return groups to their earlier state, after a rollback."""
         rows = [(group_id,) for group_id in group_ids]
         with self._db.transaction():
-            self._db.run_each("DELETE FROM trained WHERE id IN (?, ?)", [(each, short_id(each)) for (each,) in rows])
+            self._db.run_each(
+                "DELETE FROM trained WHERE id IN (?, ?)", [(group_id, short_id(group_id)) for (group_id,) in rows]
+            )
             self._db.run_each("UPDATE groups SET trained = 0 WHERE id = ?", rows)
-        self._look_at([group_id for (group_id,) in rows])
+        self._refresh_cache([group_id for (group_id,) in rows])
 
     def knows(self, group_id: bytes) -> bool:
         """Whether a group with this short id is here, or was trained on."""
-        found = (f"EXISTS (SELECT 1 FROM {table} WHERE id BETWEEN ?1 AND ?2)" for table in ("groups", "trained"))
-        return bool(self._db.run(f"SELECT 1 WHERE {' OR '.join(found)}", span_of(group_id)))
+        conditions = (f"EXISTS (SELECT 1 FROM {table} WHERE id BETWEEN ?1 AND ?2)" for table in ("groups", "trained"))
+        return bool(self._db.run(f"SELECT 1 WHERE {' OR '.join(conditions)}", span_of(group_id)))
 
-    def whole_ids(self, listed: Iterable[bytes]) -> list[bytes]:
-        """Return the ids that manifests list, with whole ids for the short ones of groups that are here."""
+    def full_ids(self, listed: Iterable[bytes]) -> list[bytes]:
+        """Expand the short ids that manifests list to full ids, for the groups that are stored here."""
         sql = "SELECT id FROM groups WHERE id BETWEEN ? AND ?"
-        found = list[bytes]()
+        ids = list[bytes]()
         for group_id in listed:
             rows = self._db.run(sql, span_of(group_id)) if is_short(group_id) else []
-            found += [name for (name,) in rows] or [group_id]
-        return found
+            ids += [full_id for (full_id,) in rows] or [group_id]
+        return ids
 
     def at_counter(self, worker: str, counter: int) -> bytes | None:
         """Return the id of the worker's group with this counter. Refused groups don't count."""
-        kept = "maker = ? AND counter = ? AND state != 'refused' AND swarm = ?"
-        sql = f"SELECT id FROM groups WHERE {kept} ORDER BY rowid LIMIT 1"
+        condition = "maker = ? AND counter = ? AND state != 'refused' AND swarm = ?"
+        sql = f"SELECT id FROM groups WHERE {condition} ORDER BY rowid LIMIT 1"
         rows = self._db.run(sql, (worker, counter, self._swarm))
         return rows[0][0] if rows else None
 
     def get(self, group_id: bytes) -> StoredGroup | None:
-        found = self._rows("id = ?", (group_id,))
-        return found[0] if found else None
+        rows = self._rows("id = ?", (group_id,))
+        return rows[0] if rows else None
 
     def body(self, group_id: bytes) -> bytes | None:
         """The signed group."""
@@ -196,15 +199,17 @@ class GroupTable:
     def sample(self, order: str, step: int | None, worker: str, limit: int) -> list[StoredGroup]:
         """Return trained groups in one of ORDERS; of the version at `step` and of `worker`, where these are given."""
         wanted = {"step = ?": step, "maker = ?": worker or None}
-        given = {clause: value for clause, value in wanted.items() if value is not None}
-        clauses = " AND ".join(["trained = 1", *given])
-        ordered = self._db.run(f"SELECT rowid FROM groups WHERE {clauses} ORDER BY {ORDERS[order]}", [*given.values()])
-        found: list[StoredGroup] = []
+        filters = {clause: value for clause, value in wanted.items() if value is not None}
+        clauses = " AND ".join(["trained = 1", *filters])
+        ordered = self._db.run(
+            f"SELECT rowid FROM groups WHERE {clauses} ORDER BY {ORDERS[order]}", [*filters.values()]
+        )
+        groups: list[StoredGroup] = []
         for (rowid,) in ordered:  # one by one, since each swarm has its own groups and `swarm` comes after `body`
-            if len(found) == limit:
+            if len(groups) == limit:
                 break
-            found += self._rows("rowid = ?", (rowid,))
-        return found
+            groups += self._rows("rowid = ?", (rowid,))
+        return groups
 
     def _rows(self, clause: str, values: tuple = ()) -> list[StoredGroup]:
         rows = self._db.run(f"SELECT {_COLUMNS} FROM groups WHERE swarm = ? AND {clause}", (self._swarm, *values))
@@ -215,12 +220,12 @@ class GroupTable:
                 counter,
                 Version(term, step, hash),
                 bool(own),
-                *rest,
+                *columns,
                 has_advantage=bool(has_advantage),
                 has_rewards=bool(scored),
                 reward_variance=variance,
             )
-            for group_id, worker, counter, term, step, hash, own, *rest, has_advantage, scored, variance in rows
+            for group_id, worker, counter, term, step, hash, own, *columns, has_advantage, scored, variance in rows
         ]
 
     def prune(self, max_bytes: int, older_than: float, num_young: int = 0) -> int:
@@ -234,26 +239,26 @@ class GroupTable:
             before = self._count("groups")
             old = f"SELECT rowid FROM groups WHERE ({done}) AND updated_at < ? AND rowid NOT IN ({_SAMPLED})"
             self._db.run(f"DELETE FROM groups WHERE rowid IN ({old})", (older_than,))
-            ((held_bytes,),) = self._db.run("SELECT COALESCE(SUM(content_bytes), 0) FROM groups")
+            ((stored_bytes,),) = self._db.run("SELECT COALESCE(SUM(content_bytes), 0) FROM groups")
             order = f"CASE WHEN trained = 1 THEN 0 WHEN {done} THEN 1 ELSE 2 END"
             candidates = (
                 f"SELECT rowid, id, content_bytes FROM groups WHERE ({done}) OR own = 0 ORDER BY {order}, rowid"
             )
-            going: list[tuple[int]] = []
-            gone: list[bytes] = []
-            if held_bytes > max_bytes:
+            evicted_rows: list[tuple[int]] = []
+            evicted_ids: list[bytes] = []
+            if stored_bytes > max_bytes:
                 for rowid, group_id, content_bytes in self._db.run(candidates):
-                    if held_bytes <= max_bytes:
+                    if stored_bytes <= max_bytes:
                         break
-                    held_bytes -= content_bytes
-                    going.append((rowid,))
-                    gone.append(group_id)
-            self._db.run_each("DELETE FROM groups WHERE rowid = ?", going)
+                    stored_bytes -= content_bytes
+                    evicted_rows.append((rowid,))
+                    evicted_ids.append(group_id)
+            self._db.run_each("DELETE FROM groups WHERE rowid = ?", evicted_rows)
             self._db.run("DELETE FROM rewards WHERE id NOT IN (SELECT id FROM groups)")
             newest = "SELECT COALESCE(MAX(number), 0) FROM trained"
             self._db.run(f"DELETE FROM trained WHERE number <= ({newest}) - ?", (max(MAX_TRAINED, num_young),))
             pruned = before - self._count("groups")
-        for group_id in gone:
+        for group_id in evicted_ids:
             self._unused.pop(group_id, None)
         self._db.run("PRAGMA incremental_vacuum")
         return pruned

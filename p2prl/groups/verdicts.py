@@ -24,13 +24,13 @@ from p2prl.runtime import codec
 
 WARN_EVERY = 50  # groups that could not be audited
 BATCH = 160  # verdicts in one call: they fit, however long their reasons are
-CALLS_PER_S = 8.0
-BURST_S = 2.0  # to workers with only admitted groups
+CALLS_PER_S = 8.0  # to workers whose groups were all admitted
+BURST_S = 2.0
 MAX_WAITING = 16_384  # workers; further ones are called at once
 
 
 class VerdictBatch(Wire, frozen=True):
-    """`is_new`: too few groups of the worker were good so far for the quota of proven workers."""
+    """`is_new`: the worker has too few verified groups so far to get the quota of proven workers."""
 
     verdicts: tuple[Verdict, ...]
     is_new: bool = False
@@ -47,7 +47,7 @@ class Verdicts:
         self._counters = CounterCheck()
         self._waiting: dict[str, list[Verdict]] = {}  # the longest waiting first
         self._urgent: dict[str, None] = {}  # workers that don't wait for their turn
-        self._turns = Bucket(CALLS_PER_S, BURST_S)
+        self._rate_limit = Bucket(CALLS_PER_S, BURST_S)
         self._calls: dict[str, asyncio.Task] = {}
         context.transport.serve("verdicts", self._on_verdicts)
 
@@ -55,12 +55,12 @@ class Verdicts:
         await end_tasks([*self._calls.values()])
 
     def is_new(self, worker: str) -> bool:
-        """Whether the worker shares the quarter of all new keys: it is one, failed an audit, or chooses its prompts."""
-        is_odd = self.audits.is_flagged(worker) or self._counters.are_chosen(worker)
-        return self._peers.is_new(worker) or (self._peers.is_stranger(worker) and is_odd)
+        """Whether the worker falls under the limits for new workers: it is new, failed an audit, or cherry-picks prompts."""
+        is_suspect = self.audits.is_flagged(worker) or self._counters.is_cherry_picking(worker)
+        return self._peers.is_new(worker) or (self._peers.is_stranger(worker) and is_suspect)
 
     def took(self, worker: str, counter: int, step: int) -> None:
-        """Note the counter and the first version of a group that keeps to the rules."""
+        """Feed a valid group's counter and first version to the test for cherry-picking."""
         self._counters.add(worker, counter, step)
 
     def record_verdict(self, worker: str, verdict: Verdict) -> None:
@@ -104,7 +104,7 @@ class Verdicts:
         }
 
     def audited(self, worker: str, group_id: Hash, evidence: Sequence[float], is_exact: bool) -> None:
-        """Take the evidence against each completion of a group. `is_exact`: it was found under the group's own versions."""
+        """Act on an audit's per-completion log-likelihood ratios. `is_exact`: it used the group's own policy versions."""
         reason = self.audits.audited(worker, group_id, evidence, is_exact)
         if reason:
             self.refuse(worker, group_id, reason)
@@ -126,8 +126,8 @@ class Verdicts:
         for worker in [worker for worker in self._urgent if worker not in self._calls]:
             self._call(worker)
         while worker := next((worker for worker in self._waiting if worker not in self._calls), ""):
-            if self._turns.take(1, now := self._context.now()):
-                self._turns.take(-1, now)
+            if self._rate_limit.take(1, now := self._context.now()):
+                self._rate_limit.take(-1, now)
                 return
             self._call(worker)
 

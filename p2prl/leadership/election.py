@@ -8,11 +8,11 @@ Invariants:
 
 * A voter grants a term once. `PersistVote` comes before its `Grant`, so a restart forgets no vote. So two candidates that
   name the same electorate can't both win a term.
-* A stranger can neither replace a living leader nor use up the terms. While the leader that we follow lives and has
-  published in its term, another lease counts only with a version that was verified here, or with our own vote. Without
-  such a version, no lease moves the term by more than MAX_JUMP.
-* On a busy machine everything is late. A node that saw renewals come late, or ran late itself, waits longer before it holds
-  the leader for dead, up to `suspect_at_most_s`.
+* An untrusted peer can neither replace a live leader nor exhaust the term numbers. While our leader is live and has
+  published in its term, another lease counts only with a version that was verified here, or with our own vote. Without such
+  a version, no lease moves the term by more than MAX_JUMP.
+* On a busy machine everything is late. A node that saw late renewals, or ran late itself, waits longer before it declares
+  the leader dead, up to `suspect_at_most_s`.
 * Two leaders at once need a partition of the network, in which even a lone survivor may lead. The order of chains
   (`tree.order_key`) makes that harmless. When the leaders hear each other, the one with the higher (term, blake3 of
   peer id) stays, unless the head is the other one's. A leader that hears no other peer goes on: it may be alone.
@@ -51,27 +51,22 @@ class ElectionRules(msgspec.Struct, frozen=True):
 
     renew_s: float = 1.0
     suspect_s: float = 3.5
-    late_weight: float = (
-        1.5  # a node waits so much longer for each second by which renewals, or its own loop, were late
-    )
-    kept_late: float = 0.995  # of that lateness with each tick: half of it is forgotten in 35 s
+    late_weight: float = 1.5  # extra timeout for each second by which renewals, or this node's event loop, were late
+    kept_late: float = 0.995  # decay of that lateness at each tick: a half-life of 35 s
     suspect_at_most_s: float = 10.0
     vote_s: float = 2.0
     heard_s: float = 5.0
     electorate: int = 7
-    rank_delay_s: float = (
-        1.0  # the k-th candidate in rank waits k times as long, so that a dead first one doesn't block
-    )
-    keep_standby_s: float = (
-        5.0  # a standby of which nothing is heard is replaced so much later: it may only have lost packets
-    )
-    cold_delay_s: float = 2.0  # candidates other than the standby wait so much longer: their learners have yet to start
+    rank_delay_s: float = 1.0  # the k-th candidate waits k times this long, so a dead first one blocks nobody
+    keep_standby_s: float = 5.0  # grace period before a silent standby is replaced: it may only have lost packets
+    cold_delay_s: float = 2.0  # extra wait of candidates other than the standby, whose trainers have yet to start
 
 
 class Facts(msgspec.Struct, frozen=True):
     """This node's current knowledge. `live`: members heard within `heard_s`, us too. `eligible`: candidates by rank.
 
-    `num_groups` is -1 for a head that the founder's roster does not let count: it is behind all others.
+    `num_groups` is the number of groups that the head's chain has trained on, or -1 if the founder's roster invalidates the
+    head, which then ranks below all others.
     """
 
     live: frozenset[str]
@@ -109,7 +104,7 @@ class ElectionState(msgspec.Struct, frozen=True):
     past: tuple[tuple[int, str, int], ...] = ()  # (term, leader, sequence) that we followed before, against replays
     seen_term: int = 0  # the highest term in any request or lease
     listening_since: float | None = None  # when we started, or last stopped leading
-    late_s: float = 0.0  # by which renewals were late, or our own event loop; the longest of late, slowly forgotten
+    late_s: float = 0.0  # decaying maximum of the lateness of renewals and of our event loop
     lease_at: float | None = None  # when the last renewal was heard, or sent while we lead
     not_before: float = 0.0  # we don't ask for votes earlier
     silent_until: float = 0.0  # we don't vote earlier, not for ourselves either: our votes before a restart are unknown
@@ -229,10 +224,10 @@ def suspect_at(state: ElectionState) -> float | None:
     if state.listening_since is None:
         return None
     last = state.listening_since if state.lease_at is None else state.lease_at
-    return last + _patience_s(state)
+    return last + _lease_timeout_s(state)
 
 
-def _patience_s(state: ElectionState) -> float:
+def _lease_timeout_s(state: ElectionState) -> float:
     rules = state.rules
     return min(rules.suspect_s + rules.late_weight * state.late_s, rules.suspect_at_most_s)
 
@@ -253,7 +248,7 @@ def _on_tick(state: ElectionState, facts: Facts, now: float) -> Decision:
         if not facts.can_lead:
             return _resign(state, now)
         if facts.head.term > state.term:  # after a partition; a manifest needs at least its parent's term
-            state, actions = _ask(_step_down(state, now), facts, now)
+            state, actions = _campaign(_step_down(state, now), facts, now)
             return state, (StepDown(f"the chain has come to term {facts.head.term}, ours is {state.term}"), *actions)
         if state.lease_at is None or now - state.lease_at >= state.rules.renew_s:
             return _renew(state, now)
@@ -262,18 +257,18 @@ def _on_tick(state: ElectionState, facts: Facts, now: float) -> Decision:
         if now < state.round.ends_at:
             return state, ()
         state = _fail_round(state, now)
-    if _may_ask(state, facts, now):
-        return _ask(state, facts, now)
+    if _may_campaign(state, facts, now):
+        return _campaign(state, facts, now)
     return state, ()
 
 
 def _on_lease(state: ElectionState, lease: Lease, now: float, proven: bool = False) -> Decision:
-    if lease.term > MAX_TERM or not (proven or _is_near(state, lease.term)):
+    if lease.term > MAX_TERM or not (proven or _is_plausible_term(state, lease.term)):
         return state, ()
     state = _set(state, seen_term=max(state.seen_term, lease.term))
     # Our own leases come back to us by gossip, also from before a restart.
     is_believed = proven or _is_credible(state, lease, now)
-    if lease.leader == state.me or not is_believed or not _is_news(state, lease, now, proven):
+    if lease.leader == state.me or not is_believed or not _should_follow(state, lease, now, proven):
         return state, ()
     actions: tuple[Action, ...] = ()
     if state.role is Role.LEADER:
@@ -285,12 +280,12 @@ def _on_lease(state: ElectionState, lease: Lease, now: float, proven: bool = Fal
     elif state.leader:
         past = (*state.past, (state.term, state.leader, state.sequence))[-KEPT_LEASES:]
     state = _set(state, role=Role.FOLLOWER, term=lease.term, leader=lease.leader, past=past, late_s=late_s)
-    lease_at = now - _patience_s(state) if lease.resigns else now
+    lease_at = now - _lease_timeout_s(state) if lease.resigns else now
     state = _set(state, standby=lease.standby, sequence=lease.sequence, lease_at=lease_at, round=None)
     return _set(state, attempts=0, outvoted=0, not_before=0.0), actions
 
 
-def _is_news(state: ElectionState, lease: Lease, now: float, proven: bool) -> bool:
+def _should_follow(state: ElectionState, lease: Lease, now: float, proven: bool) -> bool:
     """Whether to follow this renewal from now on."""
     if (lease.term, lease.leader) == (state.term, state.leader):
         return lease.sequence > state.sequence
@@ -305,7 +300,7 @@ def _is_news(state: ElectionState, lease: Lease, now: float, proven: bool) -> bo
     return state.role is not Role.LEADER and _expired(state, now)
 
 
-def _is_near(state: ElectionState, term: int) -> bool:
+def _is_plausible_term(state: ElectionState, term: int) -> bool:
     """Whether elections can plausibly have reached this term."""
     head_term = state.facts.head.term if state.facts is not None else 0
     return term <= max(state.term, state.voted_term, head_term) + MAX_JUMP
@@ -321,7 +316,7 @@ def _is_credible(state: ElectionState, lease: Lease, now: float) -> bool:
 
 def _on_request(state: ElectionState, request: VoteRequest, now: float) -> Decision:
     refusal = _refusal(state, request, now)
-    if request.term <= MAX_TERM and _is_near(state, request.term):
+    if request.term <= MAX_TERM and _is_plausible_term(state, request.term):
         state = _set(state, seen_term=max(state.seen_term, request.term))
     if refusal is not None:
         return state, (Refuse(request, refusal),)
@@ -332,36 +327,36 @@ def _on_request(state: ElectionState, request: VoteRequest, now: float) -> Decis
     return state, (PersistVote(request.term), Grant(request))
 
 
-def _on_vote(state: ElectionState, given: VoteGiven, now: float) -> Decision:
-    alive = given.reason in (Refusal.LEASE_ALIVE, Refusal.LEADING)
-    if given.lease is not None and alive and given.lease.term > state.term:
-        return _on_lease(state, given.lease, now)  # another candidate won, and its lease did not reach us
-    race = state.round
-    if race is None or given.term != race.request.term or given.voter not in race.request.electorate:
+def _on_vote(state: ElectionState, reply: VoteGiven, now: float) -> Decision:
+    alive = reply.reason in (Refusal.LEASE_ALIVE, Refusal.LEADING)
+    if reply.lease is not None and alive and reply.lease.term > state.term:
+        return _on_lease(state, reply.lease, now)  # another candidate won, and its lease did not reach us
+    vote_round = state.round
+    if vote_round is None or reply.term != vote_round.request.term or reply.voter not in vote_round.request.electorate:
         return state, ()
-    if given.voter in race.refused or any(voter == given.voter for voter, _ in race.votes):
+    if reply.voter in vote_round.refused or any(voter == reply.voter for voter, _ in vote_round.votes):
         return state, ()
-    num_named = len(race.request.electorate)
+    num_named = len(vote_round.request.electorate)
     needed = num_named // 2 + 1
-    if given.vote is None:
-        race = msgspec.structs.replace(race, refused=race.refused | {given.voter})
-        state = _set(state, round=race)
-        if num_named - len(race.refused) < needed:
-            return _fail_round(state, now, given.reason), ()
+    if reply.vote is None:
+        vote_round = msgspec.structs.replace(vote_round, refused=vote_round.refused | {reply.voter})
+        state = _set(state, round=vote_round)
+        if num_named - len(vote_round.refused) < needed:
+            return _fail_round(state, now, reply.reason), ()
         return state, ()
-    race = msgspec.structs.replace(race, votes=(*race.votes, (given.voter, given.vote)))
-    if len(race.votes) < needed:
-        return _set(state, round=race), ()
-    term = race.request.term
+    vote_round = msgspec.structs.replace(vote_round, votes=(*vote_round.votes, (reply.voter, reply.vote)))
+    if len(vote_round.votes) < needed:
+        return _set(state, round=vote_round), ()
+    term = vote_round.request.term
     state = _set(state, role=Role.LEADER, term=term, leader=state.me, sequence=-1, round=None)
     state, renewal = _renew(_set(state, attempts=0, outvoted=0), now)
-    return state, (BecomeLeader(term, tuple(vote for _, vote in race.votes)), *renewal)
+    return state, (BecomeLeader(term, tuple(vote for _, vote in vote_round.votes)), *renewal)
 
 
 def _refusal(state: ElectionState, request: VoteRequest, now: float) -> Refusal | None:
     if state.me not in request.electorate:
         return Refusal.NOT_NAMED
-    if request.term > MAX_TERM or not _is_near(state, request.term):
+    if request.term > MAX_TERM or not _is_plausible_term(state, request.term):
         return Refusal.BAD_TERM
     if state.facts is None or now < state.silent_until:
         return Refusal.NOT_READY
@@ -383,19 +378,19 @@ def _refusal(state: ElectionState, request: VoteRequest, now: float) -> Refusal 
     return None
 
 
-def _may_ask(state: ElectionState, facts: Facts, now: float) -> bool:
+def _may_campaign(state: ElectionState, facts: Facts, now: float) -> bool:
     deadline = suspect_at(state)
     if deadline is None or not facts.can_lead or state.me not in facts.eligible:
         return False
     others = [peer for peer in facts.eligible if peer != state.leader or peer == state.me]
-    our_time = deadline
+    start_at = deadline
     if state.me != state.standby:
-        our_time += others.index(state.me) * state.rules.rank_delay_s
-        our_time += state.rules.cold_delay_s if state.standby in others else 0.0
-    return now >= max(our_time, state.not_before, state.silent_until)
+        start_at += others.index(state.me) * state.rules.rank_delay_s
+        start_at += state.rules.cold_delay_s if state.standby in others else 0.0
+    return now >= max(start_at, state.not_before, state.silent_until)
 
 
-def _ask(state: ElectionState, facts: Facts, now: float) -> Decision:
+def _campaign(state: ElectionState, facts: Facts, now: float) -> Decision:
     term = max(state.seen_term, state.voted_term, state.term, facts.head.term) + 2 ** min(state.outvoted, MAX_DOUBLINGS)
     if term > MAX_TERM:
         return state, ()
@@ -446,7 +441,7 @@ def _resign(state: ElectionState, now: float) -> Decision:
     state, _ = _renew(state, now)
     last = Renew(state.term, state.sequence, resigns=True)
     state = _step_down(state, now)
-    return _set(state, listening_since=now - _patience_s(state)), (StepDown("this node can't lead now"), last)
+    return _set(state, listening_since=now - _lease_timeout_s(state)), (StepDown("this node can't lead now"), last)
 
 
 def _expired(state: ElectionState, now: float) -> bool:

@@ -1,7 +1,7 @@
 """Make the founder's next roster, and write rosters as text. Pure.
 
-A learner whose time is over stays in the roster, so that its versions go on to count, until the founder goes
-back to an earlier version.
+A roster is the founder's signed list of the peers that may be learners, each with an expiry time. An expired learner stays
+listed, so that its versions remain valid, until the founder rolls back to an earlier version.
 """
 
 import base64
@@ -24,30 +24,30 @@ def make_roster(
     revoke: Collection[str] = (),
     go_on_from: Hash | None = None,
 ) -> Roster:
-    """Return the roster after `before`. With `until`, all learners of today and those in `add` get that time.
+    """Return the roster that follows `before`.
 
-    Where there is none today, and none is added, those get it whose time ended last: the founder is late.
-    `go_on_from` gives up all versions after that one.
+    `until` becomes the expiry time of all current learners and of those in `add`. If there are none of either, the founder
+    is renewing late, and the learners that expired last get it. `go_on_from` discards all versions after that one.
     """
     number = 1 if before is None else before.number + 1
-    times = {} if before is None else {learner.peer_id: learner.expires_at for learner in before.learners}
+    expiry = {} if before is None else {learner.peer_id: learner.expires_at for learner in before.learners}
     if until:
-        today = [peer for peer, expires_at in times.items() if expires_at > now]
-        last = max(times.values(), default=0)
-        late = [peer for peer, expires_at in times.items() if expires_at == last > 0]
-        times |= dict.fromkeys(today if today or add else late, int(until))
-    times |= dict.fromkeys(add, int(until)) | dict.fromkeys(revoke, 0)  # whatever the time is on the founder's clock
+        current = [peer for peer, expires_at in expiry.items() if expires_at > now]
+        last = max(expiry.values(), default=0)
+        last_expired = [peer for peer, expires_at in expiry.items() if expires_at == last > 0]
+        expiry |= dict.fromkeys(current if current or add else last_expired, int(until))
+    expiry |= dict.fromkeys(add, int(until)) | dict.fromkeys(revoke, 0)  # 0 is expired on any clock
     start, since = (bytes(32), 0) if before is None else (before.go_on_from, before.since)
     if go_on_from is not None:
         start = go_on_from
         since = number
-        times = {peer: expires_at for peer, expires_at in times.items() if expires_at > now}
-    if len(times) > MAX_LEARNERS:
+        expiry = {peer: expires_at for peer, expires_at in expiry.items() if expires_at > now}
+    if len(expiry) > MAX_LEARNERS:
         raise ConfigError(
-            f"a roster can name {MAX_LEARNERS} learners, also counting those of the past; this one has {len(times)}. "
+            f"a roster can name {MAX_LEARNERS} learners, also counting those of the past; this one has {len(expiry)}. "
             "To drop those of the past, go on from a version: p2prl swarm revoke PEER --go-on-from STEP"
         )
-    return Roster(number, tuple(RosterLearner(*each) for each in times.items()), start, since)
+    return Roster(number, tuple(RosterLearner(*entry) for entry in expiry.items()), start, since)
 
 
 def to_text(signed: bytes) -> str:

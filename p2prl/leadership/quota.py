@@ -19,16 +19,18 @@ from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Lease, Manifest
 
-THOUSANDTHS = 1000  # in a lease
+THOUSANDTHS = 1000  # leases carry quotas as integer thousandths
 METRICS = "allowance", "new_allowance"  # in a manifest
 IN_FLIGHT = 3  # steps' worth of groups at first: in the step, ready for the next one, being sampled
-SPARE = 1 / 30  # of a step for each version of max_age: of the groups that are passed over, few then grow too old
-TREND = 0.5
-YOUNG = 1.5  # where groups have two thirds of max_age when they are trained on, more of them would only grow too old
-MAX_CHANGE = 0.5
-MAX_AHEAD = 1.75  # times the quota under which the groups of a step were sampled
-GROWTH = 4
-FIRST_S = 10.0  # a group is taken to be in flight for so long before the first one was
+SPARE = 1 / 30  # target surplus, in batches per version of max_age: small enough that few groups expire
+TREND = 0.5  # weight of a shrinking surplus's trend in its forecast
+STALENESS_MARGIN = (
+    1.5  # a shortage raises the quota only below a staleness of max_age / this: more groups would just expire
+)
+MAX_CHANGE = 0.5  # relative change of the quota in one step
+MAX_AHEAD = 1.75  # cap, as a multiple of the quota under which the step's groups were sampled
+GROWTH = 4  # factor by which the quota rises when no group arrives at all
+FIRST_S = 10.0  # assumed time in flight, used to stagger the workers' first groups
 
 
 class Quota(NamedTuple):
@@ -40,21 +42,21 @@ class Quota(NamedTuple):
     @classmethod
     def of(cls, lease: Lease) -> Self:
         """Read a lease. One without quotas, as leaders of older releases send, sets no limit."""
-        return cls(*(each / THOUSANDTHS or math.inf for each in (lease.allowance, lease.new_allowance)))
+        return cls(*(quota / THOUSANDTHS or math.inf for quota in (lease.allowance, lease.new_allowance)))
 
     @classmethod
     def since(cls, lease: Lease | None, head: Manifest | None) -> Self | None:
         """Read a manifest that the leader made after its lease. Most nodes hear few leases, but get every manifest."""
         if lease is None or head is None or head.learner != lease.leader or head.version <= lease.head:
             return None
-        found = [head.metrics.get(name, 0.0) for name in METRICS]
-        return cls(*found) if all(each > 0 for each in found) else None
+        quotas = [head.metrics.get(name, 0.0) for name in METRICS]
+        return cls(*quotas) if all(quota > 0 for quota in quotas) else None
 
     def in_metrics(self) -> dict[str, float]:
-        return dict(zip(METRICS, (each / THOUSANDTHS for each in self.in_lease()), strict=True))
+        return dict(zip(METRICS, (quota / THOUSANDTHS for quota in self.in_lease()), strict=True))
 
     def in_lease(self) -> tuple[int, int]:
-        proven, new = (max(1, round(each * THOUSANDTHS)) if math.isfinite(each) else 0 for each in self)
+        proven, new = (max(1, round(quota * THOUSANDTHS)) if math.isfinite(quota) else 0 for quota in self)
         return proven, new
 
 
@@ -77,56 +79,56 @@ class Supply(msgspec.Struct, frozen=True):
 
 def first(learner: LearnerSection, num_workers: int) -> Quota:
     """Return the quota of a swarm that has not trained yet."""
-    each = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_workers)
-    return Quota(each * (learner.screening if num_workers > 1 else 1), each / NEWCOMER_ONE_IN)
+    per_worker = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_workers)
+    return Quota(per_worker * (learner.screening if num_workers > 1 else 1), per_worker / NEWCOMER_ONE_IN)
 
 
 def with_floor(quota: Quota, learner: LearnerSection, num_workers: int) -> Quota:
-    """Leave each worker its share of one step: workers that ignore their quota must not talk that of all others down."""
+    """Leave each worker its share of one step, so that workers that ignore their quota can't drive down all others'."""
     share = min(learner.max_in_flight, learner.groups_per_step / num_workers)
     return Quota(max(quota.proven, share), max(quota.new, share / NEWCOMER_ONE_IN))
 
 
-def after_step(each: float, found: Supply, max_age: int) -> float:
-    """Return what one worker may have in flight from now on.
+def after_step(quota: float, supply: Supply, max_age: int) -> float:
+    """Return a worker's next quota: a feedback controller that steers the surplus of groups towards a target.
 
-    A change has its effect after about `age` versions. So it is made in parts, and it is smaller while the groups to spare
-    are getting fewer already. That never raises the quota: where groups come in bursts, they get fewer at most steps. A
-    learner that waits as long as it steps needs twice as many groups.
+    A change takes effect after about `age` versions, so it is spread over that delay, and a cut is smaller if the surplus
+    is already shrinking. That trend never raises the quota: when groups arrive in bursts, the surplus shrinks at most
+    steps. A learner that waits as long as it trains needs twice as many groups.
     """
-    delay = 1 + found.age
-    goal = found.wanted * min(1.0, SPARE * max_age)
-    expected = max(found.spare + TREND * delay * min(0.0, found.spare - found.before), min(found.spare, goal))
-    in_flight = (found.wanted + found.challengers) * (1 + delay) + max(0.0, found.spare)
+    delay = 1 + supply.age
+    goal = supply.wanted * min(1.0, SPARE * max_age)
+    expected = max(supply.spare + TREND * delay * min(0.0, supply.spare - supply.before), min(supply.spare, goal))
+    in_flight = (supply.wanted + supply.challengers) * (1 + delay) + max(0.0, supply.spare)
     change = (goal - expected) / in_flight / (2 * delay)
-    if found.spare < 0:
-        room = max(0.0, 1 - YOUNG * found.age / max_age)
-        change = room * max(change, found.waited / delay)
-    elif found.spare > 0:
-        change -= min(1.0, found.expired / found.wanted) / delay
-    return each * (1 + max(-MAX_CHANGE, min(change, MAX_CHANGE)))
+    if supply.spare < 0:
+        room = max(0.0, 1 - STALENESS_MARGIN * supply.age / max_age)
+        change = room * max(change, supply.waited / delay)
+    elif supply.spare > 0:
+        change -= min(1.0, supply.expired / supply.wanted) / delay
+    return quota * (1 + max(-MAX_CHANGE, min(change, MAX_CHANGE)))
 
 
 class Demand:
-    """Watches what the learner of this node finds."""
+    """Measures the supply of groups at this node's learner, and derives the next quotas from it."""
 
     def __init__(self, learner: LearnerSection) -> None:
         self._learner = learner
-        self._found: Quota | None = None  # groups to spare when the learner was free, of proven and of new workers
-        self._before = Quota(0.0, 0.0)
+        self._surplus: Quota | None = None  # groups to spare when the learner was free, of proven and of new workers
+        self._previous_surplus = Quota(0.0, 0.0)
         self._expired = set[bytes]()
         self._challengers = 0.0
         self._waits_since: float | None = None
         self._announced = deque[Quota](maxlen=1 + learner.max_age)  # under the last versions, the newest first
 
     def free(self, num_proven: int, num_new: int) -> None:
-        """Take the numbers of groups that a step may use. Only the first call after a step counts, before any waiting."""
-        if self._found is None:
+        """Record how many groups a step may use. Only the first call after a step counts, before any waiting."""
+        if self._surplus is None:
             wanted = self._learner.groups_per_step
-            self._found = Quota(num_proven - wanted, num_new - wanted / NEWCOMER_ONE_IN)
+            self._surplus = Quota(num_proven - wanted, num_new - wanted / NEWCOMER_ONE_IN)
 
     def can_screen(self, num_challengers: float) -> None:
-        """Take the number of groups that screening could use beside those of the step."""
+        """Record how many groups screening could use in addition to the batch."""
         self._challengers = num_challengers
 
     def expired(self, group_ids: Iterable[bytes]) -> None:
@@ -146,21 +148,21 @@ class Demand:
         if now - since <= self._learner.longest_wait_s:
             return None
         self._waits_since = now
-        proven, new = (GROWTH * max(each, 1 / THOUSANDTHS) for each in before)
+        proven, new = (GROWTH * max(quota, 1 / THOUSANDTHS) for quota in before)
         return Quota(min(proven, self._learner.max_quota), min(new, self._learner.max_in_flight))
 
     def after_step(self, before: Quota, ages: Iterable[int], waited: float) -> Quota:
         """Return the quota after a step on groups of these ages, for which the learner waited so many steps' time."""
         self._waits_since = None
-        found = self._found or self._before
-        last = self._before
+        surplus = self._surplus or self._previous_surplus
+        last = self._previous_surplus
         age = fmean(ages)
-        self._found = None
-        self._before = found
+        self._surplus = None
+        self._previous_surplus = surplus
         learner = self._learner
         wanted = self._learner.groups_per_step
         supply = Supply(
-            spare=found.proven - self._challengers,
+            spare=surplus.proven - self._challengers,
             before=last.proven - self._challengers,
             wanted=wanted,
             age=age,
@@ -171,15 +173,15 @@ class Demand:
         self._expired = set()
         proven = after_step(before.proven, supply, learner.max_age)
         new = after_step(
-            before.new, Supply(found.new, last.new, wanted / NEWCOMER_ONE_IN, age, waited), learner.max_age
+            before.new, Supply(surplus.new, last.new, wanted / NEWCOMER_ONE_IN, age, waited), learner.max_age
         )
         # Groups are missing because of the quota under which they were sampled: a rise since then is still on its way.
         self._announced.appendleft(before)
-        then = self._announced[min(round(age), len(self._announced) - 1)]
-        least = 1 / THOUSANDTHS
-        proven = min(proven, max(before.proven, MAX_AHEAD * then.proven))
-        proven = max(least, min(proven, learner.max_quota))
-        return Quota(proven, max(least, min(new, proven, learner.max_in_flight)))
+        at_sampling = self._announced[min(round(age), len(self._announced) - 1)]
+        minimum = 1 / THOUSANDTHS
+        proven = min(proven, max(before.proven, MAX_AHEAD * at_sampling.proven))
+        proven = max(minimum, min(proven, learner.max_quota))
+        return Quota(proven, max(minimum, min(new, proven, learner.max_in_flight)))
 
 
 class InFlightSlots:
@@ -191,21 +193,21 @@ class InFlightSlots:
     def __init__(self, chance: float) -> None:
         self._chance = chance
         self._asked_at = 0.0
-        self._is_used = False  # whether the last place is, which the worker has at times only
-        self._owed_s: float | None = None  # time of its use that is to be made up for by rest
+        self._uses_extra_slot = False  # the slot that stands for the quota's fractional part
+        self._owed_s: float | None = None  # time of using that slot that must be repaid by leaving it empty
 
     def now(self, allowed: float, num_in_flight: int, now: float) -> int:
         """Return how many groups may be in flight now. The caller then begins as many as are missing."""
         whole = int(allowed)
-        part = allowed % 1
+        fraction = allowed % 1
         if self._owed_s is None:  # as if the worker had always been here
-            self._owed_s = FIRST_S * max(0.0, self._chance - part)
+            self._owed_s = FIRST_S * max(0.0, self._chance - fraction)
             self._asked_at = now
-        passed_s = now - self._asked_at
+        elapsed_s = now - self._asked_at
         self._asked_at = now
-        if self._is_used:
-            self._owed_s += passed_s
+        if self._uses_extra_slot:
+            self._owed_s += elapsed_s
         elif self._owed_s > 0:
-            self._owed_s -= passed_s * part / (1 - part)
-        self._is_used = part > 0 and (num_in_flight == whole + 1 or self._owed_s <= 0)
-        return whole + self._is_used
+            self._owed_s -= elapsed_s * fraction / (1 - fraction)
+        self._uses_extra_slot = fraction > 0 and (num_in_flight == whole + 1 or self._owed_s <= 0)
+        return whole + self._uses_extra_slot

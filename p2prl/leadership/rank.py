@@ -33,10 +33,10 @@ def rank(peers: Mapping[str, Candidate], swarm: bytes, token_bytes: float = 0.0)
     training. Speeds and sizes count by doublings, so that small differences don't matter.
     """
     able = [peer for peer, info in peers.items() if info.can_learn]
-    return tuple(sorted(able, key=lambda peer: (*_class(peers[peer], token_bytes), _place(swarm, peer))))
+    return tuple(sorted(able, key=lambda peer: (*_capacity_class(peers[peer], token_bytes), _tie_break(swarm, peer))))
 
 
-def _class(info: Candidate, token_bytes: float) -> tuple[int, int]:
+def _capacity_class(info: Candidate, token_bytes: float) -> tuple[int, int]:
     speed = info.learn_speed
     if speed and info.uplink:
         speed = int(1 / (1 / speed + token_bytes / info.uplink))
@@ -51,7 +51,7 @@ def electorate(swarm: bytes, term: int, members: Iterable[str], size: int) -> tu
 
 
 @lru_cache(maxsize=4096)
-def _place(swarm: bytes, peer: str) -> bytes:
+def _tie_break(swarm: bytes, peer: str) -> bytes:
     return blake3(swarm + peer.encode()).digest()
 
 

@@ -1,7 +1,8 @@
 """This node's part in elections: its votes, the leader that it follows, and the lease that it renews as leader.
 
-`election.decide` takes every decision. A lease counts only when its own leader published it. Only peers that may learn, by
-the recipe or by the founder's roster, vote and lead, and they lead only from a version that the roster lets count.
+A lease is the leader's signed heartbeat, and counts only when that leader published it. `election.decide` makes every
+decision. Only peers that may learn, by the recipe or by the founder's roster, vote and lead, and they lead only from a
+version that is valid under the roster.
 """
 
 import asyncio
@@ -29,9 +30,9 @@ from p2prl.versions.chain.manifest import is_quick
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.candidates import REPEAT_S
 
-VOTERS = "lease"
-EVERYBODY = "news"
-PAUSE_S = 4.0  # between two leases for everybody with new versions, unless these are quick
+VOTERS = "lease"  # gossip topic with every lease
+EVERYBODY = "news"  # gossip topic with occasional leases
+PAUSE_S = 4.0  # least time between two leases on that topic that name new versions; longer if versions come quickly
 
 
 class LeaseTopics:
@@ -52,9 +53,9 @@ class LeaseTopics:
             context.transport.subscribe(
                 EVERYBODY, lambda peer, data: handler(peer, decompressed(data, context.swarm, peer))
             )
-        self.look()
+        self.update_subscription()
 
-    def look(self) -> None:
+    def update_subscription(self) -> None:
         """Subscribe to all leases once this node may vote."""
         rosters = self._context.rosters
         if not self._hears_all and (not rosters.founder or rosters.may_learn(self._context.me)):
@@ -93,28 +94,29 @@ def decompressed(data: bytes, swarm: bytes, publisher: str) -> bytes:
 
 
 def is_news(announced: Lease, announced_at: float, lease: Lease, now: float, pause_s: float = PAUSE_S) -> bool:
-    """Whether everybody should hear this lease, after the one that they were told at `announced_at`."""
+    """Whether to publish this lease to all nodes, given the last one that was published to them."""
     if lease.resigns or (lease.term, lease.standby) != (announced.term, announced.standby):
         return True
     return now - announced_at >= (REPEAT_S if lease.manifest_id == announced.manifest_id else pause_s)
 
 
-STARVED_S = 60.0  # without a byte of a version that the leader names
-BARRED_S = 1800.0  # unless one of its versions arrives
-ONLINE_S = (
-    15.0  # since the last lease and the last answered call; after that, this node's own connection may be at fault
-)
+STALLED_S = 60.0  # a leader is barred after this long without a byte of the version that it announces
+BARRED_S = 1800.0  # length of the bar, unless one of its versions arrives
+ONLINE_S = 15.0  # without a lease or an RPC reply for this long, this node's own connection may be at fault
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """`lacks_head`: neither we nor any other peer has the leader's version. `progress` changes with all that arrives."""
+    """An observation of the download of the leader's head.
+
+    `lacks_head`: neither we nor any other peer has it. `progress` changes whenever data arrives.
+    """
 
     leader: str
     lacks_head: bool
     progress: Hashable
 
 
-class Withheld:
+class WithholdingDetector:
     """Finds leaders whose versions nobody can get: following one would end the training for all. Holds no clock."""
 
     def __init__(self) -> None:
@@ -122,12 +124,12 @@ class Withheld:
         self._since = 0.0
         self._until: dict[str, float] = {}
 
-    def look(self, seen: Seen, now: float) -> bool:
+    def observe(self, seen: Seen, now: float) -> bool:
         """Return whether the leader is barred from now on."""
         if not seen.lacks_head or seen != self._seen:
             self._seen = seen
             self._since = now
-        if now - self._since < STARVED_S:
+        if now - self._since < STALLED_S:
             return False
         self._until = {peer: until for peer, until in self._until.items() if until > now} | {
             seen.leader: now + BARRED_S
@@ -144,11 +146,13 @@ class Withheld:
 
 
 TICK_S = 0.25
-ALONE_S = 30.0  # without a lease, before this node's owner is told
+ALONE_S = 30.0  # time without a lease before the user gets a notice
 OLD_LEASE_S = 120.0  # by this node's clock, after which a lease is no sign of life
-NO_LEARNER = "no_learner"
-NONE_IS_ABLE = "none_is_able"  # notices: none is heard; no member could be one
-SILENT_S = 10.0  # a round of votes takes 2 s and a lease expires after 3.5 s: by then the current term is known
+NO_LEARNER = "no_learner"  # notice code: no learner is heard
+NONE_IS_ABLE = "none_is_able"  # notice code: no member could be a learner
+# How long a node that lost its database abstains. A round of votes takes 2 s and a lease expires after 3.5 s, so by then
+# the current term is known.
+SILENT_S = 10.0
 
 
 class Leadership:
@@ -159,8 +163,10 @@ class Leadership:
         self._versions = versions
         # When the database was lost, the votes of the earlier run are unknown.
         silent_until = context.now() + SILENT_S if database.notice else 0.0
-        self._mark = mark("voted_term", context.swarm)
-        voted = database.run("SELECT MAX(value) FROM marks WHERE name IN (?, 'voted_term')", (self._mark,))[0][0]
+        self._voted_term_key = mark("voted_term", context.swarm)
+        voted = database.run("SELECT MAX(value) FROM marks WHERE name IN (?, 'voted_term')", (self._voted_term_key,))[
+            0
+        ][0]
         self._election = ballot.ElectionState(
             context.me, context.swarm, voted_term=voted or 0, silent_until=silent_until
         )
@@ -168,7 +174,7 @@ class Leadership:
         self._logged = (0, "")  # the term and leader that were logged last
         self._signed_lease = b""  # the newest lease heard or sent
         self._lease: Lease | None = None  # the newest one of the leader that we follow
-        self._withheld = Withheld()
+        self._withheld = WithholdingDetector()
         self._barred_from = b""  # our head when a leader was barred last
         self._tried_barred_at = -math.inf
         self._fresh_at: float | None = None  # when our leader's last lease came that was no replay
@@ -184,7 +190,7 @@ class Leadership:
         context.transport.serve("vote", self.on_vote_request)
         self._topics = LeaseTopics(context, self.on_lease)
 
-    # -- queries of others- -----------------------------------------------------------------------------------------
+    # -- queries ----------------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
@@ -248,7 +254,7 @@ class Leadership:
         return newer or self._quota or first(self._context.recipe.learner, self._peers.num_members())
 
     def allow(self, quota: Quota) -> None:
-        """Set what our next leases say."""
+        """Set the in-flight quota that our next leases announce."""
         self._quota = with_floor(quota, self._context.recipe.learner, self._peers.num_members())
 
     def is_far_ahead(self) -> bool:
@@ -267,12 +273,12 @@ class Leadership:
         while True:
             self._decide(ballot.Tick(self._facts()))
             self._warn_of_silence(began)
-            self._look_for_versions()
-            self._topics.look()
+            self._bar_withholding_leader()
+            self._topics.update_subscription()
             await asyncio.sleep(TICK_S)
 
     def _warn_of_silence(self, began: float) -> None:
-        """Say that no learner is heard. Peers that show a newcomer an old swarm can't sign its learners' leases."""
+        """Show a notice if no learner is heard. This exposes peers that replay an old swarm: they can't sign fresh leases."""
         heard_at = self._fresh_at
         rosters = self._context.rosters
         is_over = rosters.newest is not None and not rosters.learners()  # which has a notice of its own
@@ -291,7 +297,7 @@ class Leadership:
             fix = "check this machine's clock; if it is right, ask the founder for an invite"
         self._context.log.notice(NO_LEARNER, text, fix)
 
-    def _look_for_versions(self) -> None:
+    def _bar_withholding_leader(self) -> None:
         """Stop following a leader if nobody can get its versions. Another one is then elected."""
         context = self._context
         versions = self._versions
@@ -311,7 +317,7 @@ class Leadership:
             )
         )
         progress = versions.head_id, context.transport.traffic().received.get("weights", 0)
-        if self._withheld.look(Seen(lease.leader, lacks_head, progress), now):
+        if self._withheld.observe(Seen(lease.leader, lacks_head, progress), now):
             self._barred_from = versions.head_id
             context.log.warning(
                 "nobody can get the leader's versions: this node follows another one", leader=lease.leader
@@ -385,7 +391,7 @@ class Leadership:
 
     def _renew(self, term: int, sequence: int, resigns: bool) -> None:
         versions = self._versions
-        self._peers.num_by_leader = 0  # we lead: we count
+        self._peers.num_by_leader = 0  # the leader uses its own count of the members
         quota, new_quota = self.quota().in_lease()
         lease = Lease(
             term=term,
@@ -411,7 +417,7 @@ class Leadership:
         """Write the term to the disk, unless a higher one is there."""
         with self._database.durable():
             sql = "INSERT INTO marks VALUES (?1, ?2) ON CONFLICT DO UPDATE SET value = MAX(value, ?2)"
-            self._database.run(sql, (self._mark, term))
+            self._database.run(sql, (self._voted_term_key, term))
 
     # -- leases and votes of peers ----------------------------------------------------------------------------------
 
@@ -427,9 +433,8 @@ class Leadership:
         if self._is_barred(lease):
             return
         before = (self.term, self.leader, self._election.sequence)
-        is_proven = self._versions.has_version_of(
-            lease.term, lease.leader
-        )  # its newest may come faster than we fetch them
+        # Any version of the term is proof: the newest ones may come faster than we fetch them.
+        is_proven = self._versions.has_version_of(lease.term, lease.leader)
         self._decide(ballot.LeaseHeard(lease, is_proven))
         if (self.term, self.leader, self._election.sequence) != before and self.leader == lease.leader:
             self._signed_lease = data
@@ -483,7 +488,7 @@ class Leadership:
             elif reply.lease:
                 lease = self._verified(reply.lease)
                 if not context.rosters.may_learn(lease.leader) or self._withheld.is_barred(lease.leader, context.now()):
-                    lease = None  # it may have learnt until now
+                    lease = None  # not the voter's fault: that leader may have been valid until just now
         except PeerError as error:
             if isinstance(error, Unreachable):
                 self._peers.unanswered(voter)

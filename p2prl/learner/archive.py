@@ -2,8 +2,8 @@
 
 `p2prl data export` and `bin/bench replay` read it. Each step has one file.
 
-A file is written whole or not at all; when the archive is larger than its space, the oldest steps go; a file
-that can't be written or read stops nobody.
+Files are written atomically. When the archive exceeds its size limit, the oldest steps are deleted. A file that can't be
+written or read does not stop training.
 """
 
 import asyncio
@@ -30,7 +30,8 @@ class Archive:
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self._files: deque[tuple[Path, int]] | None = None  # the oldest first; None: not looked at yet
+        # (path, size), oldest first; None until the folder is listed
+        self._files: deque[tuple[Path, int]] | None = None
         self._num_bytes = 0
 
     async def keep(self, report: StepReport, step: StepInput) -> None:
@@ -76,8 +77,8 @@ def read_steps(folder: Path, chain: Mapping[int, Version]) -> Iterator[tuple[Ver
     Raises StoreError for a file that can't be read.
     """
     for _, paths in itertools.groupby(list_steps(folder), lambda path: path.name.partition("-")[0]):
-        found = [step for path in paths if (step := _read(path)) is not None]
-        yield from (step for step in found if chain.get(step[0].step, found[-1][0]) == step[0])
+        steps = [step for path in paths if (step := _read(path)) is not None]
+        yield from (step for step in steps if chain.get(step[0].step, steps[-1][0]) == step[0])
 
 
 def _read(path: Path) -> tuple[Version, StepInput] | None:

@@ -2,8 +2,9 @@
 
 An audit scores each token under the weights that sampled it, with one forward pass for each version in the group.
 
-**Old weights.** A cache can't hold `max_age` states. It holds one old state and the deltas since (`routes.to_collect`). A
-group whose weights are missing sits out while they are rebuilt in a thread, and stays due: an old stamp evades nothing.
+**Old weights.** The cache can't hold `max_age` states (full copies of the weights). It holds one old state and the deltas
+since (`routes.to_collect`). A group whose weights are missing is left out of batches while a thread rebuilds them. It must
+still be audited, so claiming an old version evades nothing.
 
 **Time.** A junk group costs a throwaway key nothing, and the leader a whole audit. So audits that fail, and the excess of
 unusually expensive ones, are charged to a budget of TIME_SHARE, and groups of new keys wait while it is spent. Cheap and
@@ -31,12 +32,12 @@ from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 
 TIME_SHARE = 0.03  # of the leader's time, for each of the two budgets
-CHEAP = 2.0  # times the tokens of a usual group, counted once for each version
-ROLL = 32  # versions by which the oldest state may be older than audits need
-FREE_STATES = 6  # of space on the disk, below which nothing is rebuilt: new versions need it more
-LOOK_S = 1.0
+CHEAP = 2.0  # an audit is cheap if its tokens x versions are at most this multiple of a typical group's tokens
+ROLL = 32  # versions by which the oldest stored state may lag behind the oldest that audits need
+FREE_STATES = 6  # rebuild only if the disk has room for this many states: new versions need it more
+POLL_S = 1.0
 NOTICE = "junk_groups"
-NOTICE_FROM = 8  # groups that wait for a budget
+NOTICE_FROM = 8  # show the notice when this many groups wait for a budget
 
 
 class AuditQueue:
@@ -52,16 +53,16 @@ class AuditQueue:
         self._spent_until = {True: -math.inf, False: -math.inf}  # by whether the budget is that of cheap groups
         self._due: set[Hash] = set()  # groups that were taken out of a batch before their audit
         self._postponed: dict[Hash, bool] = {}  # those that wait for a budget
-        self._wanted: dict[Hash, tuple[Version, ...]] = {}  # those that wait for their weights
+        self._awaiting_weights: dict[Hash, tuple[Version, ...]] = {}  # those that wait for their weights
         self._built: dict[Hash, contextlib.ExitStack] = {}  # those whose weights are kept on disk until their audit
-        self._hopeless: set[Hash] = set()  # those whose weights could not be rebuilt
-        self._rolled_at = -math.inf  # a step
+        self._unrebuildable: set[Hash] = set()  # those whose weights could not be rebuilt
+        self._advanced_at_step = -math.inf
         self._has_work = asyncio.Event()
 
     def may_choose(self, group_id: Hash) -> bool:
         """Whether a waiting group could be audited, if a batch took it now."""
         is_postponed = group_id in self._postponed and self._is_spent(self._postponed[group_id])
-        return not is_postponed and group_id not in self._wanted
+        return not is_postponed and group_id not in self._awaiting_weights
 
     def is_due(self, group_id: Hash) -> bool:
         """Whether a group was taken out of a batch, and is yet to be audited."""
@@ -73,18 +74,18 @@ class AuditQueue:
             return dict(batch), {}
         if trusted := [_num_tokens(group) for group in batch.values() if not self._verdicts.is_new(group.maker)]:
             self._usual_tokens = fmean(trusted)
-        due = self._verdicts.to_audit(batch, self._versions.head_id, self._can_have(batch))
+        due = self._verdicts.to_audit(batch, self._versions.head_id, self._availability_check(batch))
         due |= {group_id: group for group_id, group in batch.items() if group_id in self._due}
         due |= self._groups.load(self._waiting(self._built.keys() - due.keys()))
-        now: dict[Hash, Group] = {}
-        later = set[Hash]()
+        audit_now: dict[Hash, Group] = {}
+        deferred = set[Hash]()
         for group_id, group in due.items():
             if self._must_wait(group_id, group):
                 self._due.add(group_id)
-                later.add(group_id)
-            elif not (self._is_expensive(group) and any(map(self._is_expensive, now.values()))):  # one at a time
-                now[group_id] = group
-        return {group_id: group for group_id, group in batch.items() if group_id not in later}, now
+                deferred.add(group_id)
+            elif not (self._is_expensive(group) and any(map(self._is_expensive, audit_now.values()))):  # one at a time
+                audit_now[group_id] = group
+        return {group_id: group for group_id, group in batch.items() if group_id not in deferred}, audit_now
 
     def states(self, audit: StepInput) -> tuple[DeltaBase, ...]:
         """Return the weights on disk that sampled these groups, and others that may stand in for missing ones."""
@@ -93,27 +94,27 @@ class AuditQueue:
         if not all(map(versions.has_state, named)):
             recent = itertools.islice(versions.history(), self._context.recipe.learner.max_age + 1)
             named += (manifest.version for _, manifest in recent)
-        here = filter(versions.has_state, dict.fromkeys(named))
-        return tuple(DeltaBase(each, str(versions.state_path(each))) for each in here)
+        on_disk = filter(versions.has_state, dict.fromkeys(named))
+        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in on_disk)
 
     def audited(
         self, batch: Mapping[Hash, Group], audit: StepInput, reply: Audited, took_s: float
     ) -> dict[Hash, Group]:
-        """Take the evidence against each completion; return the groups of the batch that can still be trained on."""
+        """Record an audit's results and charge its time. Return the groups of the batch that can still be trained on."""
         budgeted = [self._is_budgeted(group) for group in audit.groups]
         for group, group_id, evidence in zip(audit.groups, audit.group_ids, reply.evidence, strict=True):
             self._forget(group_id)
             self._verdicts.audited(group.maker, group_id, evidence, set(reply.missing).isdisjoint(group.versions))
-        left = set(self._waiting([*batch, *audit.group_ids]))
+        still_waiting = set(self._waiting([*batch, *audit.group_ids]))
         token_s = took_s / sum(map(_cost, audit.groups))
         now = self._context.now()
         for group, group_id, is_budgeted in zip(audit.groups, audit.group_ids, budgeted, strict=True):
-            free = self._cheap_tokens(group) if group_id in left else 0.0
-            if is_budgeted and _cost(group) > free:
+            free_tokens = self._cheap_tokens(group) if group_id in still_waiting else 0.0
+            if is_budgeted and _cost(group) > free_tokens:
                 is_cheap = self._is_cheap(group)
-                charge_s = (_cost(group) - free) * token_s
+                charge_s = (_cost(group) - free_tokens) * token_s
                 self._spent_until[is_cheap] = max(self._spent_until[is_cheap], now) + charge_s / TIME_SHARE
-        return {group_id: group for group_id, group in batch.items() if group_id in left}
+        return {group_id: group for group_id, group in batch.items() if group_id in still_waiting}
 
     async def run(self) -> None:
         """Rebuild the weights that groups wait for, and keep the oldest state near the oldest that audits may need."""
@@ -123,9 +124,9 @@ class AuditQueue:
             for group_id in self._due - set(self._waiting(self._due) if leads else ()):
                 self._forget(group_id)
             self._warn_owner()
-            if not (await self._rebuild_next() or await self._roll()):
+            if not (await self._rebuild_next() or await self._advance_oldest_state()):
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_S):
+                    async with asyncio.timeout(POLL_S):
                         await self._has_work.wait()
 
     # -- time -------------------------------------------------------------------------------------------------------
@@ -137,10 +138,10 @@ class AuditQueue:
             return True
         self._postponed.pop(group_id, None)
         missing = [version for version in group.versions if not self._versions.has_state(version)]
-        is_tried = group_id in self._hopeless or group_id in self._built
+        is_tried = group_id in self._unrebuildable or group_id in self._built
         if not 0 < len(missing) <= MAX_AUDITED_VERSIONS or is_tried:
             return False
-        self._wanted[group_id] = group.versions
+        self._awaiting_weights[group_id] = group.versions
         self._has_work.set()
         return True
 
@@ -168,44 +169,46 @@ class AuditQueue:
 
     # -- old weights ------------------------------------------------------------------------------------------------
 
-    def _can_have(self, batch: Mapping[Hash, Group]) -> Callable[[Version], bool]:
+    def _availability_check(self, batch: Mapping[Hash, Group]) -> Callable[[Version], bool]:
         """Return a test of whether a version's weights are here, or can be rebuilt."""
         versions = self._versions
         if all(versions.has_state(version) for group in batch.values() for version in group.versions):
             return versions.has_state
-        found = routes.rebuildable(versions.manifests(), versions.files.held, versions.base)
-        return lambda version: version.hash in found
+        rebuildable = routes.rebuildable(versions.manifests(), versions.files.held, versions.base)
+        return lambda version: version.hash in rebuildable
 
     async def _rebuild_next(self) -> bool:
         """Rebuild the weights of the group that has waited longest, unless too many wait on disk for an audit already."""
         versions = self._versions
-        is_here = (group_id for group_id, wanted in self._wanted.items() if all(map(versions.has_state, wanted)))
-        group_id = next(is_here, None) or (next(iter(self._wanted), None) if not self._built else None)
+        ready = (
+            group_id for group_id, wanted in self._awaiting_weights.items() if all(map(versions.has_state, wanted))
+        )
+        group_id = next(ready, None) or (next(iter(self._awaiting_weights), None) if not self._built else None)
         if group_id is None:
             return False
-        wanted = sorted(self._wanted[group_id], key=lambda version: version.step)  # each from the one before
-        with contextlib.ExitStack() as kept:
-            kept.enter_context(versions.reading(*wanted))
+        wanted = sorted(self._awaiting_weights[group_id], key=lambda version: version.step)  # each from the one before
+        with contextlib.ExitStack() as pins:
+            pins.enter_context(versions.reading(*wanted))
             is_built = await self._rebuild(wanted)
-            if self._wanted.pop(group_id, None) is None:
+            if self._awaiting_weights.pop(group_id, None) is None:
                 return True
             if is_built:
-                self._built[group_id] = kept.pop_all()
+                self._built[group_id] = pins.pop_all()
             else:
-                self._hopeless.add(group_id)
+                self._unrebuildable.add(group_id)
         self._groups.ready.set()
         return True
 
-    async def _roll(self) -> bool:
+    async def _advance_oldest_state(self) -> bool:
         """Rebuild the oldest version that audits may need, so that older states and deltas can go."""
         versions = self._versions
         max_age = self._context.recipe.learner.max_age
         if (
             versions.head.step - versions.base.step <= max_age + ROLL
-            or abs(versions.head.step - self._rolled_at) < ROLL // 2
+            or abs(versions.head.step - self._advanced_at_step) < ROLL // 2
         ):
             return False
-        self._rolled_at = versions.head.step
+        self._advanced_at_step = versions.head.step
         old = [manifest.version for _, manifest in itertools.islice(versions.history(), max_age, max_age + ROLL // 2)]
         if old and not any(map(versions.has_state, old)):
             await self._rebuild(old[:1])
@@ -229,16 +232,16 @@ class AuditQueue:
 
     def _forget(self, group_id: Hash) -> None:
         self._due.discard(group_id)
-        self._hopeless.discard(group_id)
+        self._unrebuildable.discard(group_id)
         self._postponed.pop(group_id, None)
-        self._wanted.pop(group_id, None)
-        if (kept := self._built.pop(group_id, None)) is not None:
-            kept.close()
+        self._awaiting_weights.pop(group_id, None)
+        if (pins := self._built.pop(group_id, None)) is not None:
+            pins.close()
             self._has_work.set()
 
 
 def _num_tokens(group: Group) -> int:
-    return sum(len(group.prompt_ids) + len(each.completion.token_ids) for each in group.trajectories)
+    return sum(len(group.prompt_ids) + len(trajectory.completion.token_ids) for trajectory in group.trajectories)
 
 
 def _cost(group: Group) -> int:

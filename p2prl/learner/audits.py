@@ -1,9 +1,7 @@
-"""Let idle learners audit waiting groups, so that the leader need not before it trains on them.
+"""Use other learners' work to check workers, without trusting those learners.
 
-Only the roster's learners audit, each at most the new keys' share of a step for each version. A finding counts only for a
-group that was delegated to its sender. A finding blames no worker: the leader scores a doubtful group itself, and
-some of the others. The standby scores only groups that it admitted itself: with others, a leader could keep it from
-cross-checking and from taking over.
+`DelegatedAudits` lets idle learners audit waiting groups (see `groups/audits.py`), which saves the leader's time.
+`WorkerSuspicion` decides which importance ratios from committee members the leader must recompute.
 """
 
 import math
@@ -16,7 +14,7 @@ from msgspec import Meta
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError, PeerError
-from p2prl.groups.audits import LOG_SUSPECT_LIMIT, log_bet
+from p2prl.groups.audits import LOG_SUSPECT_LIMIT, log_likelihood_ratio
 from p2prl.groups.logprob_check import LOG_LIMIT, MAX_WORKERS, LogprobCheck, after
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
@@ -36,28 +34,36 @@ MAX_SEARCHED = 1024  # waiting groups, in one call
 
 
 class Findings(Wire, frozen=True):
-    """The log-likelihood ratio ("bet") against each group that the sender scored under the group's own versions."""
+    """Audit results. `bets`: each group's log-likelihood ratio of forged to honest, under its own policy versions."""
 
     bets: Annotated[tuple[tuple[Hash, float], ...], Meta(max_length=MAX_UNIT_GROUPS)]
 
 
 class DelegatedAudits:
+    """Both sides of delegation: the leader hands out groups, and an idle learner audits them and reports back.
+
+    Only learners on the founder's roster audit. For each version, each gets at most the new workers' share of a batch. A
+    finding counts only for a group that was delegated to its sender, and never penalises a worker: the leader audits every
+    failed group again, and some of the others. The standby audits only groups that it admitted itself. Otherwise a leader
+    could keep it too busy to cross-check versions or take over.
+    """
+
     def __init__(
         self, context: NodeContext, versions: Versions, leadership: Leadership, groups: Groups, verdicts: Verdicts,
-        helper: CommitteeMember,
-        turns: GpuLock,
+        member: CommitteeMember,
+        gpu_lock: GpuLock,
     ) -> None:  # fmt: skip
         self._context = context
         self._versions = versions
         self._leadership = leadership
         self._groups = groups
         self._verdicts = verdicts
-        self._helper = helper
-        self._gpu_lock = turns
+        self._member = member
+        self._gpu_lock = gpu_lock
         self._delegated: dict[str, dict[Hash, str]] = {}  # by auditor: groups with their workers
-        self._delegated_at: dict[str, Hash] = {}  # heads
-        self._size = min(MAX_UNIT_GROUPS, -(-context.recipe.learner.groups_per_step // NEWCOMER_ONE_IN))
-        self._asked_at = b""  # a head
+        self._delegated_head: dict[str, Hash] = {}  # by auditor: the head at its last request
+        self._max_groups = min(MAX_UNIT_GROUPS, -(-context.recipe.learner.groups_per_step // NEWCOMER_ONE_IN))
+        self._asked_head = b""  # the head at our last request
         self.in_step: Collection[Hash] = ()  # groups that this node trains on now
         context.transport.serve(ASK, self._on_ask)
         context.transport.serve(REPORT, self._on_findings)
@@ -69,29 +75,31 @@ class DelegatedAudits:
         leader = self._leadership.leader
         head = self._versions.head
         is_wanted = context.rosters.founder and context.recipe.sampling.is_verifiable and context.can_learn
-        must_sample = self._gpu_lock.shared and self._leadership.is_in_committee(
-            context.me
-        )  # or the leader would have a work unit for it
-        if not is_wanted or must_sample or leader in ("", context.me) or self._asked_at == versions.head_id:
+        # A committee member that shares its GPU and got no work unit is needed for sampling.
+        must_sample = self._gpu_lock.shared and self._leadership.is_in_committee(context.me)
+        if not is_wanted or must_sample or leader in ("", context.me) or self._asked_head == versions.head_id:
             return
-        self._asked_at = versions.head_id
+        self._asked_head = versions.head_id
         try:
             body = await context.transport.call(leader, ASK, versions.head_id, timeout_s=2.0)
-            delegated = codec.decode(body, Lot).group_ids[: self._size]
+            delegated = codec.decode(body, Lot).group_ids[: self._max_groups]
             if self._leadership.stands_by():
                 admitted = {row.id for row in self._groups.to_train()}
-                delegated = tuple(name for name in delegated if name in admitted)
-            fetched = zip(delegated, await self._helper.fetch(leader, delegated), strict=True)
-            groups = {name: group for name, group in fetched if all(map(versions.has_state, group.versions))}
+                delegated = tuple(group_id for group_id in delegated if group_id in admitted)
+            fetched = zip(delegated, await self._member.fetch(leader, delegated), strict=True)
+            groups = {group_id: group for group_id, group in fetched if all(map(versions.has_state, group.versions))}
             ages = tuple((0,) * len(group.versions) for group in groups.values())
             if not groups:
                 return
             async with self._gpu_lock.learn():
-                reply = await score(StepInput(tuple(groups.values()), tuple(groups), ages, head, 0, 0.0))
+                audit = StepInput(
+                    groups=tuple(groups.values()), group_ids=tuple(groups), ages=ages, parent=head, term=0, rho_on=0.0
+                )
+                reply = await score(audit)
             if isinstance(reply, Audited) and not reply.missing:
-                findings = Findings(tuple(zip(groups, map(log_bet, reply.evidence), strict=True)))
-                for group_id, bet in findings.bets:  # this node may lead next
-                    self._verdicts.audits.record_finding(context.me, groups[group_id].maker, group_id, bet)
+                findings = Findings(tuple(zip(groups, map(log_likelihood_ratio, reply.evidence), strict=True)))
+                for group_id, log_ratio in findings.bets:  # this node may lead next
+                    self._verdicts.audits.record_finding(context.me, groups[group_id].maker, group_id, log_ratio)
                 await context.transport.call(leader, REPORT, codec.encode(findings), timeout_s=2.0)
         except PeerError as error:
             if error.code != "unknown_method":
@@ -103,76 +111,82 @@ class DelegatedAudits:
         context = self._context
         audits = self._verdicts.audits
         context.rosters.check(peer, "asks for groups to audit")
-        is_due = self._delegated_at.get(peer) != body == self._versions.head_id and peer not in audits.barred
+        is_first_at_head = body == self._versions.head_id and self._delegated_head.get(peer) != body
+        is_due = is_first_at_head and peer not in audits.barred
         if not (context.rosters.founder and self._leadership.leads and is_due):
             return codec.encode(Lot())
-        self._delegated_at[peer] = body
-        taken = {*self.in_step, *(name for delegated in self._delegated.values() for name in delegated)}
+        self._delegated_head[peer] = body
+        taken = {*self.in_step, *(group_id for delegated in self._delegated.values() for group_id in delegated)}
         rows = (row for row in self._groups.to_train()[-MAX_SEARCHED:] if row.maker not in (peer, context.me))
         due = (row for row in rows if row.id not in taken and audits.may_delegate(row.maker, row.id))
-        self._delegated[peer] = {row.id: row.maker for row in islice(due, self._size)}
+        self._delegated[peer] = {row.id: row.maker for row in islice(due, self._max_groups)}
         return codec.encode(Lot(0, tuple(self._delegated[peer])))
 
     async def _on_findings(self, peer: str, body: bytes) -> bytes:
         self._context.rosters.check(peer, "audits groups")
         delegated = self._delegated.pop(peer, {})
-        for group_id, bet in codec.decode(body, Findings).bets:
+        for group_id, log_ratio in codec.decode(body, Findings).bets:
             if worker := delegated.pop(group_id, ""):
-                self._verdicts.audits.record_finding(peer, worker, group_id, bet)
+                self._verdicts.audits.record_finding(peer, worker, group_id, log_ratio)
         return b""
 
 
-WATCHED = 32  # groups after a suspicion; more while the leader's own test has one
+NUM_PROBATION_GROUPS = 32  # of a suspect worker to recompute; more while the leader's own statistic stays high
 
 
 class WorkerSuspicion:
-    """Decides which log ratios of a step count against a worker: only those that the leader has computed itself. No I/O.
+    """Ensures that only log importance ratios which the leader computed itself count against a worker. No I/O.
 
-    What members tell goes through the log-prob test too, but only raises a suspicion. Then the leader computes the
-    partial gradient with that group again, and those with the worker's next groups.
+    Ratios that committee members report go through the log-prob test too, but a failure only puts the worker on probation.
+    The leader then recomputes the partial gradient with that group, and those with the worker's next groups.
 
-    Invariant: a member can't frame a worker, not even with true ratios. It can choose the group that raises the
-    suspicion, and high ratios of chosen groups would add up. So that group counts only if it is proof by itself, and the
-    next ones all count.
+    A member can't frame a worker, not even with true ratios. It can choose the group that triggers probation, and high
+    ratios of chosen groups would add up. So that group counts only if it is proof by itself, while all later ones count.
     """
 
     def __init__(self, me: str, verdicts: Verdicts) -> None:
         self._me = me
         self._verdicts = verdicts
-        self._claimed = LogprobCheck()
-        self._watched: dict[str, int] = {}  # workers, with the groups that are left
-        self._suspect: set[Hash] = set()  # groups of this round
-        self._scored: dict[Hash, Sequence[float]] = {}
+        self._claimed_check = LogprobCheck()
+        self._on_probation: dict[str, int] = {}  # by worker: groups left to recompute
+        self._suspect: set[Hash] = set()  # this step's groups whose reported ratios failed the test
+        self._recomputed: dict[Hash, Sequence[float]] = {}
 
     def begin(self) -> None:
         self._suspect = set()
-        self._scored = {}
+        self._recomputed = {}
 
-    def is_to_score(self, unit: StepInput, claimed: Ratios) -> bool:
-        """Take the log ratios that a partial gradient tells, and return whether the leader must have its own."""
+    def must_recompute(self, unit: StepInput, claimed: Ratios) -> bool:
+        """Test the log ratios that a partial gradient reports, and return whether the leader must recompute them."""
         for group, group_id, ratios in zip(unit.groups, unit.group_ids, claimed, strict=False):
-            if self._claimed.is_implausible(group.maker, ratios):
+            if self._claimed_check.is_implausible(group.maker, ratios):
                 self._suspect.add(group_id)
         return not self._suspect.isdisjoint(unit.group_ids) or any(
-            group.maker in self._watched for group in unit.groups
+            group.maker in self._on_probation for group in unit.groups
         )
 
     def scored(self, unit: StepInput, ratios: Ratios) -> None:
-        self._scored.update(zip(unit.group_ids, ratios, strict=True))
+        self._recomputed.update(zip(unit.group_ids, ratios, strict=True))
 
     def assess(self, step: StepInput, receipts: Sequence[PartReceipt], reported: Ratios) -> None:
         """Test the workers of a step that was made. Without receipts, the leader computed all of it."""
-        ours = [each.member == self._me for each in receipts for _ in range(each.num_groups)] or [True] * len(reported)
+        ours = [receipt.member == self._me for receipt in receipts for _ in range(receipt.num_groups)] or [True] * len(
+            reported
+        )
         suspects = []
         for group, group_id, claimed, is_ours in zip(step.groups, step.group_ids, reported, ours, strict=True):
             worker = group.maker
-            ratios = claimed if is_ours else self._scored.get(group_id, ())
-            if is_ours or worker in self._watched or after(-math.inf, ratios) > LOG_LIMIT:
+            ratios = claimed if is_ours else self._recomputed.get(group_id, ())
+            if is_ours or worker in self._on_probation or after(-math.inf, ratios) > LOG_LIMIT:
                 self._verdicts.check_logprobs(worker, group_id, ratios)
-            if worker in self._watched:
-                self._watched[worker] -= 1
-                if self._watched[worker] <= 0 and self._verdicts.logprobs.log_statistic(worker) <= LOG_SUSPECT_LIMIT:
-                    del self._watched[worker]
+            if worker in self._on_probation:
+                self._on_probation[worker] -= 1
+                if (
+                    self._on_probation[worker] <= 0
+                    and self._verdicts.logprobs.log_statistic(worker) <= LOG_SUSPECT_LIMIT
+                ):
+                    del self._on_probation[worker]
             if group_id in self._suspect:
                 suspects.append(worker)
-        self._watched = dict([*(self._watched | dict.fromkeys(suspects, WATCHED)).items()][-MAX_WORKERS:])
+        on_probation = self._on_probation | dict.fromkeys(suspects, NUM_PROBATION_GROUPS)
+        self._on_probation = dict([*on_probation.items()][-MAX_WORKERS:])

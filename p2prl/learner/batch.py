@@ -1,4 +1,4 @@
-"""Chooses the groups of the next step from those that wait, and tells the quota how many are still free."""
+"""Builds the leader's next batch from the waiting groups, and reports the surplus to the in-flight quota (`Demand`)."""
 
 import asyncio
 import itertools
@@ -21,8 +21,8 @@ from p2prl.step_records import DeltaBase
 from p2prl.versions.chain import routes
 from p2prl.versions.store import Versions
 
-WORKERS_AT_ONCE = 256
-MAX_ABSENT = 256  # new keys that keep their turn without a waiting group
+WORKERS_AT_ONCE = 256  # classified between two yields to the event loop
+MAX_ABSENT = 256  # new workers that keep their queue position without a waiting group
 RHO_ON_GROUPS = 64  # groups of version 0 to measure a fresh batch's effective sample size with
 
 
@@ -54,7 +54,7 @@ class NextBatch:
         self.screener = Screener(context.recipe.learner)
         self._entries: list[batch_selection.Entry] = []  # of the last choice
         self._waiting_since: dict[Hash, float] = {}
-        self._first_seen: dict[Hash, int] = {}  # the head's step
+        self._first_seen: dict[Hash, int] = {}  # by group: the head's step when it was first seen
         self._queue: dict[str, None] = {}  # new workers, by how long they have waited for a step
 
     async def choose(self) -> batch_selection.Choice:
@@ -64,8 +64,8 @@ class NextBatch:
         def choose() -> batch_selection.Choice:
             candidates = self._entries = self.candidates(waiting)
             self._demand.free(*batch_selection.num_usable(candidates, self._rules))
-            proven = (each for each in candidates if not each.is_new)
-            self._demand.expired(each.id for each in proven if (each.age or 0) > self._rules.max_age)
+            proven = (entry for entry in candidates if not entry.is_new)
+            self._demand.expired(entry.id for entry in proven if (entry.age or 0) > self._rules.max_age)
             choice = batch_selection.choose(
                 candidates, waiting.now, self._rules, since=self.last_step_at, secret=self._secret
             )
@@ -84,17 +84,21 @@ class NextBatch:
         learner = self._context.recipe.learner
         if learner.screening == 1 or not batch:
             return Selection(batch)
-        young = range(learner.max_age + 1)
+        valid_ages = range(learner.max_age + 1)
         counted = (
-            each for each in self._entries if each.age in young and (each.has_advantage or not learner.fill_step)
+            entry
+            for entry in self._entries
+            if entry.age in valid_ages and (entry.has_advantage or not learner.fill_step)
         )
-        proven = [each for each in counted if not each.is_new]
-        eligible = [each for each in proven if each.maker != self._context.me and not awaits_audit(each.id)]
+        proven = [entry for entry in counted if not entry.is_new]
+        eligible = [entry for entry in proven if entry.maker != self._context.me and not awaits_audit(entry.id)]
         num_wanted = (learner.screening - 1) * learner.groups_per_step * len(eligible) / max(1, len(proven))
         backlog = sum(num for peer, num in self._groups.backlog().items() if not self._verdicts.is_new(peer))
         self._demand.can_screen(max(0.0, num_wanted - backlog))
         ordered = batch_selection.in_order(eligible, self._secret)
-        return self.screener.select(batch, [Candidate(each.id, each.maker, each.reward_variance) for each in ordered])
+        return self.screener.select(
+            batch, [Candidate(entry.id, entry.maker, entry.reward_variance) for entry in ordered]
+        )
 
     async def load(self, group_ids: Sequence[Hash]) -> dict[Hash, Group]:
         """Read the groups of a batch. Other tasks run in between, since a large group takes milliseconds."""
@@ -130,29 +134,30 @@ class NextBatch:
         return tuple(self._groups.load([row.id for row in wanted]).values())
 
     def bases(self) -> tuple[tuple[DeltaBase, ...], bool]:
-        """Return the states on disk to make the next version's deltas from, and whether it needs an anchor."""
+        """Return the stored weights to compute the next version's deltas against, and whether to publish full weights too."""
         versions = self._versions
         head_path = self._versions.state_path(self._versions.head)
         if not head_path.is_file():  # the cache may be deleted at any time
             return (), True
         history = (manifest for _, manifest in versions.history())
         wanted = routes.to_publish(history, versions.base, head_path.stat().st_size)
-        here = [version for version in wanted.bases if versions.has_state(version)]
-        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in here), wanted.anchor
+        on_disk = [version for version in wanted.bases if versions.has_state(version)]
+        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in on_disk), wanted.anchor
 
     def usable(self) -> list[Hash]:
         """Return the waiting groups that are not too old."""
-        young = range(self._rules.max_age + 1)
-        return [row.id for row in self._groups.to_train() if self._groups.staleness(row) in young]
+        valid_ages = range(self._rules.max_age + 1)
+        return [row.id for row in self._groups.to_train() if self._groups.staleness(row) in valid_ages]
 
     async def waiting(self) -> Waiting:
         rows = self._groups.to_train()
-        young = range(self._rules.max_age + 1)
-        first = {version: self._versions.age_of(version) for version in {row.version for row in rows}}
+        valid_ages = range(self._rules.max_age + 1)
+        first_ages = {version: self._versions.age_of(version) for version in {row.version for row in rows}}
         ages = {
-            row.id: first[row.version] if first[row.version] in young else self._groups.staleness(row) for row in rows
+            row.id: first_ages[row.version] if first_ages[row.version] in valid_ages else self._groups.staleness(row)
+            for row in rows
         }
-        rows = [row for row in rows if self.may_choose(row.id) or ages[row.id] not in young]
+        rows = [row for row in rows if self.may_choose(row.id) or ages[row.id] not in valid_ages]
         workers = list({row.maker for row in rows})
         new = set[str]()
         for start in range(0, len(workers), WORKERS_AT_ONCE):
@@ -175,18 +180,18 @@ class NextBatch:
             del queue[worker]
         self._queue = queue
         order = [worker for worker in queue if worker in waiting.new]
-        if (step := self._versions.head.step) % 2:  # a queue may be longer than a newcomer's group lives
+        if (step := self._versions.head.step) % 2:  # shuffle on odd steps: a group may expire before its turn comes
             order.sort(key=lambda worker: codec.content_hash(self._secret + f"{step} {worker}".encode()))
-        places = {worker: place for place, worker in enumerate(order)}
+        positions = {worker: position for position, worker in enumerate(order)}
         return [
             batch_selection.Entry(
-                row.id,
-                row.maker,
-                waiting.ages[row.id],
-                since[row.id],
+                id=row.id,
+                maker=row.maker,
+                age=waiting.ages[row.id],
+                admitted_at=since[row.id],
                 has_advantage=row.has_advantage,
                 is_new=row.maker in waiting.new,
-                queued=places.get(row.maker, 0),
+                queued=positions.get(row.maker, 0),
                 num_waited=head_step - self._first_seen[row.id],
                 reward_variance=row.reward_variance,
             )

@@ -18,9 +18,8 @@ MAX_ENGINES = 64  # peers choose the names
 
 class EngineCheck:
     def __init__(self) -> None:
-        self._sums: dict[
-            str, tuple[float, int]
-        ] = {}  # by engine: negative log ratios and tokens since its last estimate
+        # By engine: the sum of negative log ratios, and the number of tokens, since its last estimate.
+        self._sums: dict[str, tuple[float, int]] = {}
         self.disagreeing: dict[str, float] = {}  # engines whose last estimate is over the limit, with that estimate
 
     def add(self, step: StepInput, log_ratios: Ratios) -> None:
@@ -28,7 +27,7 @@ class EngineCheck:
         for group, ages, ratios in zip(step.groups, step.ages, log_ratios, strict=True):
             if any(ages) or len(ratios) != len(group.trajectories) or not all(map(math.isfinite, ratios)):
                 continue
-            segments = (segment for each in group.trajectories for segment in each.completion.segments)
+            segments = (segment for trajectory in group.trajectories for segment in trajectory.completion.segments)
             total, num_tokens = self._sums.pop(group.engine, (0.0, 0))
             total -= sum(ratios)
             num_tokens += sum(segment.num_tokens for segment in segments if segment.drawn)

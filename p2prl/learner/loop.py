@@ -101,11 +101,11 @@ class LearnerLoop:
         groups: Groups,
         verdicts: Verdicts,
         committee: Committee,
-        helper: CommitteeMember,
+        member: CommitteeMember,
         standby: Standby,
         learner: ChildPort,
         threads: int,
-        turns: GpuLock,
+        gpu_lock: GpuLock,
     ) -> None:
         self._context = context
         self._versions = versions
@@ -116,17 +116,17 @@ class LearnerLoop:
         self._learner = learner
         self._threads = threads
         self._committee = committee
-        self._helper = helper
+        self._member = member
         self._standby = standby
-        self._gpu_lock = turns
-        self._holds: bytes | None = None  # the manifest whose weights the trainer process has
+        self._gpu_lock = gpu_lock
+        self._loaded_id: bytes | None = None  # the manifest whose weights the trainer process has
         self._was_killed = False  # by the system
         self._suspects = Suspects()
         self._engines = EngineCheck()
         self._archive = Archive(context)
         self._demand = Demand(context.recipe.learner)
         self._next = NextBatch(context, versions, groups, verdicts, self._demand)
-        self._audits = DelegatedAudits(context, versions, leadership, groups, verdicts, helper, turns)
+        self._audits = DelegatedAudits(context, versions, leadership, groups, verdicts, member, gpu_lock)
         self.audit_queue = AuditQueue(context, versions, weights, groups, verdicts)
         self._next.may_choose = self.audit_queue.may_choose
         self.last: dict[str, float] = {}  # metrics of our last step
@@ -137,7 +137,7 @@ class LearnerLoop:
         leadership = self._leadership
         leadership.stand(False)
         self._versions.settle()
-        self._holds = None  # after a failure the state of the learner is unknown
+        self._loaded_id = None  # after a failure the state of the learner is unknown
         while context.pause.rest is None or leadership.leads:
             helps = context.offers_to_help and leadership.is_in_committee(context.me)
             if not (helps or leadership.stands_by()):
@@ -145,30 +145,30 @@ class LearnerLoop:
                 leadership.stand(context.can_learn)
                 if self._learner.alive and not leadership.leads:
                     await self._learner.stop()
-                    self._holds = None
+                    self._loaded_id = None
                 await asyncio.sleep(POLL_S * 5)
                 continue
-            await self._be_warm()
-            if (held := self._holds) is None or held != self._versions.head_id:
-                if helps and held is not None:
-                    self._helper.say_late(held)
-                continue  # it moved while the learner followed
+            await self._prepare_trainer()
+            if (loaded_id := self._loaded_id) is None or loaded_id != self._versions.head_id:
+                if helps and loaded_id is not None:
+                    self._member.report_late(loaded_id)
+                continue  # the head moved while the trainer was loading it
             if context.pause.reason:
                 await asyncio.sleep(POLL_S)
             elif leadership.leads:
                 await self._step_when_full()
-            elif not (helps and await self._helper.help(held, self._versions.head, self._compute)):
-                if held == self._versions.head_id:
+            elif not (helps and await self._member.help(loaded_id, self._versions.head, self._compute)):
+                if loaded_id == self._versions.head_id:
                     await self._audits.help(self._score)
                 await asyncio.sleep(POLL_S)
 
-    async def _be_warm(self) -> None:
+    async def _prepare_trainer(self) -> None:
         """Start the trainer process if none is running, and make it load the head's weights."""
         context = self._context
         versions = self._versions
         if not self._learner.alive:
-            self._holds = None
-            await asyncio.to_thread(versions.files.sweep, os.getpid())  # what the last one left half-way
+            self._loaded_id = None
+            await asyncio.to_thread(versions.files.sweep, os.getpid())  # temporary files of the previous process
             ready: protocol.Ready = await self._learner.start(
                 protocol.Setup(
                     recipe_json=context.recipe.model_dump_json(by_alias=True),
@@ -185,17 +185,17 @@ class LearnerLoop:
                 timeout_s=STEP_TIMEOUT_S,  # a large model, a slow disk, a busy machine
             )
             self._was_killed = False
-            self._note(ready.notes)
-        if self._holds != versions.head_id or self._standby.copied:
+            self._log_notes(ready.notes)
+        if self._loaded_id != versions.head_id or self._standby.copied:
             head_id = versions.head_id
             head = versions.head
             path = str(versions.state_path(head))
             with versions.reading(head):
-                steps, copied = await self._standby.steps_since(self._holds)
+                steps, copied = await self._standby.steps_since(self._loaded_id)
                 async with self._gpu_lock.learn() if steps or copied else contextlib.nullcontext():
                     followed = await self._request(lambda number: protocol.Follow(number, path, head, steps, copied))
-            self._note(followed.notes)
-            self._holds = head_id
+            self._log_notes(followed.notes)
+            self._loaded_id = head_id
         self._leadership.stand(True)
 
     async def _request(self, make):
@@ -211,9 +211,10 @@ class LearnerLoop:
         chosen = self._audits.in_step = await self._committee.inherit(selection.batch, self._next.usable)
         if (ids := self._suspects.batch(chosen)) != selection.batch:
             selection = Selection(ids)
-        # Displaced groups are audited like the others: they earn their workers places, and count in the mean reward.
+        # Groups that screening displaced are audited too: they earn their workers batch slots, and count in the mean
+        # reward.
         batch = await self._next.load((*ids, *selection.displaced.values()))
-        if self._holds != self._versions.head_id:
+        if self._loaded_id != self._versions.head_id:
             return  # the head moved meanwhile
         self._groups.drop(choice.dropped, "too_old")
         if batch:
@@ -226,21 +227,28 @@ class LearnerLoop:
                 await self._checkpoint_when_due()
             self._next.last_step_at = self._context.now()
             return
-        if more := self._demand.after_wait(self._leadership.quota(), choice.wait_s, self._context.now()):
-            self._leadership.allow(more)
+        if raised_quota := self._demand.after_wait(self._leadership.quota(), choice.wait_s, self._context.now()):
+            self._leadership.allow(raised_quota)
         self._groups.ready.clear()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
 
     async def _audit(self, batch: dict[Hash, Group]) -> dict[Hash, Group]:
         """Audit some groups of a batch; return those to train on. None are added: new keys could keep us auditing."""
-        if self._holds != self._versions.head_id:
+        if self._loaded_id != self._versions.head_id:
             return {}  # the head moved during an audit, or the wait for the GPU
         batch, due = self.audit_queue.plan(batch)
         if not due:
             return batch
         groups = tuple(due.values())
-        audit = StepInput(groups, tuple(due), self._next.ages(groups), self._versions.head, self._leadership.term, 0.0)
+        audit = StepInput(
+            groups=groups,
+            group_ids=tuple(due),
+            ages=self._next.ages(groups),
+            parent=self._versions.head,
+            term=self._leadership.term,
+            rho_on=0.0,
+        )
         began = self._context.now()
         try:
             reply = await self._score(audit)
@@ -250,7 +258,7 @@ class LearnerLoop:
         if isinstance(reply, protocol.Audited):
             batch = self.audit_queue.audited(batch, audit, reply, self._context.now() - began)
             return await self._audit(batch)  # a suspicion makes more groups due
-        self._give_up(reply, audit.group_ids)
+        self._on_untrainable(reply, audit.group_ids)
         return {}
 
     async def _score(self, audit: StepInput):
@@ -267,8 +275,8 @@ class LearnerLoop:
         groups = tuple(passed[group_id] for group_id in ids)
         ages = self._next.ages(groups)
         parent = versions.manifest(parent_id)
-        known = {} if parent is None else parent.fresh_ess
-        fresh = () if known else self._next.fresh(ids)
+        fresh_ess = {} if parent is None else parent.fresh_ess
+        fresh = () if fresh_ess else self._next.fresh(ids)
         (bases, anchor) = self._next.bases()
         began = self._context.now()
         head = versions.head
@@ -286,7 +294,7 @@ class LearnerLoop:
             fresh=fresh,
             bases=bases,
             anchor=anchor,
-            fresh_ess=known,
+            fresh_ess=fresh_ess,
             chances=chances,
             reward_range=rewards.usable(reward_range),
         )
@@ -298,20 +306,24 @@ class LearnerLoop:
             raise
         if not isinstance(reply, protocol.Trained):
             if reply is not None:
-                self._give_up(reply, step.group_ids)
+                self._on_untrainable(reply, step.group_ids)
             return False
-        sample = [passed.get(selection.displaced.get(each, each), passed[each]) for each in step.group_ids]
-        self._note(reply.notes)
+        sample = [
+            passed.get(selection.displaced.get(group_id, group_id), passed[group_id]) for group_id in step.group_ids
+        ]
+        self._log_notes(reply.notes)
         report: StepReport = reply.report
         if receipts:  # the learner only merged them
             report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
         if reward_range is not None:
             report.metrics.update(rewards.step_metrics(sample, reward_range))
         elif selection.displaced:
-            report.metrics["reward_mean"] = fmean(each.reward for group in sample for each in group.trajectories)
+            report.metrics["reward_mean"] = fmean(
+                trajectory.reward for group in sample for trajectory in group.trajectories
+            )
         self.last = report.metrics
         if versions.head_id != parent_id or not leadership.leads or report.version.term != leadership.term:
-            self._holds = None  # another head won meanwhile: the groups wait for the next step
+            self._loaded_id = None  # another head won meanwhile: the groups wait for the next step
             self._weights.discard(report)
             return False
         self._publish(report, step, receipts, selection, sample)
@@ -367,10 +379,10 @@ class LearnerLoop:
         """Write the partial gradient of a work unit; return False when its groups can't be trained on."""
         reply = await self._request(lambda number: protocol.Compute(number, unit, str(path)))
         if isinstance(reply, protocol.Untrainable) and self._leadership.leads:
-            self._give_up(reply, unit.group_ids)
+            self._on_untrainable(reply, unit.group_ids)
         return isinstance(reply, protocol.Computed)
 
-    def _give_up(self, reply: protocol.Untrainable, ids: tuple[Hash, ...]) -> None:
+    def _on_untrainable(self, reply: protocol.Untrainable, ids: tuple[Hash, ...]) -> None:
         """Refuse the groups that the learner names. If it names none, later steps search for the group at fault."""
         self._context.log.warning("a batch can't be trained on", why=reply.message[:200])
         for group_id in reply.bad_groups:
@@ -390,21 +402,21 @@ class LearnerLoop:
         selection: Selection,
         sample: list[Group],
     ) -> None:
-        """`sample` is the batch as it was drawn before screening, whose rewards are therefore unbiased."""
+        """Publish a step as the new head. `sample` is the batch before screening, whose rewards are unbiased."""
         context = self._context
         trained = [
-            Trained(group_id, reward_mean(drawn), len(group.trajectories), group.maker)
-            for group_id, group, drawn in zip(step.group_ids, step.groups, sample, strict=True)
+            Trained(group_id, reward_mean(sampled), len(group.trajectories), group.maker)
+            for group_id, group, sampled in zip(step.group_ids, step.groups, sample, strict=True)
         ]
         screened_out = [group_id for group_id in selection.screened_out if not self.audit_queue.is_due(group_id)]
         age_p50, age_p95 = batch_selection.age_quantiles(step.groups, step.ages, (0.5, 0.95))
         began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._next.last_step_at) if math.isfinite(self._next.last_step_at) else 0.0
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s, age_p50=age_p50, age_p95=age_p95)
-        endings = [each.completion.finish_reason for group in sample for each in group.trajectories]
+        endings = [trajectory.completion.finish_reason for group in sample for trajectory in group.trajectories]
         report.metrics["truncated_fraction"] = endings.count("length") / max(1, len(endings))
         report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
-        ages = [of_group[0] for of_group in step.ages]
+        ages = [group_ages[0] for group_ages in step.ages]
         context.measures.trained(report, ages, context.unix())
         if not partial_grads:  # of a gradient that this node computed alone
             context.measures.learned(report.num_tokens, report.wall_s)
@@ -418,11 +430,11 @@ class LearnerLoop:
             report, trained, self._leadership.votes, partial_grads, difficulty, self._committee.strikes(), screened_out
         )
         self._next.screener.published(selection)
-        self._holds = self._versions.head_id
+        self._loaded_id = self._versions.head_id
         self._leadership.renew()
         self._committee.published(partial_grads, report.wall_s, waited_s)
 
-    def _note(self, notes: tuple[str, ...]) -> None:
+    def _log_notes(self, notes: tuple[str, ...]) -> None:
         for note in notes:
             (self._context.log.warning if "corrupt" in note else self._context.log.info)("learner", note=note)
 

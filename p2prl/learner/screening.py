@@ -1,7 +1,7 @@
 """The leader's side of screening (`groups/screening.py`): which groups compete, and how many the swarm can spare.
 
-Only a standing surplus is screened. A step's worth of groups always stays for the next step, and a burst that is gone after
-STANDING steps is trained on in full, so screening does not make the learner wait.
+Only a persistent surplus is screened. A step's worth of groups always stays for the next step, and a burst that is gone
+after STANDING steps is trained on in full, so screening does not make the learner wait.
 """
 
 from collections import deque
@@ -12,12 +12,12 @@ from p2prl.groups.screening import Candidate, screen
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import MAX_SCREENED_OUT, Hash
 
-STANDING = 4  # steps
+STANDING = 4  # steps for which a surplus must last
 MAX_BALANCES = 16_384  # workers; the one that has been idle longest is forgotten
 
 
 class Selection(NamedTuple):
-    """A batch after screening. `displaced` maps each challenger in it to the drawn group whose place it took."""
+    """A batch after screening. `displaced` maps each group that screening added to the group that it replaced."""
 
     batch: tuple[Hash, ...]
     displaced: Mapping[Hash, Hash] = {}
@@ -27,7 +27,7 @@ class Selection(NamedTuple):
 
 
 class Screener:
-    """`select` changes nothing, since a step may fail or be discarded."""
+    """Keeps screening's state between steps. Only `published` changes it, since a step may fail or be discarded."""
 
     def __init__(self, learner: LearnerSection) -> None:
         self._learner = learner
@@ -35,13 +35,13 @@ class Screener:
         self._surpluses = deque([0], maxlen=STANDING - 1)
 
     def select(self, batch: Sequence[Hash], eligible: Sequence[Candidate]) -> Selection:
-        """Screen a blindly drawn batch. `eligible` has the waiting groups that may compete, in the order of the draw."""
+        """Screen a randomly sampled batch. `eligible` has the waiting groups that may compete, in selection order."""
         in_batch = set(batch)
-        drawn = [group for group in eligible if group.id in in_batch]
+        sampled = [group for group in eligible if group.id in in_batch]
         others = [group for group in eligible if group.id not in in_batch]
         surplus = max(0, len(others) - self._learner.groups_per_step)
-        num_challengers = min(surplus, *self._surpluses, (self._learner.screening - 1) * len(drawn), MAX_SCREENED_OUT)
-        result = screen(drawn, others[:num_challengers], self._balances)
+        num_challengers = min(surplus, *self._surpluses, (self._learner.screening - 1) * len(sampled), MAX_SCREENED_OUT)
+        result = screen(sampled, others[:num_challengers], self._balances)
         losers = [group_id for group_id in result.screened_out if group_id in in_batch]
         winners = [group_id for group_id in result.kept if group_id not in in_batch]
         replacement = dict(zip(losers, winners, strict=True))

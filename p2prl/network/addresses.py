@@ -93,9 +93,9 @@ def network_of(text: str) -> str:
 
 
 def to_publish(addresses: Iterable[str], networks: Iterable[str]) -> tuple[str, ...]:
-    """Return the addresses to show to all members, who are in these networks: those at home only while all are there."""
-    at_home = all(network == LAN for network in networks)
-    return tuple(address for address in addresses if at_home or is_public(address))
+    """Return the addresses to announce to members in these networks: private ones only if all members are on the LAN."""
+    all_on_lan = all(network == LAN for network in networks)
+    return tuple(address for address in addresses if all_on_lan or is_public(address))
 
 
 def tcp_endpoint(address: str) -> tuple[str, int]:

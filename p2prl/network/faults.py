@@ -14,7 +14,7 @@ ORDINARY = frozenset({"unreachable", "truncated", "unknown_kind", "unknown_metho
 
 
 class Faults:
-    """Holds no clock."""
+    """Fault counters. Callers pass the time."""
 
     def __init__(self) -> None:
         self.by_kind: Counter[str] = Counter()

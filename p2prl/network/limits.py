@@ -1,5 +1,7 @@
 """Limits on peers' requests and on our traffic, and counts of the bytes sent and received.
 
+New keys are peers without a track record. Identities cost nothing, so they all share one budget.
+
 In any t seconds a bucket allows at most its burst plus rate * t. A refused request costs nothing, so a peer that
 slows down is served again. Every table is bounded. Only `Slots` and `LoopTime` wait by themselves.
 """
@@ -24,9 +26,9 @@ NEWCOMER_ONE_IN = 4  # all new keys together get one in so many groups of a step
 BURST_S = 10.0  # an idle peer can save up requests for so many seconds
 MIN_WAIT_S = 1e-4  # event loops can't wait for less: the debt is added to the next wait
 MAX_WAIT_S = 5.0  # a request that would be delayed for longer is refused
-LOOP_SHARE = 0.1
-LOOP_BURST_S = 10.0  # of the event loop's time, for the requests of one peer
-UPLINK_S = 3.0  # of uploads without a pause, that are measured at once: buffers take the first second's
+LOOP_SHARE = 0.1  # of the event loop's time, for the requests of one peer
+LOOP_BURST_S = 10.0
+UPLINK_S = 3.0  # continuous upload time for one measurement: buffers absorb the first second
 
 T = TypeVar("T")
 
@@ -87,10 +89,10 @@ class Uplink:
         self._began = 0.0
         self._last = -math.inf
         self._num_bytes = 0
-        self.rate = 0  # bytes a second; it changes by doublings only, so that others seldom hear of it
+        self.rate = 0  # bytes a second; updated only when it halves or doubles, so that it is seldom announced
 
     def sent(self, num_bytes: int, now: float) -> None:
-        """Count an item of a stream that was just taken off our hands."""
+        """Count a stream item that the transport has just accepted."""
         if now - self._last > 1.0:
             self._began = now
             self._num_bytes = 0
@@ -128,26 +130,31 @@ class Slots:
 
     def __init__(self, *, per_peer: int, total: int, waiting: int) -> None:
         self._per_peer = per_peer
-        self._max_held = per_peer + waiting
+        self._max_pending = per_peer + waiting
         self._total = asyncio.Semaphore(total)
         self._new = asyncio.Semaphore(max(1, total // NEWCOMER_ONE_IN))
-        self._more = asyncio.Semaphore(max(1, total // NEWCOMER_ONE_IN // 2))
+        self._new_extra = asyncio.Semaphore(max(1, total // NEWCOMER_ONE_IN // 2))
         self._peers: dict[str, tuple[asyncio.Semaphore, int]] = {}
 
     @contextlib.asynccontextmanager
     async def slot(self, peer: str, is_new: bool = False) -> AsyncIterator[None]:
-        own, num_held = self._peers.get(peer) or (asyncio.Semaphore(self._per_peer), 0)
-        if num_held >= self._max_held:
-            raise OverQuota(f"{num_held} of your requests are running or waiting: send fewer at once")
-        self._peers[peer] = own, num_held + 1
+        own, num_pending = self._peers.get(peer) or (asyncio.Semaphore(self._per_peer), 0)
+        if num_pending >= self._max_pending:
+            raise OverQuota(f"{num_pending} of your requests are running or waiting: send fewer at once")
+        self._peers[peer] = own, num_pending + 1
         try:
             free = contextlib.nullcontext()
-            async with own, self._more if is_new and num_held else free, self._new if is_new else free, self._total:
+            async with (
+                own,
+                self._new_extra if is_new and num_pending else free,
+                self._new if is_new else free,
+                self._total,
+            ):
                 yield
         finally:
-            num_held = self._peers[peer][1] - 1
-            if num_held:
-                self._peers[peer] = own, num_held
+            num_pending = self._peers[peer][1] - 1
+            if num_pending:
+                self._peers[peer] = own, num_pending
             else:
                 del self._peers[peer]
 
@@ -173,7 +180,8 @@ class LoopTime:
                     await asyncio.sleep(wait_s)
         if wait_s := self._peers[peer].take(0, self._now()):
             raise OverQuota(f"your requests took too much of this node's time: ask again in {wait_s:.1f} s")
-        return await self._charged(begin().__await__(), [self._peers[peer], *[self._new] * is_new])
+        buckets = [self._peers[peer], self._new] if is_new else [self._peers[peer]]
+        return await self._charged(begin().__await__(), buckets)
 
     @types.coroutine
     def _charged(self, work: Generator[Any, Any, T], buckets: list[Bucket]) -> Generator[Any, Any, T]:

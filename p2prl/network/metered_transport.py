@@ -5,8 +5,8 @@ Peers with the same `limit_key` share one set of limits. `on_fault` hears of eve
 A peer that asks too often is delayed, then refused, without delaying other peers. Both caps hold within 5 % over
 any 5 s and may change at any time. Under a cap, peers that download from us at the same time get equal shares, however many
 streams each has; without one, TCP shares the bandwidth between connections, and each peer has one. Gossip and small calls
-never wait for a cap: streams slow down for them. All new keys together have a quarter of the requests that run at once, of
-the event loop's time, and of the cap while other peers download.
+never wait for a cap: streams slow down for them. New keys (peers without a track record) together have a quarter of the
+concurrent requests, of the event loop's time, and of the cap while other peers download.
 """
 
 import asyncio
@@ -36,8 +36,8 @@ CAP_BURST_S = 0.1
 IDLE_S = 1.0  # without an upload to other peers, until new keys have the whole cap
 SMALL_BYTES = 4 * 2**10  # replies up to this size are sent at once: heartbeats, votes
 MIN_ITEM_BYTES = 4 * 2**10
-UP_ITEM_S = 0.05
-DOWN_ITEM_S = 0.02  # an item has as many bytes as the cap allows in this time
+UP_ITEM_S = 0.05  # an item has as many bytes as the cap allows in this time
+DOWN_ITEM_S = 0.02
 
 
 class MeteredTransport:
@@ -69,12 +69,11 @@ class MeteredTransport:
         self.on_fault: Callable[[str, PeerError], None] = lambda peer, error: None
         self._up = Bucket(up, CAP_BURST_S)
         self._down = Bucket(down, CAP_BURST_S)
-        self._upload_locks = Recent(
-            asyncio.Lock
-        )  # by limit key, so that one part of each peer's uploads waits for the cap
+        # By limit key, so that only one chunk of each peer's uploads waits for the cap at a time.
+        self._upload_locks = Recent(asyncio.Lock)
         self.is_new: Callable[[str], bool] = lambda peer: False
         self._new_turn = asyncio.Lock()
-        self._proven_at = -math.inf
+        self._proven_at = -math.inf  # when we last uploaded to a peer that is not new
         self.answered_at = -math.inf  # when any peer last answered a call
         self._requests = Quota()
         self._messages = Quota()
@@ -148,10 +147,10 @@ class MeteredTransport:
         """Add a handler. Every handler of a topic gets each message, even if another one raises."""
         if topic not in self._topics:
             self._topics[topic] = []
-            self._inner.subscribe(topic, partial(self._hear, topic))
+            self._inner.subscribe(topic, partial(self._on_message, topic))
         self._topics[topic].append(handler)
 
-    def _hear(self, topic: str, publisher: str, data: bytes) -> None:
+    def _on_message(self, topic: str, publisher: str, data: bytes) -> None:
         self._meter.received(topic, len(data), publisher)
         try:
             self._messages.ask(self.limit_key(publisher), self._now())

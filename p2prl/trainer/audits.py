@@ -1,15 +1,16 @@
-"""Score completions again, to see whether they were sampled by the random numbers that the recipe prescribes.
+"""Score completions again, to check that they were sampled with the prescribed random numbers.
 
-For each completion it returns a log-likelihood ratio: how much likelier its tokens are if all or some have nothing to do with
-their numbers, as where they were typed, copied, or picked from several samples. False log-probs count against the worker
-too: raised ones would hide a completion from the learner.
+Workers sample by inverse CDF: each token has a seeded uniform number, which must lie in that token's interval of the
+cumulative distribution. The result for each completion is a log-likelihood ratio of forged to honest. Forged means that
+some or all tokens are independent of their numbers, as when they were typed, copied, or picked from several samples. False
+log-probs count against the worker too: inflated ones would hide a completion from the learner.
 
-A number that chance alone gives lies beside its token's interval as often as the interval leaves room. An honest token's
-number does so where other arithmetic moved the interval: seldom, and hardly ever by far. Misses are measured in logits,
-since rounding moves a bound near 0 or 1 least: that shows typed completions of which the policy is nearly sure.
+A forged token's number misses its interval with the probability mass outside it. An honest token's number misses only if
+different rounding moved the interval, which is rare and hardly ever far. Misses are measured in logits, since rounding
+moves bounds near 0 or 1 least. That exposes forged completions even where the policy is nearly certain.
 
-Invariants: each token is scored under the version that sampled it, so staleness changes no limit. The limits are those of
-the lowest precision that the recipe takes, whatever a group says of its own: a false stamp gains nothing.
+Each token is scored under the version that sampled it, so staleness changes no tolerance. The tolerances are those of the
+lowest precision that the recipe accepts, so a group gains nothing by misreporting its own.
 """
 
 import math
@@ -22,7 +23,7 @@ import numpy
 import torch
 from torch import Tensor
 
-from p2prl.groups.audits import log_bet
+from p2prl.groups.audits import log_likelihood_ratio
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.models import inverse_cdf
 from p2prl.recipe import Recipe
@@ -37,12 +38,12 @@ from p2prl.trainer.old_weights import OldWeights
 class Limits(NamedTuple):
     """How far rounding moves honest tokens; `tests.bench.draw_limits` measures it."""
 
-    misses: tuple[float, float, float]  # of a number from its token's interval, exceeded by the shares RARE of tokens
-    usual: float  # of a log-prob from the learner's, which most tokens of a completion keep
-    gross: float  # the same, exceeded by the share RARE[-1]
+    misses: tuple[float, float, float]  # distances of a number from its interval, exceeded at the rates RARE
+    usual: float  # log-prob error that most tokens of a completion stay within
+    gross: float  # log-prob error that is exceeded at the rate RARE[-1]
 
 
-RARE = (2e-2, 1e-3, 1e-4)  # at most
+RARE = (2e-2, 1e-3, 1e-4)  # upper bounds on the fractions of honest tokens beyond each of `Limits.misses`
 WIDE = Limits((0.08, 0.4, 0.8), 0.1, 1.5)  # for float32 too: the learner may compute in bfloat16
 LIMITS = {
     "float32": WIDE,
@@ -50,12 +51,12 @@ LIMITS = {
     "int8": Limits((0.12, 0.5, 1.0), 0.15, 2.0),
     "nf4": Limits((1.8, 3.5, 5.0), 1.5, 10.0),
 }
-# Shares of a completion's tokens that are not sampled: the sampled ones must not hide a typed phrase.
+# Hypotheses for the forged fraction of a completion's tokens, so that honest tokens can't hide a forged phrase.
 SHARES = (0.02, 0.2, 0.98)
-LOG_ODDS_FALSE = math.log(100)
+LOG_ODDS_FALSE = math.log(100)  # the least evidence against a completion whose log-probs are mostly wrong
 LOG_ODDS_ABSURD = 100.0  # of a completion with log-probs so low that a step leaves it out
-LOG_PROVEN = math.log(1e12)  # of the bet against a group, from which its other versions are not worth a pass each
-EPS = 1e-4  # sums of probabilities are no more exact
+LOG_PROVEN = math.log(1e12)  # a group's log-likelihood ratio above which its other versions are not scored
+EPS = 1e-4  # the precision of cumulative probabilities
 ANY_AGE = 2**62
 
 
@@ -63,7 +64,10 @@ ANY_AGE = 2**62
 def check_sampling(
     policy: Policy, step: StepInput, recipe: Recipe, swarm: bytes, old: OldWeights | None = None
 ) -> tuple[tuple[float, ...], ...]:
-    """Return the evidence against each completion, by group. `recipe` may have smaller passes than that of `swarm`, an id."""
+    """Return each completion's log-likelihood ratio of forged to honest, by group.
+
+    `swarm` is passed separately because `recipe` may have a reduced micro-batch size, which changes its id.
+    """
     rows = collate(step, ANY_AGE, policy.vocab_size)
     old = old or OldWeights(policy)
     assert not rows.num_dropped, "admission refuses completions whose fields contradict each other"
@@ -79,37 +83,43 @@ def check_sampling(
             for picked in policy.micro_batches(sampled, recipe.learner.micro_batch_tokens):
                 row, offset = sampled.batch.mask[picked].nonzero(as_tuple=True)
                 at = (picked[row], offset)
-                (low, high, own) = _score(policy, rows, picked, row, offset)
+                (low, high, logp) = _score(policy, rows, picked, row, offset)
                 odds[at] = _odds(low, high, numbers[at], limits)
-                errors[at] = (own - rows.batch.behavior_logp[at]).abs()
+                errors[at] = (logp - rows.batch.behavior_logp[at]).abs()
             unscored &= ~masks[version]
             so_far = _evidence(odds, errors, rows.batch.mask.sum(1), limits).split(sizes)
-            is_proven = torch.tensor([log_bet(each.tolist()) > LOG_PROVEN for each in so_far])
+            is_proven = torch.tensor(
+                [log_likelihood_ratio(group_evidence.tolist()) > LOG_PROVEN for group_evidence in so_far]
+            )
             unscored[is_proven.repeat_interleave(torch.tensor(sizes))] = False
             if not unscored.any():
                 break
-    found = iter(_evidence(odds, errors, rows.batch.mask.sum(1), limits).tolist())
-    return tuple(tuple(next(found) for _ in group.trajectories) for group in step.groups)
+    evidence = iter(_evidence(odds, errors, rows.batch.mask.sum(1), limits).tolist())
+    return tuple(tuple(next(evidence) for _ in group.trajectories) for group in step.groups)
 
 
 def _random_numbers(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) -> tuple[Tensor, dict[Version, Tensor]]:
     """Return the random number of each sampled token [B, A], and the tokens [B, A] to score under each version."""
-    under = numpy.full(rows.batch.mask.shape, -1)
+    version_index = numpy.full(rows.batch.mask.shape, -1)
     data = list[bytes]()
-    places = dict[Version, int]()
+    indices = dict[Version, int]()
     for group in step.groups:
         first = numbers_of(swarm, group, 0)
-        versions = [places.setdefault(old.nearest(version), len(places)) for version in group.versions]
+        versions = [indices.setdefault(old.nearest(version), len(indices)) for version in group.versions]
         for completion_index, trajectory in enumerate(group.trajectories):
             begin = 0
             row = len(data)
-            for part in trajectory.completion.segments:
-                under[row, begin : begin + part.num_tokens] = versions[part.version] if part.drawn else -1
-                begin += part.num_tokens
-            data.append(msgspec.structs.replace(first, answer=completion_index).take(int((under[row] >= 0).sum())))
-    numbers = torch.zeros(under.shape)
-    numbers[torch.from_numpy(under >= 0)] = inverse_cdf.uniform(b"".join(data))
-    return numbers, {version: torch.from_numpy(under == place) for version, place in places.items()}
+            for segment in trajectory.completion.segments:
+                version_index[row, begin : begin + segment.num_tokens] = (
+                    versions[segment.version] if segment.drawn else -1
+                )
+                begin += segment.num_tokens
+            data.append(
+                msgspec.structs.replace(first, answer=completion_index).take(int((version_index[row] >= 0).sum()))
+            )
+    numbers = torch.zeros(version_index.shape)
+    numbers[torch.from_numpy(version_index >= 0)] = inverse_cdf.uniform(b"".join(data))
+    return numbers, {version: torch.from_numpy(version_index == index) for version, index in indices.items()}
 
 
 def _score(policy: Policy, rows: Rows, picked: Tensor, row: Tensor, offset: Tensor) -> Tensor:
@@ -118,29 +128,29 @@ def _score(policy: Policy, rows: Rows, picked: Tensor, row: Tensor, offset: Tens
     ids = rows.ids[picked].to(device)
     position = (rows.prompt_length[picked][row] + offset).to(device)
     row = row.to(device)
-    found = list[Tensor]()
+    chunks = list[Tensor]()
     tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
     for part, logprobs in policy.head.distributions(policy.completion_states(ids, row, position), tokens):
-        own = logprobs.gather(1, tokens.ids[part, None])[:, 0]
-        found.append(torch.stack([*inverse_cdf.interval(logprobs, tokens.ids[part]), own]))
-    return torch.cat(found, 1).cpu()
+        logp = logprobs.gather(1, tokens.ids[part, None])[:, 0]
+        chunks.append(torch.stack([*inverse_cdf.interval(logprobs, tokens.ids[part]), logp]))
+    return torch.cat(chunks, 1).cpu()
 
 
 def _odds(low: Tensor, high: Tensor, numbers: Tensor, limits: Limits) -> Tensor:
-    """Return how much likelier [N] chance makes each number miss its interval by so much than an honest engine does."""
+    """Return each token's likelihood ratio [N] of forged to honest, from how far its number misses its interval."""
     edges = torch.tensor([*limits.misses, math.inf])
-    low, high, numbers = (each.logit(EPS) for each in (low, high, numbers))
+    low, high, numbers = (probability.logit(EPS) for probability in (low, high, numbers))
     within = (high[:, None] + edges).sigmoid() - (low[:, None] - edges).sigmoid()
-    by_chance = within.diff(prepend=torch.zeros(len(low), 1))
+    p_forged = within.diff(prepend=torch.zeros(len(low), 1))
     band = torch.bucketize(torch.maximum(low - numbers, numbers - high), edges[:-1])
-    return (by_chance / torch.tensor([1.0, *RARE])).gather(1, band[:, None])[:, 0]
+    return (p_forged / torch.tensor([1.0, *RARE])).gather(1, band[:, None])[:, 0]
 
 
 def _evidence(odds: Tensor, errors: Tensor, lengths: Tensor, limits: Limits) -> Tensor:
     """Return the evidence against each completion [B], from its tokens' odds and the errors of their log-probs [B, A]."""
     odds = (odds + (errors > limits.gross) / RARE[1]).double()
-    bets = torch.stack([(share * (odds - 1)).log1p().sum(1) for share in SHARES])
-    log_odds_forged = bets.logsumexp(0) - math.log(len(SHARES))
+    log_ratios = torch.stack([(share * (odds - 1)).log1p().sum(1) for share in SHARES])
+    log_odds_forged = log_ratios.logsumexp(0) - math.log(len(SHARES))
     is_false = 2 * (errors > limits.usual).sum(1) > lengths
     return torch.where(is_false, log_odds_forged.clamp(min=LOG_ODDS_FALSE), log_odds_forged).masked_fill(
         lengths == 0, LOG_ODDS_ABSURD

@@ -16,18 +16,18 @@ from p2prl.versions.deltas.delta_positions import LOWEST_BF16, NUM_CLASSES
 
 
 class ChangeFinder:
-    """`parent`: the state hash of the tensors before the step."""
+    """Builds a delta from tensors before and after a step. `parent` is the hash of the weights before it."""
 
     def __init__(self, parent: Hash) -> None:
         self._parent = parent
-        self._found: list[Changes] = []
+        self._changes: list[Changes] = []
         self._waiting: list[Tensor] = []  # [2, N], before and after, for the chunk that is not full yet
         self._num_waiting = 0
         self._num_parameters = 0
 
     @torch.no_grad()
     def add(self, before: Tensor, after: Tensor) -> None:
-        pair = torch.stack([each.detach().bfloat16().flatten().view(torch.int16) for each in (before, after)])
+        pair = torch.stack([tensor.detach().bfloat16().flatten().view(torch.int16) for tensor in (before, after)])
         self._num_parameters += pair.shape[1]
         while pair.shape[1]:
             room = CHUNK_WORDS - self._num_waiting
@@ -43,20 +43,20 @@ class ChangeFinder:
             return None
         if self._waiting:
             self._end_chunk()
-        return delta.write(out, self._found, parent, child, self._num_parameters)
+        return delta.write(out, self._changes, parent, child, self._num_parameters)
 
     def _end_chunk(self) -> None:
         pair = torch.cat(self._waiting, 1)
         self._waiting = []
         self._num_waiting = 0
-        places = (pair[0] != pair[1]).nonzero().flatten()
+        positions = (pair[0] != pair[1]).nonzero().flatten()
         exponents = ((pair[0].int() >> 7) & 0xFF).clamp_(LOWEST_BF16, LOWEST_BF16 + NUM_CLASSES - 1)
         order = torch.argsort(exponents, stable=True)
         ranks = torch.empty_like(order)
         ranks[order] = torch.arange(len(order), device=order.device)
-        ranks = ranks[places].sort().values  # by class, and in each by place
-        places = order[ranks]
+        ranks = ranks[positions].sort().values  # by exponent class, then by position
+        positions = order[ranks]
         classes = torch.arange(NUM_CLASSES, device=order.device) + LOWEST_BF16
         firsts = torch.searchsorted(exponents[order], classes.int())
-        old, new = (each[places].cpu().numpy().view("<u2") for each in pair)
-        self._found.append(changes_of(ranks.cpu().numpy(), firsts.cpu().numpy(), old, new))
+        old, new = (tensor[positions].cpu().numpy().view("<u2") for tensor in pair)
+        self._changes.append(changes_of(ranks.cpu().numpy(), firsts.cpu().numpy(), old, new))

@@ -23,7 +23,7 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import Moments
 from p2prl.trainer.protocol import KEEP, MAX_BEHIND, RULE, Manifest, hash_of, paths_of, prune
 
-Found = tuple[Version, dict[str, Tensor], Moments]
+Loaded = tuple[Version, dict[str, Tensor], Moments]
 
 
 def save(policy: Policy, folder: Path, now: float, keep: int = KEEP) -> Path:
@@ -56,34 +56,36 @@ def save(policy: Policy, folder: Path, now: float, keep: int = KEEP) -> Path:
 
 def restore_newest(policy: Policy, folder: Path, wanted: Version | None = None) -> tuple[Version | None, list[str]]:
     """Restore the newest whole checkpoint (of `wanted`, if given). Return its version or None, and notes for the log."""
-    found, notes = _newest(policy, folder, lambda version: wanted is None or version == wanted)
-    if found is None:
+    loaded, notes = _newest(policy, folder, lambda version: wanted is None or version == wanted)
+    if loaded is None:
         return None, notes
-    version, masters, moments = found
+    version, masters, moments = loaded
     policy.restore(masters, moments, version)
     return version, notes
 
 
 def restore_moments(policy: Policy, folder: Path) -> tuple[Version | None, list[str]]:
-    """Restore what still holds of a checkpoint up to MAX_BEHIND steps older than the policy, whose weights stay.
+    """Restore the optimiser from a checkpoint up to MAX_BEHIND steps older than the policy, without changing its weights.
 
-    Moments that are some steps old are a better start than none. A master is taken where it still rounds to the weight: at
-    low rates it holds the progress of many steps.
+    Slightly stale moments are a better start than none. An fp32 master weight is restored if it still rounds to the current
+    bf16 weight: at low learning rates it holds the progress of many steps.
     """
-    now = policy.version.step
-    found, notes = _newest(policy, folder, lambda version: now - MAX_BEHIND <= version.step <= now)
-    if len({*policy.ranks.all_gather(found and found[0])}) > 1 or found is None:  # all processes take the same, or none
+    step = policy.version.step
+    loaded, notes = _newest(policy, folder, lambda version: step - MAX_BEHIND <= version.step <= step)
+    if (
+        len({*policy.ranks.all_gather(loaded and loaded[0])}) > 1 or loaded is None
+    ):  # all processes take the same, or none
         return None, notes
-    version, masters, moments = found
+    version, masters, moments = loaded
     for name, old in masters.items():
-        held = policy.optimiser.master(name).cpu()
-        masters[name] = torch.where(old.bfloat16() == held.bfloat16(), old, held)
+        current = policy.optimiser.master(name).cpu()
+        masters[name] = torch.where(old.bfloat16() == current.bfloat16(), old, current)
     policy.restore(masters, moments, policy.version)
-    policy.optimiser.skip_versions(version.step, now)
+    policy.optimiser.skip_versions(version.step, step)
     return version, notes
 
 
-def _newest(policy: Policy, folder: Path, wanted: Callable[[Version], bool]) -> tuple[Found | None, list[str]]:
+def _newest(policy: Policy, folder: Path, wanted: Callable[[Version], bool]) -> tuple[Loaded | None, list[str]]:
     notes: list[str] = []
     for path in sorted(folder.glob("*.json"), reverse=True):
         try:
@@ -95,7 +97,7 @@ def _newest(policy: Policy, folder: Path, wanted: Callable[[Version], bool]) -> 
     return None, notes
 
 
-def _load(policy: Policy, folder: Path, manifest: Manifest) -> Found:
+def _load(policy: Policy, folder: Path, manifest: Manifest) -> Loaded:
     path = folder / Path(manifest.data).name
     if manifest.rule != RULE or hash_of(path) != manifest.data_hash:
         raise StoreError("its data is not what its manifest says")

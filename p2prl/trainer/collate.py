@@ -17,9 +17,9 @@ from p2prl.objectives.batch import Batch
 from p2prl.records import Completion, Group
 from p2prl.step_records import StepInput
 from p2prl.trainer.packing import packed_micro_batches
-from p2prl.trainer.shared_prompt import cheaper_passes
+from p2prl.trainer.shared_prompt import cheaper_micro_batches
 
-# A row shorter than this share of its micro-batch's longest starts a new one, once that has enough tokens for a pass.
+# A row shorter than this share of its micro-batch's longest starts a new one, once that has enough tokens.
 _MIN_FILL = 0.75
 _MIN_MICRO_BATCH_TOKENS = 2048
 
@@ -35,8 +35,10 @@ class BadGroups(LearnerError):
 
 @dataclass(frozen=True)
 class Rows:
-    """B completions: `ids` [B, T] prompt and completion padded on the right; the batch's tensors [B, A] start at the
-    completion.
+    """B completions as padded tensors.
+
+    `ids` [B, T] has prompt and completion, padded on the right. The batch's tensors [B, A] cover only the completion. A row
+    is live if it has an unmasked token.
     """
 
     ids: Tensor
@@ -54,11 +56,13 @@ class Rows:
     def micro_batches(self, budget: int, shares_prompts: bool = False) -> list[Tensor]:
         """Return the numbers of the live rows (long [N]), at most `budget` padded tokens at a time."""
         live = self.batch.live.nonzero().flatten()
-        group, prompt, length = (each[live].tolist() for each in (self.batch.group, self.prompt_length, self.length))
-        passes = micro_batches(length, budget)
+        group, prompt, length = (
+            column[live].tolist() for column in (self.batch.group, self.prompt_length, self.length)
+        )
+        batches = micro_batches(length, budget)
         if shares_prompts:
-            passes = cheaper_passes(passes, budget, group, prompt, length)
-        return [live[numbers] for numbers in passes]
+            batches = cheaper_micro_batches(batches, budget, group, prompt, length)
+        return [live[numbers] for numbers in batches]
 
     def packed_micro_batches(self, budget: int) -> list[Tensor]:
         """Return the numbers of the live rows (long [N]), at most `budget` distinct tokens at a time."""
@@ -68,7 +72,7 @@ class Rows:
         return [live[numbers] for numbers in packed_micro_batches(inputs, budget)]
 
     def group_batches(self, budget: int, enough: int) -> list[list[Tensor]]:
-        """Return micro-batches of whole groups: of one where it has `enough` tokens.
+        """Return micro-batches of whole groups. A group with `enough` tokens gets one to itself.
 
         A group that is larger than the budget has several pieces, about equally large.
         """
@@ -102,12 +106,12 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
     for number, (group, versions) in enumerate(zip(step.groups, step.ages, strict=True)):
         for trajectory in group.trajectories:
             completion = trajectory.completion
-            found = _token_ages(completion, versions)
-            if found is not None and len(completion.logprobs) == 4 * len(found) and group.prompt_ids:
+            token_ages = _token_ages(completion, versions)
+            if token_ages is not None and len(completion.logprobs) == 4 * len(token_ages) and group.prompt_ids:
                 rows.append((number, group, trajectory))
-                ages.append(found)
+                ages.append(token_ages)
     prompts = [len(group.prompt_ids) for _, group, _ in rows]
-    lengths = [len(group.prompt_ids) + len(one.completion.token_ids) for _, group, one in rows]
+    lengths = [len(group.prompt_ids) + len(trajectory.completion.token_ids) for _, group, trajectory in rows]
     longest = max(map(len, ages), default=1)
     ids = numpy.zeros((len(rows), max(lengths, default=1)), numpy.int64)  # faster than torch for many short rows
     mask = numpy.zeros((len(rows), longest), numpy.bool_)
@@ -126,7 +130,9 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
         group=torch.tensor([number for number, _, _ in rows], dtype=torch.long),
         mask=torch.from_numpy(mask & (age <= max_age)),
         behavior_logp=torch.from_numpy(behavior),
-        reward=torch.tensor([(each.reward - low) / (high - low) for _, _, each in rows], dtype=torch.float32),
+        reward=torch.tensor(
+            [(trajectory.reward - low) / (high - low) for _, _, trajectory in rows], dtype=torch.float32
+        ),
         age=torch.from_numpy(age),
         step=step.parent.step,
     )

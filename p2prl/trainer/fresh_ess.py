@@ -1,7 +1,8 @@
-"""The effective sample size that a batch would have if all of its completions were fresh.
+"""Estimate `rho_on`: the effective sample size ratio that a batch would have if it were fully on-policy (fresh).
 
-Engines round weights differently, so their fresh completions differ in this, too. What is measured of a precision is scaled
-to its completions in the batch: otherwise a few int8 volunteers would make everybody's steps shorter.
+Engines round weights differently, so even fresh completions have a ratio below 1 that depends on their precision. Each
+precision is measured separately and weighted by its share of the batch. Otherwise a few int8 workers would reduce the step
+size for everybody.
 """
 
 from collections import defaultdict
@@ -44,10 +45,10 @@ def measure_rho_on(policy: Policy, step: StepInput, recipe: Recipe) -> tuple[flo
 
 
 def _by_precision(groups: Iterable[Aged]) -> dict[str, list[Aged]]:
-    found = defaultdict(list)
-    for each in groups:
-        found[precision_of(each[0].engine)].append(each)
-    return found
+    by_precision = defaultdict(list)
+    for aged in groups:
+        by_precision[precision_of(aged[0].engine)].append(aged)
+    return by_precision
 
 
 def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Recipe) -> EssState:

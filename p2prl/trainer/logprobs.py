@@ -12,7 +12,7 @@ from p2prl.objectives.batch import Batch
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.model.lm_head import Tokens
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.old_weights import borrowed
+from p2prl.trainer.old_weights import swapped_weights
 
 
 @dataclass(frozen=True)
@@ -53,17 +53,17 @@ def recompute_prox(policy: Policy, rows: Rows, budget: int) -> Rows:
 
 
 def with_base(policy: Policy, rows: Rows, budget: int) -> Rows:
-    """Add the log-probs of version 0. Meanwhile the policy's own weights take half of what the gradient takes afterwards."""
-    with borrowed(policy, policy.device) as give:
-        give(None if policy.adapters else policy.bases)
+    """Add the base model's log-probs. The backup of the policy's weights takes half the memory of the later gradient."""
+    with swapped_weights(policy, policy.device) as load_weights:
+        load_weights(None if policy.adapters else policy.bases)
         return replace(rows, batch=replace(rows.batch, base_logp=all_logprobs(policy, rows, budget)))
 
 
 @torch.no_grad()
 def all_logprobs(policy: Policy, rows: Rows, budget: int) -> Tensor:
     """Return the log-probs [B, A] of all rows, on the CPU."""
-    found = torch.zeros(rows.batch.mask.shape)
-    for picked, counts in policy.ranks.deal(policy.micro_batches(rows, budget)):
+    logprobs = torch.zeros(rows.batch.mask.shape)
+    for picked, is_real in policy.ranks.distribute(policy.micro_batches(rows, budget)):
         logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp.cpu()
-        found[picked] = logp if counts else 0.0
-    return torch.stack(policy.ranks.all_gather(found)).sum(0)
+        logprobs[picked] = logp if is_real else 0.0
+    return torch.stack(policy.ranks.all_gather(logprobs)).sum(0)

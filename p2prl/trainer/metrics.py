@@ -40,9 +40,10 @@ class PartialGradient:
     sums: dict[str, float] = field(default_factory=dict)
     maxima: dict[str, float] = field(default_factory=dict)
     faults: tuple[str, ...] = ()  # why the step must be skipped
-    log_ratios: tuple[tuple[int, float], ...] = ()  # (group's place in the step, log ratio)
-    lowest: tuple[tuple[float, float], ...] = ()  # (a group's lowest reward, its prompt's chance)
-    share: float = 1.0  # of the entries of each work unit's gradient that were kept
+    log_ratios: tuple[tuple[int, float], ...] = ()  # (group's index in the step, log importance ratio)
+    # (a group's lowest reward, its prompt's relative sampling probability)
+    lowest: tuple[tuple[float, float], ...] = ()
+    share: float = 1.0  # fraction of each work unit's gradient entries that sparsification kept
 
 
 def merge(partial_grads: Sequence[PartialGradient]) -> PartialGradient:
@@ -64,7 +65,7 @@ def merge(partial_grads: Sequence[PartialGradient]) -> PartialGradient:
         num_groups=sum(partial_grad.num_groups for partial_grad in partial_grads),
         sums=dict(sums),
         maxima={
-            name: max(each.maxima.get(name, value) for each in partial_grads)
+            name: max(other.maxima.get(name, value) for other in partial_grads)
             for partial_grad in partial_grads
             for name, value in partial_grad.maxima.items()
         },
@@ -83,10 +84,10 @@ def with_log_ratios(partial_grad: PartialGradient, log_ratios: Sequence[Sequence
 
 def by_group(partial_grad: PartialGradient, num_groups: int) -> tuple[tuple[float, ...], ...]:
     """Return the partial gradient's log ratios for each group; () for a group without a usable completion."""
-    found: list[list[float]] = [[] for _ in range(num_groups)]
+    ratios: list[list[float]] = [[] for _ in range(num_groups)]
     for group, value in partial_grad.log_ratios:
-        found[group].append(value)
-    return tuple(map(tuple, found))
+        ratios[group].append(value)
+    return tuple(map(tuple, ratios))
 
 
 _COUNTS = ("equal_reward_groups", "dropped_answers")

@@ -1,8 +1,8 @@
 """Make an `Objective` from the recipe's [objective] section, and try it before any step.
 
-Options of the section's table come before `clip` and `baseline`, which every objective that has them gets; "none" stands
-for None, which TOML can't express. An objective checks its values when it is called, so `check_objective` calls it on a
-small batch in two parts, as a step does.
+`objective.options` override the section's `clip` and `baseline`, which go to every objective that accepts them. "none"
+stands for None, which TOML can't express. An objective checks its values when it is called, so `check_objective` calls it
+on a small batch in two micro-batches, as a step does.
 """
 
 import torch
@@ -17,12 +17,14 @@ from p2prl.trainer.logprobs import interpolate_prox
 
 def recipe_objective(recipe: Recipe) -> Objective:
     section = recipe.objective
-    found = find_objective(section.name)
+    objective = find_objective(section.name)
     if section.step_size == "segments":
-        found = found.with_log_weights(lambda batch, logp, _: segment_log_ratio(batch, logp))
-    own = {"clip": section.clip, "baseline": section.baseline, "max_length": recipe.max_sampled_tokens}
-    given = {name: None if value == "none" else value for name, value in section.options.items()}
-    return found.with_options({name: value for name, value in own.items() if name in found.options} | given)
+        objective = objective.with_log_weights(lambda batch, logp, _: segment_log_ratio(batch, logp))
+    common = {"clip": section.clip, "baseline": section.baseline, "max_length": recipe.max_sampled_tokens}
+    overrides = {name: None if value == "none" else value for name, value in section.options.items()}
+    return objective.with_options(
+        {name: value for name, value in common.items() if name in objective.options} | overrides
+    )
 
 
 def check_objective(recipe: Recipe) -> None:

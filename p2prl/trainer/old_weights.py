@@ -16,26 +16,28 @@ from p2prl.models.tensors import map_state
 from p2prl.records import Version
 from p2prl.step_records import DeltaBase
 from p2prl.trainer.model.policy import HalfStep, Policy
-from p2prl.trainer.parallel.ranks import held, put
+from p2prl.trainer.parallel.ranks import local_shard, put
 from p2prl.versions.weight_files import wrong_state
 
 
 @contextmanager
-def borrowed(policy: Policy, shelf: torch.device) -> Iterator[Callable[[Mapping[str, Tensor] | None], None]]:
-    """Yield a function that gives the policy other weights; None: adapters of 0. Its own wait on `shelf` meanwhile."""
+def swapped_weights(
+    policy: Policy, backup_device: torch.device
+) -> Iterator[Callable[[Mapping[str, Tensor] | None], None]]:
+    """Yield a function that loads other weights into the policy (None: zero adapters), and restore its own afterwards."""
 
-    def give(weights: Mapping[str, Tensor] | None) -> None:
+    def load_weights(weights: Mapping[str, Tensor] | None) -> None:
         for name, value in zip(policy.shapes, policy.trained, strict=True):
             put(value, torch.zeros(()) if weights is None else weights[name])
         policy.merge_adapters()
 
-    own = [held(value).to(shelf, copy=True) for value in policy.trained]
+    backup = [local_shard(value).to(backup_device, copy=True) for value in policy.trained]
     try:
-        yield give
+        yield load_weights
     finally:
         try:
-            for value, kept in zip(policy.trained, own, strict=True):
-                held(value).copy_(kept)
+            for value, saved in zip(policy.trained, backup, strict=True):
+                local_shard(value).copy_(saved)
             policy.merge_adapters()
         except (RuntimeError, MemoryError) as error:
             raise HalfStep(f"the learner's own weights could not be put back: {error}") from error
@@ -45,13 +47,15 @@ class OldWeights:
     def __init__(self, policy: Policy, states: Sequence[DeltaBase] = ()) -> None:
         self._policy = policy
         self._paths = {state.version: Path(state.path) for state in states}
-        self._is_whole = cache(lambda each: each == policy.version or not wrong_state(self._paths[each], each.hash))
+        self._is_intact = cache(
+            lambda candidate: candidate == policy.version or not wrong_state(self._paths[candidate], candidate.hash)
+        )
 
     def nearest(self, version: Version) -> Version:
         """Return a version with these weights, or else the nearest one whose weights are here."""
-        here = [self._policy.version, *self._paths]
-        here.sort(key=lambda each: (each.hash != version.hash, abs(each.step - version.step)))
-        return next(filter(self._is_whole, here))
+        available = [self._policy.version, *self._paths]
+        available.sort(key=lambda candidate: (candidate.hash != version.hash, abs(candidate.step - version.step)))
+        return next(filter(self._is_intact, available))
 
     def visit(self, versions: Iterable[Version]) -> Generator[Version, None, None]:
         """Yield each version while the policy has its weights. The caller must close the generator."""
@@ -61,8 +65,8 @@ class OldWeights:
             yield policy.version
         if not (older := [version for version in wanted if version != policy.version]):
             return
-        with borrowed(policy, torch.device("cpu")) as give:
+        with swapped_weights(policy, torch.device("cpu")) as load_weights:
             for version in older:
-                is_bare = policy.adapters and version.step == 0  # the file of version 0 has no adapters
-                give(None if is_bare else map_state(self._paths[version]))
+                is_base_model = policy.adapters and version.step == 0  # the file of version 0 has no adapters
+                load_weights(None if is_base_model else map_state(self._paths[version]))
                 yield version

@@ -24,17 +24,17 @@ def probe_trainer(recipe: Recipe, cache: Path) -> tuple[float, list[str]]:
     completions = [text[first : first + NUM_NEW_TOKENS] for first in range(1, 1 + NUM_COMPLETIONS)]
     try:
         policy = Policy.load(recipe, cache)
-        found = _logprobs(policy, prompt, completions)
+        actual = _logprobs(policy, prompt, completions)
         with activations_only():
-            found.sum().backward()
+            actual.sum().backward()
         reference = Reference(files)
-        wanted = torch.cat([reference.logprobs(prompt, completion) for completion in completions])
+        expected = torch.cat([reference.logprobs(prompt, completion) for completion in completions])
     except P2prlError:
         raise
     except Exception as error:  # model code raises errors of every kind
         reason = f"{type(error).__name__}: {str(error)[:300]}"
         raise ConfigError(f"the trainer can't run this model: {reason}; use another model") from error
-    gap = float((found.detach() - wanted).abs().mean())
+    gap = float((actual.detach() - expected).abs().mean())
     if not gap <= TOLERANCES[policy.compute]:
         remedy = 'set learner.compute = "float32", or ' if policy.compute != "float32" else ""
         raise ConfigError(

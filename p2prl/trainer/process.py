@@ -40,16 +40,16 @@ _NICENESS = 5
 def start(setup: protocol.Setup) -> tuple[Learner, protocol.Ready]:
     torch.set_num_threads(max(1, setup.threads))
     ranks = Ranks(setup.rank, setup.num_ranks)
-    ranks.meet(setup.place)  # before anything can fail: the others would wait here
+    ranks.init_process_group(setup.place)  # before anything can fail: the others would wait here
     try:
         recipe = Recipe.model_validate_json(setup.recipe_json)
     except ValidationError as error:
         raise LearnerError(f"the daemon sent a recipe that can't be read: {error}") from error
     check_objective(recipe)  # now, not at the first step
     device = "cuda" if torch.cuda.is_available() else "cpu"
-    team = cluster.find()
+    torchrun = cluster.find()
     if device == "cuda":
-        torch.cuda.set_device(team.gpu if team else setup.rank)
+        torch.cuda.set_device(torchrun.gpu if torchrun else setup.rank)
         forbid_spilling()
         keep_attention_fused()
     # One after the other, since a model takes twice its memory while it is read.
@@ -77,14 +77,14 @@ def main(fd: int) -> int:
         if not isinstance(setup, protocol.Setup):
             pipe.send(protocol.Failed(-1, "the first message to a learner is its Setup"))
             return 1
-        team = cluster.find()
-        num_ranks = team.size if team else setup.num_ranks or max(1, torch.cuda.device_count())
-        if setup.rank and team:  # the first process may be gone in the middle of a step, and its machine with it
+        torchrun = cluster.find()
+        num_ranks = torchrun.size if torchrun else setup.num_ranks or max(1, torch.cuda.device_count())
+        if setup.rank and torchrun:  # the first process may be gone in the middle of a step, and its machine with it
             cluster.on_hangup(pipe.detach(), lambda: os._exit(1))
         setup = msgspec.structs.replace(setup, num_ranks=num_ranks)
         if setup.rank or num_ranks == 1:
             return serve(pipe, setup, None)
-        others = OtherRanks(setup, team)
+        others = OtherRanks(setup, torchrun)
         try:
             return serve(pipe, msgspec.structs.replace(setup, place=others.place), others)
         finally:

@@ -35,10 +35,10 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     threads: int
     was_killed: bool = False
     shares_gpu: bool = False
-    pass_tokens: int = 0  # at most; 0: as the recipe says
+    pass_tokens: int = 0  # the most tokens in a micro-batch; 0: as the recipe says
     num_ranks: int = 1
     rank: int = 0
-    place: str = ""
+    place: str = ""  # the rendezvous: a file, or host:port
 
 
 class Follow(msgspec.Struct, frozen=True, tag=True):
@@ -122,7 +122,7 @@ class Trained(msgspec.Struct, frozen=True, tag=True):
 
 
 class Audited(msgspec.Struct, frozen=True, tag=True):
-    """The evidence against each completion, by group; see `audits`. Other weights stood in for the `missing` versions."""
+    """Each completion's log-likelihood ratio of forged to honest, by group. Other weights replaced `missing` versions."""
 
     id: int
     evidence: tuple[tuple[float, ...], ...]
@@ -182,7 +182,7 @@ Reply = Ready | Followed | Trained | Untrainable | Computed | Checked | BadParti
 
 
 HEADER_BYTES = 2 * 2**20  # for the header of a partial gradient's file
-_SLACK = 1.1  # for tables, steps and what the code of gaps lacks to the ideal
+_SLACK = 1.1  # overhead of tables, quantisation steps and imperfect entropy coding
 
 
 def num_sent(num_values: int, share: float) -> int:
@@ -199,12 +199,12 @@ def gradient_bytes(num_values: int, share: float, bits: int) -> int:
     """Return the most bytes of a sparsified gradient."""
     num = num_sent(num_values, share)
     density = min(1.0, num / max(1, num_values))
-    of_places = -math.log2(density) + 1.5  # bits an entry; 1.44 for places at random
-    return math.ceil(_SLACK * num * (of_places + bits + 0.2) / 8)
+    index_bits = -math.log2(density) + 1.5  # per entry; the constant is 1.44 for random indices
+    return math.ceil(_SLACK * num * (index_bits + bits + 0.2) / 8)
 
 
-RULE = 1
-KEEP = 2
+RULE = 1  # format version of checkpoints
+KEEP = 2  # checkpoints kept
 MAX_BEHIND = 100  # versions, after which a checkpoint's moments are of no more use
 
 

@@ -1,11 +1,11 @@
-"""The gradient of an objective that needs score norms before it can weigh its completions (VCPO's baseline).
+"""The gradient of an objective that needs per-completion gradient norms ("score norms") first, as VCPO's baseline does.
 
-The loss is computed on log-probs cut from the model. Where its gradient there is one number for each completion, the weight
-of the completion's score, `ScorePass.gradient` takes that. Otherwise an ordinary pass follows. A group too large for one
-pass gets its norms piece by piece, and then an ordinary pass for each piece but the one that is still there. The caller
-runs the ordinary passes after all batches, so that gradients are added in one order on any number of GPUs.
+The loss is computed on detached log-probs. If its gradient is constant within each completion, `ScorePass.gradient` uses
+those constants as weights. Otherwise an ordinary forward and backward pass follows. A group too large for one micro-batch
+gets its norms piece by piece, and then an ordinary pass for every piece but the one still in memory. The caller runs the
+ordinary passes after all batches, so that gradients are added in the same order on any number of GPUs.
 
-Invariant: the gradient is that of the objective itself with the exact norms, whatever the pieces.
+The result is the objective's gradient with the exact norms, however the batch is split.
 """
 
 from collections.abc import Callable, Sequence
@@ -29,14 +29,16 @@ def scored_step(
     batch: Batch,
     sizes: Sequence[int],
     loss_of: Callable[[Batch, Tensor], Loss],
-    counts: bool = True,
+    is_real: bool = True,
 ) -> tuple[TokenLogprobs, Loss, list[Pass]]:
-    """`sizes`: how many rows of the batch are run at a time; they add up to all. `counts`: else the gradient is 0."""
+    """Accumulate a batch's gradient. Return its log-probs, its loss, and the passes that the caller must still run.
+
+    `sizes` splits the rows into pieces. Unless `is_real`, the batch only keeps this rank in sync, and its gradient is 0.
+    """
     ranks = norms.shards.ranks
     pieces = torch.arange(len(batch.reward)).split(list(sizes))
-    idle = [pieces[-1][:1]] * (
-        max(ranks.all_gather(len(pieces))) - len(pieces)
-    )  # while other processes have more pieces
+    # Dummy pieces, to run while other ranks have more.
+    idle = [pieces[-1][:1]] * (max(ranks.all_gather(len(pieces))) - len(pieces))
     norm = torch.zeros(len(batch.reward), device=batch.reward.device)
     logp = torch.zeros(batch.mask.shape, device=norm.device)
     entropy = torch.zeros_like(logp)
@@ -46,21 +48,21 @@ def scored_step(
         entropy[rows] = tokens.entropy
         return tokens.logp
 
-    done = None
+    score_pass = None
     for rows in (*idle, *reversed(pieces)):  # the first piece, with the longest rows, stays
-        done = None  # free one piece before the next is run
-        done = norms.run(lambda rows=rows: logprobs(rows))
-        norm[rows] = done.norms.to(norm.dtype)
-        logp[rows] = done.logp.to(logp.dtype)
+        score_pass = None  # free one piece before the next is run
+        score_pass = norms.run(lambda rows=rows: logprobs(rows))
+        norm[rows] = score_pass.norms.to(norm.dtype)
+        logp[rows] = score_pass.logp.to(logp.dtype)
 
     leaf = logp.clone().requires_grad_()
-    with ranks.agreeing():
+    with ranks.sharing_errors():
         loss, metrics = loss_of(replace(batch, score_norm=norm, entropy=entropy), leaf)
-        (loss * counts).backward()
-    assert leaf.grad is not None and done is not None
+        (loss * is_real).backward()
+    assert leaf.grad is not None and score_pass is not None
     weight = leaf.grad.sum(1) / batch.length
     is_per_completion = torch.allclose(leaf.grad, weight[:, None] * batch.mask, rtol=1e-4, atol=0.0)
-    if any(ranks.all_gather(is_per_completion and counts)):
-        done.gradient(weight[pieces[0]] * is_per_completion)
-    left = [(rows, leaf.grad[rows].cpu()) for rows in pieces[is_per_completion:] if counts]
-    return TokenLogprobs(logp, entropy), (loss.detach(), metrics), left
+    if any(ranks.all_gather(is_per_completion and is_real)):
+        score_pass.gradient(weight[pieces[0]] * is_per_completion)
+    deferred = [(rows, leaf.grad[rows].cpu()) for rows in pieces[is_per_completion:] if is_real]
+    return TokenLogprobs(logp, entropy), (loss.detach(), metrics), deferred

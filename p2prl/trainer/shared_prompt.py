@@ -10,31 +10,31 @@ from typing import Any
 import torch
 from torch import Tensor
 
-_MIN_COLUMNS = 16
+_MIN_COLUMNS = 16  # the shortest prompt worth sharing, in tokens
 _MIN_SAVING = 0.25  # of all tokens; below it the second pass costs more than it saves
-_KEYS_AND_VALUES = 0.1  # of a token's memory in a pass: each completion has a copy of its prompt's
+_KEYS_AND_VALUES = 0.1  # the KV cache's share of a token's memory: each completion has a copy of its prompt's
 
 
-def cheaper_passes(
-    given: list[list[int]], budget: int, group: Sequence[int], prompt: Sequence[int], length: Sequence[int]
+def cheaper_micro_batches(
+    by_length: list[list[int]], budget: int, group: Sequence[int], prompt: Sequence[int], length: Sequence[int]
 ) -> list[list[int]]:
-    """Return passes that keep the rows of a group together, unless the `given` ones have fewer tokens."""
+    """Return micro-batches that keep each group's rows together, unless those in `by_length` cost fewer tokens."""
 
     def tokens(rows: list[int]) -> float:
         shared = min(prompt[row] for row in rows) - 1
         whole = len(rows) * max(length[row] for row in rows)
         saved = (len(rows) - len({group[row] for row in rows})) * shared
-        pays = shared >= _MIN_COLUMNS and saved >= _MIN_SAVING * whole
-        return whole - pays * (1 - _KEYS_AND_VALUES) * saved
+        is_worthwhile = shared >= _MIN_COLUMNS and saved >= _MIN_SAVING * whole
+        return whole - is_worthwhile * (1 - _KEYS_AND_VALUES) * saved
 
-    if len(given) < 2 or max(prompt) <= _MIN_COLUMNS:
-        return given
-    passes: list[list[int]] = []
+    if len(by_length) < 2 or max(prompt) <= _MIN_COLUMNS:
+        return by_length
+    by_group: list[list[int]] = []
     for row in sorted(range(len(group)), key=lambda row: (prompt[row], group[row], -length[row])):
-        if not passes or tokens([*passes[-1], row]) > budget:
-            passes.append([])
-        passes[-1].append(row)
-    return min(given, passes, key=lambda each: sum(map(tokens, each)))
+        if not by_group or tokens([*by_group[-1], row]) > budget:
+            by_group.append([])
+        by_group[-1].append(row)
+    return min(by_length, by_group, key=lambda batches: sum(map(tokens, batches)))
 
 
 def distinct_rows(ids: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:

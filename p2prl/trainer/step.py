@@ -1,7 +1,7 @@
 """One optimiser step: groups to a gradient, a gradient to the next weights.
 
-Invariants: the effective sample size and the share of unsolved groups scale the step's learning rate and nothing else;
-a gradient or a rho that is not finite skips the step, is reported, and leaves the weights as they were.
+rho is the effective sample size as a fraction of the batch. It and the share of unsolved groups scale the step's learning
+rate and nothing else. A gradient or a rho that is not finite skips the step, is reported, and leaves the weights unchanged.
 """
 
 import math
@@ -48,7 +48,7 @@ class Step:
 def compute_gradient(policy: Policy, rows: Rows, recipe: Recipe) -> PartialGradient:
     """Run the forward and backward passes of all micro-batches; the weights stay as they are.
 
-    Several processes share the passes. Each gets its shard of the gradient, and all else whole.
+    Several ranks share the micro-batches. Each gets its shard of the gradient, and all of the metrics.
     """
     objective = recipe_objective(recipe)
     budget = recipe.learner.micro_batch_tokens
@@ -81,29 +81,33 @@ def _with_gradient(
     shares_prompts = policy.shares_prompts
     policy.shares_prompts = shares_prompts and norms is None
     policy.zero_gradient()
-    left: list[Pass] = []
+    deferred: list[Pass] = []
     try:
-        for pieces, counts in policy.ranks.deal(batches):
+        for pieces, is_real in policy.ranks.distribute(batches):
             picked = torch.cat(pieces)
             batch = rows.batch.split(picked).to(policy.device)
             if norms is None:
                 tokens = token_logprobs(policy, rows, batch, picked)
-                with policy.ranks.agreeing():
+                with policy.ranks.sharing_errors():
                     loss = loss_of(replace(batch, entropy=tokens.entropy), tokens.logp)
-                (loss[0] * counts).backward()
+                (loss[0] * is_real).backward()
             else:
 
                 def run(chosen: Tensor, batch: Batch = batch, picked: Tensor = picked) -> TokenLogprobs:
                     return token_logprobs(policy, rows, batch.split(chosen), picked[chosen])
 
-                tokens, loss, own = scored_step(norms, run, batch, [len(piece) for piece in pieces], loss_of, counts)
-                left += chain(*policy.ranks.all_gather([(picked[chosen], back) for chosen, back in own]))
-            with policy.ranks.agreeing():
-                found = with_sums(PartialGradient(), batch, tokens, loss, objective)
-            partial_grad = merge([partial_grad, *policy.ranks.all_gather(found if counts else PartialGradient())])
-        for (picked, back), counts in policy.ranks.deal(left):
+                tokens, loss, own_deferred = scored_step(
+                    norms, run, batch, [len(piece) for piece in pieces], loss_of, is_real
+                )
+                deferred += chain(
+                    *policy.ranks.all_gather([(picked[chosen], grad_logp) for chosen, grad_logp in own_deferred])
+                )
+            with policy.ranks.sharing_errors():
+                batch_sums = with_sums(PartialGradient(), batch, tokens, loss, objective)
+            partial_grad = merge([partial_grad, *policy.ranks.all_gather(batch_sums if is_real else PartialGradient())])
+        for (picked, grad_logp), is_real in policy.ranks.distribute(deferred):
             logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp
-            logp.backward(back.to(policy.device) * counts)
+            logp.backward(grad_logp.to(policy.device) * is_real)
         return replace(partial_grad, gradient=policy.take_gradient())
     finally:
         policy.shares_prompts = shares_prompts
@@ -142,13 +146,13 @@ def _measure_equal(
     """Measure the groups whose rewards are all equal, and return the rows of the others, which have a gradient."""
     equal = rows.batch.group_spread == 0
     objective = recipe_objective(recipe)
-    passes = policy.micro_batches(rows.only(equal), recipe.learner.micro_batch_tokens)
-    for picked, counts in policy.ranks.deal(passes):
+    micro_batches = policy.micro_batches(rows.only(equal), recipe.learner.micro_batch_tokens)
+    for picked, is_real in policy.ranks.distribute(micro_batches):
         batch = rows.batch.split(picked).to(policy.device)
         tokens = token_logprobs(policy, rows, batch, picked)
-        with policy.ranks.agreeing():
-            found = with_sums(PartialGradient(), batch, tokens, loss_of(batch, tokens.logp), objective)
-        partial_grad = merge([partial_grad, *policy.ranks.all_gather(found if counts else PartialGradient())])
+        with policy.ranks.sharing_errors():
+            batch_sums = with_sums(PartialGradient(), batch, tokens, loss_of(batch, tokens.logp), objective)
+        partial_grad = merge([partial_grad, *policy.ranks.all_gather(batch_sums if is_real else PartialGradient())])
     return partial_grad, rows.only(~equal)
 
 
@@ -175,7 +179,7 @@ def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
     if learner.training == "full":  # sparsified adapters learn at the same rate, and lose their reward at a higher one
         rate *= sparsity_factor(partial_grad.share)
-    rate *= policy.optimiser.warm_share
+    rate *= policy.optimiser.warmup_factor
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
     skipped = _reason_to_skip(partial_grad, rho, norm)

@@ -1,7 +1,7 @@
-"""Factors on the length of an optimiser step. Pure functions.
+"""Factors on the size of an optimiser step. Pure functions.
 
-Adam divides by its memory of gradients, so steps stay as long as ever when gradients shrink near the goal, and a batch
-with an unusually large gradient makes an unusually long step. `unsolved_share` ends the one, `gradient_factor` the other.
+Adam normalises by recent gradients, which has two drawbacks. Steps don't shrink as the task gets solved, which
+`unsolved_share` corrects. An unusually large gradient makes an unusually large step, which `gradient_factor` prevents.
 `objectives.ess.lr_multiplier` has the factor for stale completions.
 """
 
@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 
 def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
-    """Return the share of prompts that are not solved, from each group's lowest reward and its prompt's chance.
+    """Return the share of unsolved prompts, from each group's lowest reward and its prompt's sampling probability.
 
-    A group weighs 1 / chance, so the share stays the same when solved prompts are sampled less.
+    Groups are weighted by inverse probability, so the share stays the same when solved prompts are sampled less.
     """
     total = sum(1 / chance for _, chance in lowest)
     return 1.0 - sum(1 / chance for reward, chance in lowest if reward >= solved_from) / total if total else 1.0

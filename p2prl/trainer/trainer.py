@@ -1,4 +1,4 @@
-"""Serves the daemon's requests with a policy: computes gradients, makes versions, follows those of others.
+"""Serves the daemon's requests with a policy: computes gradients, makes versions, and loads those of other learners.
 
 Invariant: a request that fails gets a reply with the reason, and the policy is what it was before, bit for bit.
 """
@@ -54,24 +54,24 @@ class Learner:
         threads: int = 1,
         pass_tokens: int = 0,
     ) -> None:
-        """`pass_tokens`: the most tokens of a pass, within the recipe's bound; 0: as many as make it faster."""
+        """`pass_tokens`: the most tokens in a micro-batch, within the recipe's bound; 0: as many as improve throughput."""
         self._recipe = recipe
         self._policy = policy
         self._folders = folders
         self._checkpoints = checkpoints
         self._threads = threads
         enough = long_enough_for(policy.module, policy.work_device.type, recipe_objective(recipe).needs_score_norms)
-        most = min(recipe.learner.micro_batch_tokens, pass_tokens or enough)
+        max_tokens = min(recipe.learner.micro_batch_tokens, pass_tokens or enough)
         self.ranks = policy.ranks
-        self.micro_batch_size = MicroBatchSize(checkpoints, policy.work_device.type, most)
-        self._repeated = -math.inf  # step of the last version at which the optimiser was the leader's
+        self.micro_batch_size = MicroBatchSize(checkpoints, policy.work_device.type, max_tokens)
+        self._replayed_step = -math.inf  # step of the last version at which the optimiser was the leader's
         self._has_followed = False
         self._clip_note_at = 0  # no note on clipping before this step
 
     def handle(self, request: protocol.Request) -> protocol.Reply:
         match request:
             case protocol.Follow(id, path, version, steps, copied) if steps or copied:
-                return protocol.Followed(id, version, tuple(self._repeat(steps, copied, Path(path), version)))
+                return protocol.Followed(id, version, tuple(self._replay(steps, copied, Path(path), version)))
             case protocol.Follow(id, path, version):
                 return protocol.Followed(id, version, tuple(self._follow(Path(path), version)))
             case protocol.Train(id, step):
@@ -91,16 +91,16 @@ class Learner:
 
     def _follow(self, path: Path, version: Version) -> list[str]:
         """Load a version and return notes for the log."""
-        held = self._policy.version
-        if held == version:
+        loaded = self._policy.version
+        if loaded == version:
             return []
         restored, notes = checkpoint.restore_newest(self._policy, self._checkpoints, version)
         if restored is not None:
             notes.append(f"{version}: optimiser taken from the checkpoint")
         else:
-            is_near = 0 <= version.step - self._repeated <= checkpoint.MAX_BEHIND
+            is_near = 0 <= version.step - self._replayed_step <= checkpoint.MAX_BEHIND
             self._policy.follow(path, version, keeps_optimiser=is_near)
-            self._policy.optimiser.skip_versions(held.step, version.step)
+            self._policy.optimiser.skip_versions(loaded.step, version.step)
             if not self._has_followed:  # after a restart an older checkpoint may still have useful moments
                 notes += self._restore_moments()
         # A node that rebuilds its newest weights passes older versions on the way to its checkpoints.
@@ -111,14 +111,14 @@ class Learner:
         older, notes = checkpoint.restore_moments(self._policy, self._checkpoints)
         return notes + ([f"{self._policy.version}: optimiser taken from the checkpoint of {older}"] if older else [])
 
-    def _repeat(self, steps: Sequence[StepInput], copied: Version | None, path: Path, version: Version) -> list[str]:
-        """Make the leader's steps, to have its optimiser. Where machines round differently, the published version wins."""
+    def _replay(self, steps: Sequence[StepInput], copied: Version | None, path: Path, version: Version) -> list[str]:
+        """Replay the leader's steps, to get its optimiser state. Where rounding differs, the published weights win."""
         policy = self._policy
         recipe = self._recipe
         notes = checkpoint.restore_newest(policy, self._checkpoints, copied)[1] if copied else []
         reached = policy.version.step
         try:
-            with policy.at_work():
+            with policy.on_compute_device():
                 for step in steps if steps and steps[0].parent == policy.version else ():
                     policy.version = step.parent
                     partial_grad = partials.merge_files(policy, step, recipe.learner, is_repeated=True)
@@ -130,23 +130,25 @@ class Learner:
         finally:
             policy.follow(path, version, keeps_optimiser=True)
             policy.optimiser.skip_versions(reached, version.step)
-        self._repeated = version.step
+        self._replayed_step = version.step
         self._has_followed = True
         return notes
 
     def _audit(self, number: int, step: StepInput, old: OldWeights) -> protocol.Audited:
         self._check_parent(step)
-        with self._policy.at_work():
-            found = self._in_memory(
+        with self._policy.on_compute_device():
+            evidence = self._retry_on_oom(
                 lambda recipe: check_sampling(self._policy, step, recipe, self._recipe.swarm_id, old)
             )
         versions = {version for group in step.groups for version in group.versions}
-        return protocol.Audited(number, found, tuple(each for each in versions if old.nearest(each).hash != each.hash))
+        return protocol.Audited(
+            number, evidence, tuple(used for used in versions if old.nearest(used).hash != used.hash)
+        )
 
     def _check_parent(self, step: StepInput) -> None:
-        held = self._policy.version
-        if step.parent != held:
-            raise LearnerError(f"the learner holds {held}, not the step's parent {step.parent}; follow that first")
+        loaded = self._policy.version
+        if step.parent != loaded:
+            raise LearnerError(f"the learner holds {loaded}, not the step's parent {step.parent}; follow that first")
 
     def _rows(self, step: StepInput) -> Rows:
         self._check_parent(step)
@@ -155,7 +157,7 @@ class Learner:
     def _compute(self, unit: StepInput, path: Path) -> None:
         """Write the partial gradient of a work unit."""
         rows = self._rows(unit)
-        with self._policy.at_work():
+        with self._policy.on_compute_device():
             partial_grad = self._whole_gradient(rows)
             sample = partials.weights_sample(self._policy, unit)
             if self.ranks.number == 0:
@@ -165,8 +167,8 @@ class Learner:
         """Compare another learner's partial gradient of a work unit with ours. Raises BadPartials."""
         rows = self._rows(unit)
         size = len(unit.groups)
-        with self._policy.at_work():
-            if partials.is_wide(self._recipe.learner):
+        with self._policy.on_compute_device():
+            if partials.is_float32(self._recipe.learner):
                 older = ()
                 partial_grad = self._whole_gradient(rows)
             else:
@@ -180,42 +182,46 @@ class Learner:
         )
 
     def _as_rounded(self, rows: Rows, theirs: Ratios) -> PartialGradient:
-        moved, mine = self._in_memory(lambda recipe: partials.as_rounded(self._policy, rows, theirs, recipe.learner))
-        return with_log_ratios(self._whole_gradient(moved), mine)
+        shifted, mine = self._retry_on_oom(
+            lambda recipe: partials.as_rounded(self._policy, rows, theirs, recipe.learner)
+        )
+        return with_log_ratios(self._whole_gradient(shifted), mine)
 
     def _probe(self, unit: StepInput, before: DeltaBase) -> Ratios:
         old = OldWeights(self._policy, [before])
         with contextlib.closing(old.visit([old.nearest(before.version)])) as visit:
             next(visit)
-            return self._in_memory(lambda recipe: partials.probe(self._policy, unit, recipe.learner))
+            return self._retry_on_oom(lambda recipe: partials.probe(self._policy, unit, recipe.learner))
 
     def _train(self, number: int, step: StepInput) -> protocol.Trained:
         policy = self._policy
-        marks = [time.perf_counter()]
+        timestamps = [time.perf_counter()]
         rows = self._rows(step)
         restored = [] if policy.optimiser.num_steps else self._restore_moments()  # a copy from the last leader
-        marks.append(time.perf_counter())
-        with policy.at_work():
-            partial_grad, done, stored = self._step(rows, step, marks)
+        timestamps.append(time.perf_counter())
+        with policy.on_compute_device():
+            partial_grad, result, stored = self._step(rows, step, timestamps)
         policy.version = Version(step.term, step.parent.step + 1, stored.hash)
-        marks.append(time.perf_counter())
-        stages = zip(("batch_s", "gradient_s", "optim_s", "publish_s"), itertools.pairwise(marks), strict=True)
+        timestamps.append(time.perf_counter())
+        stages = zip(("batch_s", "gradient_s", "optim_s", "publish_s"), itertools.pairwise(timestamps), strict=True)
         report = StepReport(
             version=policy.version,
             path=str(stored.path),
             contents=stored.contents,
-            rho_on=done.rho_on,
-            metrics=done.metrics | {name: until - since for name, (since, until) in stages} | stored.metrics,
+            rho_on=result.rho_on,
+            metrics=result.metrics | {name: until - since for name, (since, until) in stages} | stored.metrics,
             num_answers=partial_grad.num_completions,
             num_tokens=partial_grad.num_tokens,
-            wall_s=marks[-1] - marks[0],
+            wall_s=timestamps[-1] - timestamps[0],
             log_ratios=by_group(partial_grad, len(step.groups)),
-            fresh_ess=done.fresh_ess,
+            fresh_ess=result.fresh_ess,
         )
-        notes = (*restored, done.skipped, self._clip_note(done.metrics, policy.version.step), *stored.notes)
+        notes = (*restored, result.skipped, self._clip_note(result.metrics, policy.version.step), *stored.notes)
         return protocol.Trained(number, report, tuple(note for note in notes if note))
 
-    def _step(self, rows: Rows, step: StepInput, marks: list[float]) -> tuple[PartialGradient, Step, StoredVersion]:
+    def _step(
+        self, rows: Rows, step: StepInput, timestamps: list[float]
+    ) -> tuple[PartialGradient, Step, StoredVersion]:
         """Compute a gradient, publish what it leads to, then take the step.
 
         Return the partial gradient without its tensors.
@@ -223,55 +229,56 @@ class Learner:
         if step.parts:
             partial_grad = partials.merge_files(self._policy, step, self._recipe.learner)
         else:
-            partial_grad = self._in_memory(partial(compute_gradient, self._policy, rows))
+            partial_grad = self._retry_on_oom(partial(compute_gradient, self._policy, rows))
         measure = partial(measure_rho_on, self._policy, step)
-        known = (step.rho_on, step.fresh_ess) if step.rho_on else self._in_memory(measure)
-        rho_on, fresh_ess = self.ranks.of_first(known)  # GPUs may round differently, and all must make the same step
-        marks.append(time.perf_counter())
+        known = (step.rho_on, step.fresh_ess) if step.rho_on else self._retry_on_oom(measure)
+        rho_on, fresh_ess = self.ranks.from_rank_zero(
+            known
+        )  # GPUs may round differently, and all must make the same step
+        timestamps.append(time.perf_counter())
         trim_heap()  # of activations, before the files of two versions are mapped
         with self._policy.all_or_nothing():
-            done = apply_gradient(self._policy, partial_grad, self._recipe, rho_on)
-            marks.append(time.perf_counter())
+            result = apply_gradient(self._policy, partial_grad, self._recipe, rho_on)
+            timestamps.append(time.perf_counter())
             stored = self._store(step)
-        return replace(partial_grad, gradient=[]), replace(done, fresh_ess=fresh_ess), stored
+        return replace(partial_grad, gradient=[]), replace(result, fresh_ess=fresh_ess), stored
 
     def _store(self, step: StepInput) -> StoredVersion:
         """Write the version's files; of several processes the first does it, with values from all."""
         policy = self._policy
         stored = None
         if policy.ranks.count > 1:  # a failure before the first value would leave the others waiting
-            with policy.ranks.agreeing():
+            with policy.ranks.sharing_errors():
                 self._folders.states.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with policy.ranks.agreeing():
+        with policy.ranks.sharing_errors():
             if policy.ranks.number:
                 policy.write_weights(Path())
             else:
                 write = policy.write_weights
-                given = (self._folders, step.bases, step.anchor, self._threads)
+                arguments = (self._folders, step.bases, step.anchor, self._threads)
                 has_parent = not policy.adapters or policy.version.step > 0  # whose tensors are those of the version
-                if (
-                    has_parent and not policy.fixed and policy.device.type != "cpu"
-                ):  # the finder sees trained values alone
+                # The finder sees only trained tensors, so it can't be used with fixed ones.
+                if has_parent and not policy.fixed and policy.device.type != "cpu":
                     finder = ChangeFinder(policy.version.hash)
-                    stored = store_version(partial(write, look=finder.add), *given, finder.write)
+                    stored = store_version(partial(write, on_tensor=finder.add), *arguments, finder.write)
                 else:
-                    stored = store_version(write, *given)
-        stored = policy.ranks.of_first(stored)
+                    stored = store_version(write, *arguments)
+        stored = policy.ranks.from_rank_zero(stored)
         assert stored is not None
         return stored
 
     def _whole_gradient(self, rows: Rows) -> PartialGradient:
         """Return the partial gradient of some rows; of several processes only the first gets its tensors."""
-        partial_grad = self._in_memory(partial(compute_gradient, self._policy, rows))
+        partial_grad = self._retry_on_oom(partial(compute_gradient, self._policy, rows))
         shards = zip(partial_grad.gradient, self._policy.shapes.values(), strict=False)
         return replace(
-            partial_grad, gradient=[self.ranks.at_first(self.ranks.whole(own, shape)) for own, shape in shards]
+            partial_grad, gradient=[self.ranks.keep_on_rank_zero(self.ranks.whole(own, shape)) for own, shape in shards]
         )
 
-    def _in_memory(self, run: Callable[[Recipe], T]) -> T:
-        """Run passes with a recipe whose `micro_batch_tokens` fit into memory.
+    def _retry_on_oom(self, run: Callable[[Recipe], T]) -> T:
+        """Call `run` with a recipe whose `micro_batch_tokens` is halved until it fits into memory.
 
-        Several processes can't go on after a pass failed on one: they begin again, with the size that is remembered.
+        Several ranks can't continue after one ran out of memory: they restart, with the smaller size remembered.
         """
         # Each process probed this by itself: they load one after the other, so they could not compare then.
         if len(set(self.ranks.all_gather((self._policy.shares_prompts, self._policy.packs_sequences)))) > 1:
@@ -279,12 +286,12 @@ class Learner:
         while True:
             size = {"micro_batch_tokens": min(self.ranks.all_gather(self.micro_batch_size.tokens))}
             recipe = self._recipe.model_copy(update={"learner": self._recipe.learner.model_copy(update=size)})
-            with self.ranks.in_step():
+            with self.ranks.in_lockstep():
                 try:
                     return run(recipe)
                 except (RuntimeError, MemoryError) as error:
-                    is_full = is_out_of_memory(error) and not isinstance(error, torch.AcceleratorError)
-                    if not (is_full and self.micro_batch_size.halve()) or self.ranks.count > 1:
+                    is_oom = is_out_of_memory(error) and not isinstance(error, torch.AcceleratorError)
+                    if not (is_oom and self.micro_batch_size.halve()) or self.ranks.count > 1:
                         raise
                 finally:
                     self._policy.shards.release()

@@ -1,7 +1,8 @@
-"""Write the files of a new version: its state, and the deltas that lead to it.
+"""Write the files of a new version: its state (the full weights), and the deltas that lead to it.
 
-Invariants: the state has its name before any delta to it; a failure removes every new file, and a delta that is hardly
-smaller than the state is dropped; there is always at least one content, the parent's delta first, else the whole state.
+The state gets its final name before any delta to it. A failure removes every new file. A delta that is hardly smaller than
+the state is dropped. There is always at least one downloadable file (`Content`): first the delta from the parent, or else
+the state itself, as an anchor.
 """
 
 import time

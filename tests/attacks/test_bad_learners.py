@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.evaluation.cross_check import DOUBTFUL
+from p2prl.evaluation.cross_check import CONCLUSIVE_AFTER
 from p2prl.evaluation.evaluator import ScoreReport
 from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.groups.prompt_assignment import Numbers
@@ -166,7 +166,7 @@ def test_32_false_scores_of_another_learners_versions_make_their_publisher_doubt
         made = Head(bytes([step]) * 32, Version(1, step, bytes(32)), "honest")
         scores.measured(made, Measurement(0.6, 0.03, step))
         scores.published(Measurement(0.1, 1e9, step), thief)  # nor does a huge error excuse it
-    assert [doubted.head.learner for doubted in scores.doubtful] == [thief] * 3
+    assert [doubted.head.learner for doubted in scores.suspects] == [thief] * 3
 
 
 @besieged(learners=(0, 1, 2), scored=EvalSection(prompts=16, every=5), engines=tasting())
@@ -180,6 +180,6 @@ async def test_33_who_publishes_noise_and_hands_over_at_once_is_to_blame(siege: 
     await siege.claim(thief, 1)
     await siege.kill(thief)
     seen = [life.stores.evaluation.scores for life in siege.lives[:2]]  # one of them leads now, the other judges
-    await siege.until(lambda: any(len(scores.doubtful) >= DOUBTFUL for scores in seen), 120)
-    assert {scores.doubtful[0].head.learner for scores in seen if scores.doubtful} == {thief.context.me}
+    await siege.until(lambda: any(len(scores.suspects) >= CONCLUSIVE_AFTER for scores in seen), 120)
+    assert {scores.suspects[0].head.learner for scores in seen if scores.suspects} == {thief.context.me}
     assert all(siege.lives[-1].context.rosters.may_learn(life.context.me) for life in siege.lives[:2])

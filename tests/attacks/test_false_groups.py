@@ -210,7 +210,7 @@ def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
 
     monkeypatch.setattr(LearnerScript, "_evidence", evidence)
     if lie is not None:
-        monkeypatch.setattr(audits, "log_bet", lambda evidence: lie)
+        monkeypatch.setattr(audits, "log_likelihood_ratio", lambda evidence: lie)
 
     @besieged(num_nodes=6, is_dictated=True)
     async def attack(siege: Siege) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError
-from p2prl.leadership.state import STARVED_S
+from p2prl.leadership.state import STALLED_S
 from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import PIECES, PieceHead, PieceRequest
 from tests.attacks.siege import Siege, besieged, trains_on
@@ -35,7 +35,7 @@ async def test_13_a_learner_that_gives_nobody_its_versions_does_not_lead_for_lon
     await siege.claim(thief)
     honest = [life for life in siege.lives if life is not thief]
     head = max(life.stores.versions.head.step for life in honest)
-    await siege.until(lambda: all(life.stores.versions.head.step > head + 3 for life in honest), STARVED_S + 30)
+    await siege.until(lambda: all(life.stores.versions.head.step > head + 3 for life in honest), STALLED_S + 30)
     assert siege.are_on(evil, honest) == 0
 
 

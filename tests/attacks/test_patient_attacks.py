@@ -20,7 +20,7 @@ from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import header_of
 from p2prl.leadership.make_roster import make_roster
 from p2prl.leadership.state import EVERYBODY, OLD_LEASE_S
-from p2prl.learner.committee.leader import BARRED_AT, FORGIVEN, CommitteeMembers
+from p2prl.learner.committee.leader import BARRED_AT, REPEAT_WINDOW, CommitteeMembers
 from p2prl.records import Announcement, Completion, Group, Segment, Trajectory, Version
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
@@ -201,14 +201,14 @@ def test_53_weights_that_answer_the_public_held_out_prompts_alone_are_stopped(mo
     play(replace(FOUR, num_learners=3, learning=Learning(groups_per_step=4, eval_prompts=16, eval_every=2)), program)
 
 
-@pytest.mark.parametrize("patience", [10, FORGIVEN, 1000])
+@pytest.mark.parametrize("patience", [10, REPEAT_WINDOW, 1000])
 def test_54_a_member_that_lies_whenever_a_check_is_not_certain_is_barred_whatever_its_patience(patience: int) -> None:
     used = list[int]()
     for seed in range(100):
         source, seats, owed = random.Random(seed), CommitteeMembers(2), 2  # checks that it is honest for
         used.append(0)
         while not seats.barred:
-            is_checked = seats.is_to_check("member", False, source.random())
+            is_checked = seats.should_check("member", False, source.random())
             used[-1] += not owed and not is_checked
             if is_checked and not owed:
                 seats.sent_false_partial("member")
@@ -249,7 +249,7 @@ def test_55_recorded_leases_hide_no_old_swarm() -> None:
         newcomer = swarm.lives[2]
         for data in tape[:7]:  # gossipsub names the signer as the publisher, whoever passes a message on
             await asyncio.sleep(5)
-            newcomer.context.transport._hear(EVERYBODY, leader.peer_id, data)
+            newcomer.context.transport._on_message(EVERYBODY, leader.peer_id, data)
         assert newcomer.stores.leadership.leader == leader.peer_id
         assert "replay" in newcomer.context.log.notices["no_learner"].message
 

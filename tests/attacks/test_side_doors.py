@@ -47,8 +47,8 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
         cheat.stores.groups.made = lambda group: kept.append(group)
         await siege.until(lambda: kept and versions.age_of(kept[0].versions[0]) is not None, 60)
         first = replace(versions.base, term=term)
-        won = replace(admission._known, lottery=lambda *ticket: kept[0].prompt_index)  # as after enough tries
-        monkeypatch.setattr(admission, "_known", won)
+        won = replace(admission._lookups, lottery=lambda *ticket: kept[0].prompt_index)  # as after enough tries
+        monkeypatch.setattr(admission, "_lookups", won)
         signed = cheat.context.sign_record(begun_under(first, kept[0]))
         await admission.take(cheat.context.me, signed)
         await siege.until(lambda: judge.stores.groups.counts.refused_here.get(reason), 2)

@@ -27,7 +27,7 @@ import structlog
 import torch
 
 from p2prl.config import NodeConfig, RolloutSection
-from p2prl.groups.audits import LOG_LIMIT, log_bet
+from p2prl.groups.audits import LOG_LIMIT, log_likelihood_ratio
 from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.load import prepare
@@ -117,7 +117,7 @@ class Scorer:
     def _bets(self, groups: Sequence[Group], swarm: bytes) -> list[float]:
         with mock.patch.object(audits, "_score", self._remembered):
             found = audits.check_sampling(self.policy, step_of(groups, self.policy.version), self.recipe, swarm)
-        return [round(log_bet(evidence), 2) for evidence in found]
+        return [round(log_likelihood_ratio(evidence), 2) for evidence in found]
 
     def score(self, groups: Sequence[Group], compute: str) -> dict[str, list[float]]:
         """Return the bet against each group as it is, with other numbers, with typed answers and with a phrase."""

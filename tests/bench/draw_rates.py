@@ -20,7 +20,7 @@ from unittest import mock
 
 import msgspec
 
-from p2prl.groups.audits import LOG_LIMIT, log_bet
+from p2prl.groups.audits import LOG_LIMIT, log_likelihood_ratio
 from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.groups.prompt_assignment import NUMBER_BYTES, Numbers
 from p2prl.recipe import Recipe, find
@@ -85,7 +85,12 @@ def report(policy: Policy, recipe: Recipe, groups: dict[str, list[Group]], compu
         old = OldWeights(policy, () if is_gone else (first,))
         with phrase() if kind == "phrase" else nullcontext():
             found = check_sampling(policy, step_of(groups[engine], policy.version, age), recipe, swarm, old)
-        bets, test, lasted, begun = [log_bet(evidence) for evidence in found], LogprobCheck(), list[int](), 0
+        bets, test, lasted, begun = (
+            [log_likelihood_ratio(evidence) for evidence in found],
+            LogprobCheck(),
+            list[int](),
+            0,
+        )
         refused = sum(bet > (0 if is_gone else LOG_LIMIT) for bet in bets)
         for number, bet in enumerate(bets, 1):
             if not is_gone and test.is_implausible("maker", [bet]):

@@ -80,10 +80,12 @@ async def measure(nodes: Sequence[Libp2pTransport]) -> None:
 
 
 async def report(name: str, nodes: Sequence[Libp2pTransport], times: int, act: Callable[[], Awaitable[None]]) -> None:
-    before = np.array(moved_by([each._up().pid for each in nodes]))
+    before = np.array(moved_by([each._require_session().pid for each in nodes]))
     for _ in range(times):
         await act()
-    with_peers, in_all = (np.array(moved_by([each._up().pid for each in nodes])) - before).mean(axis=0) / times
+    with_peers, in_all = (np.array(moved_by([each._require_session().pid for each in nodes])) - before).mean(
+        axis=0
+    ) / times
     print(f"{name:44}{with_peers:12,.0f}{in_all:18,.0f}")
 
 

@@ -277,7 +277,7 @@ class _Search:
             charges = {
                 "quarantines": life.stores.peers.is_quarantined(place.peer),
                 "counts faults of": life.context.log.faults.of(place.peer),
-                "suspects the prompts of": life.loops.verdicts._counters.are_chosen(place.peer),
+                "suspects the prompts of": life.loops.verdicts._counters.is_cherry_picking(place.peer),
             }
             for charge in filter(charges.get, charges):
                 self._broke(

@@ -17,14 +17,14 @@ from p2prl.trainer.parallel.messages import GRADIENT, MAX_HEAD_BYTES, PartReques
 from p2prl.trainer.protocol import hash_of, max_partial_bytes
 from p2prl.versions.store import Versions
 
-KEPT_STEPS = 8  # whose partial gradients stay, so that a standby can catch up
-_folders = threading.Lock()
+KEPT_STEPS = 8  # steps whose partial gradients are kept, so that a standby can catch up
+_folders_lock = threading.Lock()
 
 
 def folder_for(root: Path, parent_id: Hash) -> Path:
     """Return the folder for the partial gradients of one step, and remove those of old steps."""
     folder = root / parent_id.hex()
-    with _folders:
+    with _folders_lock:
         if not folder.is_dir():
             for old in sorted(root.iterdir(), key=lambda path: path.stat().st_mtime_ns)[:-KEPT_STEPS]:
                 shutil.rmtree(old, ignore_errors=True)
@@ -33,7 +33,7 @@ def folder_for(root: Path, parent_id: Hash) -> Path:
 
 
 def reported_ratios(path: Path) -> tuple[tuple[float, ...], ...]:
-    """Return the log ratios that a partial gradient tells; () if it is malformed, which the learner finds when it merges."""
+    """Return the log ratios in a partial gradient's header; () if it is malformed, which the trainer detects later."""
     try:
         with path.open("rb") as file:
             return split_partial(memoryview(file.read(MAX_HEAD_BYTES)))[0].log_ratios
@@ -48,22 +48,22 @@ def serve_partial(context: NodeContext, body: bytes) -> AsyncIterator[bytes]:
 
 
 async def download(
-    context: NodeContext, versions: Versions, holders: Sequence[str], parent_id: Hash, name: Hash
+    context: NodeContext, versions: Versions, holders: Sequence[str], parent_id: Hash, part_hash: Hash
 ) -> Path:
     """Return a partial gradient's file, from this disk or from the first holder that sends it. Raises PeerError."""
-    path = await asyncio.to_thread(folder_for, context.home.parts, parent_id) / name.hex()
+    path = await asyncio.to_thread(folder_for, context.home.parts, parent_id) / part_hash.hex()
     if path.is_file():
         return path
     learner = context.recipe.learner
     (peer, *others) = holders
     max_bytes = max_partial_bytes(versions.max_bytes // 2, learner.part_share, learner.part_bits)
     try:
-        items = context.transport.stream(peer, GRADIENT, codec.encode(PartRequest(name)), max_bytes=max_bytes)
+        items = context.transport.stream(peer, GRADIENT, codec.encode(PartRequest(part_hash)), max_bytes=max_bytes)
         await receive(items, peer, path.name, path)
     except PeerError:
         if not others:
             raise
-        return await download(context, versions, others, parent_id, name)
+        return await download(context, versions, others, parent_id, part_hash)
     return path
 
 

@@ -1,8 +1,9 @@
 """Share one version's gradient among learners: the leader assigns work units, collects partial gradients and checks some.
 
-`CommitteeMembers` and `WorkScheduler` take the decisions. Partial gradients are files, and no file is read or written on
-the event loop. The leader downloads no more than a partial gradient can have, and chooses which partial gradients to
-compute again only when it has them.
+A work unit (`Lot` on the wire) is a subset of the step's groups, and a round is the work on one step. `CommitteeMembers`
+and `WorkScheduler` make the decisions. Partial gradients are files, and no file is read or written on the event loop.
+Downloads are limited to the largest valid size. The leader chooses which partial gradients to verify, by recomputing them,
+only after it has received them.
 """
 
 import asyncio
@@ -46,17 +47,17 @@ from p2prl.trainer.protocol import gradient_bytes
 from p2prl.versions.chain.credit import learner_rows, tag_of
 from p2prl.versions.store import Versions
 
-REVIEW_S = 300.0
-IDLE_S = 900.0  # of rounds without a partial gradient of a member
-STARVED = 0.25
-FED = 0.05  # time that the leader waited for groups, in steps
-FIRST_PARTIALS = 2
-PROBATION = 10  # partial gradients that are all checked: the roster's first; a stranger's, or after a false one
+REVIEW_S = 300.0  # between two reviews of the membership
+IDLE_S = 900.0  # a member drops in rank for each such span of rounds in which it delivered nothing
+LONG_WAIT = 0.25  # if the leader waits for groups longer than this fraction of a step, one more member samples
+SHORT_WAIT = 0.05  # if it waits no longer than this fraction, one more member trains
+FIRST_PARTIALS = 2  # the first partial gradients of a learner on the roster are all checked
+PROBATION = 10  # the same for any other peer, and after a failed check
 CHECKED_SHARE = 1 / 32  # of the other partial gradients
-FIRST_DOUBT = 2
-MAX_DOUBT = 5  # see `is_behind`
-STRUCK_SHARE = 1 / 4  # the same for a member with a strike
-FORGIVEN = 30  # checks, within which a second false partial gradient bars a member
+INITIAL_STALE_SCORE = 2  # see `is_behind`
+MAX_STALE_SCORE = 5
+STRUCK_SHARE = 1 / 4  # fraction checked of a member with a strike
+REPEAT_WINDOW = 30  # a second failure within this many checks bars a member
 BARRED_AT = 3  # strikes
 NOTICE = "false_gradients"
 
@@ -64,10 +65,10 @@ NOTICE = "false_gradients"
 class CommitteeMembers:
     """Chooses the members of the committee, which train instead of sampling, and which gradients to check. No I/O.
 
-    A member stays until the next review, since starting a trainer takes long. A peer that announces a high speed and
-    delivers nothing gives way to all others. One false partial gradient may be chance: another machine's rounding can put a
-    completion on the other side of a clip. But strikes never expire, so patience gains a liar nothing: it is checked more
-    often after the first, and barred at the third.
+    A member stays until the next review, since starting a trainer is slow. A peer that announces a high speed and delivers
+    nothing ranks below all others. A failed check is a strike. One may be chance: another machine's rounding can put a
+    completion on the other side of a clipping threshold. But strikes never expire, so cheating rarely does not pay: a
+    member is checked more often after the first, and barred at the third.
     """
 
     def __init__(self, max_members: int) -> None:
@@ -75,8 +76,8 @@ class CommitteeMembers:
         self.strikes: Counter[str] = Counter()
         self._max_members = self._num_learning = max_members
         self.num_partials: Counter[str] = Counter()
-        self._since_false: dict[str, int] = {}  # checks
-        self._doubts: Counter[str] = Counter()
+        self._checks_since_failure: dict[str, int] = {}
+        self._stale_scores: Counter[str] = Counter()
         self._idle_s: dict[str, float] = {}
         self._review_at: float | None = None
 
@@ -85,67 +86,69 @@ class CommitteeMembers:
         return {peer for peer, num in self.strikes.items() if num >= BARRED_AT}
 
     def fill(self, ranked: Sequence[str], incumbents: Collection[str], now: float) -> None:
-        """Choose the first of the peers, and between two reviews the `incumbents` of this leader or the last."""
+        """Fill the committee with the best-ranked peers. Between reviews, current members (`incumbents`) have priority."""
         if self._review_at is None:
             self._review_at = now + REVIEW_S
         elif now >= self._review_at:
             self._review_at = now + REVIEW_S
             incumbents = ()
-        able = [peer for peer in ranked if peer not in self.barred]
-        able.sort(key=lambda peer: (peer not in incumbents, self._idle_s.get(peer, 0.0) // IDLE_S))
-        self.members = tuple(able[: self._max_members])
+        eligible = [peer for peer in ranked if peer not in self.barred]
+        eligible.sort(key=lambda peer: (peer not in incumbents, self._idle_s.get(peer, 0.0) // IDLE_S))
+        self.members = tuple(eligible[: self._max_members])
 
     def gets_work(self, peer: str, stops_sampling: bool) -> bool:
         """Whether a peer is to learn now. `stops_sampling`: its engine would have to leave the GPU."""
         return peer not in self.barred and peer in self.members[: self._num_learning if stops_sampling else None]
 
-    def is_to_check(self, peer: str, is_stranger: bool, chance: float) -> bool:
+    def should_check(self, peer: str, is_stranger: bool, chance: float) -> bool:
         """Count a partial gradient that is here, and return whether to compute it again.
 
         `chance` is a random number from 0 to 1.
         """
         self.num_partials[peer] += 1
         is_new = self.num_partials[peer] <= (PROBATION if is_stranger else FIRST_PARTIALS)
-        is_doubted = self._doubts[peer] > 0 or self._since_false.get(peer, PROBATION) < PROBATION
-        is_due = is_new or is_doubted or chance < (STRUCK_SHARE if self.strikes[peer] else CHECKED_SHARE)
-        if is_due and peer in self._since_false:
-            self._since_false[peer] += 1
+        is_suspect = self._stale_scores[peer] > 0 or self._checks_since_failure.get(peer, PROBATION) < PROBATION
+        is_due = is_new or is_suspect or chance < (STRUCK_SHARE if self.strikes[peer] else CHECKED_SHARE)
+        if is_due and peer in self._checks_since_failure:
+            self._checks_since_failure[peer] += 1
         return is_due
 
     def is_behind(self, peer: str, looks_old: bool) -> bool:
-        """Note a partial gradient that passed its check, and return whether too many looked old to be chance.
+        """Record a passed check, and return whether the member evidently computes with the previous version's weights.
 
-        One that looks old raises a doubt. While there is one, all partial gradients are checked, and each adds 1 or takes 1
-        off.
+        `looks_old`: the partial gradient fits those weights better. The first such result sets the member's stale score to
+        INITIAL_STALE_SCORE. While it is positive, every partial gradient is checked and moves it up or down by 1.
         """
-        doubt = self._doubts[peer]
-        doubt = self._doubts[peer] = min(max(doubt + 1, FIRST_DOUBT), MAX_DOUBT) if looks_old else max(doubt - 1, 0)
-        return doubt == MAX_DOUBT
+        score = self._stale_scores[peer]
+        score = self._stale_scores[peer] = (
+            min(max(score + 1, INITIAL_STALE_SCORE), MAX_STALE_SCORE) if looks_old else max(score - 1, 0)
+        )
+        return score == MAX_STALE_SCORE
 
     def sent_false_partial(self, peer: str) -> None:
-        is_soon = self._since_false.get(peer, FORGIVEN) < FORGIVEN
+        is_soon = self._checks_since_failure.get(peer, REPEAT_WINDOW) < REPEAT_WINDOW
         self.strikes[peer] = BARRED_AT if is_soon else min(self.strikes[peer] + 1, BARRED_AT)
-        self._since_false[peer] = 0
+        self._checks_since_failure[peer] = 0
 
     def after_step(self, delivered: Collection[str], step_s: float, waited_s: float) -> None:
         """Let one more member sample if groups were missing, and one more learn if they were waiting."""
         for peer in self.members[: self._num_learning]:
             self._idle_s[peer] = 0.0 if peer in delivered else self._idle_s.get(peer, 0.0) + step_s
-        if waited_s > STARVED * step_s:
+        if waited_s > LONG_WAIT * step_s:
             self._num_learning = max(0, min(self._num_learning, len(self.members)) - 1)
-        elif waited_s <= FED * step_s:
+        elif waited_s <= SHORT_WAIT * step_s:
             self._num_learning = min(self._max_members, self._num_learning + 1)
 
 
 TICK_S = 0.2
 FILL_EVERY_S = 1.0
-SILENT_S = 4.0  # without a call of a member, until its work units go to others
-HELD_S = 1.0  # that a new leader waits to hear which work units the members have
+SILENT_S = 4.0  # a member that is silent for this long loses its work units
+HELD_S = 1.0  # how long a new leader waits for members to list their work units
 Check = Callable[[StepInput], Awaitable[protocol.Reply]]  # compute the work unit of a partial gradient again
 
 
 class GatheredPartial(msgspec.Struct, frozen=True):
-    """A partial gradient that counts, with its groups."""
+    """The accepted partial gradient of a work unit, with its groups."""
 
     receipt: PartReceipt
     group_ids: tuple[Hash, ...]
@@ -159,7 +162,7 @@ class Committee:
         peers: Peers,
         versions: Versions,
         leadership: Leadership,
-        helper: CommitteeMember,
+        member: CommitteeMember,
         suspicion: WorkerSuspicion,
     ) -> None:
         self.suspicion = suspicion
@@ -167,7 +170,7 @@ class Committee:
         self._peers = peers
         self._versions = versions
         self._leadership = leadership
-        self._helper = helper
+        self._member = member
         self._scheduler = WorkScheduler(context.me)
         self._membership = CommitteeMembers(context.recipe.learner.committee - 1)
         self._step: StepInput | None = None  # while its round is open
@@ -176,10 +179,9 @@ class Committee:
         self._roster = context.rosters.number  # under which the strikes were counted
         self._inherited: dict[GroupIds, str] = {}
         self._files: dict[GroupIds, Path] = {}  # of the partial gradients that count; their hashes are the names
-        self._heard: dict[str, float] = {}
-        self._random = random.Random(
-            context.identity.sign(b"p2prl parts 1\0" + peers.boot_id)
-        )  # no peer can foresee it
+        self._heard_at: dict[str, float] = {}
+        # Seeded with a signature, so that no peer can predict the checks.
+        self._random = random.Random(context.identity.sign(b"p2prl parts 1\0" + peers.boot_id))
         self._changed = asyncio.Event()
         self._pulls: list[asyncio.Task] = []
         for method, handler in ((WORK_UNIT, self._on_work_request), (PARTIAL, self._on_partial), (BUSY, self._on_busy)):
@@ -191,7 +193,7 @@ class Committee:
         """Keep the committee filled while this node leads."""
         leadership = self._leadership
         while True:
-            self._follow_strikes()
+            self._sync_strikes()
             if leadership.leads:
                 ranked = self._eligible()
                 self._membership.fill(ranked, {*filter(leadership.is_in_committee, ranked)}, self._context.now())
@@ -199,13 +201,13 @@ class Committee:
             await asyncio.sleep(FILL_EVERY_S)
 
     def strikes(self) -> tuple[str, ...]:
-        """Return `Manifest.strikes`, by which they outlive this leader in a swarm with a founder. Learners come first."""
+        """Return `Manifest.strikes`, which passes strikes on to later leaders if there is a founder. Learners come first."""
         rosters = self._context.rosters
         struck = sorted(self._membership.strikes.elements(), key=lambda peer: (not rosters.may_learn(peer), peer))
         return tuple(struck[:MAX_STRIKES]) if rosters.founder else ()
 
-    def _follow_strikes(self) -> None:
-        """Take over the strikes that the head names, until the founder signs a new roster, and tell the owner of a bar."""
+    def _sync_strikes(self) -> None:
+        """Adopt the strikes in the head's manifest, and show a notice of barred members. A new roster clears all strikes."""
         context = self._context
         if self._roster != context.rosters.number:
             self._roster = context.rosters.number
@@ -244,7 +246,7 @@ class Committee:
     async def inherit(self, batch: tuple[Hash, ...], waiting: Callable[[], Collection[Hash]]) -> tuple[Hash, ...]:
         """Return the batch; in a term's first step, with the work units that members have from the last leader.
 
-        Only peers that may lead are asked: a stranger could choose what is trained on.
+        Only peers that may lead are asked: otherwise an untrusted peer could choose what is trained on.
         """
         context = self._context
         leadership = self._leadership
@@ -252,21 +254,21 @@ class Committee:
             return batch
         self._term = leadership.term
         self._inherited = {}
-        self._follow_strikes()
+        self._sync_strikes()
         rows = learner_rows(self._versions.history())
         self._membership.num_partials |= Counter({peer: row.parts for peer, row in rows.items()})
         peers = [
             peer for peer in self._eligible() if leadership.is_in_committee(peer) and context.rosters.may_learn(peer)
         ]
-        held = [self._helper.held(self._versions.head_id), *await asyncio.gather(*map(self._held_by, peers))]
+        units_by_peer = [self._member.held(self._versions.head_id), *await asyncio.gather(*map(self._held_by, peers))]
         free = {*waiting()}
         taken = list[Hash]()
-        for peer, units in zip((context.me, *peers), held, strict=True):
+        for peer, units in zip((context.me, *peers), units_by_peer, strict=True):
             self._scheduler.expect(peer, rows.get(peer, LearnerRow()).tokens_per_s)
             for unit in units:
                 if 0 < len(unit) == len(free & {*unit}) <= context.recipe.learner.max_groups - len(taken):
                     self._inherited[unit] = peer
-                    self._heard[peer] = context.now()
+                    self._heard_at[peer] = context.now()
                     free = free - {*unit}
                     taken = [*taken, *unit]
         return tuple(dict.fromkeys((*taken, *batch)))[: max(len(batch), len(taken))]
@@ -280,7 +282,7 @@ class Committee:
             return ()
 
     async def gather(self, step: StepInput, compute: Compute, check: Check) -> tuple[GatheredPartial, ...]:
-        """Return the partial gradients of a step: of all groups but those of liars; () when the round came to nothing."""
+        """Return a step's partial gradients, without those of members that failed a check; () if the round was aborted."""
         sizes = dict(zip(step.group_ids, map(_num_tokens, step.groups), strict=True))
         self._scheduler.begin(sizes, self._inherited, self._context.now())
         self._step = step
@@ -301,7 +303,7 @@ class Committee:
             await self._gathered(unit_of(step, unit), work.done_by) for unit, work in self._scheduler.units.items()
         ]
         faults = {
-            n: await self._fault(step, partial_grad, check)
+            n: await self._verify(step, partial_grad, check)
             for n, partial_grad in enumerate(partial_grads)
             if partial_grad.receipt.checked
         }
@@ -316,7 +318,7 @@ class Committee:
                 return False
             if not (unit := self._next_unit(me)):
                 await self._wait()
-            elif path := await self._helper.gradient_file(self._parent_id, unit_of(step, unit), compute):
+            elif path := await self._member.gradient_file(self._parent_id, unit_of(step, unit), compute):
                 self._scheduler.offer(me, unit, self._context.now())
                 self._arrived(me, unit, path)
             else:
@@ -327,13 +329,13 @@ class Committee:
         path = self._files[unit.group_ids]
         size = len(unit.groups)
         is_stranger = not self._context.rosters.may_learn(peer)
-        is_suspect = self.suspicion.is_to_score(unit, await asyncio.to_thread(reported_ratios, path))
+        is_suspect = self.suspicion.must_recompute(unit, await asyncio.to_thread(reported_ratios, path))
         chance = 0.0 if is_suspect else self._random.random()
-        checked = peer != self._context.me and self._membership.is_to_check(peer, is_stranger, chance)
+        checked = peer != self._context.me and self._membership.should_check(peer, is_stranger, chance)
         receipt = PartReceipt(peer, bytes.fromhex(path.name), size, self._scheduler.speeds().get(peer, 0), checked)
         return GatheredPartial(receipt, unit.group_ids, PartFile(str(path), size))
 
-    async def _fault(self, step: StepInput, partial_grad: GatheredPartial, check: Check) -> str:
+    async def _verify(self, step: StepInput, partial_grad: GatheredPartial, check: Check) -> str:
         """Compute a partial gradient again, and return what is wrong with it."""
         match await check(unit := with_partials(step, [partial_grad])):
             case protocol.Checked(_, log_ratios, looks_old):
@@ -343,8 +345,8 @@ class Committee:
                     if self._membership.is_behind(partial_grad.receipt.member, looks_old)
                     else ""
                 )
-            case protocol.BadPartials(_, found):
-                return found[0]
+            case protocol.BadPartials(_, faults):
+                return faults[0]
             case protocol.Untrainable(_, message):  # an honest member would have found so too
                 return message
             case other:
@@ -352,12 +354,12 @@ class Committee:
 
     def refuse(self, partial_grads: Sequence[GatheredPartial], faults: dict[int, str]) -> tuple[GatheredPartial, ...]:
         """Blame the members whose partial gradients are at fault, and return the partial gradients of the others."""
-        liars = {partial_grads[number].receipt.member: why for number, why in faults.items()}
-        for peer, why in liars.items():
+        faulty = {partial_grads[number].receipt.member: why for number, why in faults.items()}
+        for peer, why in faulty.items():
             if peer != self._context.me:
                 self._membership.sent_false_partial(peer)
                 self._context.log.blame(BadRecord(f"sent a partial gradient that can't be used: {why}", peer=peer))
-        return tuple(partial_grad for partial_grad in partial_grads if partial_grad.receipt.member not in liars)
+        return tuple(partial_grad for partial_grad in partial_grads if partial_grad.receipt.member not in faulty)
 
     def published(self, partial_grads: Sequence[PartReceipt], step_s: float, waited_s: float) -> None:
         """Note a new version, and send the waiting members to fetch it."""
@@ -375,9 +377,9 @@ class Committee:
                 await self._changed.wait()
 
     def _next_unit(self, peer: str) -> GroupIds:
-        now = self._heard[peer] = self._context.now()
+        now = self._heard_at[peer] = self._context.now()
         for other in sorted(self._scheduler.busy()):
-            if now - self._heard.get(other, -math.inf) > SILENT_S + self._leadership.lag_s:
+            if now - self._heard_at.get(other, -math.inf) > SILENT_S + self._leadership.lag_s:
                 self._scheduler.drop(other)
         return self._scheduler.ask(peer, now)
 
@@ -390,8 +392,8 @@ class Committee:
 
     async def _on_busy(self, peer: str, body: bytes = b"") -> bytes:
         self._peers.heard(peer)
-        if peer in self._heard:
-            self._heard[peer] = self._context.now()
+        if peer in self._heard_at:
+            self._heard_at[peer] = self._context.now()
         return b""
 
     async def _on_work_request(self, peer: str, body: bytes) -> bytes:
@@ -407,7 +409,7 @@ class Committee:
         ):
             step = self._step if request.parent_id == self._parent_id else None
             if step and self._membership.gets_work(peer, request.stops_drawing) and (unit := self._next_unit(peer)):
-                return codec.encode(Lot(_number(unit), unit, unit_of(step, unit).ages, step.reward_range))
+                return codec.encode(Lot(_unit_number(unit), unit, unit_of(step, unit).ages, step.reward_range))
             if self._context.now() >= ends_at:
                 break
             await self._wait()
@@ -418,7 +420,7 @@ class Committee:
         await self._on_busy(peer)
         if self._step is None or offer.parent_id != self._parent_id or peer not in self._scheduler.busy():
             return b""  # too late
-        unit = next((unit for unit in self._scheduler.units if _number(unit) == offer.number), ())
+        unit = next((unit for unit in self._scheduler.units if _unit_number(unit) == offer.number), ())
         if not offer.num_bytes:
             self._scheduler.drop(peer)
         elif self._scheduler.offer(peer, unit, self._context.now()):
@@ -426,9 +428,9 @@ class Committee:
             self._pulls.append(asyncio.create_task(pull, name=f"pull a partial gradient from {peer}"))
         return b""
 
-    async def _pull(self, peer: str, unit: GroupIds, name: Hash) -> None:
+    async def _pull(self, peer: str, unit: GroupIds, part_hash: Hash) -> None:
         try:
-            self._arrived(peer, unit, await download(self._context, self._versions, [peer], self._parent_id, name))
+            self._arrived(peer, unit, await download(self._context, self._versions, [peer], self._parent_id, part_hash))
         except PeerError as error:
             self._context.log.blame(error, peer)
             self._scheduler.drop(peer)
@@ -444,20 +446,20 @@ def with_partials(step: StepInput, partial_grads: Sequence[GatheredPartial]) -> 
 
 def unit_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
     """Return a step with some of its groups."""
-    places = {group_id: place for place, group_id in enumerate(step.group_ids)}
-    picked = [places[group_id] for group_id in group_ids]
+    positions = {group_id: position for position, group_id in enumerate(step.group_ids)}
+    picked = [positions[group_id] for group_id in group_ids]
     return msgspec.structs.replace(
         step,
-        groups=tuple(step.groups[place] for place in picked),
+        groups=tuple(step.groups[position] for position in picked),
         group_ids=tuple(group_ids),
-        ages=tuple(step.ages[place] for place in picked),
+        ages=tuple(step.ages[position] for position in picked),
     )
 
 
-def _number(unit: GroupIds) -> int:
+def _unit_number(unit: GroupIds) -> int:
     """Return the number of a work unit, which is the same under every leader."""
     return int.from_bytes(codec.content_hash(b"".join(unit))[:6])
 
 
 def _num_tokens(group: Group) -> int:
-    return sum(len(group.prompt_ids) + len(each.completion.token_ids) for each in group.trajectories)
+    return sum(len(group.prompt_ids) + len(trajectory.completion.token_ids) for trajectory in group.trajectories)

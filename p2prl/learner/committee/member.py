@@ -1,6 +1,7 @@
 """Compute work units for the leader, as a member of its committee, and offer the partial gradients.
 
-A partial gradient belongs to a version, not to a leader. A work unit is computed once, however many leaders give it.
+A work unit (`Lot` on the wire) is a subset of a step's groups. Its partial gradient belongs to a version and not to a
+leader, so it is computed once, however many leaders assign it.
 """
 
 import asyncio
@@ -26,30 +27,29 @@ from p2prl.trainer.protocol import hash_of
 BUSY_S = 1.0  # between two heartbeats
 GROUPS_AT_ONCE = 64
 Totals = tuple[float, ...]  # the rewards of a work unit, which another leader may have scored otherwise
-Compute = Callable[
-    [StepInput, Path], Awaitable[bool]
-]  # write the partial gradient of a work unit; False where its groups can't be used
+# Writes the partial gradient of a work unit; returns False if its groups can't be used.
+Compute = Callable[[StepInput, Path], Awaitable[bool]]
 
 
 class CommitteeMember:
     def __init__(
-        self, context: NodeContext, leadership: Leadership, groups: Groups, exchange: GroupExchange, turns: GpuLock
+        self, context: NodeContext, leadership: Leadership, groups: Groups, exchange: GroupExchange, gpu_lock: GpuLock
     ) -> None:
         self._context = context
         self._leadership = leadership
         self._groups = groups
         self._exchange = exchange
-        self._gpu_lock = turns
+        self._gpu_lock = gpu_lock
         self._parent_id = b""
         self._files: dict[tuple[Lot, Totals], Path | None] = {}  # on that version; None until the work unit is computed
-        self._telling: asyncio.Task[bytes] | None = None
+        self._late_call: asyncio.Task[bytes] | None = None
         context.transport.serve(wire.HELD, self._on_held)
 
     async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
         """Ask the leader for a work unit, compute it, and offer the partial gradient. Return whether there was one."""
         reply = await self._call(wire.WORK_UNIT, LotRequest(parent_id, self._gpu_lock.shared), wire.WAIT_S + 3)
         leader = self._leadership.leader
-        signs = asyncio.create_task(self._say_busy(), name="heartbeats")
+        heartbeats = asyncio.create_task(self._send_heartbeats(), name="heartbeats")
         try:
             if reply and (unit := codec.decode(reply, Lot)).group_ids:
                 await self._deliver(unit, parent_id, parent, compute)
@@ -57,14 +57,14 @@ class CommitteeMember:
         except PeerError as error:
             self._context.log.blame(error, leader)
         finally:
-            await end_tasks([signs])
+            await end_tasks([heartbeats])
         return False
 
-    def say_late(self, parent_id: Hash) -> None:
+    def report_late(self, parent_id: Hash) -> None:
         """Tell the leader that our trainer is ready but behind, without waiting: it may then keep work for us."""
-        if self._telling is None or self._telling.done():
+        if self._late_call is None or self._late_call.done():
             call = self._call(wire.WORK_UNIT, LotRequest(parent_id, self._gpu_lock.shared))
-            self._telling = asyncio.create_task(call, name="tell the leader that we are late")
+            self._late_call = asyncio.create_task(call, name="tell the leader that we are late")
 
     async def _deliver(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
         groups = await self.fetch(self._leadership.leader, unit.group_ids)
@@ -78,13 +78,13 @@ class CommitteeMember:
         file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)
         await self._call(wire.PARTIAL, PartOffer(parent_id, unit.number, *file))
 
-    async def _say_busy(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while True:
             await asyncio.sleep(BUSY_S)
             await self._call(wire.BUSY, None)
 
     async def _call(self, method: str, record: object, timeout_s: float = 2.0) -> bytes:
-        """Return the reply of the peer that leads by now; b"" without one."""
+        """Call the current leader and return its reply; b"" if there is none."""
         context = self._context
         leader = self._leadership.leader
         try:
@@ -109,7 +109,7 @@ class CommitteeMember:
         return path
 
     def held(self, parent_id: Hash) -> tuple[GroupIds, ...]:
-        """Return the work units on this version that are computed here, or were."""
+        """Return the work units that this node has computed, or is computing, on this version."""
         return (
             tuple(unit.group_ids for unit, _ in self._files)[: wire.MAX_HELD_UNITS]
             if parent_id == self._parent_id
@@ -122,18 +122,18 @@ class CommitteeMember:
 
     async def fetch(self, leader: str, group_ids: tuple[Hash, ...]) -> tuple[Group, ...]:
         """Return groups from this node's disk or from the leader."""
-        found = {name: data for name in group_ids if (data := self._groups.body(name)) is not None}
-        lacking = [name for name in group_ids if name not in found]
-        for begin in range(0, len(lacking), GROUPS_AT_ONCE):
-            async for data in self._exchange.bodies(leader, tuple(lacking[begin : begin + GROUPS_AT_ONCE])):
-                found[codec.signed_id(data)] = data
-        if found.keys() != {*group_ids}:
+        bodies = {group_id: data for group_id in group_ids if (data := self._groups.body(group_id)) is not None}
+        missing = [group_id for group_id in group_ids if group_id not in bodies]
+        for begin in range(0, len(missing), GROUPS_AT_ONCE):
+            async for data in self._exchange.bodies(leader, tuple(missing[begin : begin + GROUPS_AT_ONCE])):
+                bodies[codec.signed_id(data)] = data
+        if bodies.keys() != {*group_ids}:
             raise Unreachable("did not send the groups of a step", peer=leader)
         signed = (
-            codec.verify_record(found[name], Group, self._context.swarm, owner=lambda one: one.maker)
-            for name in group_ids
+            codec.verify_record(bodies[group_id], Group, self._context.swarm, owner=lambda group: group.maker)
+            for group_id in group_ids
         )
-        groups = tuple(each.record for each in signed)
+        groups = tuple(verified.record for verified in signed)
         return await self._with_rewards(leader, group_ids, groups) if self._context.recipe.has_reward_code else groups
 
     async def _with_rewards(self, leader: str, group_ids: GroupIds, groups: tuple[Group, ...]) -> tuple[Group, ...]:
@@ -142,5 +142,6 @@ class CommitteeMember:
         if records.keys() != {*group_ids}:
             raise Unreachable("did not send the rewards of a step", peer=leader)
         return tuple(
-            self._groups.rewarded(name, group, records[name]) for name, group in zip(group_ids, groups, strict=True)
+            self._groups.rewarded(group_id, group, records[group_id])
+            for group_id, group in zip(group_ids, groups, strict=True)
         )

@@ -18,7 +18,7 @@ from p2prl.network.transport import JoinReport
 PROBE_S = 1.0
 DIAL_S = 8.0
 PING_S = 4.0
-TABLES_S = 5.0
+TABLES_S = 5.0  # to fill the DHT's routing table
 
 
 async def join(session: Session, texts: Sequence[str]) -> list[JoinReport]:

@@ -44,15 +44,15 @@ class Directory:
     async def get(self, key: str) -> dict[str, bytes]:
         try:
             getting = self._session().node.get(f"{self._prefix}/{key}", latest=True, beam_size=NEAREST)
-            found = await asyncio.wait_for(getting, TIMEOUT_S)
+            result = await asyncio.wait_for(getting, TIMEOUT_S)
         except (*NETWORK_ERRORS, Unreachable):
             return {}
-        if found is None or not isinstance(found.value, dict):
+        if result is None or not isinstance(result.value, dict):
             return {}
         now = time.time()
         return {
             base58.b58encode(subkey).decode(): item.value
-            for subkey, item in found.value.items()
+            for subkey, item in result.value.items()
             if isinstance(subkey, bytes) and isinstance(item.value, bytes) and item.expiration_time > now
         }
 

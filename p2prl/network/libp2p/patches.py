@@ -28,10 +28,10 @@ _MARK = "p2prl_patched"
 
 def install() -> None:
     """Patch hivemind's classes, once. Raises PreflightFailed for any other release of hivemind."""
-    found = version("hivemind")
-    if found != HIVEMIND:
+    installed = version("hivemind")
+    if installed != HIVEMIND:
         raise PreflightFailed(
-            f"hivemind {found} is installed, {HIVEMIND} is needed. Run: pip install hivemind=={HIVEMIND}"
+            f"hivemind {installed} is installed, {HIVEMIND} is needed. Run: pip install hivemind=={HIVEMIND}"
         )
     if not hasattr(TimedStorage, _MARK):
         setattr(TimedStorage, _MARK, True)
@@ -43,10 +43,10 @@ def _patch_storage() -> None:
     original = TimedStorage.store
 
     def store(self: TimedStorage, key: object, value: object, expiration_time: float) -> bool:
-        held = self.data.get(key)
-        if held is not None and held.expiration_time >= expiration_time:
+        stored = self.data.get(key)
+        if stored is not None and stored.expiration_time >= expiration_time:
             return False
-        if held is None and isinstance(self, DictionaryDHTValue) and len(self.data) >= MAX_SUBKEYS:
+        if stored is None and isinstance(self, DictionaryDHTValue) and len(self.data) >= MAX_SUBKEYS:
             return False
         return original(self, key, value, expiration_time)
 

@@ -22,9 +22,8 @@ from p2prl.network.wire import check_size
 
 TIMEOUT_S = 5.0
 RETRY_S = 0.2
-SHORT = frozenset(
-    {"news", "signed_chain"}
-)  # topics that all nodes hear: p2pd moves a topic's name 45 times for each message
+# Topics that all nodes subscribe to get a short prefix: p2pd transfers a topic's name 45 times for each message.
+SHORT = frozenset({"news", "signed_chain"})
 _log = logging.getLogger(__name__)
 
 
@@ -69,19 +68,19 @@ class Topics:
 
     def _start_reader(self, session: Session, topic: str) -> asyncio.Event:
         """Read a topic that has no reader yet. The event is set when the subscription is active."""
-        standing = asyncio.Event()
+        subscribed = asyncio.Event()
         if topic not in self._readers:
-            self._readers[topic] = asyncio.create_task(self._read(session, topic, standing))
-        return standing
+            self._readers[topic] = asyncio.create_task(self._read(session, topic, subscribed))
+        return subscribed
 
-    async def _read(self, session: Session, topic: str, standing: asyncio.Event) -> None:
+    async def _read(self, session: Session, topic: str, subscribed: asyncio.Event) -> None:
         """Read until cancelled. `attach` starts new readers after a restart of p2pd."""
         request = p2pd_pb2.PSRequest(type=p2pd_pb2.PSRequest.SUBSCRIBE, topic=self._name(topic))
         while True:
             try:
                 reader, writer = await asyncio.wait_for(_request(session, request), TIMEOUT_S)
                 with contextlib.closing(writer):
-                    standing.set()
+                    subscribed.set()
                     while True:
                         message = p2pd_pb2.PSMessage()
                         await read_pbmsg_safe(reader, message)

@@ -1,6 +1,6 @@
-"""Circuit relays (libp2p's circuit v2), by which two nodes behind routers reach each other.
+"""Circuit relays (libp2p's circuit v2), by which two nodes behind NAT reach each other.
 
-p2pd has both sides of the protocol, and two faults that this module works around.
+p2pd, the libp2p daemon, has both sides of the protocol, and two bugs that this module works around.
 
 * It starts two relay services: one with the limits that we give it, and one with go-libp2p's defaults of 128 KiB and 2
   minutes a connection. The one that registers last answers. On a node that is declared public that is a race, so
@@ -29,7 +29,7 @@ FLAGS = (  # of p2pd's relay service. By default a hidden leader could have 16 c
     "-relayMaxReservations=512",
     f"-relayBufferSize={256 * 2**10}",
 )
-ENOUGH_BYTES = 2**30  # of a relayed connection
+ENOUGH_BYTES = 2**30  # the least data limit at which a relayed connection can carry weights
 NUM_RELAYS = 3
 MAX_TRIED = 8  # peers that are asked for a reservation, or for a circuit
 ASK_S = 5.0
@@ -78,7 +78,7 @@ async def own_limit(p2p: P2P, probe: P2P) -> float:
     """Return the limit of our own relay, as a second p2pd on this machine is told it; 0 where that fails."""
     try:
         async with asyncio.timeout(ASK_S):
-            routes = [addresses.route_of(str(each)) for each in await probe.get_visible_maddrs()]
+            routes = [addresses.route_of(str(maddr)) for maddr in await probe.get_visible_maddrs()]
             await p2p._client.connect(probe.peer_id, routes)
     except _ERRORS as error:
         _log.debug("can't ask our own relay for its limit: %r", error)
@@ -151,15 +151,15 @@ class Relays:
 
 def _fields(message: bytes) -> dict[int, int | bytes]:
     """Decode a protobuf message of numbers and byte strings. Raises ValueError."""
-    found: dict[int, int | bytes] = {}
+    fields: dict[int, int | bytes] = {}
     data = iter(message)
     for first in data:
         number, kind = divmod(_varint(itertools.chain([first], data)), 8)
         if kind not in (0, 2):
             raise ValueError("a field of an unknown kind")
         value = _varint(data)
-        found[number] = value if kind == 0 else bytes(itertools.islice(data, min(value, len(message))))
-    return found
+        fields[number] = value if kind == 0 else bytes(itertools.islice(data, min(value, len(message))))
+    return fields
 
 
 def _varint(data: Iterator[int]) -> int:

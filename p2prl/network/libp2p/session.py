@@ -1,4 +1,4 @@
-"""One run of p2pd with its DHT node: the `Session` that calls, streams, topics and the directory use.
+"""One run of p2pd (the libp2p daemon) with its DHT node: the `Session` that calls, streams, topics and the directory use.
 
 A closed session leaves no process and no socket behind, even when its launch was cancelled.
 """
@@ -41,7 +41,9 @@ NETWORK_ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError)
 LAUNCH_TIMEOUT_S = 60.0
 MAX_CACHED_RECORDS = 2000
 MAX_STORED_KEYS = 20_000
-USUAL_STARTS = 3  # on some machines nearly all have the wrong relay; with one thread, about half have
+# Launches before p2pd is limited to one thread. On some machines the wrong relay service wins nearly every start (see
+# `relay`); with one thread, about half.
+USUAL_STARTS = 3
 MAX_STARTS = 32
 _EXIT_S = 1.0
 _log = logging.getLogger(__name__)
@@ -107,7 +109,7 @@ class Session:
             response = p2pd_pb2.Response()
             await read_pbmsg_safe(reader, response)
             raise_if_failed(response)
-        except BaseException:  # goes on, a cancellation too: the connection must not leak
+        except BaseException:  # including cancellation: the connection must not leak
             writer.close()
             raise
         return reader, writer
@@ -129,12 +131,12 @@ async def launch(settings: Settings) -> Session:
     _check_identity(settings)
     if not settings.hidden:
         _check_port(settings)
-    begun: list[P2P] = []
+    started: list[P2P] = []
     try:
-        p2p = await _start_relaying(settings, begun)
+        p2p = await _start_relaying(settings, started)
         return Session(p2p, await _start_dht(p2p, settings), await visible(p2p, settings))
     except BaseException as error:  # a cancellation too: no process may stay
-        for p2p in begun:
+        for p2p in started:
             await asyncio.shield(_end(p2p))
         if isinstance(error, (*NETWORK_ERRORS, ValueError)):
             raise PreflightFailed(
@@ -143,11 +145,11 @@ async def launch(settings: Settings) -> Session:
         raise
 
 
-async def _start_relaying(settings: Settings, begun: list[P2P]) -> P2P:
-    """Start p2pd; on a public node, until its relay has our limits (see `relay`). `begun` has the processes that run."""
+async def _start_relaying(settings: Settings, started: list[P2P]) -> P2P:
+    """Start p2pd; on a public node, until its relay has our limits (see `relay`). `started` has the processes that run."""
     if not (settings.relay and settings.reachability == "public"):
-        return await _start(settings, begun)
-    probe = await _daemon_class({}, (), begun).create(
+        return await _start(settings, started)
+    probe = await _daemon_class({}, (), started).create(
         host_maddrs=[f"/{'ip6/::1' if ':' in settings.host else 'ip4/127.0.0.1'}/tcp/0"],
         dht_mode="client",
         nat_port_map=False,
@@ -155,24 +157,24 @@ async def _start_relaying(settings: Settings, begun: list[P2P]) -> P2P:
         use_relay=False,
         startup_timeout=LAUNCH_TIMEOUT_S,
     )
-    p2p = await _start(settings, begun)
+    p2p = await _start(settings, started)
     for num_starts in range(1, MAX_STARTS):
         if not 0 < await relay.own_limit(p2p, probe) < relay.ENOUGH_BYTES:
             break
-        await _end(begun[-1])
-        begun.pop()
-        p2p = await _start(settings, begun, has_one_thread=num_starts >= USUAL_STARTS)
+        await _end(started[-1])
+        started.pop()
+        p2p = await _start(settings, started, has_one_thread=num_starts >= USUAL_STARTS)
     else:
         _log.warning("this node's relay may carry too little for weights; start the node again")
     await _end(probe)
-    begun.remove(probe)
+    started.remove(probe)
     return p2p
 
 
-async def _start(settings: Settings, begun: list[P2P], has_one_thread: bool = False) -> P2P:
-    before = ("/usr/bin/env", "GOMAXPROCS=1") if has_one_thread else ()
+async def _start(settings: Settings, started: list[P2P], has_one_thread: bool = False) -> P2P:
+    command_prefix = ("/usr/bin/env", "GOMAXPROCS=1") if has_one_thread else ()
     flags = ("-pubsub=1", "-pubsubSignStrict=1", *relay.FLAGS)
-    return await _daemon_class({str(settings.identity_file): confine.READ}, flags, begun, before).create(
+    return await _daemon_class({str(settings.identity_file): confine.READ}, flags, started, command_prefix).create(
         host_maddrs=[settings.listen],
         announce_maddrs=[settings.address.rsplit("/p2p/", 1)[0]] if settings.address else None,
         force_reachability=settings.reachability,
@@ -187,7 +189,7 @@ async def _start(settings: Settings, begun: list[P2P], has_one_thread: bool = Fa
 
 
 def _daemon_class(
-    files: Mapping[str, int], flags: Sequence[str], begun: list[P2P], before: Sequence[str] = ()
+    files: Mapping[str, int], flags: Sequence[str], started: list[P2P], command_prefix: Sequence[str] = ()
 ) -> type[P2P]:
     """Return a class for one confined p2pd that may use `files`. hivemind's own stays as it is for others in this process."""
     folder = OwnedFolder()
@@ -200,11 +202,11 @@ def _daemon_class(
         def __init__(self) -> None:
             super().__init__()
             self._daemon_listen_maddr = self._client_listen_maddr = {"unix": None}  # until `create` sets them
-            begun.append(self)
+            started.append(self)
 
         @staticmethod
         def _make_process_args(*args: object, **kwargs: object) -> list[str]:
-            return [*before, *confine.launcher([*P2P._make_process_args(*args, **kwargs), *flags], rights)]
+            return [*command_prefix, *confine.launcher([*P2P._make_process_args(*args, **kwargs), *flags], rights)]
 
     return Daemon
 
@@ -243,14 +245,14 @@ async def visible(p2p: P2P, settings: Settings, *, latest: bool = False) -> tupl
     """Return the addresses to announce: the user's, or else those that p2pd sees, with loopback only if alone."""
     if settings.address:
         return (settings.address,)
-    found: list[str] = []
+    valid: list[str] = []
     for maddr in await p2p.get_visible_maddrs(latest=latest):
         with contextlib.suppress(ConfigError):
-            found.append(addresses.check(str(maddr)))
+            valid.append(addresses.check(str(maddr)))
     if settings.hidden:
-        return tuple(address for address in found if "/p2p-circuit" in address)
-    public = [address for address in found if not addresses.is_loopback(address)]
-    return tuple(found if settings.loopback or not public else public)
+        return tuple(address for address in valid if "/p2p-circuit" in address)
+    public = [address for address in valid if not addresses.is_loopback(address)]
+    return tuple(valid if settings.loopback or not public else public)
 
 
 def peer_bytes(peer: str) -> PeerID:
@@ -263,10 +265,10 @@ def peer_bytes(peer: str) -> PeerID:
 def _check_identity(settings: Settings) -> None:
     """Check that the key file is this node's. hivemind would write a new key if it were missing."""
     try:
-        found = Identity.load(settings.identity_file)
+        stored = Identity.load(settings.identity_file)
     except ConfigError as error:
         raise PreflightFailed(str(error)) from None
-    if found.peer_id != settings.identity.peer_id:
+    if stored.peer_id != settings.identity.peer_id:
         raise PreflightFailed(f"{settings.identity_file} holds another key than this node's. Restore the right file")
 
 

@@ -25,9 +25,9 @@ from p2prl.network.transport import JoinReport, StateHandler
 from p2prl.runtime.identity import Identity
 
 MAX_KEPT_ADDRESSES = 32
-ROUTES_AT_ONCE = 16  # p2pd has up to 512 connections, and to read an address takes long
+ROUTES_AT_ONCE = 16  # addresses parsed between two yields: p2pd has up to 512 connections, and parsing is slow
 LIST_PEERS_S = 5.0
-ROUTES_EVERY = 60  # refreshes of this node's addresses: 75 kB are exchanged each time
+ROUTES_EVERY = 60  # address refreshes for each refresh of the DHT's routing table, which exchanges 75 kB
 
 
 class Libp2pTransport:
@@ -55,7 +55,7 @@ class Libp2pTransport:
         self._announced: tuple[str, ...] = ()
         self._stored: DHTLocalStorage | None = None
         self._routes: dict[str, str] = {}  # addresses of directly connected peers
-        self._good: dict[str, str] = {}  # addresses that answered, by peer; the last one is the newest
+        self._known_addresses: dict[str, str] = {}  # addresses that answered, by peer; the last one is the newest
         self._num_refreshed = 0
         self._state_handlers: list[StateHandler] = []
         self._tasks: list[asyncio.Task] = []
@@ -65,10 +65,10 @@ class Libp2pTransport:
         def on_fault(peer: str, error: PeerError) -> None:
             self._on_fault(peer, error)
 
-        self._calls = Calls(prefix, self._up, on_fault)
-        self._streams = Streams(prefix, self._up, on_fault)
-        self._topics = Topics(prefix, self._up, on_fault)
-        self._directory = Directory(prefix, self._up)
+        self._calls = Calls(prefix, self._require_session, on_fault)
+        self._streams = Streams(prefix, self._require_session, on_fault)
+        self._topics = Topics(prefix, self._require_session, on_fault)
+        self._directory = Directory(prefix, self._require_session)
         self._relays = Relays(lambda: self._session and self._session.p2p, self._dialled)
         self.serve = self._calls.methods.serve
         self.stream = self._streams.stream
@@ -95,7 +95,9 @@ class Libp2pTransport:
         patches.install()
         session = await self._launch()
         self._tasks = [
-            asyncio.create_task(watch.supervise(session, self._down, self._restart, lambda: self._is_stopping())),
+            asyncio.create_task(
+                watch.supervise(session, self._on_daemon_died, self._restart, lambda: self._is_stopping())
+            ),
             asyncio.create_task(watch.keep_fresh(lambda: self._session, self._refresh)),
         ]
 
@@ -126,25 +128,25 @@ class Libp2pTransport:
         reports = await bootstrap.join(self._session, addresses)
         for report in reports:
             if report.peer:
-                self._good.pop(report.peer, None)
-                self._good[report.peer] = report.address
-        while len(self._good) > MAX_KEPT_ADDRESSES:
-            del self._good[next(iter(self._good))]
+                self._known_addresses.pop(report.peer, None)
+                self._known_addresses[report.peer] = report.address
+        while len(self._known_addresses) > MAX_KEPT_ADDRESSES:
+            del self._known_addresses[next(iter(self._known_addresses))]
         if answered := [report.peer for report in reports if report.peer]:
             await self._reserve(answered)
         return reports
 
     async def dial(self, address: str) -> JoinReport:
-        error = await bootstrap.dial(self._up(), address)
+        error = await bootstrap.dial(self._require_session(), address)
         return JoinReport(address, error=error) if error else JoinReport(address, peer=address_text.peer_of(address))
 
     async def peers(self) -> frozenset[str]:
         try:
-            found = await asyncio.wait_for(self._up().p2p.list_peers(), LIST_PEERS_S)
+            connected = await asyncio.wait_for(self._require_session().p2p.list_peers(), LIST_PEERS_S)
         except (*NETWORK_ERRORS, Unreachable):
             return frozenset()
         routes: dict[str, str] = {}
-        for number, info in enumerate(found, 1):  # a direct connection counts before a relayed one
+        for number, info in enumerate(connected, 1):  # a direct connection counts before a relayed one
             if number % ROUTES_AT_ONCE == 0:
                 await asyncio.sleep(0)
             peer = str(info.peer_id)
@@ -165,14 +167,14 @@ class Libp2pTransport:
         return settings.hidden or (settings.relay and not settings.loopback)
 
     def _dialled(self) -> dict[str, str]:
-        return {peer: address for peer, address in self._good.items() if "/p2p-circuit" not in address}
+        return {peer: address for peer, address in self._known_addresses.items() if "/p2p-circuit" not in address}
 
     async def _reserve(self, anew: Sequence[str] = ()) -> None:
         """Stay reachable through relays, unless this node is known to be public."""
-        if self._uses_relays and self._settings.reachability != "public" and self._good:
+        if self._uses_relays and self._settings.reachability != "public" and self._known_addresses:
             await self._relays.renew(await self.peers(), anew)
 
-    def _up(self) -> Session:
+    def _require_session(self) -> Session:
         if self._session is None:
             raise Unreachable("our own network is down; it is being restarted")
         return self._session
@@ -202,11 +204,11 @@ class Libp2pTransport:
             if self._may_change_port:  # another program may have taken the port: the next attempt uses a free one
                 self._settings = replace(self._settings, port=0)
             raise
-        await self.join(list(self._good.values()))
+        await self.join(list(self._known_addresses.values()))
         self._notify(True)
         return session
 
-    async def _down(self) -> None:
+    async def _on_daemon_died(self) -> None:
         """Clean up after p2pd's death: fail everything that waits for it, and keep its port for the next one."""
         direct = [address for address in self._announced if "/p2p-circuit" not in address]
         if direct and self._may_change_port and not self._settings.address:

@@ -1,4 +1,4 @@
-"""Supervise p2pd: restart it when it dies, which hivemind does not notice, and keep the routing tables fresh.
+"""Supervise p2pd, the libp2p daemon: restart it when it dies, which hivemind misses, and keep routing tables fresh.
 
 A signal to the node's whole process group (Ctrl-C, systemd) ends p2pd too. While the node stops, that is no fault, and p2pd
 is not restarted.
@@ -17,7 +17,7 @@ from p2prl.network.libp2p.session import NETWORK_ERRORS, Session
 
 BACK_OFF_S = (0.05, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 REFRESH_S = 30.0
-FIRST_S = (2.0, 2.0, 2.0, 4.0, 10.0)  # until a router has opened a port, and addresses rest
+FIRST_S = (2.0, 2.0, 2.0, 4.0, 10.0)  # quicker refreshes at first, until the router maps a port and addresses settle
 FROZEN_S = 15.0
 _log = logging.getLogger(__name__)
 

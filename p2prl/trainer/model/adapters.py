@@ -43,7 +43,7 @@ class Adapter:
 
     @torch.no_grad()
     def update(self) -> None:
-        """Merge the layer's weight, unless each pass does so again from a quantised base."""
+        """Merge the update into the layer's weight. With a quantised base, each forward pass merges instead."""
         if not isinstance(self.base, QuantisedWeight):
             put(self.target.weight, self.merged())
 
@@ -75,30 +75,35 @@ class AdaptedLayer(nn.Module):
 class _Merged(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, value: Tensor, layer: AdaptedLayer, bias: Tensor | None, a: Tensor, b: Tensor, scale: float):
-        ctx.save_for_backward(value, a, b)  # a quantised layer's matrix is made again: it would fill the memory
+        # a quantised layer's matrix is recomputed, since saving it would fill the memory
+        ctx.save_for_backward(value, a, b)
         ctx.layer = layer
         ctx.scale = scale
         return nn.functional.linear(value, widen(layer.matrix(), value), bias)
 
     @staticmethod
-    def backward(ctx: Any, *returned: Tensor) -> tuple[Tensor | None, ...]:
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         value, a, b = ctx.saved_tensors
-        back = returned[0]
-        grad_value = (back @ ctx.layer.matrix().to(back.dtype)).to(value.dtype) if ctx.needs_input_grad[0] else None
+        grad_output = grad_outputs[0]
+        grad_value = (
+            (grad_output @ ctx.layer.matrix().to(grad_output.dtype)).to(value.dtype)
+            if ctx.needs_input_grad[0]
+            else None
+        )
         if not needs_weight(ctx, 3):
             return grad_value, None, None, None, None, None
-        down = (back @ b.to(back.dtype)).flatten(0, -2) * ctx.scale  # s B^T g
-        up = (value.to(back.dtype) @ a.to(back.dtype).t()).flatten(0, -2) * ctx.scale  # s A a
-        grad_a = down.t() @ value.to(back.dtype).flatten(0, -2)
-        grad_b = back.flatten(0, -2).t() @ up
+        down = (grad_output @ b.to(grad_output.dtype)).flatten(0, -2) * ctx.scale  # s B^T g
+        up = (value.to(grad_output.dtype) @ a.to(grad_output.dtype).t()).flatten(0, -2) * ctx.scale  # s A a
+        grad_a = down.t() @ value.to(grad_output.dtype).flatten(0, -2)
+        grad_b = grad_output.flatten(0, -2).t() @ up
         return grad_value, None, None, grad_a.to(a.dtype), grad_b.to(b.dtype), None
 
 
 def adapt(module: nn.Module, lora: Lora, bases: Mapping[str, Tensor], quantises: bool = False) -> dict[str, Adapter]:
-    """Freeze the module but for new adapters, and return them by their weight's name. Raises ConfigError.
+    """Freeze the module, add trainable adapters, and return them by their weight's name. Raises ConfigError.
 
-    `bases` may have the module's weights in bf16; those that it lacks are copied, since the module's own will be merged ones.
-    `quantises`: keep in 4 bits what was rounded so.
+    `bases` may have the module's weights in bf16. Those that it lacks are copied, since merging overwrites the module's
+    own. `quantises`: store base weights in 4 bits where they were already rounded to nf4, so that nothing is lost.
     """
     targets = find_targets(module, lora.targets)
     for parameter in module.parameters():

@@ -20,13 +20,13 @@ from p2prl.errors import LearnerError
 from p2prl.models.load import load_module
 from p2prl.models.lora import is_conv1d
 
-MAX_SCRATCH = 2**21  # values; larger tensors don't come from the heap
+MAX_SCRATCH = 2**21  # elements of the largest reused buffer; larger tensors don't come from the heap
 _skips_weights = False
 
 
 @contextmanager
 def activations_only() -> Iterator[None]:
-    """Leave the weights out of backward passes within: autograd can't tell a layer of ours that nobody wants theirs."""
+    """Skip weight gradients within the block. Autograd does not tell a custom function that they were not requested."""
     global _skips_weights
     _skips_weights = True
     try:
@@ -35,15 +35,15 @@ def activations_only() -> Iterator[None]:
         _skips_weights = False
 
 
-def needs_weight(ctx: Any, place: int) -> bool:
-    """Return whether a backward pass must give the gradient of the weight at this place of the arguments."""
-    return ctx.needs_input_grad[place] and not _skips_weights
+def needs_weight(ctx: Any, index: int) -> bool:
+    """Return whether a backward pass must compute the gradient of the weight that is argument number `index`."""
+    return ctx.needs_input_grad[index] and not _skips_weights
 
 
 def load_narrow(source: str, cache: Path) -> nn.Module:
     """Return version 0 with bf16 matrices, without a float32 copy of the whole model where that is possible."""
     module = load_module(source, cache, torch.bfloat16)
-    if any(value.dtype == torch.bfloat16 for value in module.buffers()):  # which were rounded, as engines' are not
+    if any(value.dtype == torch.bfloat16 for value in module.buffers()):  # loading rounded them, unlike in the engines
         module = load_module(source, cache, torch.float32)
     narrow(module)
     return module
@@ -62,7 +62,7 @@ def narrow(module: nn.Module) -> None:
             continue
         weight.data = weight.data.bfloat16()
         for layer in layers:
-            forward: Any = _look_up if isinstance(layer, nn.Embedding) else _multiply
+            forward: Any = _embedding_forward if isinstance(layer, nn.Embedding) else _linear_forward
             layer.forward = MethodType(forward, layer)
 
 
@@ -82,7 +82,7 @@ def checkpoint_layers(module: nn.Module) -> None:
 
 
 def widen(weight: Tensor, value: Tensor) -> Tensor:
-    """Return the weight in the value's precision, valid until the next call; autocast has its own."""
+    """Return the weight in `value`'s dtype, valid until the next call. Under autocast it is returned unchanged."""
     if torch.is_autocast_enabled(value.device.type) or weight.dtype == value.dtype:
         return weight
     if not weight.is_cpu or weight.numel() > MAX_SCRATCH:
@@ -103,40 +103,40 @@ def _is_plain(layer: nn.Module) -> bool:
     return type(layer) is nn.Linear or is_conv1d(layer)
 
 
-def _multiply(layer: Any, input: Tensor) -> Tensor:
-    return _Product.apply(input, layer.weight, layer.bias, is_conv1d(layer))
+def _linear_forward(layer: Any, input: Tensor) -> Tensor:
+    return _Linear.apply(input, layer.weight, layer.bias, is_conv1d(layer))
 
 
-def _look_up(layer: Any, input: Tensor) -> Tensor:
-    return _Rows.apply(input, layer.weight, layer.padding_idx)
+def _embedding_forward(layer: Any, input: Tensor) -> Tensor:
+    return _Embedding.apply(input, layer.weight, layer.padding_idx)
 
 
-class _Product(torch.autograd.Function):
+class _Linear(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, value: Tensor, weight: Tensor, bias: Tensor | None, transposed: bool) -> Tensor:
         ctx.save_for_backward(value, weight)
         ctx.transposed = transposed
-        wide = widen(weight, value)
-        return nn.functional.linear(value, wide.t() if transposed else wide, bias)
+        upcast = widen(weight, value)
+        return nn.functional.linear(value, upcast.t() if transposed else upcast, bias)
 
     @staticmethod
-    def backward(ctx: Any, *returned: Tensor) -> tuple[Tensor | None, ...]:
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         value, weight = ctx.saved_tensors
-        back = returned[0]
-        found = list[Tensor | None]([None] * 4)
+        grad_output = grad_outputs[0]
+        grads = list[Tensor | None]([None] * 4)
         if ctx.needs_input_grad[0]:
-            wide = widen(weight, back)
-            found[0] = (back @ (wide.t() if ctx.transposed else wide)).to(value.dtype)
-        back = back.flatten(0, -2)
+            upcast = widen(weight, grad_output)
+            grads[0] = (grad_output @ (upcast.t() if ctx.transposed else upcast)).to(value.dtype)
+        grad_output = grad_output.flatten(0, -2)
         if needs_weight(ctx, 1):
-            value = value.to(back.dtype).flatten(0, -2)
-            found[1] = (value.t() @ back if ctx.transposed else back.t() @ value).float()
+            value = value.to(grad_output.dtype).flatten(0, -2)
+            grads[1] = (value.t() @ grad_output if ctx.transposed else grad_output.t() @ value).float()
         if ctx.needs_input_grad[2]:
-            found[2] = back.sum(0, dtype=torch.float32)
-        return tuple(found)
+            grads[2] = grad_output.sum(0, dtype=torch.float32)
+        return tuple(grads)
 
 
-class _Rows(torch.autograd.Function):
+class _Embedding(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, ids: Tensor, weight: Tensor, padding: int | None) -> Tensor:
         ctx.save_for_backward(ids)
@@ -145,12 +145,12 @@ class _Rows(torch.autograd.Function):
         return nn.functional.embedding(ids, weight).float()
 
     @staticmethod
-    def backward(ctx: Any, *returned: Tensor) -> tuple[Tensor | None, ...]:
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         if not needs_weight(ctx, 1):
             return None, None, None
         (ids,) = ctx.saved_tensors
-        back = returned[0].flatten(0, -2)
+        grad_output = grad_outputs[0].flatten(0, -2)
         ids = ids.flatten()
         if ctx.padding is not None:
-            back = back * (ids != ctx.padding)[:, None]
-        return None, back.new_zeros(ctx.shape).index_add_(0, ids, back), None
+            grad_output = grad_output * (ids != ctx.padding)[:, None]
+        return None, grad_output.new_zeros(ctx.shape).index_add_(0, ids, grad_output), None

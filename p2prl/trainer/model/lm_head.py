@@ -3,8 +3,8 @@
 Log-probs and entropies are float32 whatever the model computes in, as in the engines. The layer's weight is converted one
 tile at a time. A micro-batch whose logits fit keeps them for the backward pass; a larger one computes them again.
 
-Invariants: log-probs are of logits / temperature. A model that changes its output layer's result, as by a soft cap, is run
-to its end, and then all logits are there at once.
+Log-probs are of logits / temperature. A model that post-processes its logits, as with a soft cap, can't be chunked: it runs
+in full, with all logits in memory at once.
 """
 
 from collections.abc import Callable, Iterator
@@ -32,7 +32,7 @@ class Tokens:
 
 
 class Head:
-    """The output layer of a module, which `cut` takes out of it."""
+    """A model's LM head, which `cut` bypasses so that log-probs can be computed here in chunks."""
 
     def __init__(self, module: nn.Module) -> None:
         self._output: Any = module.get_output_embeddings()  # pyright: ignore[reportCallIssue]
@@ -43,31 +43,31 @@ class Head:
     @contextmanager
     def cut(self) -> Iterator[None]:
         """Within, the module returns hidden states in place of logits, or float32 logits where it must run to its end."""
-        held = vars(self._output)
-        usual = self._output.forward
+        attributes = vars(self._output)
+        original_forward = self._output.forward
 
         def in_float32(hidden: Tensor) -> Tensor:
             with torch.autocast(hidden.device.type, enabled=False):
-                return usual(hidden.float())
+                return original_forward(hidden.float())
 
-        before = held.get("forward")
-        held["forward"] = in_float32 if self.layer is None else lambda hidden: hidden
+        before = attributes.get("forward")
+        attributes["forward"] = in_float32 if self.layer is None else lambda hidden: hidden
         try:
             yield
         finally:
-            del held["forward"]
+            del attributes["forward"]
             if before is not None:
-                held["forward"] = before
+                attributes["forward"] = before
 
     def logprobs(self, hidden: Tensor, tokens: Tokens) -> tuple[Tensor, Tensor]:
         """Return log-probs and entropies [N]; the latter have no gradient."""
         if self.layer is None:
-            every = torch.log_softmax(hidden.float() / tokens.temperature[:, None], -1)
-            return every.gather(1, tokens.ids[:, None]).squeeze(1), _entropy(every.detach())
+            all_logp = torch.log_softmax(hidden.float() / tokens.temperature[:, None], -1)
+            return all_logp.gather(1, tokens.ids[:, None]).squeeze(1), _entropy(all_logp.detach())
         weight = self.layer.weight
-        logp, entropy, total = _Logprobs.apply(hidden, weight, tokens.ids, tokens.temperature)
+        logp, entropy, logsumexp = _Logprobs.apply(hidden, weight, tokens.ids, tokens.temperature)
         if self.on_use is not None and weight.requires_grad:
-            self.on_use(HeadUse(weight, hidden.detach().float(), total, tokens))
+            self.on_use(HeadUse(weight, hidden.detach().float(), logsumexp, tokens))
         return logp, entropy
 
     @torch.no_grad()
@@ -84,49 +84,51 @@ class Head:
 
 @dataclass(frozen=True)
 class HeadUse:
-    """A call of `Head.logprobs`, for the norms of each completion's gradient. `total` [N]: the log of the softmax's sum."""
+    """The inputs of one `Head.logprobs` call, saved for per-completion gradient norms. `logsumexp` [N] is over the logits."""
 
     weight: Tensor
     hidden: Tensor
-    total: Tensor
+    logsumexp: Tensor
     tokens: Tokens
 
     def blocks(self) -> Iterator[tuple[slice, Tensor, Tensor]]:
-        """Yield completions, their hidden states [B, T, d], and the gradients [B, T, v] of their log-probs at some logits.
+        """Yield blocks: a slice of completions, their hidden states [B, T, d], and logit gradients [B, T, v].
 
-        The blocks of some completions together are all logits, so squares of products add up over them.
+        The blocks of one slice partition the vocabulary, so squared norms add up over them.
         """
-        wide = self.weight.float()
-        hidden, ids, temperature, total, scale = self._padded()
+        weight_fp32 = self.weight.float()
+        hidden, ids, temperature, logsumexp, scale = self._padded()
         longest = ids.shape[1]
-        height = max(1, MAX_LOGITS // (longest * len(wide)))
+        height = max(1, MAX_LOGITS // (longest * len(weight_fp32)))
         width = max(1, MAX_LOGITS // (longest * height))
         for begin in range(0, len(ids), height):
             rows = slice(begin, begin + height)
             value = hidden[rows]
-            flat = [value.flatten(0, 1), *(each[rows].flatten() for each in (ids, temperature, total, scale))]
-            for first in range(0, len(wide), width):
-                change = _change(wide[first : first + width], first, *flat)
-                yield rows, value, change.view(-1, longest, change.shape[1])
+            flat = [value.flatten(0, 1), *(tensor[rows].flatten() for tensor in (ids, temperature, logsumexp, scale))]
+            for first in range(0, len(weight_fp32), width):
+                grad_logits = _logit_gradient(weight_fp32[first : first + width], first, *flat)
+                yield rows, value, grad_logits.view(-1, longest, grad_logits.shape[1])
 
     def at(self, ids: Tensor) -> tuple[Tensor, Tensor]:
         """Return hidden states [B, T, d], and the gradients [B, T, S] of the log-probs at the logits `ids` [B, S]."""
-        hidden, own, temperature, total, scale = self._padded()
+        hidden, token_ids, temperature, logsumexp, scale = self._padded()
         logits = torch.bmm(hidden, self.weight[ids].float().mT) / temperature[..., None]
-        change = (own[..., None] == ids[:, None]).float() - (logits - total[..., None]).exp()
-        return hidden, change * (scale / temperature)[..., None]
+        grad_logits = (token_ids[..., None] == ids[:, None]).float() - (logits - logsumexp[..., None]).exp()
+        return hidden, grad_logits * (scale / temperature)[..., None]
 
     def accumulate(self, weights: Tensor, gradient: Tensor) -> None:
         """Add the sum of the completions' gradients, times weights [B]."""
         tokens = self.tokens
-        wide = self.weight.float()
-        back = weights.to(gradient.dtype)[tokens.row]
-        for chunk in _slices(len(back), len(wide)):
-            given = [each[chunk] for each in (self.hidden, tokens.ids, tokens.temperature, self.total, back)]
-            gradient.addmm_(_change(wide, 0, *given).t(), self.hidden[chunk])
+        weight_fp32 = self.weight.float()
+        grad_logp = weights.to(gradient.dtype)[tokens.row]
+        for chunk in _slices(len(grad_logp), len(weight_fp32)):
+            inputs = [
+                tensor[chunk] for tensor in (self.hidden, tokens.ids, tokens.temperature, self.logsumexp, grad_logp)
+            ]
+            gradient.addmm_(_logit_gradient(weight_fp32, 0, *inputs).t(), self.hidden[chunk])
 
     def _padded(self) -> tuple[Tensor, ...]:
-        """Return hidden states [B, T, d], ids, temperatures, totals [B, T], and 1 where there is a token, else 0."""
+        """Return hidden states [B, T, d], then ids, temperatures, logsumexps and a 0/1 token mask, each [B, T]."""
         row = self.tokens.row
         num_rows = self.tokens.num_rows
         lengths = torch.bincount(row, minlength=num_rows)
@@ -136,47 +138,51 @@ class HeadUse:
         def pad(value: Tensor, filling: int) -> Tensor:
             return value.new_full((num_rows, longest, *value.shape[1:]), filling).index_put((row, offset), value)
 
-        each = (self.hidden, 0), (self.tokens.ids, 0), (self.tokens.temperature, 1), (self.total, 0)
-        return *(pad(*one) for one in each), pad(torch.ones_like(self.total), 0)
+        padding = (self.hidden, 0), (self.tokens.ids, 0), (self.tokens.temperature, 1), (self.logsumexp, 0)
+        return *(pad(*pair) for pair in padding), pad(torch.ones_like(self.logsumexp), 0)
 
 
 class _Logprobs(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, hidden: Tensor, weight: Tensor, ids: Tensor, temperature: Tensor) -> tuple[Tensor, ...]:
-        logp, entropy, total = (torch.empty(len(ids), device=hidden.device) for _ in range(3))
+        logp, entropy, logsumexp = (torch.empty(len(ids), device=hidden.device) for _ in range(3))
         chunks = _slices(len(ids), len(weight), num_buffers=1)
-        kept = None
+        saved_logits = None
         for chunk in chunks:
             logits = _all_logits(hidden[chunk].float(), weight, temperature[chunk])
             for rows in _tiles(logits):
-                every = logits[rows].log_softmax(-1)
-                total[chunk][rows] = logits[rows].amax(-1) - every.amax(-1)
-                logp[chunk][rows] = every.gather(1, ids[chunk][rows, None]).squeeze(1)
-                entropy[chunk][rows] = _entropy(every)
-            kept = logits if len(chunks) == 1 else None
+                all_logp = logits[rows].log_softmax(-1)
+                logsumexp[chunk][rows] = logits[rows].amax(-1) - all_logp.amax(-1)
+                logp[chunk][rows] = all_logp.gather(1, ids[chunk][rows, None]).squeeze(1)
+                entropy[chunk][rows] = _entropy(all_logp)
+            saved_logits = logits if len(chunks) == 1 else None
             del logits
-        ctx.save_for_backward(hidden, weight, ids, temperature, total, kept)
-        ctx.mark_non_differentiable(entropy, total)
-        return logp, entropy, total
+        ctx.save_for_backward(hidden, weight, ids, temperature, logsumexp, saved_logits)
+        ctx.mark_non_differentiable(entropy, logsumexp)
+        return logp, entropy, logsumexp
 
     @staticmethod
-    def backward(ctx: Any, *returned: Tensor) -> tuple[Tensor | None, ...]:
-        hidden, weight, ids, temperature, total, kept = ctx.saved_tensors
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
+        hidden, weight, ids, temperature, logsumexp, saved_logits = ctx.saved_tensors
         states = hidden.float()
-        for_hidden = torch.zeros_like(states) if ctx.needs_input_grad[0] else None
-        for_weight = torch.zeros_like(weight, dtype=torch.float32) if needs_weight(ctx, 1) else None
+        grad_hidden = torch.zeros_like(states) if ctx.needs_input_grad[0] else None
+        grad_weight = torch.zeros_like(weight, dtype=torch.float32) if needs_weight(ctx, 1) else None
         for tile in _tiles(weight):
-            wide = weight[tile].float()
-            for chunk in _slices(len(ids), len(wide)):
-                logits = _logits(states[chunk], wide, temperature[chunk]) if kept is None else kept[chunk, tile].clone()
-                change = _at_logits(
-                    logits, tile.start, ids[chunk], temperature[chunk], total[chunk], returned[0][chunk]
+            weight_fp32 = weight[tile].float()
+            for chunk in _slices(len(ids), len(weight_fp32)):
+                logits = (
+                    _logits(states[chunk], weight_fp32, temperature[chunk])
+                    if saved_logits is None
+                    else saved_logits[chunk, tile].clone()
                 )
-                if for_hidden is not None:
-                    for_hidden[chunk].addmm_(change, wide)
-                if for_weight is not None:
-                    for_weight[tile].addmm_(change.t(), states[chunk])
-        return None if for_hidden is None else for_hidden.to(hidden.dtype), for_weight, None, None
+                grad_logits = _logit_gradient_in_place(
+                    logits, tile.start, ids[chunk], temperature[chunk], logsumexp[chunk], grad_outputs[0][chunk]
+                )
+                if grad_hidden is not None:
+                    grad_hidden[chunk].addmm_(grad_logits, weight_fp32)
+                if grad_weight is not None:
+                    grad_weight[tile].addmm_(grad_logits.t(), states[chunk])
+        return None if grad_hidden is None else grad_hidden.to(hidden.dtype), grad_weight, None, None
 
 
 def _all_logits(hidden: Tensor, weight: Tensor, temperature: Tensor) -> Tensor:
@@ -186,25 +192,35 @@ def _all_logits(hidden: Tensor, weight: Tensor, temperature: Tensor) -> Tensor:
     return logits
 
 
-def _logits(hidden: Tensor, wide: Tensor, temperature: Tensor) -> Tensor:
-    return nn.functional.linear(hidden, wide).div_(temperature[:, None])
+def _logits(hidden: Tensor, weight_fp32: Tensor, temperature: Tensor) -> Tensor:
+    return nn.functional.linear(hidden, weight_fp32).div_(temperature[:, None])
 
 
-def _change(
-    wide: Tensor, first: int, hidden: Tensor, ids: Tensor, temperature: Tensor, total: Tensor, back: Tensor
+def _logit_gradient(
+    weight_fp32: Tensor,
+    first: int,
+    hidden: Tensor,
+    ids: Tensor,
+    temperature: Tensor,
+    logsumexp: Tensor,
+    grad_logp: Tensor,
 ) -> Tensor:
-    """Return `_at_logits` for the logits that the rows `wide` [v, d] of the weight make."""
-    return _at_logits(_logits(hidden, wide, temperature), first, ids, temperature, total, back)
+    """Recompute the logits of the weight rows `weight_fp32` [v, d], and return the gradient at them."""
+    return _logit_gradient_in_place(
+        _logits(hidden, weight_fp32, temperature), first, ids, temperature, logsumexp, grad_logp
+    )
 
 
-def _at_logits(logits: Tensor, first: int, ids: Tensor, temperature: Tensor, total: Tensor, back: Tensor) -> Tensor:
-    """Overwrite the logits [n, v] of the ids from `first` on with `back` [n] times the log-probs' gradient there."""
+def _logit_gradient_in_place(
+    logits: Tensor, first: int, ids: Tensor, temperature: Tensor, logsumexp: Tensor, grad_logp: Tensor
+) -> Tensor:
+    """Overwrite logits [n, v], for the token ids from `first` on, with their gradient given `grad_logp` [n]."""
     width = logits.shape[1]
-    change = logits.sub_(total[:, None]).exp_().neg_()
-    place = ids - first
-    is_here = (place >= 0) & (place < width)
-    change.scatter_add_(1, place.clamp(0, width - 1)[:, None], is_here[:, None].to(change.dtype))
-    return change.mul_((back / temperature)[:, None])
+    grad_logits = logits.sub_(logsumexp[:, None]).exp_().neg_()
+    column = ids - first
+    is_here = (column >= 0) & (column < width)
+    grad_logits.scatter_add_(1, column.clamp(0, width - 1)[:, None], is_here[:, None].to(grad_logits.dtype))
+    return grad_logits.mul_((grad_logp / temperature)[:, None])
 
 
 def _tiles(matrix: Tensor) -> list[slice]:
@@ -218,9 +234,9 @@ def _slices(num_tokens: int, vocab_size: int, num_buffers: int = 2) -> list[slic
 
 
 @torch.no_grad()
-def _entropy(every: Tensor) -> Tensor:
+def _entropy(all_logp: Tensor) -> Tensor:
     """[n, V] log-probs to [n]."""
-    return -torch.bmm(every.exp()[:, None], every[..., None]).flatten()
+    return -torch.bmm(all_logp.exp()[:, None], all_logp[..., None]).flatten()
 
 
 @torch.no_grad()

@@ -44,8 +44,8 @@ from p2prl.trainer.parallel.ranks import Ranks, SharedOptimiser, put
 from p2prl.trainer.shared_prompt import distinct_prompts, distinct_rows, run_prompts
 
 Gradient = list[Tensor]
-MIN_REMEMBERED_STEPS = 9
-BYTES = 10  # a parameter in full training on a GPU: 6 for weight and gradient, and some for activations
+MIN_REMEMBERED_STEPS = 9  # before Adam's second moments give a usable gradient norm
+BYTES_PER_PARAMETER = 10  # per parameter in full training on a GPU: 6 for weight and gradient, and some for activations
 
 
 def fastest_dtype(device: torch.device) -> str:
@@ -70,10 +70,13 @@ class Policy:
         quantises: bool = False,
         fixed: Mapping[str, Tensor] | None = None,
     ) -> None:
-        """`bases`: the module's weights, where another copy lies. `device`: see `at_work`. `quantises`: see `adapt`.
+        """Wrap a module for training.
 
-        `fixed`: tensors that each version's file has, and that training leaves alone: stored buffers, an image tower.
-        With several `ranks` the module comes in the CPU's memory, and this process's share of it goes to `home`.
+        * `bases`: an existing copy of the base model's weights.
+        * `device`: where the policy computes; see `on_compute_device`.
+        * `home`: with several `ranks`, the module arrives in CPU memory and this rank's shard moves to this device.
+        * `quantises`: see `adapt`.
+        * `fixed`: tensors in each version's file that are not trained, such as stored buffers or an image tower.
         """
         self.module = module
         self.version = version
@@ -98,17 +101,18 @@ class Policy:
         self.shards = Shards(self.ranks)
         self.work_device = torch.device(device or next(module.parameters()).device)
         self.compute = fastest_dtype(self.work_device) if learner.compute == "auto" else learner.compute
-        trained = [value for each in self.adapters.values() for _, value in each.halves] or module.parameters()
+        trained = [value for adapter in self.adapters.values() for _, value in adapter.halves] or module.parameters()
         self.packs_sequences = may_pack(module) and self._passes_probe("sequence packing", packing_fault)
         may_cache = self._takes_positions and may_share_prompts(learner, sum(map(torch.numel, trained)))
-        # By packing, or else by a cache. A step with score norms turns it off: each row must be one whole sequence there.
+        # Whether a prompt runs once for all its completions, by packing or else through the KV cache. A step with
+        # per-completion gradient norms turns it off, since each row must then be one whole sequence.
         self.shares_prompts = self.packs_sequences or (
             may_cache and self._passes_probe("sharing of prompts", shared_prompt_fault)
         )
         if self.ranks.count > 1 and not quantises:
             self.shards.divide(module, self.work_device, torch.device(home))
         # The roundings of the master weights, under their names in the version's file; backward passes leave gradients there.
-        halves = {name + half: value for name, each in self.adapters.items() for half, value in each.halves}
+        halves = {name + half: value for name, adapter in self.adapters.items() for half, value in adapter.halves}
         self._trained: dict[str, torch.nn.Parameter] = halves or dict(module.named_parameters())
         self._halves = torch.nn.ParameterList(halves.values())  # no part of the module
         self.shards.train(self._trained)
@@ -118,8 +122,8 @@ class Policy:
         if lora is not None:
             self._reset_adapters()
             self.merge_adapters()
-        self._next: tuple[Gradient, Rate] | None = None  # a step that waits for the end of `all_or_nothing`
-        self._waits = False
+        self._pending_step: tuple[Gradient, Rate] | None = None  # a step that waits for the end of `all_or_nothing`
+        self._defers_step = False
 
     def _passes_probe(self, shortcut: str, probe: Callable[[torch.nn.Module], str]) -> bool:
         if fault := probe(self.module):
@@ -130,7 +134,7 @@ class Policy:
     def load(
         cls, recipe: Recipe, cache: Path, device: str = "cpu", *, offloads: bool = False, ranks: Ranks | None = None
     ) -> "Policy":
-        """Load version 0. `offloads`: it lies in the CPU's memory but for `at_work`, as it must where a GPU is too small."""
+        """Load the base model. `offloads`: keep it in CPU memory between steps; forced if the GPU is too small."""
         source = recipe.model.source
         version = Version(0, 0, bytes.fromhex(recipe.model.hash))
         module, notes = load_for_training(source, cache)
@@ -142,7 +146,7 @@ class Policy:
         count = ranks.count if ranks else 1
         if device == "cuda" and not lora_of(recipe.learner):
             num_values = sum(value.numel() for value in module.parameters())
-            offloads |= torch.cuda.mem_get_info()[0] < (BYTES + OPTIMISER_BYTES) * num_values / count
+            offloads |= torch.cuda.mem_get_info()[0] < (BYTES_PER_PARAMETER + OPTIMISER_BYTES) * num_values / count
         home = "cpu" if offloads else device
         module = module if count > 1 else module.to(home)
         policy = cls(
@@ -178,7 +182,7 @@ class Policy:
     @property
     def masters(self) -> dict[str, Tensor]:
         """Return copies of the float32 master weights."""
-        return {name: self.ranks.at_first(self.optimiser.master(name)) for name in self._trained}
+        return {name: self.ranks.keep_on_rank_zero(self.optimiser.master(name)) for name in self._trained}
 
     def follow(self, weights: Path, version: Version, *, keeps_optimiser: bool = False) -> None:
         """Set the master weights to a version's bf16 values and reset the optimiser. Changes nothing when it fails.
@@ -202,9 +206,9 @@ class Policy:
 
     def _check_fixed(self, weights: Path) -> None:
         """Raise BadRecord for a version that changes what training leaves alone: engines would run another model."""
-        given = map_state(weights) if self.fixed else {}
-        for name in given.keys() & self.fixed.keys():
-            if exact_payload(name, given[name]).read() != exact_payload(name, self.fixed[name]).read():
+        tensors = map_state(weights) if self.fixed else {}
+        for name in tensors.keys() & self.fixed.keys():
+            if exact_payload(name, tensors[name]).read() != exact_payload(name, self.fixed[name]).read():
                 raise BadRecord(f"these weights change {name!r}, which training leaves alone")
 
     def restore(self, masters: Mapping[str, Tensor], moments: Moments, version: Version) -> None:
@@ -218,17 +222,17 @@ class Policy:
     def usual_gradient_norm(self) -> float:
         """Return the root mean square of recent gradients' norms, from Adam's second moments; 0.0 when it is unknown.
 
-        It is in the first steps, and when there was no gradient for so long that Adam's eps outweighs the moments: a clip
-        to a norm near 0 would keep them there for good.
+        It is unknown in the first steps, and after so long without a gradient that Adam's eps outweighs the moments:
+        clipping to a norm near 0 would keep them there permanently.
         """
         if self.optimiser.num_steps < MIN_REMEMBERED_STEPS:
             return 0.0
-        norm = math.sqrt(self.optimiser.usual_square())
+        norm = math.sqrt(self.optimiser.second_moment_sum())
         return norm if norm > EPS * math.sqrt(self._num_trained) else 0.0
 
     @contextlib.contextmanager
-    def at_work(self) -> Iterator[None]:
-        """Within, the weights are on the device where the policy works; the optimiser's state stays where it is."""
+    def on_compute_device(self) -> Iterator[None]:
+        """Move the weights to the compute device for the block. The optimiser's state stays where it is."""
         home = self.device
         try:
             self._move(self.work_device)
@@ -252,45 +256,52 @@ class Policy:
 
         Until then `write_weights` writes what the step will give.
         """
-        self._waits = True
+        self._defers_step = True
         try:
             yield
-            step = self._next
-            self._next = None
+            step = self._pending_step
+            self._pending_step = None
         finally:
-            self._waits = False
-            self._next = None
+            self._defers_step = False
+            self._pending_step = None
         if step is not None:
             self._step(*step)
 
-    def write_weights(self, path: Path, look: Callable[[Tensor, Tensor], None] = lambda before, after: None) -> bytes:
-        """Write the version's file, all weights or the adapters; return its state hash. `look` sees each value change."""
-        gradients, rate = self._next or ([], Rate(0.0))
-        given = dict(zip(self._trained, gradients, strict=False))
+    def write_weights(
+        self, path: Path, on_tensor: Callable[[Tensor, Tensor], None] = lambda before, after: None
+    ) -> bytes:
+        """Write the version's file, with all weights or only the adapters, and return its state hash.
+
+        `on_tensor` is called with each trained tensor before and after the pending step.
+        """
+        gradients, rate = self._pending_step or ([], Rate(0.0))
+        by_name = dict(zip(self._trained, gradients, strict=False))
         ranks = self.ranks
 
         def changes() -> Iterator[tuple[Tensor, Tensor]]:
             for name, value in sorted(self._trained.items()):  # in the order of the file
-                with ranks.in_step():
+                with ranks.in_lockstep():
                     before = ranks.whole(ranks.own(value), value.shape)
                     after = (
-                        ranks.whole(self.optimiser.preview(name, given[name], rate), value.shape) if given else before
+                        ranks.whole(self.optimiser.preview(name, by_name[name], rate), value.shape)
+                        if by_name
+                        else before
                     )
                 yield before, after
 
         def read(name: str) -> memoryview:
-            before, after = next(waiting)
-            look(before, after)
+            before, after = next(remaining)
+            on_tensor(before, after)
             return payload_of(name, after).read()
 
-        waiting = changes()
+        remaining = changes()
         try:
             payloads = [Payload(name, shape, partial(read, name)) for name, shape in self.shapes.items()]
             payloads += [exact_payload(name, value) for name, value in self.fixed.items()]
             return write_payloads(path, payloads) if ranks.number == 0 else b""
         finally:
             if ranks.count > 1:  # the other processes wait for our part of each value, whatever becomes of the file
-                deque(waiting, maxlen=0)
+                deque(remaining, maxlen=0)
 
     def micro_batches(self, rows: Rows, budget: int) -> list[Tensor]:
         """Split the live rows so that `completion_states` runs at most `budget` tokens at a time."""
@@ -299,7 +310,7 @@ class Policy:
         return rows.micro_batches(budget, self.shares_prompts)
 
     def completion_states(self, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
-        """Return what `head` makes log-probs of for the tokens at (rows[n], positions[n]) of ids [B, T]."""
+        """Return the inputs of `head` that predict the tokens at (rows[n], positions[n]) of ids [B, T]."""
         autocast = torch.autocast(ids.device.type, torch.bfloat16) if self.compute == "bfloat16" else None
         with self.head.cut(), autocast or contextlib.nullcontext():
             if self.shares_prompts and self.packs_sequences:
@@ -335,8 +346,8 @@ class Policy:
     def apply(self, gradient: Gradient, learning_rate: float) -> None:
         """Make one optimiser step of the master weights with this learning rate, and round them."""
         rate = Rate(learning_rate, self.version.step)
-        if self._waits:
-            self._next = gradient, rate
+        if self._defers_step:
+            self._pending_step = gradient, rate
         else:
             self._step(gradient, rate)
 
@@ -362,5 +373,5 @@ class Policy:
             adapter.update()
 
     def _new_optimiser(self) -> Optimiser:
-        given = self._trained, self._learner, self.device
-        return SharedOptimiser(self.ranks, *given) if self.ranks.count > 1 else Optimiser(*given)
+        arguments = self._trained, self._learner, self.device
+        return SharedOptimiser(self.ranks, *arguments) if self.ranks.count > 1 else Optimiser(*arguments)

@@ -1,4 +1,4 @@
-"""Exact norms of every completion's score, and any weighted sum of scores, from one forward and one backward pass.
+"""Exact per-completion gradient norms, and any weighted sum of those gradients, from one forward and backward pass.
 
 The score s_i is the gradient of completion i's summed log-prob. A `ScorePass` first gives the norms [B], and then, once the
 weights c_i are known, sum_i c_i s_i in `.grad`.
@@ -50,11 +50,11 @@ class ParameterUse:
     parameter: Tensor
     transposed: bool = False  # the matrix is [d_in, d_out]
     inputs: list[Tensor] = field(default_factory=list)  # [B, T, d_in]
-    returned: list[Tensor] = field(default_factory=list)  # [B, T, d_out]
+    grad_outputs: list[Tensor] = field(default_factory=list)  # [B, T, d_out]
     ids: list[Tensor] = field(default_factory=list)  # long [B, T], rows of an embedding that were looked up
-    row_returned: list[Tensor] = field(default_factory=list)  # [B, T, d]
+    row_grad_outputs: list[Tensor] = field(default_factory=list)  # [B, T, d]
     vector: Tensor | None = None  # [B, d], the gradient itself: biases and scales are small
-    head: HeadUse | None = None  # the output layer, which has its output gradients made in parts
+    head: HeadUse | None = None  # the LM head, whose output gradients are recomputed in chunks
 
     def add_vector(self, value: Tensor) -> None:
         self.vector = value if self.vector is None else self.vector + value
@@ -62,34 +62,35 @@ class ParameterUse:
     def square(self, grams: "Grams") -> Tensor | float:
         """[B], the squared norm of each completion's gradient."""
         if self.vector is not None:
-            return _wide(self.vector).square().sum(1)
+            return _upcast(self.vector).square().sum(1)
         total: Tensor | float = 0.0
         if self.inputs:
-            total = grams.square(_join(self.inputs), _join(self.returned))
+            total = grams.square(_join(self.inputs), _join(self.grad_outputs))
         if self.ids:
             ids = _join(self.ids)
-            back = _join(self.row_returned)
-            total = total + _rows_square(ids, back)
+            grad_output = _join(self.row_grad_outputs)
+            total = total + _rows_square(ids, grad_output)
             if self.inputs:
-                total = total + 2 * _cross(_join(self.inputs), _join(self.returned), ids, back)
+                total = total + 2 * _cross(_join(self.inputs), _join(self.grad_outputs), ids, grad_output)
             if self.head is not None:
-                value, change = self.head.at(ids)
-                total = total + 2 * (change * torch.bmm(value, _wide(back).mT)).sum((1, 2))
+                value, grad_logits = self.head.at(ids)
+                total = total + 2 * (grad_logits * torch.bmm(value, _upcast(grad_output).mT)).sum((1, 2))
         return total if self.head is None else total + _head_square(self.head)
 
     def accumulate(self, weights: Tensor) -> None:
         """Add the sum of the completions' gradients, times weights [B], to `.grad`."""
         before = total = self.parameter.grad
-        if total is None or self.head is not None or self.ids:  # else many small additions, whose order matters
+        # Sum separately: the order of many small additions affects rounding.
+        if total is None or self.head is not None or self.ids:
             total = torch.zeros_like(self.parameter, dtype=self.parameter.grad_dtype)
         if self.head is not None:
             self.head.accumulate(weights, total)
-        for value, back in zip(self.inputs, self.returned, strict=True):
-            total += _weighted_product(value, back, weights, self.transposed)
+        for value, grad_output in zip(self.inputs, self.grad_outputs, strict=True):
+            total += _weighted_product(value, grad_output, weights, self.transposed)
         if self.vector is not None:
             total += weights.to(self.vector.dtype) @ self.vector
-        for ids, back in zip(self.ids, self.row_returned, strict=True):
-            scaled = back * weights[:, None, None].to(back.dtype)
+        for ids, grad_output in zip(self.ids, self.row_grad_outputs, strict=True):
+            scaled = grad_output * weights[:, None, None].to(grad_output.dtype)
             total.index_add_(0, ids.flatten(), scaled.flatten(0, 1).to(total.dtype))
         self.parameter.grad = total if before is None or total is before else before.add_(total)
 
@@ -101,80 +102,80 @@ class Grams:
         self._input: Tensor | None = None
         self._gram: Tensor | None = None
 
-    def square(self, value: Tensor, back: Tensor) -> Tensor:
-        """value a [B, T, d_in], back g [B, T, d_out] to [B]."""
+    def square(self, value: Tensor, grad_output: Tensor) -> Tensor:
+        """Return [B] from the layer inputs a [B, T, d_in] and the output gradients g [B, T, d_out]."""
         length = value.shape[1]
-        wide = value.shape[2]
-        high = back.shape[2]
-        if length * (wide + high) > wide * high:
-            parts = _bounded(value, back, wide * high)
-            return torch.cat([torch.bmm(_wide(g).mT, _wide(a)).square().sum((1, 2)) for a, g in parts])
+        d_in = value.shape[2]
+        d_out = grad_output.shape[2]
+        if length * (d_in + d_out) > d_in * d_out:
+            parts = _bounded(value, grad_output, d_in * d_out)
+            return torch.cat([torch.bmm(_upcast(g).mT, _upcast(a)).square().sum((1, 2)) for a, g in parts])
         if length * length * len(value) > _BUDGET:
-            return torch.cat([(_gram(a) * _gram(g)).sum(1) for a, g in _bounded(value, back, length * length)])
+            return torch.cat([(_gram(a) * _gram(g)).sum(1) for a, g in _bounded(value, grad_output, length * length)])
         if self._input is not value or self._gram is None:
             self._input = value
             self._gram = _gram(value)
-        return torch.linalg.vecdot(self._gram, _gram(back)).clamp(min=0.0)
+        return torch.linalg.vecdot(self._gram, _gram(grad_output)).clamp(min=0.0)
 
 
 def _head_square(head: HeadUse) -> Tensor:
     square = torch.zeros(head.tokens.num_rows, device=head.hidden.device)
     grams = Grams()
-    for rows, value, change in head.blocks():
-        square[rows] += grams.square(value, change)
+    for rows, value, grad_logits in head.blocks():
+        square[rows] += grams.square(value, grad_logits)
     return square
 
 
-def _weighted_product(value: Tensor, back: Tensor, weights: Tensor, transposed: bool) -> Tensor:
+def _weighted_product(value: Tensor, grad_output: Tensor, weights: Tensor, transposed: bool) -> Tensor:
     """Sum over completions of weights [B] times sum_t g_t a_t^T: one product, as in an ordinary backward pass."""
-    weights = weights[:, None, None].to(back.dtype)
-    value = value.to(back.dtype)
-    if value.shape[2] > back.shape[2]:
-        back = back * weights
+    weights = weights[:, None, None].to(grad_output.dtype)
+    value = value.to(grad_output.dtype)
+    if value.shape[2] > grad_output.shape[2]:
+        grad_output = grad_output * weights
     else:
         value = value * weights
     value = value.flatten(0, 1)
-    back = back.flatten(0, 1)
-    return value.t() @ back if transposed else back.t() @ value
+    grad_output = grad_output.flatten(0, 1)
+    return value.t() @ grad_output if transposed else grad_output.t() @ value
 
 
-def _bounded(value: Tensor, back: Tensor, elements: int) -> list[tuple[Tensor, Tensor]]:
+def _bounded(value: Tensor, grad_output: Tensor, elements: int) -> list[tuple[Tensor, Tensor]]:
     """Split the completions so that temporaries of `elements` for each stay within the budget."""
     rows = max(1, _BUDGET // elements)
-    return list(zip(value.split(rows), back.split(rows), strict=True))
+    return list(zip(value.split(rows), grad_output.split(rows), strict=True))
 
 
 def _gram(value: Tensor) -> Tensor:
     """[B, T, d] to [B, T * T]."""
-    value = _wide(value)
+    value = _upcast(value)
     return torch.bmm(value, value.mT).flatten(1)
 
 
-def _rows_square(ids: Tensor, back: Tensor) -> Tensor:
+def _rows_square(ids: Tensor, grad_output: Tensor) -> Tensor:
     """[B]: equal ids [B, T] of a completion add up their gradients [B, T, d] before they are squared."""
-    number = len(back)
+    number = len(grad_output)
     span = int(ids.max()) + 1 if ids.numel() else 1
     keys = (ids + torch.arange(number, device=ids.device)[:, None] * span).flatten()
-    distinct, place = torch.unique(keys, return_inverse=True)
-    back = _wide(back).flatten(0, 1)
-    sums = back.new_zeros(len(distinct), back.shape[1]).index_add_(0, place, back)
-    return back.new_zeros(number).index_add_(0, distinct // span, sums.square().sum(1))
+    distinct, inverse = torch.unique(keys, return_inverse=True)
+    grad_output = _upcast(grad_output).flatten(0, 1)
+    sums = grad_output.new_zeros(len(distinct), grad_output.shape[1]).index_add_(0, inverse, grad_output)
+    return grad_output.new_zeros(number).index_add_(0, distinct // span, sums.square().sum(1))
 
 
-def _cross(value: Tensor, back: Tensor, ids: Tensor, row_back: Tensor) -> Tensor:
+def _cross(value: Tensor, grad_output: Tensor, ids: Tensor, row_grad: Tensor) -> Tensor:
     """[B]: inner product of a matrix use's gradient, sum_t g_t a_t^T, with an embedding use's of the same matrix.
 
-    The latter has row_back_s in row ids_s, so it is sum over t, s of g_t[ids_s] <a_t, row_back_s>.
+    The latter has row_grad_s in row ids_s, so it is sum over t, s of g_t[ids_s] <a_t, row_grad_s>.
     """
-    picked = torch.gather(back, 2, ids[:, None, :].expand(-1, back.shape[1], -1))
-    return (_wide(picked) * torch.bmm(_wide(value), _wide(row_back).mT)).sum((1, 2))
+    picked = torch.gather(grad_output, 2, ids[:, None, :].expand(-1, grad_output.shape[1], -1))
+    return (_upcast(picked) * torch.bmm(_upcast(value), _upcast(row_grad).mT)).sum((1, 2))
 
 
 def _join(values: list[Tensor]) -> Tensor:
     return values[0] if len(values) == 1 else torch.cat(values, 1)
 
 
-def _wide(value: Tensor) -> Tensor:
+def _upcast(value: Tensor) -> Tensor:
     """Widen to float32 at least, for sums of many products."""
     return value.float() if value.dtype in (torch.bfloat16, torch.float16) else value
 
@@ -210,56 +211,56 @@ def trained(layer: nn.Module) -> list[nn.Parameter]:
     return [*own, layer.adapter.a, layer.adapter.b] if isinstance(layer, AdaptedLayer) else own
 
 
-def _dense(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
+def _dense(layer: nn.Module, uses: Uses, value: Tensor, grad_output: Tensor) -> None:
     """y = a W^T + b, or a W + b in GPT-2."""
-    back = _sequence(back)
+    grad_output = _sequence(grad_output)
     own = dict(layer.named_parameters(recurse=False))
     if own["weight"].requires_grad:
         use = _use(uses, own["weight"])
         use.transposed = is_conv1d(layer)
         use.inputs.append(_sequence(value))
-        use.returned.append(back)
+        use.grad_outputs.append(grad_output)
     if "bias" in own and own["bias"].requires_grad:
-        _use(uses, own["bias"]).add_vector(back.sum(1))
+        _use(uses, own["bias"]).add_vector(grad_output.sum(1))
 
 
-def _adapted(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
+def _adapted(layer: nn.Module, uses: Uses, value: Tensor, grad_output: Tensor) -> None:
     """y = a W^T + b with W frozen; the low-rank A and B of its adapter are trained."""
     assert isinstance(layer, AdaptedLayer)
     value = _sequence(value)
-    back = _sequence(back)
+    grad_output = _sequence(grad_output)
     adapter = layer.adapter
     down = _use(uses, adapter.a)
     up = _use(uses, adapter.b)
     down.inputs.append(value)
-    down.returned.append(adapter.scale * (back @ adapter.b.to(back.dtype)))
+    down.grad_outputs.append(adapter.scale * (grad_output @ adapter.b.to(grad_output.dtype)))
     up.inputs.append(adapter.scale * (value @ adapter.a.to(value.dtype).t()))
-    up.returned.append(back)
+    up.grad_outputs.append(grad_output)
 
 
-def _embedding(scale: float, layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
+def _embedding(scale: float, layer: nn.Module, uses: Uses, value: Tensor, grad_output: Tensor) -> None:
     """y = scale W[ids]; the row `padding_idx` gets no gradient from here."""
     assert isinstance(layer, nn.Embedding)
     ids = value.flatten(1)
-    back = scale * _sequence(back)
+    grad_output = scale * _sequence(grad_output)
     if layer.padding_idx is not None:
-        back = back * (ids != layer.padding_idx)[:, :, None]
+        grad_output = grad_output * (ids != layer.padding_idx)[:, :, None]
     use = _use(uses, layer.get_parameter("weight"))
     use.ids.append(ids)
-    use.row_returned.append(back)
+    use.row_grad_outputs.append(grad_output)
 
 
-def _vectors(layer: nn.Module, uses: Uses, value: Tensor, back: Tensor) -> None:
+def _vectors(layer: nn.Module, uses: Uses, value: Tensor, grad_output: Tensor) -> None:
     """Backpropagate through the layer once more, completion by completion: the gradients of vectors are small."""
     own = {name: item for name, item in layer.named_parameters() if item.requires_grad}
-    held = {name: item.detach() for name, item in own.items()}
-    dtype = torch.promote_types(value.dtype, next(iter(held.values())).dtype)
+    detached = {name: item.detach() for name, item in own.items()}
+    dtype = torch.promote_types(value.dtype, next(iter(detached.values())).dtype)
 
-    def gradient(value: Tensor, back: Tensor) -> dict[str, Tensor]:
-        return vjp(lambda vectors: functional_call(layer, vectors, (value,)), held)[1](back)[0]
+    def gradient(value: Tensor, grad_output: Tensor) -> dict[str, Tensor]:
+        return vjp(lambda vectors: functional_call(layer, vectors, (value,)), detached)[1](grad_output)[0]
 
-    for name, found in vmap(gradient)(value.to(dtype), back.to(dtype)).items():
-        _use(uses, own[name]).add_vector(found)
+    for name, per_row in vmap(gradient)(value.to(dtype), grad_output.to(dtype)).items():
+        _use(uses, own[name]).add_vector(per_row)
 
 
 @torch.no_grad()
@@ -270,12 +271,12 @@ def _embedding_scale(layer: nn.Embedding) -> float | None:
     if type(layer).forward is nn.Embedding.forward:
         return 1.0
     rows = layer.weight[:4].double()
-    found = layer(torch.arange(len(rows), device=rows.device)).double()
+    output = layer(torch.arange(len(rows), device=rows.device)).double()
     size = rows.square().sum()
-    if found.shape != rows.shape or size == 0:
+    if output.shape != rows.shape or size == 0:
         return None
-    scale = (found * rows).sum() / size
-    return float(scale) if torch.allclose(found, scale * rows, rtol=1e-4, atol=1e-8) else None
+    scale = (output * rows).sum() / size
+    return float(scale) if torch.allclose(output, scale * rows, rtol=1e-4, atol=1e-8) else None
 
 
 def _sequence(value: Tensor) -> Tensor:
@@ -344,7 +345,7 @@ class ScoreNorms:
         heads = list[HeadUse]()
         with nullcontext() if self.unknown else self._hooked(calls, heads):
             logp = logprobs()
-        reason = max(self.shards.ranks.all_gather(self.unknown or self._obstacle(logp, calls, heads)))
+        reason = max(self.shards.ranks.all_gather(self.unknown or self._fallback_reason(logp, calls, heads)))
         if reason:
             warnings.warn(
                 f"score norms take one backward pass per completion: {reason}", ScoreNormWarning, stacklevel=2
@@ -361,9 +362,8 @@ class ScoreNorms:
                 return result
             inputs = [item for item in (*args, *named.values()) if isinstance(item, Tensor)]
             value = inputs[0]
-            if (
-                isinstance(layer, torch.nn.Embedding) and len(value) == 1 < self._rows
-            ):  # positions, the same for all rows
+            # Position embeddings are computed once for all rows.
+            if isinstance(layer, torch.nn.Embedding) and len(value) == 1 < self._rows:
                 value = value.expand(self._rows, -1)
                 result = result.expand(self._rows, -1, -1)
             edge = get_gradient_edge(result) if result.requires_grad else None
@@ -387,10 +387,10 @@ class ScoreNorms:
             for handle in (first, *handles):
                 handle.remove()
 
-    def _obstacle(self, logp: Tensor, calls: list[_Call], heads: list[HeadUse]) -> str:
+    def _fallback_reason(self, logp: Tensor, calls: list[_Call], heads: list[HeadUse]) -> str:
         """Return why the calls don't determine each completion's gradient, else an empty text."""
         uses = Counter(id(head.weight) for head in heads)
-        found, nodes = _graph_uses(logp)
+        graph_uses, nodes = _graph_uses(logp)
         names = {id(self.shards.in_use(item)): name for name, item in self._module.named_parameters()}
         if len(heads) > 1:
             return "the output layer ran more than once"
@@ -415,7 +415,7 @@ class ScoreNorms:
                 return f"a {kind} ran on {len(call.value)} rows for {len(logp)} completions"
             if call.edge.node in nodes:
                 uses.update(id(self.shards.in_use(item)) for item in trained(call.layer))
-        for parameter, number in found.items():
+        for parameter, number in graph_uses.items():
             if number > uses[parameter] and parameter in names:
                 return f"the parameter {names[parameter]} is used outside of a layer that is known"
         return ""
@@ -423,13 +423,13 @@ class ScoreNorms:
     def _batched(self, logp: Tensor, calls: list[_Call], heads: list[HeadUse]) -> ScorePass:
         edges = [call.edge for call in calls if call.edge is not None]
         with activations_only():
-            returned = torch.autograd.grad(logp.sum(), edges, allow_unused=True)
+            grad_outputs = torch.autograd.grad(logp.sum(), edges, allow_unused=True)
         uses = {id(head.weight): ParameterUse(head.weight, head=head) for head in heads}
         square = _zeros(logp)
         with torch.no_grad():
-            for call, back in zip(calls, returned, strict=True):
-                if back is not None:
-                    self._rules[call.layer](call.layer, uses, call.value, back)
+            for call, grad_output in zip(calls, grad_outputs, strict=True):
+                if grad_output is not None:
+                    self._rules[call.layer](call.layer, uses, call.value, grad_output)
             grams = Grams()
             for use in uses.values():
                 square = square + use.square(grams)
@@ -448,8 +448,8 @@ class ScoreNorms:
         wanted = [self.shards.in_use(item) for item in self._trained]
         for turn in range(max(self.shards.ranks.all_gather(len(logp)))):  # all processes run equally many passes
             row = turn % len(logp)
-            found = torch.autograd.grad(logp[row].sum(), wanted, retain_graph=True, allow_unused=True)
-            square[row] = sum(value.to(square.dtype).square().sum() for value in found if value is not None)
+            grads = torch.autograd.grad(logp[row].sum(), wanted, retain_graph=True, allow_unused=True)
+            square[row] = sum(value.to(square.dtype).square().sum() for value in grads if value is not None)
 
         def gradient(weights: Tensor) -> None:
             (logp.sum(1) * weights.to(logp.dtype)).sum().backward(retain_graph=True)

@@ -1,4 +1,4 @@
-"""Probes of the trainer's shortcuts. Each is used only for a model where it gives the results of plain transformers.
+"""Test whether the trainer's optimisations (bf16 storage, packing, prompt sharing) match plain transformers on a model.
 
 A list of the families that allow a shortcut would go stale with the next release of transformers. A probe takes a few
 passes over a few tokens when the trainer starts.
@@ -32,11 +32,11 @@ def load_for_training(source: str, cache: Path) -> tuple[nn.Module, list[str]]:
     files = prepare(source, cache, lambda _: None)
     if files.folder is None:
         return module, []
-    wanted = Reference(files).logprobs(_PROMPT, _COMPLETIONS[0])
+    expected = Reference(files).logprobs(_PROMPT, _COMPLETIONS[0])
 
     @torch.no_grad()
     def compare(module: nn.Module) -> str:
-        gap = float((completion_logprobs(module, _PROMPT, _COMPLETIONS[0]) - wanted).abs().max())
+        gap = float((completion_logprobs(module, _PROMPT, _COMPLETIONS[0]) - expected).abs().max())
         return "" if gap <= TOLERANCE else f"log-probs differ from plain transformers by {gap:.2g}"
 
     def compare_without_towers(module: nn.Module) -> str:
@@ -47,8 +47,8 @@ def load_for_training(source: str, cache: Path) -> tuple[nn.Module, list[str]]:
         return module, []
     del module
     module = load_module(source, cache, torch.float32)
-    if still := _fault(compare, module):
-        raise ConfigError(f"the trainer can't run this model: {still}; use another model")
+    if float32_fault := _fault(compare, module):
+        raise ConfigError(f"the trainer can't run this model: {float32_fault}; use another model")
     return module, [f"the weights are held in float32, which takes more memory, since bf16 fails the probe: {fault}"]
 
 
@@ -78,7 +78,7 @@ def _logits_after_cached_prompt(module: nn.Module, ids: Tensor, split: int) -> T
 def _compare_with_whole_rows(shortcut: Callable[[nn.Module, Tensor, int], Tensor], module: Any) -> str:
     embeddings = module.get_input_embeddings()
     device = embeddings.weight.device
-    ids = torch.tensor([(*_PROMPT, *each) for each in _COMPLETIONS], device=device)
+    ids = torch.tensor([(*_PROMPT, *completion) for completion in _COMPLETIONS], device=device)
     split = len(_PROMPT) - 1
     # The gradient at the prompt's embeddings has passed through every layer's cache, and takes no memory to speak of.
     shift = torch.zeros(split, 1, device=device, requires_grad=True)

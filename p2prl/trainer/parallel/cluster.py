@@ -1,10 +1,11 @@
 """A trainer on several machines of one owner, as torchrun starts it. No torch here.
 
-torchrun runs `p2prl run` on each machine, once for each GPU. The first one is the node. The others knock at its machine
-until its learner opens, compute with it until it ends, and knock again. At its end the node sends them home.
+torchrun runs `p2prl run` on each machine, once for each GPU. Rank 0 is the node. The other ranks retry connecting to it
+until its trainer listens, compute with that trainer until it exits, and then reconnect. When the node stops, it tells them
+to exit.
 
-Invariant: when a process ends, or its machine is gone, all end and begin again. Nothing is encrypted or asks for a password,
-torch's own connections included: this is for a network that its owner trusts.
+If one process exits or its machine is lost, all restart. Nothing is encrypted or authenticated, including torch's own
+connections, so this is only for a trusted network.
 """
 
 import os
@@ -24,15 +25,15 @@ from p2prl.pipes import BlockingPipe
 from p2prl.planning.resources import torchrun_world_size
 from p2prl.trainer.protocol import Stop
 
-GATHER_S = 120.0  # for the others to knock, once the learner opens
+GATHER_S = 120.0  # for the other ranks to connect, once the trainer listens
 DISMISS_S = 10.0
-KNOCK_S = 0.5  # between two knocks
-OVER = 64  # exit code of a process that was sent home
-_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}  # a machine without power is missed after 25 s
+RETRY_S = 0.5  # between two connection attempts
+OVER = 64  # exit code of a rank that was told to stop
+_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}  # detects a dead machine after 25 s
 
 
 class Cluster(msgspec.Struct, frozen=True):
-    """`number`: of this process among `size`. `gpu`: the one of its machine that it uses."""
+    """This process's position under torchrun: its rank (`number`), the world `size`, and its local rank (`gpu`)."""
 
     number: int
     size: int
@@ -42,46 +43,46 @@ class Cluster(msgspec.Struct, frozen=True):
 
     def gather(self) -> list[socket.socket]:
         """Return a connection to each other process. Raises LearnerError when one does not come."""
-        found = list(self._open(GATHER_S))
-        if len(found) + 1 < self.size:
-            for each in found:
-                each.close()
-            missing = self.size - 1 - len(found)
+        connections = list(self._accept_all(GATHER_S))
+        if len(connections) + 1 < self.size:
+            for connection in connections:
+                connection.close()
+            missing = self.size - 1 - len(connections)
             raise LearnerError(f"{missing} of {self.size} processes are missing: is torchrun at work on every machine?")
-        return found
+        return connections
 
     def dismiss(self) -> None:
-        """Send the other processes home, since the node ends."""
-        for each in self._open(DISMISS_S):
-            with closing(each):
-                BlockingPipe(each, Stop).send(Stop())
+        """Tell the other ranks to exit, since the node is stopping."""
+        for connection in self._accept_all(DISMISS_S):
+            with closing(connection):
+                BlockingPipe(connection, Stop).send(Stop())
 
-    def _open(self, patience_s: float) -> "list[socket.socket]":
-        found = list[socket.socket]()
-        until = time.monotonic() + patience_s
-        with socket.create_server(("", self.port)) as door, suppress(TimeoutError):
-            while len(found) + 1 < self.size:
-                door.settimeout(max(0.01, until - time.monotonic()))
-                found.append(door.accept()[0])
-                found[-1].settimeout(None)
-                keep_alive(found[-1])
-        return found
+    def _accept_all(self, timeout_s: float) -> "list[socket.socket]":
+        connections = list[socket.socket]()
+        until = time.monotonic() + timeout_s
+        with socket.create_server(("", self.port)) as server, suppress(TimeoutError):
+            while len(connections) + 1 < self.size:
+                server.settimeout(max(0.01, until - time.monotonic()))
+                connections.append(server.accept()[0])
+                connections[-1].settimeout(None)
+                keep_alive(connections[-1])
+        return connections
 
-    def knock(self) -> socket.socket:
-        """Return a connection to the first process, once it opens."""
+    def connect(self) -> socket.socket:
+        """Connect to rank 0, retrying until it listens."""
         while True:
             try:
-                found = socket.create_connection((self.host, self.port), timeout=10.0)
+                connection = socket.create_connection((self.host, self.port), timeout=10.0)
             except OSError:
-                time.sleep(KNOCK_S)
+                time.sleep(RETRY_S)
                 continue
-            found.settimeout(None)
-            keep_alive(found)
-            return found
+            connection.settimeout(None)
+            keep_alive(connection)
+            return connection
 
 
 def find(environ: Mapping[str, str] = os.environ) -> Cluster | None:
-    """Return what torchrun says of this process; None where it did not start it, or starts no other."""
+    """Read torchrun's environment variables; None if torchrun did not start this process, or started no other."""
     size = torchrun_world_size(environ)
     if size == 1:
         return None
@@ -111,9 +112,9 @@ def on_hangup(sock: socket.socket, act: Callable[[], None]) -> None:
 def join_cluster(cluster: Cluster) -> int:
     """Compute with the first process's learner, each time in a new process, until the node ends."""
     while True:
-        with closing(cluster.knock()) as sock:
+        with closing(cluster.connect()) as sock:
             command = [sys.executable, "-P", "-m", "p2prl.trainer.process", str(sock.fileno())]
             code = subprocess.call(command, pass_fds=(sock.fileno(),), stdin=subprocess.DEVNULL)
         if code == OVER:
             return 0
-        time.sleep(KNOCK_S)
+        time.sleep(RETRY_S)

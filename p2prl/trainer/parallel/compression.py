@@ -1,12 +1,11 @@
-"""A gradient on its way to the leader: its largest entries, with a few bits each.
+"""Compress a gradient for the leader by top-k sparsification and block quantisation.
 
-The tensors are one long row of values. Of these, `share` are sent: gaps between their places and their signs as in a
-version's delta, magnitudes as multiples of a step, which is common to BLOCK entries. Entries that round to 0 are left out.
-Nothing is held back for a later gradient: what is left out would be the gradient of an older policy, and that made
-training worse.
+The tensors are treated as one flat vector, of which the largest `share` is sent. Index gaps and signs are coded as in a
+weight delta. Magnitudes are multiples of a step size that BLOCK entries share, and entries that round to 0 are left out.
+There is no error feedback: the residual would be the gradient of an older policy, and that made training worse.
 
-Invariants: whatever the bytes, `add` adds finite numbers at existing places, each at most once, or raises BadRecord; it
-allocates by what the recipe allows, not by what the bytes claim.
+Whatever the bytes, `add` adds finite numbers at valid indices, each at most once, or raises BadRecord. It allocates by what
+the recipe allows, not by what the bytes claim.
 """
 
 import struct
@@ -23,63 +22,63 @@ from p2prl.versions.deltas.delta_entropy import take
 
 BLOCK = 256  # entries with a common step
 _RUN = 2**20  # entries that are coded at once
-_SLICE = 2**22  # values that are looked at once
+_SLICE = 2**22  # values that are scanned at once
 _NUM_KEYS = 2**15  # magnitudes are compared by the upper half of a float32, without its sign
 _HEAD = struct.Struct("<I")
 
 
 def encode(gradient: Sequence[Tensor], share: float, bits: int) -> bytes:
     """Return the largest `share` of all values, with `bits` bits for sign and magnitude. Raises LearnerError."""
-    places, values = _largest(gradient, num_sent(sum(value.numel() for value in gradient), share))
+    indices, values = _largest(gradient, num_sent(sum(value.numel() for value in gradient), share))
     if not np.isfinite(values).all():
         raise LearnerError("the gradient is not finite")
-    before = -1
+    last_index = -1
     runs = []
-    for begin in range(0, len(places), _RUN):
-        part = places[begin : begin + _RUN]
-        runs.append(_encode_run(part, before, values[begin : begin + _RUN], 2 ** (bits - 1) - 1))
-        before = int(part[-1])
+    for begin in range(0, len(indices), _RUN):
+        part = indices[begin : begin + _RUN]
+        runs.append(_encode_run(part, last_index, values[begin : begin + _RUN], 2 ** (bits - 1) - 1))
+        last_index = int(part[-1])
     return b"".join(runs)
 
 
 def add(data: memoryview, gradient: Sequence[Tensor], share: float, bits: int, begins: Sequence[int] = ()) -> None:
     """Add an encoded gradient to `gradient`, which a BadRecord leaves partly changed.
 
-    `begins`: where `gradient` has only parts of the tensors, the place of each in the long row, and then the row's length.
+    If `gradient` has only shards, `begins` gives each shard's offset in the flat vector, followed by the vector's length.
     """
     num_values = begins[-1] if begins else sum(value.numel() for value in gradient)
     left = num_sent(num_values, share)
-    before = -1
+    last_index = -1
     while data:
         (num,) = _HEAD.unpack(take(data, _HEAD.size))
         if not 0 < num <= min(left, _RUN):
             raise BadRecord("a partial gradient has more entries than the recipe allows")
-        places, values, data = _decode_run(data[_HEAD.size :], num, before, 2 ** (bits - 1) - 1)
+        indices, values, data = _decode_run(data[_HEAD.size :], num, last_index, 2 ** (bits - 1) - 1)
         left = left - num
-        before = int(places[-1])
-        if before >= num_values:
+        last_index = int(indices[-1])
+        if last_index >= num_values:
             raise BadRecord("a partial gradient has an entry past the end of the gradient")
-        _add_at(gradient, places, values, begins)
+        _add_at(gradient, indices, values, begins)
 
 
 def sparsify(gradient: Sequence[Tensor], share: float, bits: int) -> None:
-    """Leave of a gradient what `encode` and `add` would, in place."""
-    places, values = _largest(gradient, num_sent(sum(value.numel() for value in gradient), share))
+    """Sparsify and quantise a gradient in place, with the same result as `encode` followed by `add`."""
+    indices, values = _largest(gradient, num_sent(sum(value.numel() for value in gradient), share))
     for value in gradient:
         value.zero_()
     steps, magnitudes = _rounded(values, 2 ** (bits - 1) - 1)
-    _add_at(gradient, places, np.sign(values) * np.repeat(steps, BLOCK)[: len(values)] * magnitudes)
+    _add_at(gradient, indices, np.sign(values) * np.repeat(steps, BLOCK)[: len(values)] * magnitudes)
 
 
-def _add_at(gradient: Sequence[Tensor], places: np.ndarray, values: np.ndarray, begins: Sequence[int] = ()) -> None:
+def _add_at(gradient: Sequence[Tensor], indices: np.ndarray, values: np.ndarray, begins: Sequence[int] = ()) -> None:
     sizes = np.array([value.numel() for value in gradient])
     firsts = np.array(begins[:-1]) if begins else sizes.cumsum() - sizes
-    low = np.searchsorted(places, firsts)
-    high = np.searchsorted(places, firsts + sizes)
+    low = np.searchsorted(indices, firsts)
+    high = np.searchsorted(indices, firsts + sizes)
     for number in np.flatnonzero(high - low):
         of_tensor = slice(low[number], high[number])
         flat = gradient[number].view(-1)
-        index = torch.from_numpy(places[of_tensor] - firsts[number]).to(flat.device)
+        index = torch.from_numpy(indices[of_tensor] - firsts[number]).to(flat.device)
         flat[index] += torch.from_numpy(values[of_tensor]).to(flat.device)
 
 
@@ -87,27 +86,27 @@ def _add_at(gradient: Sequence[Tensor], places: np.ndarray, values: np.ndarray, 
 
 
 def _largest(gradient: Sequence[Tensor], num: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return places and values of the `num` largest entries; of equal ones those that come first. Zeros don't count."""
+    """Return indices and values of the `num` largest entries. Ties go to the first, and zeros are never chosen."""
     counts = torch.zeros(_NUM_KEYS, dtype=torch.long)
     for _, values in _slices(gradient):
         counts += torch.bincount(_keys(values), minlength=_NUM_KEYS).cpu()
     counts[0] = 0
     above = counts.flip(0).cumsum(0).flip(0)  # how many have this key or a larger one
-    least = int((above > num).sum())  # the smallest key that all fit with
-    spare = num - int(above[least]) if least < _NUM_KEYS else num  # places for entries with the key below
-    places = []
-    found = []
+    min_key = int((above > num).sum())  # the smallest key whose entries all fit
+    spare = num - int(above[min_key]) if min_key < _NUM_KEYS else num  # room for entries with the key below
+    indices = []
+    selected = []
     for begin, values in _slices(gradient):
         keys = _keys(values)
-        chosen = keys >= max(least, 1)
-        if spare and least > 1:
-            equal = (keys == least - 1).nonzero().flatten()[:spare]
+        chosen = keys >= max(min_key, 1)
+        if spare and min_key > 1:
+            equal = (keys == min_key - 1).nonzero().flatten()[:spare]
             chosen[equal] = True
             spare -= len(equal)
         index = chosen.nonzero().flatten()
-        places.append(begin + index.cpu().numpy())
-        found.append(values[index].cpu().numpy())
-    return np.concatenate(places), np.concatenate(found)
+        indices.append(begin + index.cpu().numpy())
+        selected.append(values[index].cpu().numpy())
+    return np.concatenate(indices), np.concatenate(selected)
 
 
 def _slices(gradient: Sequence[Tensor]) -> Iterator[tuple[int, Tensor]]:
@@ -125,28 +124,30 @@ def _keys(values: Tensor) -> Tensor:
 # -- bytes ----------------------------------------------------------------------------------------------------------
 
 
-def _rounded(values: np.ndarray, top: int) -> tuple[np.ndarray, np.ndarray]:
+def _rounded(values: np.ndarray, max_level: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the step of each block, and the magnitudes as its multiples."""
-    steps = np.maximum.reduceat(np.abs(values), np.arange(0, len(values), BLOCK)) / np.float32(top)
+    steps = np.maximum.reduceat(np.abs(values), np.arange(0, len(values), BLOCK)) / np.float32(max_level)
     steps = np.maximum(steps, np.finfo(np.float32).tiny)
     return steps, np.rint(np.abs(values) / np.repeat(steps, BLOCK)[: len(values)]).astype(np.uint8)
 
 
-def _encode_run(places: np.ndarray, before: int, values: np.ndarray, top: int) -> bytes:
-    steps, magnitudes = _rounded(values, top)
+def _encode_run(indices: np.ndarray, last_index: int, values: np.ndarray, max_level: int) -> bytes:
+    steps, magnitudes = _rounded(values, max_level)
     kept = magnitudes > 0
-    kept[::BLOCK] = kept[-1] = True  # no block is empty, and the next run begins at the last place
+    kept[::BLOCK] = kept[-1] = True  # no block is empty, and the next run starts from the last index
     counts = np.add.reduceat(kept, np.arange(0, len(kept), BLOCK), dtype=np.int64)
-    gaps = np.diff(places[kept], prepend=before) - 1
+    gaps = np.diff(indices[kept], prepend=last_index) - 1
     if gaps.max() > delta_integers.MAX_NUMBER:
         raise LearnerError("the gradient has more than 2**31 zeros in a row, which can't be sent")
     symbols, bits = delta_integers.symbols_of(gaps, values[kept] < 0)
     coded = delta_entropy.encode(np.concatenate([symbols, magnitudes[kept]]), _contexts(len(gaps)), 2)
     blocks = steps.astype("<f4").tobytes() + (counts - 1).astype(np.uint8).tobytes()
-    return _HEAD.pack(len(places)) + blocks + coded + bits
+    return _HEAD.pack(len(indices)) + blocks + coded + bits
 
 
-def _decode_run(data: memoryview, num: int, before: int, top: int) -> tuple[np.ndarray, np.ndarray, memoryview]:
+def _decode_run(
+    data: memoryview, num: int, last_index: int, max_level: int
+) -> tuple[np.ndarray, np.ndarray, memoryview]:
     num_steps = -(-num // BLOCK)
     steps = np.frombuffer(take(data, 4 * num_steps), "<f4").astype(np.float32)
     counts = np.frombuffer(take(data[4 * num_steps :], num_steps), np.uint8).astype(np.int64) + 1
@@ -157,11 +158,11 @@ def _decode_run(data: memoryview, num: int, before: int, top: int) -> tuple[np.n
     gaps, is_negative, data = delta_integers.numbers_of(symbols[:num], data)
     magnitudes = symbols[num:]
     with np.errstate(over="ignore"):  # infinite values are refused here
-        are_finite = np.isfinite(steps * np.float32(top))
-    if magnitudes.max() > top or not (are_finite & (steps >= 0)).all():
+        are_finite = np.isfinite(steps * np.float32(max_level))
+    if magnitudes.max() > max_level or not (are_finite & (steps >= 0)).all():
         raise BadRecord("a partial gradient has a value that is too large")
     values = np.repeat(steps, counts) * magnitudes
-    return before + np.cumsum(gaps + 1), np.where(is_negative, -values, values), data
+    return last_index + np.cumsum(gaps + 1), np.where(is_negative, -values, values), data
 
 
 def _contexts(num: int) -> np.ndarray:

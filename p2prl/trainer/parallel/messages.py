@@ -38,7 +38,7 @@ class LotRequest(Wire, frozen=True):
     """Asks for work on the version whose manifest is `parent_id`, which the caller has loaded."""
 
     parent_id: Hash
-    stops_drawing: bool = False  # for a work unit: the caller's engine and learner take turns on one GPU
+    stops_drawing: bool = False  # whether training would pause the caller's sampling, because both share one GPU
 
 
 class HeldLots(Wire, frozen=True):

@@ -1,6 +1,6 @@
-"""The other processes of a trainer on several GPUs, as their first one sees them.
+"""Rank 0's handle on the other processes of a multi-GPU trainer.
 
-Invariant: where one process ends unasked, all end, and the daemon starts them again: no half of them goes on.
+If one process exits unexpectedly, all exit and the daemon restarts them, so that no subset continues alone.
 """
 
 import os
@@ -28,13 +28,13 @@ class OtherRanks:
         self._processes: list[subprocess.Popen] = []
         self._is_ending = False
         if cluster is None:
-            self.place = f"{self._folder.name}/meeting"
+            self.place = f"{self._folder.name}/meeting"  # the rendezvous for torch.distributed
             sockets = [self._start() for _ in range(1, setup.num_ranks)]
         else:
             with socket.create_server(("", 0)) as free:
                 self.place = f"{cluster.host}:{free.getsockname()[1]}"
             sockets = cluster.gather()
-        self._pipes = [BlockingPipe[protocol.Reply](each, protocol.Reply) for each in sockets]
+        self._pipes = [BlockingPipe[protocol.Reply](sock, protocol.Reply) for sock in sockets]
         for rank, pipe in enumerate(self._pipes, 1):
             pipe.send(msgspec.structs.replace(setup, rank=rank, place=self.place))
             on_hangup(pipe.detach(), lambda rank=rank: self._lost(rank))

@@ -1,4 +1,4 @@
-"""Partial gradients as files: written by the learner that computed a work unit, read by the leader's.
+"""Write, merge and verify partial gradients: each is one learner's gradient of a work unit, a subset of a step's groups.
 
 A partial gradient follows from the parent version, the work unit's groups and the recipe alone, so any learner can compute
 it again.
@@ -30,28 +30,31 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import compression
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
 
+# Tolerances between a member's partial gradient and the leader's recomputation.
 MIN_COSINE = 0.9
-MAX_NORMS = 1.15  # times as long, or as short
+MAX_NORM_RATIO = 1.15  # ratio of the two norms, in either direction
 MAX_LOG_RATIO = 0.3  # mean difference of a completion's log ratio
 TOKEN_LOG_RATIO = 0.05  # the same for long completions, times the root of their tokens
-WIDE_LOG_RATIO = 0.002  # instead of both, in float32: one step moves the ratios more, so an old parent shows
-WORST = 6  # times the mean, for one completion: a single false ratio can bring down the effective sample size
-MAX_RHO = 0.1
-MAX_ROUNDING = 0.02  # of a completion's mean log-prob: so far a check follows the other learner across a clip
+FLOAT32_LOG_RATIO = 0.002  # instead of both, in float32: one step moves the ratios more, so an old parent shows
+OUTLIER_FACTOR = (
+    6  # one completion may differ by this multiple of the limit: one false ratio can ruin the effective sample size
+)
+MAX_RHO = 0.1  # difference in the effective sample size ratio
+MAX_ROUNDING = 0.02  # the largest shift of a completion's mean log-prob that `as_rounded` applies
 PROBED = 2  # groups of a work unit that are scored under the version before, too
-NEARER = 2.0  # times
-SAMPLED = 2**20  # weights; a step changes thousands of them
+NEARER = 2.0  # how many times closer to the previous version the log ratios must be for `looks_old`
+SAMPLED = 2**20  # weights hashed by `weights_sample`; a step changes thousands of them
 
 
-def is_wide(learner: LearnerSection) -> bool:
+def is_float32(learner: LearnerSection) -> bool:
     """Whether all learners compute in float32, from the same bits."""
     return learner.compute == "float32" and learner.training == "full"
 
 
 def weights_sample(policy: Policy, unit: StepInput) -> bytes:
-    """Return a hash over a work unit and some of the trained weights. No manifest or other partial gradient gives it away.
+    """Return a hash of a work unit and a sample of the trained weights, as proof that the learner had those weights.
 
-    Every process of a learner must call it.
+    It can't be derived from a manifest or another partial gradient. Every rank of a learner must call this.
     """
     if policy.adapters and not unit.parent.step:  # no file has these adapters: each machine samples and rounds its own
         return bytes(32)
@@ -77,10 +80,10 @@ def probe(policy: Policy, unit: StepInput, learner: LearnerSection) -> Ratios:
 
 
 def as_rounded(policy: Policy, rows: Rows, theirs: Ratios, learner: LearnerSection) -> tuple[Rows, Ratios]:
-    """Return rows whose weights are rounded as another learner's were, and the true log ratios.
+    """Return rows shifted to reproduce another learner's importance ratios, within rounding, and the true log ratios.
 
-    A clip is a jump: without this, an honest completion just across its edge would change the whole gradient of a small
-    work unit. A partial gradient names no rows, so the completions of a group are matched by the order of their log ratios.
+    Clipping is discontinuous: without this, an honest completion just across the threshold would change the whole gradient
+    of a small work unit. A partial gradient names no rows, so a group's completions are matched by sorted log ratio.
     """
     batch = rows.batch
     mine = log_ratio(batch, all_logprobs(policy, rows, learner.micro_batch_tokens))
@@ -88,14 +91,14 @@ def as_rounded(policy: Policy, rows: Rows, theirs: Ratios, learner: LearnerSecti
     order = mine.argsort()
     claimed = torch.empty_like(mine)
     claimed[order[group[order].argsort(stable=True)]] = mine.new_tensor(
-        [each for one in theirs for each in sorted(one)]
+        [ratio for group_ratios in theirs for ratio in sorted(group_ratios)]
     )
     shift = torch.zeros_like(batch.length)
     shift[batch.live] = ((claimed - mine) / batch.length[batch.live]).clamp(-MAX_ROUNDING, MAX_ROUNDING).to(shift)
-    moved = replace(
+    shifted = replace(
         batch, behavior_logp=batch.behavior_logp - shift[:, None], log_expectation=batch.log_expectation - shift
     )
-    return replace(rows, batch=moved), [mine[group == number].tolist() for number in range(len(theirs))]
+    return replace(rows, batch=shifted), [mine[group == number].tolist() for number in range(len(theirs))]
 
 
 def looks_old(theirs: Ratios, mine: Ratios, older: Ratios) -> bool:
@@ -104,12 +107,12 @@ def looks_old(theirs: Ratios, mine: Ratios, older: Ratios) -> bool:
 
 
 def _gaps(one: Ratios, other: Ratios) -> list[float]:
-    pairs = zip(one, other, strict=True)  # in order, whatever the passes
+    pairs = zip(one, other, strict=True)  # sorted below, since micro-batching may reorder a group's completions
     return [abs(left - right) for pair in pairs for left, right in zip(*map(sorted, pair), strict=True)]
 
 
-def difference(theirs: PartialGradient, mine: PartialGradient, is_wide: bool = False) -> str:
-    """Return what is wrong with their partial gradient, or "". Where `is_wide`, the limits are narrower.
+def difference(theirs: PartialGradient, mine: PartialGradient, is_float32: bool = False) -> str:
+    """Return what is wrong with their partial gradient, or "". Where `is_float32`, the limits are narrower.
 
     Machines and precisions round differently, so the partial gradients of honest learners are alike, not equal. In
     bfloat16 a step may move the log ratios by less than the limits allow. A learner that lacks the version shows in
@@ -119,12 +122,12 @@ def difference(theirs: PartialGradient, mine: PartialGradient, is_wide: bool = F
     num_groups = 1 + max((group for group, _ in mine.log_ratios), default=-1)
     gaps = _gaps(by_group(theirs, num_groups), by_group(mine, num_groups))
     root = math.sqrt(mine.num_tokens / max(1, mine.num_completions))
-    limit = WIDE_LOG_RATIO * root if is_wide else max(MAX_LOG_RATIO, TOKEN_LOG_RATIO * root)
-    if sum(gaps) > limit * len(gaps) or max(gaps, default=0.0) > WORST * limit:
+    limit = FLOAT32_LOG_RATIO * root if is_float32 else max(MAX_LOG_RATIO, TOKEN_LOG_RATIO * root)
+    if sum(gaps) > limit * len(gaps) or max(gaps, default=0.0) > OUTLIER_FACTOR * limit:
         return "its log ratios are not those of the version"
     if abs(theirs.ess_weights.rho - mine.ess_weights.rho) > MAX_RHO:
         return "its effective sample size is another one"
-    one, other, product = (
+    their_square, my_square, product = (
         sum(torch.sum(left.double() * right).item() for left, right in zip(first, second, strict=True))
         for first, second in (
             (theirs.gradient, theirs.gradient),
@@ -132,9 +135,11 @@ def difference(theirs: PartialGradient, mine: PartialGradient, is_wide: bool = F
             (theirs.gradient, mine.gradient),
         )
     )
-    if one == other == 0:
+    if their_square == my_square == 0:
         return ""
-    if not 1 / MAX_NORMS**2 < one / max(other, 1e-300) < MAX_NORMS**2 or product < MIN_COSINE * math.sqrt(one * other):
+    if not 1 / MAX_NORM_RATIO**2 < their_square / max(
+        my_square, 1e-300
+    ) < MAX_NORM_RATIO**2 or product < MIN_COSINE * math.sqrt(their_square * my_square):
         return "its gradient is another one"
     return ""
 
@@ -232,7 +237,7 @@ def check(
         theirs = _read(path, unit, collate(unit, learner.max_age, policy.vocab_size), gradient, learner)
     except BadRecord as error:
         raise BadPartials({0: str(error)}) from None
-    if wrong := difference(replace(theirs, gradient=gradient), mine, is_wide(learner)):
+    if wrong := difference(replace(theirs, gradient=gradient), mine, is_float32(learner)):
         raise BadPartials({0: wrong})
     return theirs
 

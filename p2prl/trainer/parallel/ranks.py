@@ -1,10 +1,9 @@
-"""The processes of a trainer on several GPUs: who runs which pass, and which shard of a tensor each one keeps.
+"""The ranks (processes) of a multi-GPU trainer: which micro-batches each one runs, and which shards it keeps.
 
-Every process runs whole completions, so score norms stay exact. Passes fetch their weights from all processes (`shards`),
-so all run equally many.
+Every rank runs whole completions, so per-completion gradient norms stay exact. A forward pass gathers weights from all
+ranks (`fsdp.py`), so all must run the same number of micro-batches.
 
-Invariants: processes call the same functions here in the same order. With one process nothing is sent, and everything is as
-without this file.
+All ranks must call the functions here in the same order. With a single rank nothing is sent and nothing changes.
 """
 
 import math
@@ -33,7 +32,7 @@ def is_sharded(value: Tensor) -> bool:
 
 
 @torch.no_grad()
-def held(value: Any) -> Tensor:
+def local_shard(value: Any) -> Tensor:
     """Return the values of a parameter that lie in this process, without a copy."""
     return (value.to_local() if is_sharded(value) else value).detach()
 
@@ -49,32 +48,32 @@ def put(value: Any, whole: Tensor) -> None:
 
 
 class Ranks:
-    """`number` is this process's among `count`. The first one alone writes files."""
+    """Collective operations for rank `number` of `count`. Only rank 0 writes files."""
 
     def __init__(self, number: int = 0, count: int = 1) -> None:
         self.number = number
         self.count = count
         self._agreed: Exception | None = None  # the last failure that all processes know of
 
-    def meet(self, place: str) -> None:
-        """Wait for the other processes, which all name the same place: a new file, or an address of the first one."""
+    def init_process_group(self, rendezvous: str) -> None:
+        """Initialise the process group. `rendezvous` is the same on all ranks: a new file, or an address of rank 0."""
         if self.count > 1:
             stores: Any = dist  # which torch documents, but does not declare to be exported
-            host, colon, port = place.rpartition(":")
+            host, colon, port = rendezvous.rpartition(":")
             if colon:
                 store = stores.TCPStore(host, int(port), self.count, self.number == 0, timeout=TIMEOUT)
             else:
-                store = stores.FileStore(place, self.count)
+                store = stores.FileStore(rendezvous, self.count)
                 for kind in ("GLOO", "NCCL"):  # nothing of this leaves the machine
                     os.environ.setdefault(f"{kind}_SOCKET_IFNAME", "lo")
             kind = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
             dist.init_process_group(kind, store=store, rank=self.number, world_size=self.count, timeout=TIMEOUT)
 
-    def deal(self, passes: Sequence[T]) -> Iterator[tuple[T, bool]]:
-        """Yield this process's passes, and whether each counts: where none is left for it, it repeats the last one."""
-        for begin in range(0, len(passes), self.count):
-            place = begin + self.number
-            yield passes[min(place, len(passes) - 1)], place < len(passes)
+    def distribute(self, batches: Sequence[T]) -> Iterator[tuple[T, bool]]:
+        """Yield this rank's micro-batches, and whether each is real. A rank without one repeats the last as padding."""
+        for begin in range(0, len(batches), self.count):
+            index = begin + self.number
+            yield batches[min(index, len(batches) - 1)], index < len(batches)
 
     def all_gather(self, value: T) -> list[T]:
         """Return what each process gave."""
@@ -84,12 +83,13 @@ class Ranks:
             dist.all_gather_object(gathered, value)
         return gathered
 
-    def of_first(self, value: T) -> T:
+    def from_rank_zero(self, value: T) -> T:
+        """Return rank 0's value."""
         return self.all_gather(value)[0]
 
     @contextmanager
-    def agreeing(self) -> Iterator[None]:
-        """Fail alike on every process where the work within fails on one."""
+    def sharing_errors(self) -> Iterator[None]:
+        """Raise on every rank if the block raises on any."""
         try:
             yield
         except (torch.AcceleratorError, HalfStep):
@@ -104,8 +104,8 @@ class Ranks:
             raise failure
 
     @contextmanager
-    def in_step(self) -> Iterator[None]:
-        """End the process on a failure within that the others don't know of: they wait for its shard."""
+    def in_lockstep(self) -> Iterator[None]:
+        """Make a failure that the other ranks don't know of fatal, since they would wait for this rank's shard."""
         try:
             yield
         except Exception as error:
@@ -115,42 +115,45 @@ class Ranks:
         finally:
             self._agreed = None
 
-    def height(self, shape: Sequence[int]) -> int:
-        """Return the values in a process's shard of a tensor: whole rows, as FSDP divides it."""
+    def shard_size(self, shape: Sequence[int]) -> int:
+        """Return the number of elements in a rank's shard of a tensor: whole rows, as FSDP divides it."""
         return -(-shape[0] // self.count) * math.prod(shape[1:]) if shape else 1
 
     def own(self, value: Tensor) -> Tensor:
         """Return this process's shard of a tensor, flat, without a copy. The last shards may be shorter, or empty."""
-        flat = held(value).view(-1)
-        height = self.height(value.shape)
-        return flat if is_sharded(value) else flat[self.number * height :][:height]
+        flat = local_shard(value).view(-1)
+        shard_size = self.shard_size(value.shape)
+        return flat if is_sharded(value) else flat[self.number * shard_size :][:shard_size]
 
     def begins(self, values: Sequence[Tensor]) -> list[int]:
-        """Return where this process's shard of each tensor begins in one long row of them all, and the row's length."""
+        """Return the offset of this rank's shard of each tensor in their flat concatenation, followed by its length."""
         *firsts, length = accumulate((value.numel() for value in values), initial=0)
-        return [*(at + self.number * self.height(each.shape) for at, each in zip(firsts, values, strict=True)), length]
+        return [
+            *(at + self.number * self.shard_size(tensor.shape) for at, tensor in zip(firsts, values, strict=True)),
+            length,
+        ]
 
     def whole(self, own: Tensor, shape: Sequence[int]) -> Tensor:
-        """Return the tensor that has each process's `own` shard."""
+        """All-gather the ranks' shards into the full tensor."""
         if self.count == 1:
             return own.view(shape)
-        shards = own.new_empty(self.count, self.height(shape))
-        mine = own.new_zeros(self.height(shape))
+        shards = own.new_empty(self.count, self.shard_size(shape))
+        mine = own.new_zeros(self.shard_size(shape))
         mine[: len(own)] = own
         dist.all_gather(list(shards), mine)
         return shards.view(-1)[: math.prod(shape)].view(shape)
 
-    def at_first(self, whole: Tensor) -> Tensor:
-        """Return a tensor to keep: one of several processes has it in RAM, and the others only its shape."""
+    def keep_on_rank_zero(self, whole: Tensor) -> Tensor:
+        """With several ranks, keep a full tensor in CPU memory on rank 0, and only its shape on the others."""
         return whole.to("meta" if self.number else "cpu") if self.count > 1 else whole
 
     def add_shards(self, value: Tensor, total: Tensor) -> None:
         """Add this process's shard of each one's `value` to `total`.
 
-        It is a reduce-scatter that adds in the order of the passes, so that it rounds as a single process does.
+        It is a reduce-scatter that adds in the order of the micro-batches, so that it rounds as a single process does.
         """
         flat = value.reshape(-1)
-        size = self.count * self.height(value.shape)
+        size = self.count * self.shard_size(value.shape)
         flat = flat if len(flat) == size else torch.nn.functional.pad(flat, (0, size - len(flat)))
         shards = torch.empty_like(flat)
         dist.all_to_all_single(shards, flat)
@@ -158,7 +161,7 @@ class Ranks:
             total += shard[: len(total)]
 
 
-class _Own(Mapping[str, Tensor]):
+class _LocalShards(Mapping[str, Tensor]):
     """This process's shards of parameters, wherever these lie by now."""
 
     def __init__(self, ranks: Ranks, trained: Mapping[str, torch.nn.Parameter]) -> None:
@@ -186,7 +189,7 @@ class SharedOptimiser(Optimiser):
     ) -> None:
         self._ranks = ranks
         self._parameters = trained
-        super().__init__(_Own(ranks, trained), learner, device)
+        super().__init__(_LocalShards(ranks, trained), learner, device)
 
     def master(self, name: str) -> Tensor:
         return self._ranks.whole(super().master(name), self._parameters[name].shape)
@@ -201,7 +204,7 @@ class SharedOptimiser(Optimiser):
         ranks = self._ranks
         return {
             number: {
-                key: ranks.at_first(ranks.whole(value, shapes[number])) if value.ndim else value
+                key: ranks.keep_on_rank_zero(ranks.whole(value, shapes[number])) if value.ndim else value
                 for key, value in state.items()
             }
             for number, state in super().moments.items()
@@ -218,8 +221,8 @@ class SharedOptimiser(Optimiser):
             }
         )
 
-    def usual_square(self) -> float:
-        return sum(self._ranks.all_gather(super().usual_square()))
+    def second_moment_sum(self) -> float:
+        return sum(self._ranks.all_gather(super().second_moment_sum()))
 
     @torch.no_grad()
     def step(self, gradients: Mapping[str, Tensor], rate: Rate) -> None:

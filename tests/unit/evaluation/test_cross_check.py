@@ -63,7 +63,7 @@ def test_going_back_to_an_early_version_makes_no_learner_doubtful(opened: list[S
     node.context.rosters.take(codec.sign_record(back, FOUNDER, RECIPE.swarm_id))
     node.cross_check._conclude()
     scores.measured(Head(bytes(32), Version(2, 100, bytes(32)), ACCUSED.peer_id), Measurement(0.1, 0.02, 100))
-    assert scores.doubtful == ()
+    assert scores.suspects == ()
 
 
 def test_one_learner_that_is_sure_and_one_that_is_not_stop_nobody(opened: list[Stores]) -> None:

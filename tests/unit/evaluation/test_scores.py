@@ -20,17 +20,17 @@ def judged(*pairs: tuple[float | None, float]) -> Scores:
 
 def test_two_learners_agree_within_chance_and_forget_earlier_doubts() -> None:
     scores = judged((0.5, 0.1), (0.5, 0.45), (0.6, 0.7))
-    assert scores.agreed is not None and scores.agreed.head == head(3) and scores.doubtful == ()
+    assert scores.agreed is not None and scores.agreed.head == head(3) and scores.suspects == ()
 
 
 def test_a_lie_and_a_collapse_are_doubtful_and_a_missing_score_is_not() -> None:
     scores = judged((0.5, 0.5), (0.9, 0.5), (0.0, 0.0), (None, 0.5), (None, 0.1))
     assert scores.agreed is not None and scores.agreed.head == head(1)
-    assert [scored.head for scored in scores.doubtful] == [head(2), head(3), head(5)]
+    assert [scored.head for scored in scores.suspects] == [head(2), head(3), head(5)]
 
 
 def test_a_number_that_is_none_agrees_with_nothing() -> None:
-    assert len(judged((float("inf"), 0.5)).doubtful) == 1
+    assert len(judged((float("inf"), 0.5)).suspects) == 1
 
 
 def test_all_nodes_score_the_same_versions_also_after_going_back() -> None:
@@ -57,6 +57,6 @@ def test_scores_from_other_nodes_confirm_a_version_but_make_none_doubtful() -> N
     scores = Scores(1)
     scores.measured(head(1), Measurement(0.6, 0.03, 1))
     scores.published(Measurement(0.1, 0.03, 1))
-    assert scores.doubtful == () and scores.agreed is None
+    assert scores.suspects == () and scores.agreed is None
     scores.published(Measurement(0.6, 0.03, 1))
     assert scores.agreed is not None

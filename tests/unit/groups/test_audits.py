@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.groups import audits
-from p2prl.groups.audits import AUDIT_ONE_GROUP_IN, LOG_LIMIT, NUM_PROBATION_GROUPS, Audits, log_bet
+from p2prl.groups.audits import AUDIT_ONE_GROUP_IN, LOG_LIMIT, NUM_PROBATION_GROUPS, Audits, log_likelihood_ratio
 
 MAKER, HONEST, OTHERWISE = "maker", (-1.0,) * 8, 5.0
 PARENT = bytes(32)
@@ -57,7 +57,7 @@ def test_a_suspicion_has_all_groups_audited() -> None:
 
 @given(st.lists(st.floats(-1e4, 1e4), min_size=1, max_size=16))
 def test_a_bet_is_finite_and_never_won_without_evidence(evidence: list[float]) -> None:
-    bet = log_bet(evidence)
+    bet = log_likelihood_ratio(evidence)
     assert math.isfinite(bet)
     assert bet <= max(0.0, math.fsum(max(0.0, each) for each in evidence)) + 1e-9
 
@@ -68,7 +68,7 @@ def test_honest_groups_are_refused_less_often_than_the_limit_says() -> None:
     refused = 0
     for _ in range(count):
         evidence = [math.log(25) if source.random() < 0.02 else math.log(0.5) for _ in range(8)]
-        refused += log_bet(evidence) > LOG_LIMIT
+        refused += log_likelihood_ratio(evidence) > LOG_LIMIT
     assert refused <= 2
 
 

@@ -83,7 +83,7 @@ def test_with_a_surplus_the_chance_to_be_trained_on_depends_on_neither_length_no
 
 def test_a_filled_step_has_the_groups_without_a_gradient_on_top() -> None:
     """43 % of all groups are equal: a step of 12 waits for 12 others, and takes about 9 equal ones beside them."""
-    limits = SelectionRules(groups_per_step=12, longest_wait_s=10.0, max_age=8, max_beside=84)
+    limits = SelectionRules(groups_per_step=12, longest_wait_s=10.0, max_age=8, max_zero_advantage=84)
     pool = {number: entry(number, admitted_at=0.0, has_advantage=number % 7 not in (0, 1, 2)) for number in range(200)}
     beside = []
     for _ in range(9):
@@ -96,7 +96,7 @@ def test_a_filled_step_has_the_groups_without_a_gradient_on_top() -> None:
     assert choose([*equal, entry(99)], 9.0, limits).wait_s == 1.0
     assert len(choose([*equal, entry(99)], 10.0, limits).batch) == 21
     assert len(choose([entry(number, has_advantage=False) for number in range(200)], 10.0, limits).batch) == 84
-    assert len(choose(equal, 0.0, msgspec.structs.replace(limits, max_beside=0)).batch) == 12
+    assert len(choose(equal, 0.0, msgspec.structs.replace(limits, max_zero_advantage=0)).batch) == 12
 
 
 def test_a_maker_goes_on_while_its_waiting_groups_leave_places_free() -> None:

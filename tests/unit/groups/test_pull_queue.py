@@ -5,7 +5,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.groups.pull_queue import MAX_CLASSIFIED, MAX_EXPIRED, MAX_SEEN, RENEWED, PullQueue, PullRules
+from p2prl.groups.pull_queue import MAX_CLASSIFIED, MAX_EXPIRED, MAX_SEEN, NUM_RECLASSIFIED, PullQueue, PullRules
 from p2prl.records import Announcement, GroupHeader, Version
 from p2prl.versions.chain.manifest import short_id
 
@@ -212,9 +212,9 @@ def test_of_thousands_of_tellers_few_are_judged_at_once_and_each_in_its_turn():
             assert len(judged) <= MAX_CLASSIFIED
         return served
 
-    assert served_in(2000 // (MAX_CLASSIFIED - RENEWED) + 1) == {"k0", "k1", "k2", "k3", "k1999"}
+    assert served_in(2000 // (MAX_CLASSIFIED - NUM_RECLASSIFIED) + 1) == {"k0", "k1", "k2", "k3", "k1999"}
     proven.add("k1500")
-    assert served_in(2000 // RENEWED + 1) == {"k1500"}
+    assert served_in(2000 // NUM_RECLASSIFIED + 1) == {"k1500"}
 
 
 def test_a_crowd_of_new_keys_hides_no_group_from_calls_that_see_a_part_of_the_queue():

@@ -240,9 +240,9 @@ def test_the_newest_of_the_sample_stay_when_there_is_no_room_for_all(table: Grou
 def test_a_short_id_stands_for_its_group_whether_that_comes_before_or_after(table: GroupTable) -> None:
     early, late = keep(table, 0), factories.signed(factories.group(1, 1), 1)[0]
     listed = [short_id(early), short_id(late)]
-    table.mark_trained(table.whole_ids(listed), NOW)
+    table.mark_trained(table.full_ids(listed), NOW)
     assert table.knows(late) and keep(table, 1) == late and table.to_train() == []
-    table.unmark_trained(table.whole_ids(listed))
+    table.unmark_trained(table.full_ids(listed))
     assert ids(table.to_train()) == [early, late]
 
 

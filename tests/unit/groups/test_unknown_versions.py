@@ -72,7 +72,7 @@ def test_a_full_disk_while_a_branch_is_learnt_costs_no_place(stores: Stores, tol
         await asyncio.wait_for(unknown.learn([version(1)], ("peer",)), 5)
         assert [event for _, event, _ in told] == [
             "can't fetch the versions that a group was sampled under"
-        ] and not unknown._asked
+        ] and not unknown._fetches
 
     virtual_time.run(program())
 

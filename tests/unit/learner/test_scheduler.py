@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2prl.learner.committee.leader import IDLE_S, REVIEW_S, CommitteeMembers
-from p2prl.learner.committee.scheduler import MAX_HELD, UNIT_S, WorkScheduler
+from p2prl.learner.committee.scheduler import MAX_UNFINISHED, UNIT_S, WorkScheduler
 from tests.bench.learners import GROUPS, LEADER, MODELS, SPEEDS, Lines, modelled, race
 
 PEERS = st.sampled_from("bcdefgh")
@@ -75,7 +75,7 @@ def test_the_lot_of_a_learner_that_answers_and_never_delivers_is_given_twice() -
 def test_a_learner_cannot_hoard_lots_or_offer_those_of_others() -> None:
     scheduler = WorkScheduler(LEADER)
     scheduler.begin(GROUPS, {}, 0.0)
-    for number in range(MAX_HELD):
+    for number in range(MAX_UNFINISHED):
         unit = scheduler.ask("b", 10.0 * number)
         assert scheduler.ask("b", 10.0 * number) == unit and not scheduler.offer("c", unit, 1.0)
         assert scheduler.offer("b", unit, 10.0 * number + 10) and not scheduler.offer("b", unit, 50.0)
@@ -103,7 +103,7 @@ def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most:
     seats, source, num_partials = CommitteeMembers(1), random.Random(0), 50_000
     for _ in range(num_partials):
         seats.num_partials[peer := str(len(seats.barred))] = 100
-        if seats.is_to_check(peer, True, source.random()) and source.random() < fails:
+        if seats.should_check(peer, True, source.random()) and source.random() < fails:
             seats.sent_false_partial(peer)
     assert least <= num_partials / max(1, len(seats.barred)) <= most
 
@@ -116,7 +116,7 @@ def test_parts_until_an_old_parent_is_found_in_bfloat16(looks_old: float, least:
     seats, source, num_partials, num_found = CommitteeMembers(1), random.Random(0), 100_000, 0
     for _ in range(num_partials):
         seats.num_partials[peer := str(num_found)] = 100
-        if seats.is_to_check(peer, False, source.random()):
+        if seats.should_check(peer, False, source.random()):
             num_found += seats.is_behind(peer, source.random() < looks_old)
     assert least <= num_partials / max(1, num_found) <= most
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 import torch
 
-from p2prl.groups.audits import LOG_LIMIT, log_bet
+from p2prl.groups.audits import LOG_LIMIT, log_likelihood_ratio
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.models.load import prepare
 from p2prl.recipe import Recipe, find
@@ -122,7 +122,7 @@ def test_limits_follow_the_recipes_precisions_and_a_false_stamp_gains_nothing(di
     def worst(stamp: str, *taken: str) -> float:
         recipe = dictated.model_copy(update={"sampling": dictated.sampling.model_copy(update={"precisions": taken})})
         step = step_of([msgspec.structs.replace(each, engine=f"x {stamp}") for each in groups], policy.version)
-        return max(map(log_bet, audits.check_sampling(policy, step, recipe, dictated.swarm_id)))
+        return max(map(log_likelihood_ratio, audits.check_sampling(policy, step, recipe, dictated.swarm_id)))
 
     assert worst("nf4", "float32", "nf4") < 1 < worst("int8", "float32", "int8")
     assert worst("int8", "float32", "int8") == worst("float32", "float32", "int8")
@@ -134,4 +134,4 @@ def test_hundreds_of_drawn_tokens_hide_no_six_false_ones(lie: str) -> None:
     numbers[:, :6], errors[:, :6] = 0.9 if lie == "phrase" else 0.2, 3.0 * (lie == "log-probs")
     odds = audits._odds(low.flatten(), low.flatten() + 0.2, numbers.flatten(), audits.WIDE).view(8, 500)
     evidence = audits._evidence(odds, errors, torch.full((8,), 500), audits.WIDE)
-    assert (log_bet(evidence.tolist()) > LOG_LIMIT) == bool(lie)
+    assert (log_likelihood_ratio(evidence.tolist()) > LOG_LIMIT) == bool(lie)

@@ -18,7 +18,7 @@ from p2prl.trainer import collate, protocol, step
 from p2prl.trainer.model import score_norms
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import HalfStep
-from p2prl.trainer.parallel.ranks import Ranks, held
+from p2prl.trainer.parallel.ranks import Ranks, local_shard
 from p2prl.trainer.trainer import Learner, reply_to
 from p2prl.trainer.version_files import Folders
 from tests.bench import step_run
@@ -111,7 +111,9 @@ def bits(ranks: Ranks, folder: Path, objective: dict, changes: dict, *shape: Any
     train(learner, step_for(policy, *shape))
     means = [state["exp_avg"] for state in policy.optimiser.moments.values()]
     assert ranks.number or any(mean.any() for mean in means)
-    return ranks.of_first(b"" if ranks.number else content_hash(b"".join(mean.numpy().tobytes() for mean in means)))
+    return ranks.from_rank_zero(
+        b"" if ranks.number else content_hash(b"".join(mean.numpy().tobytes() for mean in means))
+    )
 
 
 def cut_groups(ranks: Ranks, folder: Path) -> list[bytes]:
@@ -158,7 +160,7 @@ def everything(ranks: Ranks, folder: Path) -> dict[str, Any]:
     for work in (other_requests, checked_part, cut_groups, long_prompts, failures):
         found[work.__name__] = work(ranks, folder / work.__name__)
     learner, policy = learner_of(ranks, folder / "memory", {}, {})
-    found["held"] = sum(held(value).numel() for value in policy.trained)
+    found["held"] = sum(local_shard(value).numel() for value in policy.trained)
     if ranks.count > 1:
         given, learner.micro_batch_size.tokens = step_for(policy), 256
         with patch.object(step, "token_logprobs", side_effect=MemoryError), pytest.raises(HalfStep):

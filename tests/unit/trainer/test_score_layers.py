@@ -17,9 +17,9 @@ ROWS, COLUMNS, ANSWERS = 7, 5, 3
 def written_out(use: ParameterUse) -> Tensor:
     """[B, rows, columns], the gradient of each answer."""
     total = torch.zeros(ANSWERS, ROWS, COLUMNS, dtype=torch.float64)
-    for value, back in zip(use.inputs, use.returned, strict=True):
+    for value, back in zip(use.inputs, use.grad_outputs, strict=True):
         total += torch.einsum("bti,bto->boi", value, back)
-    for ids, back in zip(use.ids, use.row_returned, strict=True):
+    for ids, back in zip(use.ids, use.row_grad_outputs, strict=True):
         for answer, place in itertools.product(range(ANSWERS), range(ids.shape[1])):
             total[answer, ids[answer, place]] += back[answer, place]
     return total
@@ -34,10 +34,10 @@ def draw(lengths: list[int], lookups: list[int], seed: int) -> ParameterUse:
     use = ParameterUse(nn.Parameter(normal(ROWS, COLUMNS)))
     for length in lengths:
         use.inputs.append(normal(ANSWERS, length, COLUMNS))
-        use.returned.append(normal(ANSWERS, length, ROWS))
+        use.grad_outputs.append(normal(ANSWERS, length, ROWS))
     for length in lookups:
         use.ids.append(torch.randint(0, ROWS, (ANSWERS, length), generator=source))
-        use.row_returned.append(normal(ANSWERS, length, COLUMNS))
+        use.row_grad_outputs.append(normal(ANSWERS, length, COLUMNS))
     return use
 
 

@@ -90,6 +90,6 @@ def test_small_passes_keep_the_answers_to_a_long_prompt_together() -> None:
     """Sorted by length, each of these passes would have four rows with four prompts."""
     group, length = [row // 8 for row in range(64)], [70 + row % 8 for row in range(64)]
     by_length = micro_batches(length, 310)
-    passes = shared_prompt.cheaper_passes(by_length, 310, group, [50] * 64, length)
+    passes = shared_prompt.cheaper_micro_batches(by_length, 310, group, [50] * 64, length)
     assert [sorted(rows) for rows in passes] == [list(range(first, first + 8)) for first in range(0, 64, 8)]
-    assert shared_prompt.cheaper_passes(by_length, 310, group, [17] * 64, length) == by_length
+    assert shared_prompt.cheaper_micro_batches(by_length, 310, group, [17] * 64, length) == by_length

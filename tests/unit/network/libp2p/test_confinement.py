@@ -17,7 +17,7 @@ pytestmark = [
 
 
 async def test_a_nodes_p2pd_has_given_up_its_rights(make: Maker) -> None:
-    status = Path(f"/proc/{(await make())._up().pid}/status").read_text()
+    status = Path(f"/proc/{(await make())._require_session().pid}/status").read_text()
     assert "NoNewPrivs:\t1\n" in status and "Seccomp:\t2\n" in status and "\nName:\tp2pd\n" in f"\n{status}"
 
 

@@ -63,16 +63,16 @@ async def test_an_over_long_reply_is_an_error(make: Callable[..., Awaitable[Libp
 
     server = await make()
     client = await make(server)
-    await server._up().p2p._client.add_unary_handler("long", long)
-    call = client._up().p2p._client.call_unary_handler(server._up().p2p.peer_id, "long", b"")
+    await server._require_session().p2p._client.add_unary_handler("long", long)
+    call = client._require_session().p2p._client.call_unary_handler(server._require_session().p2p.peer_id, "long", b"")
     with pytest.raises(P2PHandlerError, match="exceeds"):
         await asyncio.wait_for(call, 5)
 
 
 async def test_a_dead_control_connection_fails_calls(make: Callable[..., Awaitable[Libp2pTransport]]) -> None:
     transport = await make()
-    control = transport._up().p2p._client.control
-    peer = transport._up().p2p.peer_id
+    control = transport._require_session().p2p._client.control
+    peer = transport._require_session().p2p.peer_id
     await transport.stop()
     with pytest.raises(P2PDaemonError):
         await asyncio.wait_for(control.call_unary_handler(peer, "x", b""), 2)

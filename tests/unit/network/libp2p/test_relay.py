@@ -51,7 +51,9 @@ async def test_a_public_node_starts_p2pd_again_until_its_relay_carries_weights(
     await public.start()
     try:
         other = await make(public)
-        assert await relay.reserve(other._up().p2p, PeerID.from_base58(public.peer_id)) == limits[-1] == 2**32
+        assert (
+            await relay.reserve(other._require_session().p2p, PeerID.from_base58(public.peer_id)) == limits[-1] == 2**32
+        )
         assert len(limits) > 1
     finally:
         await public.stop()

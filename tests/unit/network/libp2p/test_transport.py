@@ -23,7 +23,7 @@ PATIENCE_S = 30.0  # for a busy machine
 
 
 def kill(transport: Libp2pTransport) -> int:
-    pid = transport._up().pid
+    pid = transport._require_session().pid
     os.kill(pid, signal.SIGKILL)
     return pid
 
@@ -115,7 +115,7 @@ async def test_a_taken_port_or_another_key_fails_before_the_start(make: Maker, t
 
 async def test_stopping_leaves_nothing(make: Maker) -> None:
     transport = await make()
-    session = transport._up()
+    session = transport._require_session()
     pid = session.pid
     sockets = [Path(maddr["unix"]) for maddr in (session.p2p._daemon_listen_maddr, session.p2p._client_listen_maddr)]
     assert all(path.exists() for path in sockets)

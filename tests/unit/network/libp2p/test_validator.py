@@ -73,7 +73,7 @@ async def test_attacks_over_the_wire_leave_the_record(make: Callable[..., Awaita
     victim = await make()
     attacker = await make(victim)
     assert await victim.put("members", b"mine", ttl_s=60)
-    node = attacker._up().node
+    node = attacker._require_session().node
     name = f"{attacker._directory._prefix}/members"
     now, mine = time.time(), base58.b58decode(victim.peer_id)
     own = base58.b58decode(attacker.peer_id)
