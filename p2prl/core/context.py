@@ -1,7 +1,7 @@
 """The context that all parts of a node share: identity, clock, transport, log, configuration, recipe and roster.
 
-`make_context` builds it for the daemon, the simulator and the tests alike.
-State that changes has owners of its own: groups, versions, leadership, peers.
+`make_context` builds it for the daemon, the simulator and the tests alike. Groups, versions, leadership and peers keep
+their mutable state in separate objects.
 """
 
 from collections.abc import Callable
@@ -28,7 +28,7 @@ from p2prl.telemetry.node_log import NodeLog, Write, write_line
 
 @dataclass(frozen=True)
 class NodeContext:
-    """`home` is the home of the recipe's swarm."""
+    """`home` gives the paths of this node's files for the recipe's swarm."""
 
     identity: Identity
     clock: Clock
@@ -57,13 +57,13 @@ class NodeContext:
 
     @property
     def offers_to_learn(self) -> bool:
-        """Whether this node learns when it may. A founder's roster can name it at any time."""
+        """Whether this node is able and willing to be a learner. The founder's roster may authorise it at any time."""
         is_willing = self._has_learner and self.config.learner.lead and self.may_score
         return is_willing and self.recipe.may_learn(self.me)
 
     @property
     def offers_to_help(self) -> bool:
-        """Whether this node computes gradients for a leader that takes it into its committee."""
+        """Whether this node can join a committee: the learners that share the gradient computation of a step."""
         return self._has_learner and self.recipe.learner.committee > 1
 
     @property
@@ -72,6 +72,7 @@ class NodeContext:
 
     @property
     def can_learn(self) -> bool:
+        """Whether this node offers to be a learner and is currently authorised to."""
         return self.offers_to_learn and self.rosters.may_learn(self.me)
 
     @property

@@ -1,9 +1,9 @@
-"""A lock on the GPU that a node's engine and trainer share.
+"""Mutual exclusion between a node's inference engine and its trainer, when both use the same GPU.
 
-The engine has the GPU as a rule, and leaves it for each optimiser step. Its completions in progress wait, and go on
-afterwards.
+The engine normally holds the lock. Before an optimiser step the trainer sets `trainer_waiting`. The rollout loop then
+offloads the engine and calls `yield_to_trainer`. Completions in progress are suspended, and resume after the step.
 
-The learner gets the GPU only when the engine's memory there is free, also after a failure of the engine.
+The trainer gets the lock only after the engine has freed its GPU memory, even if the engine failed.
 """
 
 import asyncio
@@ -12,13 +12,13 @@ from contextlib import asynccontextmanager
 
 
 class GpuLock:
-    """`shared`: whether there is such a GPU; else nobody waits."""
+    """`shared`: whether engine and trainer use the same GPU. If they don't, `learn` and `generate` never block."""
 
     def __init__(self, shared: bool = False) -> None:
         self.shared = shared
-        self.asked = asyncio.Event()  # the learner waits for its turn
-        self._gpu = asyncio.Lock()  # its waiters come in their order
-        self._engine_has_it = False
+        self.trainer_waiting = asyncio.Event()  # set when the trainer requests the GPU
+        self._lock = asyncio.Lock()  # first in, first out, so the engine can't overtake a waiting trainer
+        self._held_by_engine = False
 
     @asynccontextmanager
     async def learn(self) -> AsyncIterator[None]:
@@ -26,34 +26,34 @@ class GpuLock:
         if not self.shared:
             yield
             return
-        self.asked.set()
-        async with self._gpu:
+        self.trainer_waiting.set()
+        async with self._lock:
             yield
 
     @asynccontextmanager
     async def generate(self) -> AsyncIterator[None]:
-        """Hold the GPU for an engine, from before its start until it has ended."""
+        """Hold the GPU for the engine's lifetime, except while it yields to the trainer."""
         if not self.shared:
             yield
             return
-        await self._take()
+        await self._acquire_for_engine()
         try:
             yield
         finally:
-            if self._engine_has_it:
-                self.leave()
+            if self._held_by_engine:
+                self.release_engine()
 
-    async def give_way(self) -> None:
-        """Let the learner in, once the engine has left the GPU; return when the engine may come back."""
-        self.leave()
-        await self._take()
+    async def yield_to_trainer(self) -> None:
+        """Release the lock and reacquire it after the trainer's step. The engine must have freed its GPU memory."""
+        self.release_engine()
+        await self._acquire_for_engine()
 
-    async def _take(self) -> None:
-        await self._gpu.acquire()
-        self._engine_has_it = True
+    async def _acquire_for_engine(self) -> None:
+        await self._lock.acquire()
+        self._held_by_engine = True
 
-    def leave(self) -> None:
-        """Give the GPU up until the end of `generate`, as an engine on the CPU does."""
-        self._engine_has_it = False
-        self.asked.clear()
-        self._gpu.release()
+    def release_engine(self) -> None:
+        """Release the engine's hold on the lock. An engine that turns out to run on the CPU never reacquires it."""
+        self._held_by_engine = False
+        self.trainer_waiting.clear()
+        self._lock.release()

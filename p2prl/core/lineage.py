@@ -47,13 +47,13 @@ class Link(NamedTuple):
 
 
 class Unreadable(PeerError):
-    """A rightly signed successor whose recipe this release can't read."""
+    """A correctly signed successor whose recipe this release can't parse."""
 
     code = "unknown_kind"
 
 
 def incompatibility(parent: Recipe, recipe: Recipe) -> str:
-    """Return why `recipe` can't go on from the weights and the members of `parent`, or ""."""
+    """Return why `recipe` can't inherit the weights and members of `parent`, or "" if it can."""
     before = parent.model
     after = recipe.model
     if after.hash != before.hash:
@@ -121,20 +121,20 @@ def read_link(data: bytes, member: Recipe) -> Link:
 
 
 class Lineage:
-    """The successors that a home knows of the lineage of `recipe`, by swarm id. Commands and daemon share them."""
+    """The known successors in the lineage of `recipe`, by swarm id. The CLI and the daemon share them through files."""
 
     def __init__(self, recipe: Recipe, home: Home) -> None:
         self.recipe = recipe
         self._home = home
         self._folder = home.of(recipe.root_id).lineage
-        self._read: set[Path] = set()
+        self._seen_files: set[Path] = set()
         self.links: dict[bytes, Link] = {}
         self.look()
 
     def look(self) -> None:
-        """Read the files that another process has added. A damaged one is skipped, and comes from peers again."""
-        for path in sorted(set(self._folder.glob(f"*{SUFFIX}")) - self._read):
-            self._read.add(path)
+        """Load the files that another process has added. A corrupt one is skipped, and later fetched from peers again."""
+        for path in sorted(set(self._folder.glob(f"*{SUFFIX}")) - self._seen_files):
+            self._seen_files.add(path)
             with contextlib.suppress(OSError, PeerError):
                 link = read_link(path.read_bytes(), self.recipe)
                 self.links.setdefault(link.swarm, link)
@@ -147,7 +147,7 @@ class Lineage:
             raise TooLarge(f"a lineage has at most {MAX_GENERATIONS} successors")
         path = self._folder / f"{link.swarm.hex()[:16]}{SUFFIX}"
         replace_file(path, link.signed)
-        self._read.add(path)
+        self._seen_files.add(path)
         self.links[link.swarm] = link
         return True
 
@@ -166,32 +166,32 @@ class Lineage:
 
     def path_to(self, swarm: bytes) -> list[Link]:
         """Return the successors that led to a swarm, as far as they are known, the oldest first."""
-        found: list[Link] = []
+        ancestry: list[Link] = []
         while link := self.links.get(swarm):
-            found.append(link)
+            ancestry.append(link)
             swarm = link.parent.swarm_id
-        return found[::-1]
+        return ancestry[::-1]
 
     def newest(self) -> list[Link]:
         """Return the successors of the highest generation, unless that is the recipe's own and it is the only one.
 
-        There are several where a swarm was continued twice. The next successor of either one then settles it.
+        There are several if the lineage forked. The next successor of either branch resolves the fork.
         """
         last = max((link.recipe.parent.generation for link in self.links.values()), default=0)
-        found = [link for _, link in sorted(self.links.items()) if link.recipe.parent.generation == last]
-        is_own = [link.swarm for link in found] == [self.recipe.swarm_id]
-        return [] if is_own or last < self.recipe.parent.generation else found
+        latest = [link for _, link in sorted(self.links.items()) if link.recipe.parent.generation == last]
+        is_own = [link.swarm for link in latest] == [self.recipe.swarm_id]
+        return [] if is_own or last < self.recipe.parent.generation else latest
 
     # -- the recipe that this home runs -----------------------------------------------------------------------------
 
     def chosen(self) -> tuple[Recipe, str] | None:
         """Return the recipe that this home is to run, with its text."""
-        return self._named_in("chosen")
+        return self._read_pointer("chosen")
 
     def agreed(self) -> Recipe:
-        """Return the last recipe that the owner chose: the measure for what a successor may ask of this machine."""
-        found = self._named_in("agreed")
-        return found[0] if found else self.recipe
+        """Return the last recipe that the owner approved. A successor's resource demands are compared with it."""
+        approved = self._read_pointer("agreed")
+        return approved[0] if approved else self.recipe
 
     def choose(self, swarm: bytes, *, by_owner: bool) -> None:
         """Make a swarm the one that this home runs. Raises StoreError."""
@@ -203,7 +203,8 @@ class Lineage:
             replace_file(self._folder / "agreed", (swarm if by_owner else self.recipe.swarm_id).hex().encode())
         replace_file(self._folder / "chosen", swarm.hex().encode())
 
-    def _named_in(self, name: str) -> tuple[Recipe, str] | None:
+    def _read_pointer(self, name: str) -> tuple[Recipe, str] | None:
+        """Return the recipe, with its text, whose swarm id is stored in the file `name`."""
         try:
             swarm = bytes.fromhex((self._folder / name).read_text())
         except (OSError, ValueError):
@@ -214,5 +215,5 @@ class Lineage:
 
 def continued(home: Home, recipe: Recipe, text: str) -> tuple[Recipe, str]:
     """Return the successor of `recipe` that this home has moved on to, or else the recipe itself."""
-    found = Lineage(recipe, home).chosen()
-    return found if found and found[0].parent.generation > recipe.parent.generation else (recipe, text)
+    chosen = Lineage(recipe, home).chosen()
+    return chosen if chosen and chosen[0].parent.generation > recipe.parent.generation else (recipe, text)

@@ -1,6 +1,6 @@
-"""Hold back a node that is paused by its user's limits, is stopping or has a full disk.
+"""Tracks why a node isn't working: its user's resource limits, a shutdown in progress or a full disk.
 
-This object alone changes the limits, and saves them before they count. A change has an effect at once.
+Only `Pause` changes the limits. A change is saved first, and then takes effect immediately.
 """
 
 import asyncio
@@ -18,9 +18,9 @@ from p2prl.runtime.program import as_typed
 from p2prl.telemetry.node_log import NodeLog
 from p2prl.telemetry.status import LimitRow, LimitsReport, rfc3339
 
-END_S = 0.5  # that a child process has at rest, before it is killed: its memory must be free soon
-HAND_OVER_S = 30.0  # a paused node still uploads: its newest version may be nowhere else
-WHY = {  # code of a reason to wait -> words; those of a `Rest` say more
+END_S = 0.5  # grace period before a paused node kills a child process; short, to free its memory quickly
+HAND_OVER_S = 30.0  # a paused node keeps uploading this long, since it may have the only copy of the newest version
+WHY = {  # status text by reason code; a pause caused by the limits has its own, in `Rest.why`
     "draining": "it finishes its work before it stops",
     "disk_full": "the disk is full",
     "waiting_for_learner": "enough rollouts are queued for the learner",
@@ -31,7 +31,7 @@ WHY = {  # code of a reason to wait -> words; those of a `Rest` say more
 
 
 class Pause:
-    """`file` keeps the limits."""
+    """The node's pause state. The limits are stored in `file`."""
 
     def __init__(self, log: NodeLog, clock: Clock, file: Path) -> None:
         self._log = log
@@ -40,12 +40,12 @@ class Pause:
         self.draining = False
         self.disk_full = False
         self.limits = read_limits(file)
-        self.facts = Facts()
-        self.rest: Rest | None = None  # by the limits
-        self._hold: Rest | None = None
-        self._rests_since = 0.0
+        self.facts = Facts()  # the latest readings of the machine
+        self.rest: Rest | None = None  # the current pause, caused by the limits or by `hold`
+        self._successor_pause: Rest | None = None
+        self._paused_since = 0.0
         self._changed = asyncio.Event()
-        self._decide()
+        self._update()
 
     @property
     def reason(self) -> str:
@@ -56,13 +56,13 @@ class Pause:
 
     @property
     def saves_traffic(self) -> bool:
-        """Whether to follow no new versions."""
+        """Whether to stop downloading new versions."""
         return self.disk_full or self.rest is not None
 
     @property
     def uploads(self) -> bool:
         """Whether peers get files from this node."""
-        return self.rest is None or self._clock.monotonic() - self._rests_since < HAND_OVER_S
+        return self.rest is None or self._clock.monotonic() - self._paused_since < HAND_OVER_S
 
     def drain(self) -> None:
         """Start no new work from now on."""
@@ -77,49 +77,49 @@ class Pause:
         self.disk_full = full
 
     def hold(self, why: str) -> None:
-        """Rest because the swarm went on in a successor that this node can't follow; "" ends that."""
-        self._hold = Rest("successor", why) if why else None
-        self._decide()
+        """Pause because the swarm moved to a successor recipe that this node can't run. "" lifts the pause."""
+        self._successor_pause = Rest("successor", why) if why else None
+        self._update()
 
     # -- the user's limits ------------------------------------------------------------------------------------------
 
     def limit(self, changes: dict[str, str]) -> None:
         """Set some limits. Raises ConfigError."""
-        self._keep(limits.changed(self.limits, changes))
+        self._save_and_apply(limits.changed(self.limits, changes))
 
     def pause(self, time: str) -> None:
-        """Rest for a time: "2h", "until 22:00", or "" until `resume`. Raises ConfigError."""
-        self._keep(limits.paused(self.limits, time, self._clock.unix()))
+        """Pause for "2h", "until 22:00", or with "" until `resume`. Raises ConfigError."""
+        self._save_and_apply(limits.paused(self.limits, time, self._clock.unix()))
 
     def resume(self) -> None:
         """End the user's pause. Other limits stay."""
-        self._keep(limits.resumed(self.limits))
+        self._save_and_apply(limits.resumed(self.limits))
 
     def learn(self, facts: Facts) -> None:
-        """Take what the machine tells now."""
+        """Re-evaluate the limits against new readings of the machine."""
         self.facts = facts
-        self._decide()
+        self._update()
 
     def report(self) -> LimitsReport:
         return report(self.limits, self.facts, self.rest)
 
     async def until(self, is_paused: bool) -> None:
-        """Return when the node is paused by its limits, or when it does not."""
+        """Wait until the node is paused or, if `is_paused` is false, until the pause ends."""
         while (self.rest is not None) != is_paused:
             await self._changed.wait()
 
-    def _keep(self, made: Limits) -> None:
-        save_limits(self._file, made)
-        self.limits = made
-        self._decide()
+    def _save_and_apply(self, new_limits: Limits) -> None:
+        save_limits(self._file, new_limits)
+        self.limits = new_limits
+        self._update()
 
-    def _decide(self) -> None:
+    def _update(self) -> None:
         before = self.rest
-        self.rest = limits.decide(self.limits, self.facts, self._clock.unix()) or self._hold
+        self.rest = limits.decide(self.limits, self.facts, self._clock.unix()) or self._successor_pause
         if (before is None) == (self.rest is None):
             return
         if self.rest is not None:
-            self._rests_since = self._clock.monotonic()
+            self._paused_since = self._clock.monotonic()
             self._log.info("the node is paused", why=self.rest.why)
         else:
             self._log.info("the node works again")
@@ -128,18 +128,18 @@ class Pause:
         changed.set()
 
 
-def report(made: Limits, facts: Facts = Facts(), rest: Rest | None = None) -> LimitsReport:
+def report(user_limits: Limits, facts: Facts = Facts(), rest: Rest | None = None) -> LimitsReport:
     """Describe the limits for the page and the command line."""
-    notes = {"hours": f"the node works {describe_hours(parse_hours(made.hours))}"} if made.hours else {}
-    if made.idle and wsl.wsl_version():
+    notes = {"hours": f"the node works {describe_hours(parse_hours(user_limits.hours))}"} if user_limits.hours else {}
+    if user_limits.idle and wsl.wsl_version():
         notes["idle"] = as_typed(wsl.IDLE)
     elif facts.sees_input is False:
         notes["idle"] = "this system does not tell when somebody types: only other programs count"
-    if made.temperature and facts.celsius is None:
+    if user_limits.temperature and facts.celsius is None:
         notes["temperature"] = "no thermometer was found"
     return LimitsReport(
         limits=tuple(
-            LimitRow(name=name, value=getattr(made, name), text=text, example=example, note=notes.get(name, ""))
+            LimitRow(name=name, value=getattr(user_limits, name), text=text, example=example, note=notes.get(name, ""))
             for name, (text, example) in limits.HELP.items()
         ),
         rests=rest.why if rest else "",
@@ -150,20 +150,20 @@ def report(made: Limits, facts: Facts = Facts(), rest: Rest | None = None) -> Li
 def read_limits(file: Path) -> Limits:
     """Return the saved limits. Raises ConfigError: a node that can't read them must not work as if there were none."""
     try:
-        found = msgspec.json.decode(file.read_bytes(), type=Limits)
-        limits.check(found)
-        return found
+        saved = msgspec.json.decode(file.read_bytes(), type=Limits)
+        limits.check(saved)
+        return saved
     except FileNotFoundError:
         return Limits()
     except (OSError, msgspec.MsgspecError, ConfigError) as error:
         raise ConfigError(f"can't read your limits in {file}: {error}. Delete the file, then set them again") from None
 
 
-def save_limits(file: Path, made: Limits) -> None:
-    """Replace the file as a whole. Raises StoreError."""
+def save_limits(file: Path, user_limits: Limits) -> None:
+    """Replace the file atomically. Raises StoreError."""
     staged = file.with_suffix(".staged")
     try:
-        staged.write_bytes(msgspec.json.encode(made))
+        staged.write_bytes(msgspec.json.encode(user_limits))
         staged.replace(file)
     except OSError as error:
         raise StoreError(f"can't save the limits in {file}: {error.strerror}. Free some disk space") from None

@@ -1,4 +1,4 @@
-"""Interfaces between the loops and the processes that they use: real child processes, or scripts in a simulation."""
+"""Interfaces of a node's child processes, so that the simulator can substitute scripted fakes."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -10,9 +10,9 @@ from p2prl.records import Group, Prompt
 
 
 class ChildPort(Protocol):
-    """The engine or the learner, as `children.Child`."""
+    """The engine or trainer process. Implemented by `children.Child`."""
 
-    on_notice: Callable[[Any], None]  # called with records that answer no request
+    on_notice: Callable[[Any], None]  # called with messages that aren't replies
 
     @property
     def alive(self) -> bool: ...
@@ -23,7 +23,7 @@ class ChildPort(Protocol):
 
 
 class EnvironmentPort(Protocol):
-    """As `environments.client.EnvironmentClient`."""
+    """The process that builds prompts and scores completions. Implemented by `environments.client.EnvironmentClient`."""
 
     @property
     def ready(self) -> Ready | None: ...
@@ -40,7 +40,7 @@ class EnvironmentPort(Protocol):
 
 @dataclass(frozen=True)
 class Ports:
-    """The processes beside one node's loops."""
+    """One node's child processes."""
 
     engine: ChildPort
     learner: ChildPort

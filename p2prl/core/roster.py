@@ -1,8 +1,14 @@
-"""Say who may learn: the recipe alone, or in a swarm with a founder the newest roster that the founder signed.
+"""Decides which peers are authorised to be learners.
 
-A roster counts only with the founder's signature for this swarm, and the highest number wins. Twins, which have one number,
-are merged: a founder who signs from a backup or a second machine meant both. A roster is on disk before it is used, so no
-restart returns to an older one.
+In a swarm with a founder (its administrator's key), the roster decides: a numbered list of learners and their expiry times,
+signed by the founder for this swarm. Without a founder, the recipe decides.
+
+The roster with the highest number wins. Different rosters with the same number are called twins. They arise when the
+founder signs from a backup or a second machine, so both are intended and they are merged. A roster is written to disk
+before it is used, so a restart never reverts to an older one.
+
+A roster can also roll the run back: `go_on_from` is the manifest id of the version to resume from, and `since` is the
+number of the roster that ordered it.
 """
 
 import contextlib
@@ -19,7 +25,7 @@ from p2prl.records import Hash, Manifest, Roster, RosterLearner
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock
 
-MAX_TWINS = 4  # with the greatest hashes; they fit into one call
+MAX_TWINS = 4  # those with the greatest hashes are kept; this many fit in one RPC
 
 
 class RosterOutcome(StrEnum):
@@ -32,7 +38,7 @@ class RosterOutcome(StrEnum):
 
 
 class Rosters:
-    """The newest roster is in the file `path`, where `p2prl swarm` puts those that it signs."""
+    """Holds the newest roster. It is stored at `path`, where `p2prl swarm` also writes the rosters that it signs."""
 
     def __init__(self, recipe: Recipe, path: Path, clock: Clock) -> None:
         self._recipe = recipe
@@ -43,49 +49,53 @@ class Rosters:
         self.newest: Roster | None = None
         self.signed = b""
         self.mark = b""  # see `mark_of`
-        self._twins: dict[bytes, tuple[Roster, bytes]] = {}  # all of the newest number with their bytes, by mark
+        # Rosters with the newest number and their signed bytes, by `mark_of`.
+        self._twins: dict[bytes, tuple[Roster, bytes]] = {}
         self._twins_path = path.with_name(f"{path.name}.twins")
-        self._until: dict[str, int] = {}
-        self._stopped: tuple[Set[str], Hash] = frozenset(), b""  # learners that others stopped, and where to go on from
+        self._expires_at: dict[str, int] = {}
+        # Learners that the other learners removed, and the manifest id to resume from.
+        self._stopped: tuple[Set[str], Hash] = frozenset(), b""
         self._listed_learners: Set[str] = frozenset()
-        self._founders_start = b""  # also while the learners go on from another version
-        self._read_at = 0  # change time of the file
+        self._founder_resume_id = b""  # kept even while `_stopped` overrides it
+        self._file_mtime_ns = 0  # when the file was last read
         self.on_change: Callable[[], None] = lambda: None
         self.look()
         self._read_twins()
 
-    # -- answers ----------------------------------------------------------------------------------------------------
+    # -- queries ----------------------------------------------------------------------------------------------------
 
     def may_learn(self, peer: str) -> bool:
         """Whether this peer may vote, lead and publish versions now."""
         if not self.founder:
             return self._recipe.may_learn(peer)
-        return peer in self._until and self._until[peer] > self._clock.unix()
+        return peer in self._expires_at and self._expires_at[peer] > self._clock.unix()
 
     def names(self, peer: str) -> bool:
-        """Whether the founder named this learner, whose time may be over, or which others may have stopped."""
+        """Whether the roster lists this peer, even if it has expired or the other learners removed it."""
         return peer in self._listed_learners
 
     def check(self, peer: str, act: str) -> None:
-        """Raise BadRecord for an act that needs a learner, or Stale before the first roster has come."""
+        """Raise BadRecord unless `peer` is a learner, or Stale if no roster has arrived yet. `act` says what the peer did."""
         if self.may_learn(peer):
             return
         if not self.founder:
             raise BadRecord(f"{act}, but the recipe does not let this peer learn", peer=peer)
         if self.newest is None:
             raise Stale(f"{act}, but this node has no roster of the swarm's learners yet", peer=peer)
-        why = "its time as a learner is over" if peer in self._until else "the founder did not name it as a learner"
+        why = (
+            "its time as a learner is over" if peer in self._expires_at else "the founder did not name it as a learner"
+        )
         raise BadRecord(f"{act}, but {why}", peer=peer)
 
     def check_version(self, manifest: Manifest, is_vouched: bool) -> None:
-        """Check who made a version after the one that the roster goes on from.
+        """Check that a version after the roster's resume point was published by an authorised learner.
 
-        A learner whose time is over can't add versions: they need a learner of today that vouches for them, by building on
-        them or by naming them as its head.
+        A version from an expired learner is accepted only if a current learner vouches for it, by building on it or by
+        announcing it as its newest version.
         """
         learner = manifest.learner
         newest = self.newest
-        if newest is None or not is_vouched or learner not in self._until:
+        if newest is None or not is_vouched or learner not in self._expires_at:
             self.check(learner, "published a version")
         if newest is not None and manifest.roster < newest.since:
             raise Stale(f"version {manifest.version} is of a branch that the founder gave up", peer=learner)
@@ -94,8 +104,8 @@ class Rosters:
         return self.newest is not None and self.newest.go_on_from == manifest_id
 
     def needs(self, manifest_id: bytes) -> bool:
-        """Whether every node must keep this manifest, since no version counts without it."""
-        return self.goes_on_from(manifest_id) or manifest_id == self._founders_start
+        """Whether this manifest is a resume point. Every node must keep it, since no version is valid without it."""
+        return self.goes_on_from(manifest_id) or manifest_id == self._founder_resume_id
 
     @property
     def number(self) -> int:
@@ -109,44 +119,47 @@ class Rosters:
 
     @property
     def twins_mark(self) -> bytes:
-        """Names `twins`; b"" where there is only one."""
+        """A hash that identifies the set of `twins`; b"" unless there are several."""
         return codec.content_hash(b"".join(self._twins)) if len(self._twins) > 1 else b""
 
     @property
     def has_stopped(self) -> bool:
-        """Whether learners have stopped one of them."""
+        """Whether the learners have removed one of their number: see `stop`."""
         return bool(self._stopped[0])
 
     def learners(self) -> tuple[str, ...]:
         """Return the peers that the roster lets learn now; none where there is no founder."""
-        return tuple(peer for peer in self._until if self.may_learn(peer))
+        return tuple(peer for peer in self._expires_at if self.may_learn(peer))
 
     def until(self, peer: str = "") -> int:
-        """Return when a learner's time ends, in unix seconds; without `peer` the time of the last one; 0: there is none."""
-        return self._until.get(peer, 0) if peer else max(self._until.values(), default=0)
+        """Return a learner's expiry in Unix seconds, or without `peer` the latest of all. 0 if there is none."""
+        return self._expires_at.get(peer, 0) if peer else max(self._expires_at.values(), default=0)
 
     def stop(self, learners: Set[str], go_on_from: Hash) -> bool:
-        """Go on without these learners, from a version, until the founder names one. Return whether this is new."""
+        """Remove these learners and resume from `go_on_from`, until the founder picks a version.
+
+        Return whether anything changed.
+        """
         if self.newest is None or self._stopped == (learners, go_on_from):
             return False
         self._stopped = learners, go_on_from
-        self._use(self.newest)
+        self._activate(self.newest)
         self.on_change()
         return True
 
-    def _use(self, roster: Roster) -> None:
-        """Use a roster, but for learners that others stopped."""
+    def _activate(self, roster: Roster) -> None:
+        """Make a roster current, without the learners removed by `stop`."""
         learners, start = self._stopped
         if learners:
-            others = tuple(each for each in roster.learners if each.peer_id not in learners)
+            others = tuple(learner_entry for learner_entry in roster.learners if learner_entry.peer_id not in learners)
             roster = msgspec.structs.replace(roster, learners=others, go_on_from=start)
         self.newest = roster
-        self._until = {learner.peer_id: learner.expires_at for learner in roster.learners}
+        self._expires_at = {learner.peer_id: learner.expires_at for learner in roster.learners}
 
     # -- new rosters ------------------------------------------------------------------------------------------------
 
     def take(self, data: bytes) -> RosterOutcome:
-        """Verify a roster, and use it if it is newer. Raises PeerError for a false one, StoreError."""
+        """Verify a roster, and adopt it if it is newer or a twin. Raises PeerError if it is invalid, or StoreError."""
         signed = codec.verify_record(data, Roster, self.swarm)
         if signed.signer != self.founder:
             raise BadSignature(f"a roster that {signed.signer} signed, not the founder")
@@ -156,69 +169,71 @@ class Rosters:
         if signed.record.number < self.number:
             return RosterOutcome.OLDER
         is_twin = signed.record.number == self.number
-        found = (self._twins if is_twin else {}) | {mark: (signed.record, data)}
-        twins = dict(sorted(found.items(), reverse=True)[:MAX_TWINS])
+        candidates = (self._twins if is_twin else {}) | {mark: (signed.record, data)}
+        twins = dict(sorted(candidates.items(), reverse=True)[:MAX_TWINS])
         greatest = next(iter(twins))
         if is_twin:
-            write_roster(self._twins_path, msgspec.msgpack.encode([each for _, each in twins.values()]))
+            write_roster(self._twins_path, msgspec.msgpack.encode([twin for _, twin in twins.values()]))
         write_roster(self._path, twins[greatest][1])
-        roster = merged([each for each, _ in twins.values()])
+        roster = merged([twin for twin, _ in twins.values()])
         if self.newest is not None and self.newest.since != roster.since:  # the founder chose a version
             self._stopped = frozenset(), b""
         self._twins = twins
         self.signed = twins[greatest][1]
         self.mark = greatest
-        self._founders_start = roster.go_on_from
+        self._founder_resume_id = roster.go_on_from
         self._listed_learners = frozenset(learner.peer_id for learner in roster.learners)
-        self._use(roster)
+        self._activate(roster)
         self.on_change()
         return RosterOutcome.TWIN if is_twin else RosterOutcome.NEW
 
     def _read_twins(self) -> None:
-        """Take the twins of earlier runs. Peers have them too, so a damaged file is ignored."""
+        """Load the twins saved before a restart. Peers have them too, so a corrupt file is ignored."""
         with contextlib.suppress(OSError, PeerError, msgspec.MsgspecError):
             for data in msgspec.msgpack.decode(self._twins_path.read_bytes(), type=list[bytes]) if self.founder else ():
                 self.take(data)
 
     def look(self) -> RosterOutcome | None:
-        """Take the roster in the file if the file has changed; None if there is nothing new to read.
+        """Reload the roster file if it has changed; None if there is nothing new to read.
 
-        A damaged, false or older file is replaced by the newest roster known, which peers have too.
+        A corrupt, invalid or older file is overwritten with the newest known roster, which peers have too.
         """
-        if not self.founder or _changed_at(self._path) == self._read_at:
+        if not self.founder or _mtime_ns(self._path) == self._file_mtime_ns:
             return None
         try:
-            taken = self.take(self._path.read_bytes())
+            outcome = self.take(self._path.read_bytes())
         except (OSError, PeerError):
-            taken = None
-        if self.signed and (taken is not RosterOutcome.KNOWN or len(self._twins) > 1):
+            outcome = None
+        if self.signed and (outcome is not RosterOutcome.KNOWN or len(self._twins) > 1):
             write_roster(self._path, self.signed)
-        self._read_at = _changed_at(self._path)
-        return taken
+        self._file_mtime_ns = _mtime_ns(self._path)
+        return outcome
 
 
 def merged(twins: Sequence[Roster]) -> Roster:
-    """Return one roster that undoes none of several with one number. They come in the order of their marks, greatest first.
+    """Merge rosters with the same number, keeping the changes of each. They must be sorted by `mark_of`, descending.
 
-    A learner that one of them adds stays, so that its versions count, and one that one of them revokes is revoked. A twin
-    that goes back to an older version prevails, and with it its removal of learners.
+    A learner added by any twin stays, so that its versions remain valid. One revoked by any twin (expiry 0) is revoked. A
+    twin that rolls back to an older version takes precedence, including its removal of learners.
     """
     first = max(twins, key=lambda twin: twin.since)
-    times: dict[str, list[int]] = {
-        each.peer_id: [] for twin in twins if twin.since == first.since for each in twin.learners
+    expiries_by_peer: dict[str, list[int]] = {
+        learner.peer_id: [] for twin in twins if twin.since == first.since for learner in twin.learners
     }
     for twin in twins:
-        theirs = {each.peer_id: each.expires_at for each in twin.learners}
-        for peer in list(times):
-            if peer in theirs:
-                times[peer].append(theirs[peer])
+        twin_expiries = {learner.peer_id: learner.expires_at for learner in twin.learners}
+        for peer in list(expiries_by_peer):
+            if peer in twin_expiries:
+                expiries_by_peer[peer].append(twin_expiries[peer])
             elif twin.since == twin.number:
-                del times[peer]
-    learners = tuple(RosterLearner(peer, max(found) if all(found) else 0) for peer, found in times.items())
+                del expiries_by_peer[peer]
+    learners = tuple(
+        RosterLearner(peer, max(expiries) if all(expiries) else 0) for peer, expiries in expiries_by_peer.items()
+    )
     return msgspec.structs.replace(first, learners=learners)
 
 
-def _changed_at(path: Path) -> int:
+def _mtime_ns(path: Path) -> int:
     try:
         return path.stat().st_mtime_ns
     except OSError:
@@ -226,12 +241,12 @@ def _changed_at(path: Path) -> int:
 
 
 def mark_of(roster: Roster, roster_id: bytes) -> bytes:
-    """Return number and hash as bytes. A peer with a greater mark has a roster that we lack."""
+    """Return a roster's sort key: its number, then its hash. A peer with a greater key has a roster that we lack."""
     return roster.number.to_bytes(8) + roster_id
 
 
 def write_roster(path: Path, data: bytes) -> None:
-    """Replace the file at once, and sync it. Raises StoreError."""
+    """Replace the file atomically, after an fsync. Raises StoreError."""
     staged = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -1,6 +1,6 @@
-"""Keeps each loop alive on its own, measures the event loop's lag, ends everything in order.
+"""Runs a node's background loops, shuts them down in order, and measures event loop lag.
 
-A loop that fails starts again with back-off, and the status shows its last error. One of two places that catch everything.
+A loop that raises any exception is restarted with exponential backoff, and the status shows its last error.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from p2prl.telemetry.node_log import NodeLog
 
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 60.0
-STEADY_S = 120.0  # a loop that ran so long starts its back-off anew
+STEADY_S = 120.0  # a loop that ran this long resets its backoff
 RECOVERY_S = 2.0
 LAG_PERIOD_S = 0.1
 CANCEL_AGAIN_S = 1.0
@@ -41,7 +41,7 @@ class Supervisor:
 
     def start(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
         self.health[name] = LoopHealth()
-        self._tasks[name] = asyncio.create_task(self._keep(name, run), name=name)
+        self._tasks[name] = asyncio.create_task(self._run_with_restarts(name, run), name=name)
 
     async def stop(self, name: str | None = None) -> None:
         """Cancel one loop, or all."""
@@ -50,7 +50,7 @@ class Supervisor:
         await end_tasks(tasks)
 
     async def watch_lag(self, report: Callable[[float], None]) -> None:
-        """Report again and again how much later than asked a sleep ends."""
+        """Continuously report by how many seconds a short sleep overruns."""
         while True:
             before = self._clock.monotonic()
             await asyncio.sleep(LAG_PERIOD_S)
@@ -58,8 +58,8 @@ class Supervisor:
             self.lags.append(lag_s)
             report(lag_s)
 
-    async def _keep(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
-        pause_s = FIRST_PAUSE_S
+    async def _run_with_restarts(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
+        backoff_s = FIRST_PAUSE_S
         recovery = None
         while True:
             started = self._clock.monotonic()
@@ -74,7 +74,7 @@ class Supervisor:
                 self._log.debug("traceback", exc=traceback.format_exc()[-4000:])
             lasted_s = self._clock.monotonic() - started
             if lasted_s > STEADY_S:
-                pause_s = FIRST_PAUSE_S
+                backoff_s = FIRST_PAUSE_S
             health = self.health[name]
             if recovery is not None:
                 recovery.cancel()
@@ -82,17 +82,17 @@ class Supervisor:
             health.error = error[:500]
             health.restarts += 1
             health.failed_at = self._clock.unix()
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
-            # Well again when it outlives its last failure: one that fails after 10 s is not well after 9.
-            well_after_s = min(lasted_s, STEADY_S) + RECOVERY_S
-            recovery = asyncio.get_running_loop().call_later(well_after_s, setattr, health, "ok", True)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, LONGEST_PAUSE_S)
+            # A loop is healthy again only after it has run for longer than it did before its last failure.
+            healthy_after_s = min(lasted_s, STEADY_S) + RECOVERY_S
+            recovery = asyncio.get_running_loop().call_later(healthy_after_s, setattr, health, "ok", True)
 
 
 async def end_tasks(tasks: Iterable[asyncio.Task]) -> None:
-    """Cancel them, in their order, and wait until they have ended.
+    """Cancel the tasks in order, and wait until they have ended.
 
-    Again and again: Python 3.11's `wait_for` swallows a cancellation that comes together with its result.
+    Cancellation is repeated, because Python 3.11's `wait_for` swallows one that coincides with its result.
     """
     ending = dict.fromkeys(tasks)
     while ending:

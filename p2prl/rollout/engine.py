@@ -2,8 +2,8 @@
 
 An engine lives in the engine process and may block. It sees no text, peers or rewards.
 
-Invariants: the version in use changes only through `load`; a completion's segments cover its tokens exactly, and two
-neighbours are of different versions.
+The policy version changes only through `load`, which may happen mid-completion. So a completion has segments: runs of
+tokens sampled by one version. They cover its tokens exactly, and adjacent segments have different versions.
 """
 
 import math
@@ -19,20 +19,20 @@ from p2prl.groups.prompt_assignment import Numbers
 from p2prl.records import Completion, Sampling, Segment, Version
 
 ANY_LENGTH = 2**31
-MAX_VERSIONS = 64  # that a `records.Group` can name: a completion with so many takes no further change of weights
+MAX_VERSIONS = 64  # the limit of a `records.Group`; weight updates wait once a request has used this many
 
-# An engine calls this now and then while it generates, with whether `load` may be called within.
+# Called by the engine between forward passes. The argument says whether the callback may call `load`.
 Between = Callable[[bool], None]
 
 
 def nothing_between(may_load: bool) -> None:
-    """Do nothing, for callers that neither watch nor change an engine at work."""
+    """The default `Between` callback, which does nothing."""
 
 
 class Drawn(NamedTuple):
     """The completions that an engine sampled for one request.
 
-    `completions[p][a]` is completion `a` to prompt `p`; none where another version was loaded before `p` was begun.
+    `completions[p][a]` is completion `a` of prompt `p`. The list is empty if the weights changed before `p` was started.
 
     Segments index `versions`; all completions were begun under the first.
     """
@@ -42,7 +42,7 @@ class Drawn(NamedTuple):
 
 
 class Engine(Protocol):
-    """Generates from one policy. `batch_tokens`: cache positions in flight at once; lowered where memory ran out."""
+    """Generates from one policy. `batch_tokens`: the KV cache's capacity, which is lowered when memory runs out."""
 
     name: str  # for a group's `engine` field, as "transformers 5.19.0 float32"
     version: Version | None = None
@@ -55,15 +55,15 @@ class Engine(Protocol):
         ...
 
     def sleep(self) -> None:
-        """Leave the device's memory until the next `load`; may be called within `between`, too."""
+        """Free the device's memory until the next `load`. May be called from `between`."""
         raise EngineError(f"{self.name} can't share a GPU with the learner; run with --role rollout")
 
     def configurations(self) -> Iterator[str]:
-        """Set the engine up for a probe in each of its ways to generate, the fastest first; yield what is switched off."""
+        """Switch to each configuration in turn, fastest first, so that it can be probed. Yields what each one disables."""
         yield ""
 
     def keep_configuration(self) -> None:
-        """Generate from now on in the way that `configurations` set up last."""
+        """Keep the configuration that `configurations` selected last."""
 
     def generate(
         self,
@@ -76,12 +76,12 @@ class Engine(Protocol):
     ) -> Drawn:
         """Sample `num_answers` completions for each prompt, begun under the loaded version. Raises EngineError.
 
-        With `numbers`, `seed` has no effect: each token is the one that `models.inverse_cdf` gives for its number.
-        `numbers[p]` is of the first completion to prompt `p`; those of the next ones follow from it, see `numbers_of_row`.
+        `numbers` are the seeded random streams of verifiable sampling. With them, `seed` is ignored and tokens are chosen
+        by `models.inverse_cdf`. `numbers[p]` is for the first completion of prompt `p`; `numbers_of_row` derives the
+        others.
 
-        After a `load` within `between`, or a `sleep` with one, further tokens are sampled from the new weights alone, over
-        new keys and values.
-        `token_ids` includes the stop token where one was sampled; `logprobs` are of the distribution sampled from.
+        If `between` calls `load`, the KV cache is rebuilt, so that later tokens depend only on the new weights. `token_ids`
+        includes the stop token if one was sampled. `logprobs` are those of the distribution actually sampled from.
         """
         ...
 
@@ -99,18 +99,18 @@ def check_request(
 
 
 def numbers_of_row(numbers: Sequence[Numbers], row: int, num_answers: int) -> Numbers:
-    """Return the numbers of a row, in the order prompt 0 completion 0, prompt 0 completion 1, ..."""
+    """Return the random stream of a row, in the order prompt 0 completion 0, prompt 0 completion 1, ..."""
     first = numbers[row // num_answers]
     return msgspec.structs.replace(first, answer=first.answer + row % num_answers)
 
 
 class Stamps:
-    """Records, by run length, the version of each token of a completion, or of completions that grow together."""
+    """A run-length record of which policy version sampled each token of a completion."""
 
     def __init__(self, versions: list[Version]) -> None:
         """`versions` is shared by all completions of a request, and grows here."""
         self._versions = versions
-        self._runs: list[tuple[int, int]] = []  # (place in versions, tokens)
+        self._runs: list[tuple[int, int]] = []  # (index into versions, number of tokens)
 
     def add(self, version: Version, num_tokens: int = 1) -> None:
         """Record `num_tokens` more tokens, sampled under `version`."""
@@ -118,21 +118,21 @@ class Stamps:
             return
         if version not in self._versions:
             self._versions.append(version)
-        place = self._versions.index(version)
-        if self._runs and self._runs[-1][0] == place:
+        version_index = self._versions.index(version)
+        if self._runs and self._runs[-1][0] == version_index:
             num_tokens += self._runs.pop()[1]
-        self._runs.append((place, num_tokens))
+        self._runs.append((version_index, num_tokens))
 
     def segments(self, num_tokens: int) -> tuple[Segment, ...]:
         """Return the segments of the first `num_tokens` tokens."""
-        found: list[Segment] = []
-        left = num_tokens
-        for place, length in self._runs:
-            if left > 0:
-                found.append(Segment(place, min(length, left)))
-                left -= length
-        assert left <= 0, "more tokens than were stamped"
-        return tuple(found)
+        segments: list[Segment] = []
+        remaining = num_tokens
+        for version_index, length in self._runs:
+            if remaining > 0:
+                segments.append(Segment(version_index, min(length, remaining)))
+                remaining -= length
+        assert remaining <= 0, "more tokens than were stamped"
+        return tuple(segments)
 
 
 def make_completion(token_ids: Sequence[int], logprobs: Sequence[float], stamps: Stamps, ended: bool) -> Completion:

@@ -1,11 +1,11 @@
-"""The daemon's side of the engine process: starts it by config and recipe, and sends it requests.
+"""The daemon's client for the inference engine process.
 
 Where "auto" chose vLLM and it does not start, transformers takes its place until the node restarts. An engine is probed
 against plain transformers when it has loaded its first version, and again after its first weight update. One that fails is
 replaced by the other built-in engine, whoever chose it.
 
-Invariants: when memory runs out, a lower bound on cache positions is saved for this model, engine, device and precision, and
-never raised. An engine that ran on a GPU is not restarted on the CPU: the node continues without one and reports why.
+When memory runs out, a smaller KV cache limit is saved for this model, engine, device and precision, and never raised. An
+engine that ran on a GPU is not restarted on the CPU: the node continues without one and reports why.
 """
 
 import asyncio
@@ -34,8 +34,8 @@ MODULE = "p2prl.rollout.engine_process"
 START_TIMEOUT_S = 600.0  # a large model from a slow disk, GPU kernels that are compiled
 LOAD_TIMEOUT_S = 120.0
 PROBE_TIMEOUT_S = 600.0  # a large model's reference runs on the CPU
-NUM_PROBES = 2  # versions after each start
-SILENCE_TIMEOUT_S = 45.0  # an engine at work gives a heartbeat every few seconds
+NUM_PROBES = 2  # versions probed after each start
+SILENCE_TIMEOUT_S = 45.0  # a busy engine sends a heartbeat every few seconds
 
 
 class Log(Protocol):
@@ -57,8 +57,8 @@ def engine_children(config: NodeConfig, stderr: IO[bytes] | None, gpus_each: int
     """Return a process for each `gpus_each` GPUs where the user wants all of them used, else one."""
     threads = child_threads(config)
     names = [*gpus()] if config.rollout.gpus == "all" else []
-    places = [names[begin : begin + gpus_each] for begin in range(0, len(names) - gpus_each + 1, gpus_each)]
-    return [engine_child(threads, stderr, place) for place in places or [()]]
+    gpu_sets = [names[begin : begin + gpus_each] for begin in range(0, len(names) - gpus_each + 1, gpus_each)]
+    return [engine_child(threads, stderr, gpu_set) for gpu_set in gpu_sets or [()]]
 
 
 def was_killed(error: P2prlError) -> bool:
@@ -76,8 +76,8 @@ class EngineClient:
         self._threads = threads
         self._log = log
         self._sampling = recipe.sampling.record()
-        self._wish = Wish()
-        self._tokens: tuple[Sequence[int], int] = ((), 0)  # the stop tokens and the padding of the last start
+        self._setup = Wish()
+        self._special_ids: tuple[Sequence[int], int] = ((), 0)  # stop ids and pad id, for restarts
         self._probed: set[Version] = set()  # since the last start
         self.probe: messages.Probed | None = None  # the last one that passed
         self.config = config
@@ -87,8 +87,8 @@ class EngineClient:
         self.is_asleep = False
         self._engine = config.rollout.engine
         self.version: Version | None = None  # loaded
-        self.busy_s = 0.0  # how long it generated in all
-        self._answered_at = 0.0
+        self.busy_s = 0.0  # total generation time
+        self._replied_at = 0.0
         child.on_notice = self._on_notice
 
     @property
@@ -100,14 +100,14 @@ class EngineClient:
         return self.plan.device not in ("", "cpu")
 
     async def start(self, stop_ids: Sequence[int], pad_id: int) -> messages.Ready:
-        """Start the process, also while it runs. Raises ChildDied; if memory was the reason, the next start asks for less."""
+        """Start or restart the process. Raises ChildDied; if memory ran out, the next start uses a smaller cache."""
         config = self.config.rollout
         recipe = self._recipe
         self.version = None
         self.is_asleep = False
-        self._tokens = (stop_ids, pad_id)
+        self._special_ids = (stop_ids, pad_id)
         self._probed = set()
-        setup = self._wish = messages.Setup(
+        setup = self._setup = messages.Setup(
             source=recipe.model.source,
             models_cache=str(self._home.models),
             stop_ids=tuple(stop_ids),
@@ -120,7 +120,7 @@ class EngineClient:
             dtype=config.dtype,
             group_size=recipe.sampling.max_group_size,
             max_new_tokens=recipe.max_completion_tokens,
-            max_batch_tokens=self._known_bound(),
+            max_batch_tokens=self._saved_cache_limit(),
             max_bytes=config.memory,
             stop=recipe.sampling.stop,
             sleeps=self.sleeps,
@@ -150,19 +150,19 @@ class EngineClient:
             return
         first = self.plan.engine
         faults = f"{first} fails the probe ({fault})"
-        asked = self._engine
+        configured = self._engine
         for other in sorted(BUILT_IN.keys() & installed() - {first}):
             self._log.warning("the engine fails the probe", engine=first, why=fault, instead=other)
             self._engine = other
             try:
-                await self.start(*self._tokens)
-                again = await self._load(weights, version)
+                await self.start(*self._special_ids)
+                fallback_fault = await self._load(weights, version)
             except P2prlError as error:
-                again = str(error)
-            if not again:
+                fallback_fault = str(error)
+            if not fallback_fault:
                 return
-            faults += f", and so does {other} ({again})"
-        self._engine = asked
+            faults += f", and so does {other} ({fallback_fault})"
+        self._engine = configured
         await self.stop()
         raise ConfigError(f"no engine here runs this model correctly: {faults}; use another model")
 
@@ -170,13 +170,13 @@ class EngineClient:
         """Load a version, and probe the engine if that is due. Returns why it fails the probe, or ""."""
         path = str(weights)
         is_due = self.ready.can_probe and len(self._probed) < NUM_PROBES and version not in self._probed
-        await self._child.request(lambda number: messages.Load(number, path, version), timeout_s=LOAD_TIMEOUT_S)
+        await self._child.request(lambda request_id: messages.Load(request_id, path, version), timeout_s=LOAD_TIMEOUT_S)
         self.version = version
         self.is_asleep = False
         if is_due:
             try:
                 probe = await self._child.request(
-                    lambda number: messages.Probe(number, path, version), timeout_s=PROBE_TIMEOUT_S
+                    lambda request_id: messages.Probe(request_id, path, version), timeout_s=PROBE_TIMEOUT_S
                 )
             except P2prlError as error:
                 if was_killed(error):
@@ -189,7 +189,7 @@ class EngineClient:
         return ""
 
     async def sleep(self) -> None:
-        """Leave the GPU until the next `load`; completions in flight go on then."""
+        """Free the GPU until the next `load`, which resumes the completions in flight."""
         await self._child.request(messages.Sleep, timeout_s=LOAD_TIMEOUT_S)
         self.is_asleep = True
 
@@ -204,21 +204,23 @@ class EngineClient:
         clock = asyncio.get_running_loop().time
         began = clock()
         reply = await self._child.request(
-            lambda number: messages.Generate(
-                number, version, tuple(prompts), num_completions, self._sampling, seed, tuple(numbers)
+            lambda request_id: messages.Generate(
+                request_id, version, tuple(prompts), num_completions, self._sampling, seed, tuple(numbers)
             ),
             timeout_s=SILENCE_TIMEOUT_S,
         )
-        self.busy_s += clock() - max(began, self._answered_at)  # requests may overlap
-        self._answered_at = clock()
+        self.busy_s += clock() - max(began, self._replied_at)  # requests may overlap
+        self._replied_at = clock()
         return reply
 
     def failed(self, error: P2prlError) -> bool:
         """Plan for less memory at the next start if the system killed the engine; return whether that is possible."""
-        less = after_kill(self.plan, self._wish) if was_killed(error) else None
-        if less is not None:
-            self._remember(msgspec.structs.replace(self.plan, batch_tokens=less, why="it was killed with more"))
-        return less is not None
+        smaller_limit = after_kill(self.plan, self._setup) if was_killed(error) else None
+        if smaller_limit is not None:
+            self._save_cache_limit(
+                msgspec.structs.replace(self.plan, batch_tokens=smaller_limit, why="it was killed with more")
+            )
+        return smaller_limit is not None
 
     def _on_notice(self, notice: Any) -> None:
         if isinstance(notice, messages.Planned):
@@ -226,25 +228,25 @@ class EngineClient:
             self.plan = notice.plan
             self._log.info("engine", plan=str(self.plan))
             if self._key(before) == self._key(self.plan) and self.plan.batch_tokens < before.batch_tokens:
-                self._remember(self.plan)
+                self._save_cache_limit(self.plan)
 
     def _key(self, plan: Plan) -> str:
         return f"{self._recipe.model.source} {plan.engine} {plan.device} {plan.dtype}"
 
-    def _known_bound(self) -> int:
-        """Return the bound that memory forced, 0 for none; before the first plan the lowest of this model."""
+    def _saved_cache_limit(self) -> int:
+        """Return the saved KV cache limit, or 0. Before the first plan, return the lowest one saved for this model."""
         start = self._key(self.plan) if self.plan.engine else f"{self._recipe.model.source} "
-        return min((bound for key, bound in self._bounds().items() if key.startswith(start)), default=0)
+        return min((bound for key, bound in self._read_cache_limits().items() if key.startswith(start)), default=0)
 
-    def _bounds(self) -> dict[str, int]:
+    def _read_cache_limits(self) -> dict[str, int]:
         try:
             return msgspec.json.decode((self._home.state / "engine.json").read_bytes(), type=dict[str, int])
         except (OSError, msgspec.MsgspecError):  # none yet, or damaged: it is learnt again
             return {}
 
-    def _remember(self, plan: Plan) -> None:
+    def _save_cache_limit(self, plan: Plan) -> None:
         self.plan = plan
-        bounds = self._bounds()
+        bounds = self._read_cache_limits()
         key = self._key(plan)
         bounds[key] = min(plan.batch_tokens, bounds.get(key, plan.batch_tokens))
         staged = self._home.state / "engine.staged"
@@ -257,20 +259,19 @@ class EngineClient:
 
 
 class GpuEngines:
-    """The engines of several GPUs, which the rollout loop uses as one.
+    """A `ports.ChildPort` that presents the engines on several GPUs as one.
 
-    Invariant: where one engine ends, the next start begins all of them again.
-
-    A `ports.ChildPort` of several children.
+    A `Generate` goes to the least busy engine, and other requests to all. If one engine exits, the next start restarts all.
     """
 
     def __init__(self, children: Sequence[Child]) -> None:
         self._children = children
-        self._in_work = [0] * len(children)
-        self._planned: set[int] = set()  # engines whose first plan came: all are alike, so one is passed on
+        self._num_in_flight = [0] * len(children)
+        # Engines that have sent their first plan; these plans are alike, so only one is forwarded.
+        self._planned: set[int] = set()
         self.on_notice: Callable[[Any], None] = lambda notice: None
         for number, child in enumerate(children):
-            child.on_notice = lambda notice, number=number: self._hear(number, notice)
+            child.on_notice = lambda notice, number=number: self._forward_notice(number, notice)
 
     @property
     def alive(self) -> bool:
@@ -279,27 +280,29 @@ class GpuEngines:
     async def start(self, setup: object | None, *, timeout_s: float = 120.0) -> messages.Ready:
         self._planned = set()
         try:
-            found = await asyncio.gather(*(child.start(setup, timeout_s=timeout_s) for child in self._children))
+            replies = await asyncio.gather(*(child.start(setup, timeout_s=timeout_s) for child in self._children))
         except BaseException:  # a cancellation too: no engine may stay when another did not start
             await self.stop()
             raise
-        return msgspec.structs.replace(found[0], num_engines=len(found), context=min(each.context for each in found))
+        return msgspec.structs.replace(
+            replies[0], num_engines=len(replies), context=min(ready.context for ready in replies)
+        )
 
     async def request(self, make: Callable[[int], object], *, timeout_s: float) -> Any:
         if not isinstance(make(0), messages.Generate):
             replies = await asyncio.gather(*(child.request(make, timeout_s=timeout_s) for child in self._children))
             return replies[0]
-        number = self._in_work.index(min(self._in_work))
-        self._in_work[number] += 1
+        least_busy = self._num_in_flight.index(min(self._num_in_flight))
+        self._num_in_flight[least_busy] += 1
         try:
-            return await self._children[number].request(make, timeout_s=timeout_s)
+            return await self._children[least_busy].request(make, timeout_s=timeout_s)
         finally:
-            self._in_work[number] -= 1
+            self._num_in_flight[least_busy] -= 1
 
     async def stop(self, patience_s: float | None = None) -> None:
         await asyncio.gather(*(child.stop(patience_s) for child in self._children))
 
-    def _hear(self, number: int, notice: Any) -> None:
+    def _forward_notice(self, number: int, notice: Any) -> None:
         if number == 0 or number in self._planned:
             self.on_notice(notice)
         self._planned.add(number)

@@ -1,4 +1,4 @@
-"""The engine process: generation, away from the daemon's loop and memory.
+"""The engine process, which keeps generation out of the daemon's event loop and address space.
 
     python -m p2prl.rollout.engine_process FD
 
@@ -32,7 +32,7 @@ from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.children import NO_MEMORY, run_child
 
 NICENESS = 5
-HEARTBEAT_S = 5.0  # the daemon takes an engine for hung after some of these without a heartbeat
+HEARTBEAT_S = 5.0  # the daemon considers the engine hung after several missed heartbeats
 
 
 def start(pipe: BlockingPipe[Request]) -> tuple[messages.Ready, Callable[[], None]]:
@@ -42,8 +42,8 @@ def start(pipe: BlockingPipe[Request]) -> tuple[messages.Ready, Callable[[], Non
         raise EngineError(f"the first message was a {type(setup).__name__}, not a Setup")
     plan = None
     files = None
-    if found := prepare_plan(setup):
-        plan, files = found
+    if prepared := prepare_plan(setup):
+        plan, files = prepared
         pipe.send(messages.Planned(plan))
         if serve := engines.find(plan.engine).serve:
             pkgutil.resolve_name(serve)(pipe.detach(), setup, plan, files)
@@ -99,7 +99,7 @@ class Server:
         """Serve requests until PipeClosed."""
         while True:
             self._receive(wait=not self._queue)
-            if not self._change():
+            if not self._serve_load_or_sleep():
                 self._pipe.send(self.handle(self._queue.popleft()))
 
     def handle(self, request: Request) -> Reply:
@@ -133,10 +133,10 @@ class Server:
         if engine.version is not None and engine.version != request.version:
             return messages.Outdated(request.id, engine.version)
         started = self._heartbeat_at = self._clock()
-        given = {"numbers": request.numbers} if request.numbers else {}
+        extra_args = {"numbers": request.numbers} if request.numbers else {}
         between = partial(self._between, request.id)
         sampled = engine.generate(
-            request.prompts, request.num_answers, request.sampling, request.seed, between, **given
+            request.prompts, request.num_answers, request.sampling, request.seed, between, **extra_args
         )
         wall_s = self._clock() - started
         if self._plan is not None and engine.batch_tokens < self._plan.batch_tokens:
@@ -147,17 +147,17 @@ class Server:
         return messages.generated(request.id, sampled, wall_s)
 
     def _between(self, request_id: int, may_load: bool) -> None:
-        """Within a generation: give a heartbeat, and load or sleep as asked meanwhile."""
+        """Between forward passes: send a heartbeat if one is due, and serve any `Load` or `Sleep` that has arrived."""
         now = self._clock()
         if now - self._heartbeat_at >= HEARTBEAT_S:
             self._heartbeat_at = now
             self._pipe.send(messages.Beat(request_id))
         self._receive(wait=False)
-        while may_load and self._change():
+        while may_load and self._serve_load_or_sleep():
             pass
 
     def _receive(self, wait: bool) -> None:
-        """Queue what has come; `wait` for the next request first."""
+        """Queue all requests that have arrived. With `wait`, block until there is at least one."""
         while wait or select.select([self._pipe], [], [], 0)[0]:
             request = self._pipe.receive()
             if isinstance(request, Stop):
@@ -165,15 +165,18 @@ class Server:
             self._queue.append(request)
             wait = False
 
-    def _change(self) -> bool:
-        """Serve the first `Load` or `Sleep` in the queue, and after a `Sleep` all up to the next `Load`."""
-        request = next((each for each in self._queue if isinstance(each, Load | Sleep)), None)
+    def _serve_load_or_sleep(self) -> bool:
+        """Serve the first queued `Load` or `Sleep`, and return whether there was one.
+
+        After a `Sleep`, block until a `Load`.
+        """
+        request = next((queued for queued in self._queue if isinstance(queued, Load | Sleep)), None)
         if request is None:
             return False
         self._queue.remove(request)
         reply = self.handle(request)
         self._pipe.send(reply)
-        while isinstance(reply, messages.Asleep) and not self._change():
+        while isinstance(reply, messages.Asleep) and not self._serve_load_or_sleep():
             if select.select([self._pipe], [], [], HEARTBEAT_S)[0]:
                 self._receive(wait=True)
             else:

@@ -95,8 +95,8 @@ class RolloutLoop:
             try:
                 await self._engine.start(ready.stop_ids, ready.pad_id)
                 if self._gpu_lock.shared and not self._engine.on_gpu:
-                    self._gpu_lock.leave()
-                self._background_tasks = [asyncio.create_task(each()) for each in (self._follow_head, self._yield_gpu)]
+                    self._gpu_lock.release_engine()
+                self._background_tasks = [asyncio.create_task(loop()) for loop in (self._follow_head, self._yield_gpu)]
                 while self._context.pause.rest is None or self._generating:  # `rest`: the current pause
                     await self._step()
             except P2prlError as error:
@@ -106,7 +106,7 @@ class RolloutLoop:
                 await end_tasks([*self._background_tasks, *self._generating])
                 self._background_tasks = []
                 self._generating = {}
-                if self._gpu_lock.shared:  # its memory must be free before the learner comes
+                if self._gpu_lock.shared:  # the trainer needs its GPU memory
                     await self._engine.stop(END_S if self._context.pause.rest else None)
 
     async def _step(self) -> None:
@@ -122,9 +122,8 @@ class RolloutLoop:
             await asyncio.sleep(IDLE_S)
             return
         if not await self._load_head() and self._at_version_limit():
-            await self._wait_for_batches_below(
-                len(self._generating)
-            )  # a new batch would begin under ever older weights
+            # A batch started now would use stale weights, and delay the update further.
+            await self._wait_for_batches_below(len(self._generating))
             return
         waiting = [row.has_advantage for row in self._groups.waiting()]
         num_waiting = num_places(waiting, recipe) + sum(self._generating.values())
@@ -132,7 +131,9 @@ class RolloutLoop:
         if num_groups > 0:
             self.waiting = ""
             task = asyncio.create_task(self._generate(num_groups), name="generate")
-            self._loads_before = {each: self._loads_before[each] for each in self._generating} | {task: self._num_loads}
+            self._loads_before = {batch: self._loads_before[batch] for batch in self._generating} | {
+                task: self._num_loads
+            }
             self._generating[task] = num_groups
         elif self._generating:
             self.waiting = ""
@@ -143,9 +144,8 @@ class RolloutLoop:
             if self._leadership.is_far_ahead():
                 self.waiting = "catching_up"
             await asyncio.sleep(IDLE_S)
-        if (
-            self.num_tokens or not self._generating
-        ):  # the learner waits for the first groups, and nobody for the first score
+        # The first groups come before the first evaluation, since the learner is waiting for them.
+        if self.num_tokens or not self._generating:
             await self._evaluate_when_due()
 
     def _num_allowed(self, num_in_flight: int) -> int:
@@ -182,10 +182,10 @@ class RolloutLoop:
     async def _yield_gpu(self) -> None:
         """Release the GPU when the learner asks for it, then resume with the newest head."""
         while self._engine.on_gpu:
-            await self._gpu_lock.asked.wait()
+            await self._gpu_lock.trainer_waiting.wait()
             async with self._loading:
                 await self._engine.sleep()
-                await self._gpu_lock.give_way()
+                await self._gpu_lock.yield_to_trainer()
                 await self._load(self._versions.head)
 
     async def _follow_head(self) -> None:
@@ -209,12 +209,15 @@ class RolloutLoop:
             return True
 
     def _at_version_limit(self) -> bool:
-        """Whether a running batch may take no further version: each costs an audit a forward pass, and a state on disk."""
+        """Whether a running batch has used its maximum of policy versions.
+
+        Each costs an audit a forward pass and a weights file.
+        """
         began = min((self._loads_before[task] for task in self._generating if not task.done()), default=self._num_loads)
         return self._num_loads - began + 1 >= self._max_versions
 
     def _has_just_loaded(self) -> bool:
-        """Whether to wait with the next version, so that those of a slow batch are spread over all of it."""
+        """Whether to delay the next weight update, so that a slow batch's limited updates are spread over its duration."""
         pause_s = self._batch_s / (self._max_versions - 2) if math.isfinite(self._batch_s) else 0.0
         return any(not task.done() for task in self._generating) and self._context.now() - self._loaded_at < pause_s
 
@@ -320,8 +323,8 @@ class RolloutLoop:
         except P2prlError as error:
             log.warning("evaluation failed", why=str(error)[:200])
             return
-        seen = [reward for prompt_rewards in _rewards(batches) for reward in prompt_rewards]
-        await self._evaluator.tried(trial, Score(reward, error, tuple(sets)), (min(seen), max(seen)), private)
+        rewards = [reward for prompt_rewards in _rewards(batches) for reward in prompt_rewards]
+        await self._evaluator.tried(trial, Score(reward, error, tuple(sets)), (min(rewards), max(rewards)), private)
         log.info("evaluated", version=str(head.version), reward=round(reward, 4), standard_error=round(error, 4))
         try:
             groups = [group for batch in batches for group in self._make_groups(batch)]
@@ -381,7 +384,7 @@ def _score(batches: Sequence[Batch]) -> tuple[float, float]:
 def _rewards(batches: Sequence[Batch]) -> list[tuple[float, ...]]:
     """Return the rewards by prompt. Raises P2prlError if no prompt has any."""
     results = (result for batch in batches for _, result in batch.groups)
-    found = [result.rewards for result in results if len(result.unscored) < len(result.rewards)]
-    if not found:
+    rewards = [result.rewards for result in results if len(result.unscored) < len(result.rewards)]
+    if not rewards:
         raise P2prlError("no held-out prompt got a reward")
-    return found
+    return rewards

@@ -35,11 +35,11 @@ class _SetupMeta(msgspec.StructMeta):
 
 
 class Setup(Wish, frozen=True, tag=True, metaclass=_SetupMeta):
-    """The first message, with what the plan of memory needs.
+    """The first message: the model to load, and the memory planner's settings (inherited from `Wish`).
 
-    `lora`: versions are adapters on the source's weights; None: whole weights. `adapters`: how vLLM gets them, "merged" or
-    by "name". `device` "cuda": the GPU that was used before must still be there. `stop`: the stop strings of every request.
-    `sleeps`: whether `Sleep` will be asked for.
+    `lora`: set if versions are LoRA adapters, None if they are full weights. `adapters`: whether vLLM gets them "merged"
+    into the weights or by "name", as a LoRA request. `device`: "cuda" fails if the GPU is gone. `stop`: the stop strings of
+    every request. `sleeps`: whether the daemon will send `Sleep`.
     """
 
     source: str
@@ -68,7 +68,7 @@ class Load(msgspec.Struct, frozen=True, tag=True):
 
 
 class Sleep(msgspec.Struct, frozen=True, tag=True):
-    """Leave the GPU's memory until the next `Load`. Completions in flight wait and go on then; so do later requests."""
+    """Free the GPU's memory until the next `Load`. Completions in flight and later requests wait until then."""
 
     id: int
 
@@ -76,7 +76,8 @@ class Sleep(msgspec.Struct, frozen=True, tag=True):
 class Generate(msgspec.Struct, frozen=True, tag=True):
     """Sample `num_answers` completions of each prompt.
 
-    Nothing is begun unless `version` is loaded: the prompts were chosen for it. `numbers`: see `engine.Engine.generate`.
+    Nothing starts unless `version` is loaded, since the prompts were chosen for it. `numbers`: the random streams of
+    verifiable sampling, see `engine.Engine.generate`.
     """
 
     id: int
@@ -101,7 +102,7 @@ class Stop(msgspec.Struct, frozen=True, tag=True):
 
 
 class Probed(msgspec.Struct, frozen=True, tag=True):
-    """The engine passed. `gap`: the mean difference of log-probs. `note` names a shortcut that it had to switch off."""
+    """The probe passed. `gap`: the mean absolute log-prob difference. `note` names an optimisation that was disabled."""
 
     id: int
     gap: float
@@ -119,11 +120,11 @@ class Planned(msgspec.Struct, frozen=True, tag=True):
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True):
-    """The engine is up, without a version. `vocab_size`: token ids are below it.
+    """The engine has started, with no version loaded yet.
 
-    `num_answers`: the engine works on so many at once, of any number of requests; 0: on one request after the other.
-    `context`: the longest prompt and completion together. `num_engines`: so many like this one work side by side.
-    `can_probe`: it serves a `Probe`.
+    `num_answers`: how many completions it generates concurrently across requests; 0 if it serves one request at a time.
+    `context`: the maximum length of prompt plus completion. `num_engines`: the number of replicas. `can_probe`: whether it
+    supports `Probe`.
     """
 
     name: str
@@ -144,7 +145,7 @@ class Asleep(msgspec.Struct, frozen=True, tag=True):
 
 
 class Generated(msgspec.Struct, frozen=True, tag=True):
-    """An `engine.Drawn`; `num_tokens` and `wall_s` are of the whole request."""
+    """The reply to `Generate`, laid out like `engine.Drawn`. `num_tokens` and `wall_s` cover the whole request."""
 
     id: int
     completions: tuple[tuple[Completion, ...], ...]
@@ -154,7 +155,7 @@ class Generated(msgspec.Struct, frozen=True, tag=True):
 
 
 class Outdated(msgspec.Struct, frozen=True, tag=True):
-    """Nothing was begun: `version` is loaded, another one was asked for."""
+    """The request wasn't started, because it named a version other than the loaded `version`."""
 
     id: int
     version: Version

@@ -1,7 +1,7 @@
-"""The weights of an engine's module: whole versions, or adapters on the base model's; wide, or quantised.
+"""Loads policy versions (full weights or LoRA adapters) into an engine's torch module, which may be quantised.
 
-Invariants: a file is checked before the first tensor is copied. Adapters are merged with the base model's file, which is
-mapped and not held, so any version can follow any other.
+A file is validated before the first tensor is copied. Adapters are merged with the memory-mapped base weights, not with the
+current ones, so versions can be loaded in any order.
 """
 
 import math
@@ -22,9 +22,9 @@ class ModuleWeights:
     def __init__(
         self, module: Any, lora: Lora | None = None, base: Path | None = None, *, precision: str = "", device: str = ""
     ) -> None:
-        """`base`: the file of version 0, where there is `lora`. Raises ConfigError for targets that aren't there.
+        """`base`: the base model's weights file, needed with `lora`. Raises ConfigError if a LoRA target doesn't exist.
 
-        `precision` and `device` are the module's, unless they are given.
+        `precision` and `device` default to the module's.
         """
         self.module = module
         self._lora = lora
@@ -36,19 +36,19 @@ class ModuleWeights:
         weight = next(module.parameters())
         self.device = weight.device
         self.precision = precision or str(weight.dtype).removeprefix("torch.")
-        shapes = [each.shape for each in (*module.parameters(), *self._quantised.values())]
+        shapes = [tensor.shape for tensor in (*module.parameters(), *self._quantised.values())]
         self.num_values = sum(map(math.prod, shapes))
         if device:
             self.device = torch.device(device)
             self.move(self.device)
 
-    @torch.inference_mode(False)  # weights moved within `generate` must not become what only it may change
+    @torch.inference_mode(False)  # inference tensors made during `generate` couldn't be updated outside it
     def move(self, device: torch.device) -> None:
         self.module.to(device)
 
     @torch.no_grad()
     def load(self, weights: Path, step: int) -> None:
-        """Raise BadRecord or StoreError, and keep the old weights, for a file that does not fit."""
+        """Load a version. If the file doesn't match the model, keep the old weights and raise BadRecord or StoreError."""
         self.move(self.device)
         if self._lora is None or step == 0:
             if is_adapter_file(weights):

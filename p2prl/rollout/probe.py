@@ -15,7 +15,7 @@ from p2prl.records import Completion, Sampling
 from p2prl.rollout.engine import Engine
 from p2prl.rollout.messages import Probe, Probed, Setup
 
-NUM_COMPLETIONS = 2  # of each prompt, so that they share it and then part
+NUM_COMPLETIONS = 2  # per prompt, to exercise prefix sharing and forking
 # The mean difference of log-probs that rounding explains, by the engine's precision. SmolLM2-135M, whose size
 # makes it sensitive, shows 3e-6, .02, .04 and .6.
 TOLERANCES = {"float32": 0.01, "bfloat16": 0.2, "int8": 0.3, "nf4": 2.0}
@@ -26,7 +26,8 @@ class Prober:
         assert files.folder is not None, "the built-in policy is not probed"
         self._files = files
         self._lora = setup.lora
-        is_unmerged = setup.lora is not None and setup.adapters == "name"  # which differs by the rounding of the sum
+        # Differs from merged weights by their rounding.
+        is_unmerged = setup.lora is not None and setup.adapters == "name"
         self._tolerance = TOLERANCES.get(precision, TOLERANCES["bfloat16"])
         if is_unmerged:
             self._tolerance = max(self._tolerance, TOLERANCES["bfloat16"])

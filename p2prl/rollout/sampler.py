@@ -1,11 +1,11 @@
 """Sample completions of prompts and score them, for groups, evaluations and `p2prl generate`.
 
-Invariants: a group's first turns begin under the version for which its prompt was chosen, later turns under the version that
-is loaded then. Sampled tokens are never encoded again. The environment's tokens have log-prob 0 and the version of the token
-before them. A group with more versions than a record can name is left out.
+A group's first turns start under the policy version for which its prompt was chosen, and later turns under whichever is
+loaded then. Sampled tokens are never re-tokenised. The environment's tokens have log-prob 0 and the version of the
+preceding token. A group that spans more than `MAX_VERSIONS` versions is dropped.
 
-A prompt's index follows from worker, version and counter. A group names exactly the versions that sampled its
-completions; all completions began under the first one.
+Workers can't pick their prompts: the index is derived from the worker, the version and the group's counter (its sequence
+number on that worker). A group lists exactly the versions that sampled it, and all completions start under the first.
 """
 
 import itertools
@@ -34,12 +34,12 @@ from p2prl.rollout.messages import Outdated, Ready
 
 SHORT_BATCH_S = 0.5
 GROUPS_PER_BATCH = 8
-# For an engine that works on many requests at once: small ones, so that none waits for the longest completion.
+# A concurrent engine's capacity is split into this many requests, so that a long completion delays few groups.
 BATCHES = 8
 
 
 class PromptChoice(msgspec.Struct, frozen=True):
-    """A group to make: our counter and its prompt by the lottery. `key`: of `Numbers`; empty: free sampling."""
+    """The prompt assigned to a group. `key` seeds verifiable sampling (`Numbers`), and is empty without it."""
 
     counter: int
     prompt_index: int
@@ -61,8 +61,8 @@ class Origin(msgspec.Struct, frozen=True):
 def requests_at_once(batch_s: float) -> int:
     """Return how many batches to have in flight when one takes the engine `batch_s`.
 
-    With two, the engine never waits for scoring, signing and the pipe between batches. Beside a slow batch that wait is
-    nothing, and a second one in the queue would only grow old.
+    With two, the engine never idles during scoring, signing and IPC. For a slow batch that idle time is negligible, and a
+    second queued batch would only get stale.
     """
     return 2 if batch_s < SHORT_BATCH_S else 1
 
@@ -111,21 +111,21 @@ def make_group(
         raise EngineError(f"prompt {choice.prompt_index} is not what the environment makes of it; restart the node")
     if not len(completions) == len(result.rewards) == len(result.details):
         raise EngineError(f"{len(completions)} completions but {len(result.rewards)} rewards; restart the node")
-    used = sorted({segment.version for each in completions for segment in each.segments})
+    used = sorted({segment.version for sampled in completions for segment in sampled.segments})
     trajectories = trajectories_of([_renumbered(completion, used) for completion in completions], result)
     return Group(
         **msgspec.structs.asdict(origin),
         counter=choice.counter,
         prompt_index=choice.prompt_index,
         prompt_ids=prompt.token_ids,
-        versions=tuple(versions[place] for place in used),
+        versions=tuple(versions[index] for index in used),
         trajectories=trajectories,
         made_at=made_at,
     )
 
 
 def _renumbered(completion: Completion, used: Sequence[int]) -> Completion:
-    """Return the completion with segments that index the versions at the places `used`."""
+    """Return the completion with its version indices replaced by their positions in `used`."""
     segments = tuple(
         msgspec.structs.replace(segment, version=used.index(segment.version)) for segment in completion.segments
     )
@@ -145,7 +145,7 @@ Choose = Callable[[Version, Sequence[int]], Sequence[PromptChoice]]  # prompts f
 class Rollout:
     """One completion, turn by turn. Its segments index `versions`, which all completions of the prompt share.
 
-    `numbers` are those of its first token; None: sampling is free.
+    `numbers` is its random stream, positioned at the first token; None unless sampling is verifiable.
     """
 
     def __init__(
@@ -162,22 +162,22 @@ class Rollout:
 
     @property
     def next_numbers(self) -> tuple[Numbers, ...]:
-        """The numbers of the next turn, if sampling is verifiable."""
+        """The random stream of the next turn, if sampling is verifiable."""
         if self._numbers is None:
             return ()
         num_sampled = sum(segment.num_tokens for segment in self.completion.segments if segment.drawn)
         return (msgspec.structs.replace(self._numbers, first=num_sampled),)
 
-    def give(self, token_ids: Tokens) -> None:
-        """Append the environment's reply."""
+    def add_environment_reply(self, token_ids: Tokens) -> None:
+        """Append tokens that the policy didn't sample."""
         segments = (Segment(self.completion.segments[-1].version, len(token_ids), drawn=False),)
         self._append(Completion(token_ids, bytes(4 * len(token_ids)), segments, ""))
 
-    def go_on(self, turn: Completion, versions: Sequence[Version]) -> None:
+    def add_turn(self, turn: Completion, versions: Sequence[Version]) -> None:
         """Append a further turn, whose segments index `versions`."""
         self._versions += [version for version in versions if version not in self._versions]
-        places = [self._versions.index(version) for version in versions]
-        segments = tuple(Segment(places[segment.version], segment.num_tokens) for segment in turn.segments)
+        indices = [self._versions.index(version) for version in versions]
+        segments = tuple(Segment(indices[segment.version], segment.num_tokens) for segment in turn.segments)
         self._append(msgspec.structs.replace(turn, segments=segments))
 
     def _append(self, more: Completion) -> None:
@@ -224,7 +224,7 @@ class Sampler:
         recipe: Recipe,
         on_skip: Callable[[Prompt, str], None] = lambda prompt, why: None,
     ) -> None:
-        """`on_skip` hears of each prompt that is too long for the engine, with a sentence that names it."""
+        """`on_skip` is called with each prompt that is too long for the engine, and an explanation."""
         self._on_skip = on_skip
         self._engine = engine
         self._environment = environment
@@ -270,7 +270,7 @@ class Sampler:
             counters += [choice.counter for choice in chosen if choice.num_completions != chosen[0].num_completions]
             version = sampled.versions[-1]
             wall_s = sampled.wall_s + await self._converse(
-                [each for group in groups for each in group.rollouts], version, seeds
+                [rollout for group in groups for rollout in group.rollouts], version, seeds
             )
             groups = [
                 group for group in groups if 0 < len({segment.version for segment in group.segments}) <= MAX_VERSIONS
@@ -297,36 +297,36 @@ class Sampler:
         """Return the batch with the rewards of the recipe's reward code, if it has any. Raises ConfigError."""
         groups = []
         for group, result in batch.groups:
-            is_own = self._recipe.has_reward_code and group.prompt.index < SETS_FROM
-            if is_own and result.prompt_ok and not result.refused:
+            uses_reward_code = self._recipe.has_reward_code and group.prompt.index < SETS_FROM
+            if uses_reward_code and result.prompt_ok and not result.refused:
                 scores = await self._environment.run_reward_code(scoring_item(group.prompt, group.completions))
                 result = as_scoring_result(scores, self._recipe.reward.functions)
             groups.append((group, result))
         return batch._replace(groups=groups)
 
-    async def _converse(self, going: Sequence[Rollout], version: Version, seeds: Iterator[int]) -> float:
+    async def _converse(self, active: Sequence[Rollout], version: Version, seeds: Iterator[int]) -> float:
         """Sample further turns as long as the environment replies; return the engine's seconds."""
         wall_s = 0.0
         for _ in range(1, self._recipe.environment.max_turns):
-            ended = [rollout for rollout in going if rollout.completion.finish_reason == "stop"]
+            ended = [rollout for rollout in active if rollout.completion.finish_reason == "stop"]
             if not ended:
                 break
-            said = await self._environment.turns([rollout.so_far for rollout in ended])
-            for rollout, token_ids in zip(ended, said, strict=True):
+            replies = await self._environment.turns([rollout.so_far for rollout in ended])
+            for rollout, token_ids in zip(ended, replies, strict=True):
                 if token_ids:
-                    rollout.give(token_ids)
-            going = left = [rollout for rollout, token_ids in zip(ended, said, strict=True) if token_ids]
-            while left:  # again for those that were not begun before another version was loaded
-                ids = [rollout.prompt.token_ids + rollout.completion.token_ids for rollout in left]
-                numbers = [each for rollout in left for each in rollout.next_numbers]
+                    rollout.add_environment_reply(token_ids)
+            active = pending = [rollout for rollout, token_ids in zip(ended, replies, strict=True) if token_ids]
+            while pending:  # retry those that hadn't started when the weights changed
+                ids = [rollout.prompt.token_ids + rollout.completion.token_ids for rollout in pending]
+                numbers = [stream for rollout in pending for stream in rollout.next_numbers]
                 sampled = await self._engine.generate(version, ids, 1, next(seeds), numbers)
                 if isinstance(sampled, Outdated):
                     version = sampled.version
                     continue
-                for rollout, turns in zip(left, sampled.completions, strict=True):
+                for rollout, turns in zip(pending, sampled.completions, strict=True):
                     for turn in turns:
-                        rollout.go_on(turn, sampled.versions)
-                left = [rollout for rollout, turns in zip(left, sampled.completions, strict=True) if not turns]
+                        rollout.add_turn(turn, sampled.versions)
+                pending = [rollout for rollout, turns in zip(pending, sampled.completions, strict=True) if not turns]
                 version = sampled.versions[-1]
                 wall_s = wall_s + sampled.wall_s
         return wall_s

@@ -4,7 +4,7 @@ A request's prompts are batched continuously: the next group starts as soon as e
 run once. When the weights change, the KV cache is rebuilt from all tokens so far, so that each further token is sampled from
 the new version alone. transformers' own continuous batching offers neither that nor sampling by given random numbers.
 
-Each of the `Shortcuts` is wrong for some models. The probe finds out, and switches it off.
+Each optimisation in `Shortcuts` gives wrong results for some models. `rollout.probe` detects that, and disables it.
 
 In float32 (the weights are bf16-valued) the log-probs agree with the trainer's, in bf16 up to its rounding; the logits are
 always float32. One seed, one request, one torch version and one number of threads give one result.
@@ -52,8 +52,8 @@ from p2prl.runtime.accelerator import is_out_of_memory
 from p2prl.runtime.heap import trim_heap
 
 BATCH_TOKENS = 2**16  # positions of the KV cache: slots x (longest prompt + longest completion)
-FILL_FLOPS = {"cpu": 2**38, "cuda": 2**46}  # of one prefill pass: some seconds, then a heartbeat
-FILL_POSITIONS = 2**13  # at most in one such pass, which bounds the memory of activations
+FILL_FLOPS = {"cpu": 2**38, "cuda": 2**46}  # per prefill pass: a few seconds, so that heartbeats stay regular
+FILL_POSITIONS = 2**13  # tokens per prefill pass, which bounds activation memory
 FLOAT32_WEIGHT = "float32_weight"  # the attribute of an output layer that caches its conversion
 
 
@@ -130,7 +130,7 @@ class TransformersEngine(Engine):
         self._stops = stops or StopStrings((), lambda _: "", ())
         self._batch: RunningBatch | None = None
         flops = FILL_FLOPS.get(self._device.type, 2**40)
-        self._fill_positions = min(FILL_POSITIONS, flops // (2 * weights.num_values))  # two for each value and position
+        self._fill_positions = min(FILL_POSITIONS, flops // (2 * weights.num_values))  # 2 FLOPs per parameter and token
         self.name = f"transformers {transformers.__version__} torch {torch.__version__} {weights.precision}"
         self.version = None
         self.batch_tokens = batch_tokens
@@ -138,19 +138,19 @@ class TransformersEngine(Engine):
         self.context = max(0, getattr(config, "max_position_embeddings", None) or 0) or self.context
         self.vocab_size = config.vocab_size
         self._shortcuts = Shortcuts(slots=may_pack(self._module))
-        self._is_probed = False
+        self._is_probing = False
 
     def configurations(self) -> Iterator[str]:
-        kept = self._shortcuts
-        self._is_probed = True
-        for shortcuts in list(CONFIGURATIONS)[list(CONFIGURATIONS).index(kept) :]:
+        original = self._shortcuts
+        self._is_probing = True
+        for shortcuts in list(CONFIGURATIONS)[list(CONFIGURATIONS).index(original) :]:
             self._shortcuts = shortcuts
             yield CONFIGURATIONS[shortcuts]
-        self._shortcuts = kept
-        self._is_probed = False
+        self._shortcuts = original
+        self._is_probing = False
 
     def keep_configuration(self) -> None:
-        self._is_probed = False
+        self._is_probing = False
 
     def sleep(self) -> None:
         self._drop_caches()
@@ -272,8 +272,8 @@ class TransformersEngine(Engine):
     def _add_tokens(self, request: Request, logits: Tensor, rows: Sequence[Row]) -> None:
         assert self.version is not None
         sampling = request.sampling
-        places = to_device([row.index * sampling.max_new_tokens + len(row.tokens) for row in rows], self._device)
-        sampled = sample(logits, [row.slot for row in rows], request.uniform.flatten()[places], sampling)
+        offsets = to_device([row.index * sampling.max_new_tokens + len(row.tokens) for row in rows], self._device)
+        sampled = sample(logits, [row.slot for row in rows], request.uniform.flatten()[offsets], sampling)
         for row, (token, logprob) in zip(rows, sampled, strict=True):
             row.tokens.append(token)
             row.logprobs.append(logprob)
@@ -281,7 +281,7 @@ class TransformersEngine(Engine):
             row.has_stopped = token in self._stop_ids or self._stops.complete(row.tokens)
 
     def _new_decoder(self, num_slots: int, max_length: int) -> Decoder:
-        budget = PROBE_FILL_POSITIONS if self._is_probed else max(1, self._fill_positions)
+        budget = PROBE_FILL_POSITIONS if self._is_probing else max(1, self._fill_positions)
         if self._shortcuts.slots:
             return SlotDecoder(
                 self._module, self._device, num_slots=num_slots, max_length=max_length, prefill_tokens=budget

@@ -15,7 +15,7 @@ class PaddedDecoder:
     """A `Decoder` for one batch: it is prefilled once, and no sequence joins later."""
 
     def __init__(self, module: Any, device: torch.device, *, pad_id: int, prefill_tokens: int, caches: bool) -> None:
-        """`prefill_tokens`: the most in one forward pass; 0: all. Unless it `caches`, it can't `step`."""
+        """`prefill_tokens`: the limit per forward pass; 0 for none. `step` requires `caches`."""
         self._module = module
         self._device = device
         self._pad_id = pad_id

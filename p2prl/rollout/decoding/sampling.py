@@ -9,7 +9,7 @@ from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
 from p2prl.rollout.decoding.decoder import to_device
 
-CPU_LOGITS = 2**17  # at a time, so that the passes over them stay in the CPU's cache
+CPU_LOGITS = 2**17  # logits per chunk, so that a chunk stays in the CPU's cache
 
 
 def sample(logits: Tensor, slots: Sequence[int], uniform: Tensor, sampling: Sampling) -> list[tuple[int, float]]:
@@ -17,11 +17,13 @@ def sample(logits: Tensor, slots: Sequence[int], uniform: Tensor, sampling: Samp
 
     This is the only place where decoding waits for the device.
     """
-    size = max(1, CPU_LOGITS // logits.shape[1]) if logits.is_cpu else len(slots)
+    chunk_size = max(1, CPU_LOGITS // logits.shape[1]) if logits.is_cpu else len(slots)
     results = []
-    for chosen, numbers in zip(to_device(slots, logits.device).split(size), uniform.split(size), strict=True):
-        logprobs = filtered_logprobs(logits.index_select(0, chosen), sampling)
-        tokens = inverse_cdf.sample(logprobs, numbers)
+    for chunk_slots, chunk_uniform in zip(
+        to_device(slots, logits.device).split(chunk_size), uniform.split(chunk_size), strict=True
+    ):
+        logprobs = filtered_logprobs(logits.index_select(0, chunk_slots), sampling)
+        tokens = inverse_cdf.sample(logprobs, chunk_uniform)
         results.append(torch.cat([tokens.float(), logprobs.gather(1, tokens)], 1))  # exact for ids below 2**24
     return [(int(token), logprob) for token, logprob in torch.cat(results).tolist()]
 
@@ -34,7 +36,7 @@ def filtered_logprobs(logits: Tensor, sampling: Sampling) -> Tensor:
         logprobs = torch.log_softmax(logprobs.masked_fill(logprobs < floor, float("-inf")), -1)
     if sampling.top_p < 1.0:
         ordered, order = logprobs.sort(-1, descending=True)
-        before = ordered.exp().cumsum(-1) - ordered.exp()  # the most likely token has 0 before it: always kept
-        excluded = torch.zeros_like(before, dtype=torch.bool).scatter(1, order, before >= sampling.top_p)
+        mass_before = ordered.exp().cumsum(-1) - ordered.exp()  # the most likely token has 0 before it: always kept
+        excluded = torch.zeros_like(mass_before, dtype=torch.bool).scatter(1, order, mass_before >= sampling.top_p)
         logprobs = torch.log_softmax(logprobs.masked_fill(excluded, float("-inf")), -1)
     return logprobs

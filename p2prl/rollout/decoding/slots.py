@@ -16,12 +16,12 @@ from torch.nn.functional import scaled_dot_product_attention
 from p2prl.models.packed_attention import AttentionLayer, as_bias, attend, common_prefix_length, packed_logits, visible
 from p2prl.rollout.decoding.decoder import Heartbeat, to_device
 
-CLEARED_COLUMNS = 32  # at a time; a CPU commits memory only when it is written
+CLEARED_COLUMNS = 32  # columns zeroed ahead of use; few, since CPU memory is committed only when written
 MAX_SPAN = 1024  # tokens, which bounds the size of a span's mask
 
 
 class Span(NamedTuple):
-    """Tokens to prefill from column `start`. With `copies_prefix`, the columns before are those of the slot before."""
+    """Tokens to prefill from column `start`. With `copies_prefix`, earlier columns are copied from the previous slot."""
 
     slot: int
     start: int
@@ -59,8 +59,10 @@ class SlotDecoder:
             ids = [token for span in spans for token in span.tokens]
             positions = [position for span in spans for position in range(span.start, span.end)]
             ends = accumulate(len(span.tokens) for span in spans)
-            wanted = [end - 1 for span, end in zip(spans, ends, strict=True) if span.end == self._lengths[span.slot]]
-            inputs = (to_device(each, self._device) for each in (ids, positions, wanted))
+            last_token_indices = [
+                end - 1 for span, end in zip(spans, ends, strict=True) if span.end == self._lengths[span.slot]
+            ]
+            inputs = (to_device(values, self._device) for values in (ids, positions, last_token_indices))
             logits.append(packed_logits(self._module, *inputs, attention=partial(self._attend_spans, spans)))
         return torch.cat(logits)
 
@@ -100,7 +102,7 @@ class SlotDecoder:
     ) -> Tensor:
         if layer.number not in self._layers:
             self._layers[layer.number] = [self._allocate(key), self._allocate(value)]
-        keys, values = (each.transpose(1, 2) for each in self._layers[layer.number])
+        keys, values = (tensor.transpose(1, 2) for tensor in self._layers[layer.number])
         sizes = [len(span.tokens) for span in spans]
 
         @cache
@@ -114,8 +116,8 @@ class SlotDecoder:
                 if span.copies_prefix:
                     stored[span.slot, : span.start] = stored[span.slot - 1, : span.start]
                 stored[span.slot, span.start : span.end] = added
-            seen = (span.slot, slice(span.end))
-            outputs.append(attend(layer, queries, keys[seen], values[seen], bias(span.start, span.end)))
+            prefix = (span.slot, slice(span.end))
+            outputs.append(attend(layer, queries, keys[prefix], values[prefix], bias(span.start, span.end)))
         return torch.cat(outputs)
 
     def _allocate(self, like: Tensor) -> Tensor:
@@ -145,7 +147,7 @@ class SlotDecoder:
 
 
 def _prefill_passes(texts: Sequence[Sequence[int]], first_slot: int, budget: int) -> Iterator[list[Span]]:
-    """Split texts into forward passes of at most `budget` tokens, without what each shares with the text before it."""
+    """Split texts into forward passes of at most `budget` tokens, skipping the prefix shared with the previous text."""
     spans: list[Span] = []
     room = budget
     previous: Sequence[int] = ()

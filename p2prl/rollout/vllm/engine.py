@@ -23,12 +23,12 @@ from p2prl.models.stop_strings import StopStrings
 from p2prl.planning.engine import MIN_PROMPT, Plan
 from p2prl.records import Completion, Sampling, Version
 from p2prl.rollout.engine import MAX_VERSIONS, Drawn, Stamps, check_request, make_completion, numbers_of_row
-from p2prl.rollout.vllm.settings import Chance, engine_args, sampling_params
+from p2prl.rollout.vllm.settings import Randomness, engine_args, sampling_params
 from p2prl.rollout.vllm.weights import Folders
 
 
 class Slot:
-    """A group at work; call `started` once for each completion's first token."""
+    """A running group's reservation. Call `started` when each of its completions gets its first token."""
 
     def __init__(self, num_completions: int, changed: Callable[[], None]) -> None:
         self.num_unstarted = num_completions
@@ -40,11 +40,10 @@ class Slot:
 
 
 class Slots:
-    """Schedule groups in an engine that works on many at once.
+    """Admission control for groups, by KV cache positions and by number of completions.
 
-    Invariants: never more positions or completions are in flight than there is room for; no group begins while weights
-    change; weights change only once every completion in flight has its first token, so that a group begins under one
-    version.
+    No group starts during a weight update. An update waits until every running completion has its first token, so that all
+    completions of a group start under the same version.
     """
 
     def __init__(self, num_positions: int, num_completions: int) -> None:
@@ -117,18 +116,21 @@ SEED_STRIDE = 0x9E3779B97F4A7C15
 
 def max_sequences(plan: Plan) -> int:
     """Return how many completions may be in flight at once. On a GPU their logits must fit in what the plan leaves free."""
-    most = MAX_COMPLETIONS[plan.device]
+    max_num_seqs = MAX_COMPLETIONS[plan.device]
     while (
-        plan.device == "cuda" and most > MAX_COMPLETIONS["cpu"] and most * LOGITS_BYTES > LOGITS_SHARE * plan.free_bytes
+        plan.device == "cuda"
+        and max_num_seqs > MAX_COMPLETIONS["cpu"]
+        and max_num_seqs * LOGITS_BYTES > LOGITS_SHARE * plan.free_bytes
     ):
-        most //= 2
-    return most
+        max_num_seqs //= 2
+    return max_num_seqs
 
 
 class VllmEngine:
     """`version` changes only in `load`, which may run beside any number of `generate`s.
 
-    `verifiable`: all tokens are sampled by `Numbers`, and those of a request without any follow from its seed.
+    `verifiable`: tokens are sampled with reproducible random streams (`Numbers`). If a request has none, they are derived
+    from its seed.
     """
 
     def __init__(
@@ -152,10 +154,10 @@ class VllmEngine:
         self._verifiable = verifiable
         self.context: int = llm.vllm_config.model_config.max_model_len
         self._block: int = llm.vllm_config.cache_config.block_size
-        self._versions_in_work: dict[int, list[Version]] = {}
+        self._versions_by_request: dict[int, list[Version]] = {}
         self._loading = asyncio.Lock()
         self._ended = asyncio.Event()
-        self._asleep: contextlib.AsyncExitStack | None = None  # holds groups back
+        self._asleep: contextlib.AsyncExitStack | None = None  # keeps `_slots` paused during sleep
         self._num_requests = 0
         self.version: Version | None = None
         self.num_tokens = 0  # sampled so far: rises while vLLM is at work
@@ -176,8 +178,8 @@ class VllmEngine:
         from vllm import __version__ as vllm_version  # pyright: ignore[reportMissingImports, reportAttributeAccessIssue]
         from vllm.v1.engine.async_llm import AsyncLLM  # pyright: ignore[reportMissingImports]
 
-        most = max(max_sequences(plan), group_size)  # a group is handed over together
-        args = engine_args(plan, most, weights, sleeps, verifiable)
+        max_num_seqs = max(max_sequences(plan), group_size)  # a group is handed over together
+        args = engine_args(plan, max_num_seqs, weights, sleeps, verifiable)
         try:
             llm = AsyncLLM.from_engine_args(args)
         except (RuntimeError, ValueError) as error:
@@ -188,7 +190,7 @@ class VllmEngine:
         cache = llm.vllm_config.cache_config
         num_positions = ((cache.num_gpu_blocks or 1) - 1) * cache.block_size  # one block is vLLM's own
         name = f"vllm {vllm_version} {plan.device} {plan.dtype}"
-        slots = Slots(num_positions, most)
+        slots = Slots(num_positions, max_num_seqs)
         return cls(llm, name, llm.model_config.get_vocab_size(), stop_ids, stops, slots, weights, verifiable)
 
     def stop(self) -> None:
@@ -215,45 +217,45 @@ class VllmEngine:
                 await self._llm.wake_up(["weights"])
                 await self._weights.put(self._llm, folder)
                 self.version = version
-                await self._llm.wake_up(["kv_cache"])  # and go on
+                await self._llm.wake_up(["kv_cache"])  # also resumes generation
                 self.paused_at = None
                 await self._asleep.aclose()
                 self._asleep = None
                 return
-            await self._may_change()
+            await self._wait_below_version_limit()
             async with self._slots.pause():
                 self.paused_at = time.monotonic()
                 await self._llm.pause_generation(mode="keep", clear_cache=True)
                 await self._weights.put(self._llm, folder)
-                await self._drained()
+                await self._drain_outputs()
                 self.version = version
                 await self._llm.resume_generation()
                 self.paused_at = None
 
     async def sleep(self) -> None:
-        """Leave the GPU's memory until the next `load`; completions in flight are kept."""
+        """Free the GPU's memory until the next `load`. Completions in flight are kept."""
         async with self._loading:
             if self._asleep is not None:
                 return
-            await self._may_change()
+            await self._wait_below_version_limit()
             async with contextlib.AsyncExitStack() as stack:
                 await stack.enter_async_context(self._slots.pause())
                 await self._llm.sleep(level=self._weights.sleep_level, mode="keep")
-                await self._drained()
+                await self._drain_outputs()
                 self._asleep = stack.pop_all()
 
     @property
     def is_asleep(self) -> bool:
         return self._asleep is not None
 
-    async def _may_change(self) -> None:
-        """Wait for groups that can't name another version to end."""
-        while any(len(versions) >= MAX_VERSIONS for versions in self._versions_in_work.values()):
+    async def _wait_below_version_limit(self) -> None:
+        """Wait for the requests that have already used `MAX_VERSIONS` versions to finish."""
+        while any(len(versions) >= MAX_VERSIONS for versions in self._versions_by_request.values()):
             self._ended.clear()
             await self._ended.wait()
 
-    async def _drained(self) -> None:
-        """Wait until each token sampled before the pause was taken, since tokens are stamped as they are taken."""
+    async def _drain_outputs(self) -> None:
+        """Wait until all tokens sampled before the pause are consumed, since they get the version that is current then."""
         before = -1
         while before != self.num_tokens or not self._llm.engine_core.outputs_queue.empty():
             before = self.num_tokens
@@ -276,23 +278,27 @@ class VllmEngine:
         if self._verifiable and not numbers:
             numbers = [Numbers(blake3(b"%d %d" % (seed, row)).digest()) for row in range(len(prompts))]
         self._num_requests += 1
-        number = self._num_requests
+        request_id = self._num_requests
         versions = [version]
-        self._versions_in_work[number] = versions
+        self._versions_by_request[request_id] = versions
         try:
             rows = range(len(prompts) * num_completions)
-            chances = [
+            row_randomness = [
                 numbers_of_row(numbers, row, num_completions) if numbers else completion_seed(seed, row) for row in rows
             ]
             groups = (
                 self._group(
-                    f"{number}-{row}", versions, prompt, sampling, chances[row * num_completions :][:num_completions]
+                    f"{request_id}-{row}",
+                    versions,
+                    prompt,
+                    sampling,
+                    row_randomness[row * num_completions :][:num_completions],
                 )
                 for row, prompt in enumerate(prompts)
             )
-            return Drawn(await _all(groups), tuple(versions))
+            return Drawn(await _gather(groups), tuple(versions))
         finally:
-            del self._versions_in_work[number]
+            del self._versions_by_request[request_id]
             self._ended.set()
 
     def _positions(self, num_prompt: int, num_completions: int, sampling: Sampling) -> int:
@@ -313,21 +319,32 @@ class VllmEngine:
             )
 
     async def _group(
-        self, name: str, versions: list[Version], prompt: Sequence[int], sampling: Sampling, chances: Sequence[Chance]
+        self,
+        name: str,
+        versions: list[Version],
+        prompt: Sequence[int],
+        sampling: Sampling,
+        row_randomness: Sequence[Randomness],
     ) -> list[Completion]:
         """Return the group's completions, or none where another version was loaded before there was room."""
-        positions = self._positions(len(prompt), len(chances), sampling)
-        async with self._slots.take(positions, len(chances)) as slot:
+        positions = self._positions(len(prompt), len(row_randomness), sampling)
+        async with self._slots.take(positions, len(row_randomness)) as slot:
             if self.version != versions[0]:
                 return []
             completions = (
-                self._complete(f"{name}-{number}", versions, prompt, sampling, chance, slot)
-                for number, chance in enumerate(chances)
+                self._complete(f"{name}-{number}", versions, prompt, sampling, randomness, slot)
+                for number, randomness in enumerate(row_randomness)
             )
-            return await _all(completions)
+            return await _gather(completions)
 
     async def _complete(
-        self, name: str, versions: list[Version], prompt: Sequence[int], sampling: Sampling, chance: Chance, slot: Slot
+        self,
+        name: str,
+        versions: list[Version],
+        prompt: Sequence[int],
+        sampling: Sampling,
+        randomness: Randomness,
+        slot: Slot,
     ) -> Completion:
         from vllm.v1.engine.exceptions import EngineDeadError, EngineGenerateError  # pyright: ignore[reportMissingImports]
 
@@ -335,19 +352,19 @@ class VllmEngine:
         token_ids = list[int]()
         logprobs = list[float]()
         reason = None
-        cut = False
+        hit_stop_string = False
         try:
-            async with aclosing(self.parts(name, prompt, sampling, chance)) as parts:
+            async with aclosing(self.parts(name, prompt, sampling, randomness)) as parts:
                 async for part in parts:
                     assert self.version is not None
                     if part.token_ids and not token_ids:
                         slot.started()
                     before = len(token_ids)
                     reason = part.finish_reason
-                    cut = self._take(part, token_ids, logprobs)
+                    hit_stop_string = self._append_tokens(part, token_ids, logprobs)
                     stamps.add(self.version, len(token_ids) - before)
                     self.num_tokens += len(token_ids) - before
-                    if cut:
+                    if hit_stop_string:
                         break
         except EngineDeadError as error:
             raise EngineDead(
@@ -355,11 +372,11 @@ class VllmEngine:
             ) from None
         except (EngineGenerateError, ValueError) as error:
             raise EngineError(f"vLLM can't complete a prompt of {len(prompt)} tokens: {str(error)[:300]}") from error
-        if not cut and reason not in ("stop", "length"):
+        if not hit_stop_string and reason not in ("stop", "length"):
             raise EngineError(f"vLLM ended a completion with {reason!r}; what it said is in logs/children.log")
-        return make_completion(token_ids, logprobs, stamps, cut or token_ids[-1] in self._stop_ids)
+        return make_completion(token_ids, logprobs, stamps, hit_stop_string or token_ids[-1] in self._stop_ids)
 
-    def _take(self, part: Any, token_ids: list[int], logprobs: list[float]) -> bool:
+    def _append_tokens(self, part: Any, token_ids: list[int], logprobs: list[float]) -> bool:
         """Append new tokens; returns whether a stop string ends the completion here, whatever vLLM sampled beyond it."""
         for token, values in zip(part.token_ids, part.logprobs, strict=True):
             token_ids.append(token)
@@ -368,11 +385,13 @@ class VllmEngine:
                 return True
         return False
 
-    async def parts(self, name: str, prompt: Sequence[int], sampling: Sampling, chance: Chance) -> AsyncGenerator[Any]:
+    async def parts(
+        self, name: str, prompt: Sequence[int], sampling: Sampling, randomness: Randomness
+    ) -> AsyncGenerator[Any]:
         """Yield one completion's tokens as vLLM samples them; closing the generator ends the completion in vLLM too."""
         request = {"prompt_token_ids": list(prompt)}
         adapters = self._weights.request()
-        params = sampling_params(sampling, chance, len(prompt), self._stop_ids)
+        params = sampling_params(sampling, randomness, len(prompt), self._stop_ids)
         sampled = self._llm.generate(request, params, request_id=name, lora_request=adapters)
         async with aclosing(sampled) as outputs:
             async for output in outputs:
@@ -388,11 +407,11 @@ class EngineDead(EngineError):
     """vLLM's processes are gone: restart the engine process."""
 
 
-async def _all(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Return results in order; the first failure cancels the rest and is raised without its group."""
+async def _gather(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Return results in order; the first failure cancels the rest and is raised unwrapped."""
     try:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(one) for one in work]
+            tasks = [group.create_task(coroutine) for coroutine in work]
     except BaseExceptionGroup as failures:
         failure: BaseException = failures
         while isinstance(failure, BaseExceptionGroup):

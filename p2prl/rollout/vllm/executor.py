@@ -1,7 +1,7 @@
 """Runs the model inside vLLM's scheduler process: one process instead of two, without shared memory between them.
 
-vLLM makes this class by its path, in a process of its own that does not notice when the engine process is killed: it would
-stay for good, with some 2 GB.
+vLLM instantiates this class by import path in its own process. That process doesn't notice when our engine process is
+killed, and without `end_with_parent` it would linger with about 2 GB.
 """
 
 import ctypes

@@ -22,7 +22,10 @@ class Extension:
 
 @register_model_loader(LOAD_FORMAT)
 class VersionLoader(DefaultModelLoader):
-    """`model_loader_extra_config` has `prefixes`, which select and rename tensors, and the sources of `repeated` ones."""
+    """Reads two keys of `model_loader_extra_config`.
+
+    `prefixes` selects and renames tensors, and `repeated` maps each tied weight to its source.
+    """
 
     def __init__(self, load_config: Any) -> None:
         self._prefixes: dict[str, str] = load_config.model_loader_extra_config["prefixes"]

@@ -36,7 +36,7 @@ def run(
     server: "type[Server] | None" = None,
     requests: Any = Request,
 ) -> NoReturn:
-    """Serve until the daemon closes the pipe, then end this process. Raises what keeps vLLM from starting."""
+    """Serve until the daemon closes the pipe, then end this process. Raises if vLLM fails to start."""
     set_environment(setup.threads, Path(setup.models_cache), plan.device)
     prune_compiled(Path(setup.models_cache))
     with scratch_folder(Path(setup.models_cache), files.hash.hex()[:16]) as scratch:
@@ -88,7 +88,13 @@ class Server:
         engine = self.engine
         can_probe = self.prober is not None
         await self._pipe.send(
-            messages.Ready(engine.name, engine.vocab_size, self._num_completions, engine.context, can_probe=can_probe)
+            messages.Ready(
+                name=engine.name,
+                vocab_size=engine.vocab_size,
+                num_answers=self._num_completions,
+                context=engine.context,
+                can_probe=can_probe,
+            )
         )
         helpers = [asyncio.create_task(self._send_heartbeats()), asyncio.create_task(self._dead.wait())]
         reading = asyncio.create_task(self._read())
@@ -156,7 +162,7 @@ class Server:
                 raise EngineError(f"a {type(request).__name__} is out of place here")
 
     async def _send_heartbeats(self) -> None:
-        """Give signs of life for as long as tokens come, new weights are read, or the learner has its turn."""
+        """Send heartbeats while tokens are being generated, weights are being loaded, or the trainer has the GPU."""
         before = 0
         while True:
             await asyncio.sleep(HEARTBEAT_S)

@@ -1,6 +1,7 @@
-"""Samples vLLM's tokens by given random numbers, in vLLM's worker process.
+"""A vLLM logits processor that samples with given random numbers, so that a learner can verify the completions.
 
-The processor leaves vLLM one token to sample, whose logit is its log-prob. In the mode "processed_logits", vLLM returns that.
+It runs in vLLM's worker process. It picks the token itself, sets that token's logit to its log-prob and masks all others.
+vLLM can then sample only that token, and in the mode "processed_logits" returns its log-prob.
 
 vLLM has two model runners, with an interface each: the newer one on GPUs, the older one on CPUs and for some models. One
 applies the temperature before a logits processor, the other after it. So vLLM gets neither temperature nor filters, and both
@@ -25,12 +26,12 @@ from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
 from p2prl.rollout.decoding.sampling import filtered_logprobs
 
-MAX_ROWS = 64  # of logits in flight at once, which bounds the memory
-NAME = "p2prl"  # of our arguments to a request
+MAX_ROWS = 64  # rows of logits processed at once, which bounds memory
+NAME = "p2prl"  # our key in `SamplingParams.extra_args`
 
 
-class Order(msgspec.Struct, frozen=True):
-    """Says how to sample a completion."""
+class SamplingSpec(msgspec.Struct, frozen=True):
+    """One completion's random stream, sampling settings and prompt length, as sent to vLLM's worker."""
 
     numbers: Numbers
     sampling: Sampling
@@ -42,7 +43,7 @@ class Order(msgspec.Struct, frozen=True):
 
 
 class SamplingState(NamedTuple):
-    numbers: list[float]  # of all its tokens
+    numbers: list[float]  # one uniform random number per token
     sampling: Sampling
     num_prompt: int
     token_ids: list[int]  # sampled so far; the newer runner gives none
@@ -73,8 +74,8 @@ class VerifiableSampling(LogitsProcessor, NewLogitsProcessor):
             rows = ((row, state, len(state.token_ids)) for row, state in self._states.items())
         else:
             slots = enumerate(ctx.idx_mapping_np.tolist())
-            found = ((row, self._states[slot]) for row, slot in slots if slot in self._states)
-            rows = ((row, state, int(ctx.seq_lens_upper_bound_np[row]) - state.num_prompt) for row, state in found)
+            row_states = ((row, self._states[slot]) for row, slot in slots if slot in self._states)
+            rows = ((row, state, int(ctx.seq_lens_upper_bound_np[row]) - state.num_prompt) for row, state in row_states)
         sample_rows(logits, rows)
         return logits
 
@@ -83,21 +84,22 @@ def _state_of(params: Any, token_ids: list[int]) -> SamplingState | None:
     """Return None for a request of vLLM's own, as when it warms up."""
     if NAME not in (params.extra_args or {}):
         return None
-    order = msgspec.msgpack.decode(params.extra_args[NAME], type=Order)
-    numbers = inverse_cdf.uniform(order.numbers.take(order.sampling.max_new_tokens)).tolist()
-    return SamplingState(numbers, order.sampling, order.num_prompt, token_ids)
+    spec = msgspec.msgpack.decode(params.extra_args[NAME], type=SamplingSpec)
+    numbers = inverse_cdf.uniform(spec.numbers.take(spec.sampling.max_new_tokens)).tolist()
+    return SamplingState(numbers, spec.sampling, spec.num_prompt, token_ids)
 
 
 def sample_rows(logits: Tensor, rows: Iterable[tuple[int, SamplingState, int]]) -> None:
-    """Leave in each row one token, with its log-prob; given are the row, its completion, and how many tokens that has."""
+    """Mask all but the sampled token of each row, in place. `rows` are (row index, state, tokens generated so far)."""
     by_sampling = defaultdict[Sampling, list[tuple[int, float]]](list)
-    for row, state, num_sampled in rows:  # of a prompt cut in parts, vLLM samples a token after each, and drops it
+    # `num_sampled` is negative during chunked prefill, when vLLM discards the sampled token.
+    for row, state, num_sampled in rows:
         by_sampling[state.sampling].append((row, state.numbers[max(0, num_sampled)]))
-    for sampling, every in by_sampling.items():
-        for first in range(0, len(every), MAX_ROWS):
-            places, numbers = zip(*every[first : first + MAX_ROWS], strict=True)
-            picked = torch.tensor(places, device=logits.device)
-            likely = filtered_logprobs(logits[picked], sampling)
-            tokens = inverse_cdf.sample(likely, torch.tensor(numbers, device=logits.device))
-            own = likely.gather(1, tokens)
-            logits[picked] = likely.fill_(float("-inf")).scatter_(1, tokens, own)
+    for sampling, entries in by_sampling.items():
+        for first in range(0, len(entries), MAX_ROWS):
+            row_indices, numbers = zip(*entries[first : first + MAX_ROWS], strict=True)
+            picked = torch.tensor(row_indices, device=logits.device)
+            logprobs = filtered_logprobs(logits[picked], sampling)
+            tokens = inverse_cdf.sample(logprobs, torch.tensor(numbers, device=logits.device))
+            token_logprobs = logprobs.gather(1, tokens)
+            logits[picked] = logprobs.fill_(float("-inf")).scatter_(1, tokens, token_logprobs)

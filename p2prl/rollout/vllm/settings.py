@@ -14,7 +14,7 @@ from p2prl.rollout.vllm.weights import OVERRIDES, Folders
 ONE_PROCESS = "p2prl.rollout.vllm.executor.OneProcess"
 LOGITS_PROCESSOR = "p2prl.rollout.vllm.sampling:VerifiableSampling"
 KEPT_COMPILED = 6
-Chance = int | Numbers  # a seed for vLLM's own samples, or the numbers for `sampling`
+Randomness = int | Numbers  # a seed for vLLM's sampler, or the random stream of verifiable sampling
 
 
 def set_environment(threads: int, cache: Path, device: str) -> None:
@@ -45,10 +45,10 @@ def prune_compiled(cache: Path) -> None:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, verifiable: bool) -> Any:
-    """`most`: completions in flight at once. `sleeps`: the engine will leave the GPU for the learner's steps.
+def engine_args(plan: Plan, max_num_seqs: int, weights: Folders, sleeps: bool, verifiable: bool) -> Any:
+    """Return vLLM's `AsyncEngineArgs`.
 
-    `verifiable`: all tokens are sampled by `sampling`.
+    `sleeps`: the engine will free the GPU for the trainer's steps. `verifiable`: sample with our logits processor.
     """
     from vllm.engine.arg_utils import AsyncEngineArgs  # pyright: ignore[reportMissingImports]
 
@@ -58,11 +58,11 @@ def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, verifiabl
         dtype=plan.dtype,  # pyright: ignore[reportArgumentType]
         enforce_eager=plan.device == "cpu",
         distributed_executor_backend=ONE_PROCESS if plan.num_gpus == 1 else None,
-        # The first part of a prompt cut in two samples a token in vain. Rewinding its generator for that fails on a CPU
-        # ("CPU Generator does not use offset"), and vLLM ends.
+        # Chunked prefill samples and discards a token after a partial prompt. Rewinding the generator for that crashes vLLM
+        # on a CPU ("CPU Generator does not use offset").
         enable_chunked_prefill=False if plan.device == "cpu" else None,
         max_model_len=plan.context,
-        max_num_seqs=most,
+        max_num_seqs=max_num_seqs,
         tensor_parallel_size=plan.num_gpus,
         kv_cache_memory_bytes=plan.cache_bytes,
         **({"gpu_memory_utilization": plan.device_share} if plan.device_share else {}),  # else it wants 92 % free
@@ -77,18 +77,18 @@ def engine_args(plan: Plan, most: int, weights: Folders, sleeps: bool, verifiabl
     )
 
 
-def sampling_params(sampling: Sampling, chance: Chance, num_prompt: int, stop_ids: Sequence[int]) -> Any:
+def sampling_params(sampling: Sampling, randomness: Randomness, num_prompt: int, stop_ids: Sequence[int]) -> Any:
     """Return the arguments of one completion to a prompt of `num_prompt` tokens."""
     from vllm import SamplingParams  # pyright: ignore[reportMissingImports, reportAttributeAccessIssue]
     from vllm.sampling_params import RequestOutputKind  # pyright: ignore[reportMissingImports]
 
-    if isinstance(chance, Numbers):
-        from p2prl.rollout.vllm.sampling import Order
+    if isinstance(randomness, Numbers):
+        from p2prl.rollout.vllm.sampling import SamplingSpec
 
-        options = Order(chance, sampling, num_prompt).params()
+        options = SamplingSpec(randomness, sampling, num_prompt).params()
     else:
         filters = {"top_p": sampling.top_p, "top_k": sampling.top_k}
-        options = {"temperature": sampling.temperature, "seed": chance, **filters}
+        options = {"temperature": sampling.temperature, "seed": randomness, **filters}
     return SamplingParams(
         max_tokens=sampling.max_new_tokens,
         stop_token_ids=list(stop_ids),

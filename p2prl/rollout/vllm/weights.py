@@ -1,18 +1,17 @@
-"""The folder that vLLM reads a version from: whole weights, or adapters by name.
+"""Prepares the folder from which vLLM loads each policy version, as full weights or as a LoRA adapter.
 
-A file that does not fit is refused before vLLM touches its weights.
+A file that doesn't match the model is rejected before vLLM's weights are touched.
 
-`Folders` gives whole weights, by a link: a copy for each version would write terabytes a day. vLLM's worker merges adapters
-while it reads (`version_tensors`), as the learner merges them, so that both sides have the same bits. A
-weight that a model uses twice (embeddings and output head) is given twice, as two weights: vLLM's reload in place renews
-only the first use of a shared one, and its CPU backend goes on with a packed copy of the old output head.
+`Folders` symlinks full weights, since copying each version would write terabytes a day. vLLM's worker merges adapters as it
+reads (`version_tensors`), in the same way as the trainer, so both have identical bits. Tied weights (embeddings and output
+head) are supplied as two tensors: vLLM's in-place reload updates only the first use of a tied weight, and its CPU backend
+would keep a packed copy of the old output head.
 
-`Adapters` gives the adapters alone, which each request names and each version replaces in place. Version 0 has adapters of
-zeros, so that completions begun under it go on under the next version's; its file must be the base model's. A new version
-then takes hundredths of a second, whatever the model's size. But vLLM computes W x + s B A x, and the learner runs on the
-bf16 rounding of W + s B A. SmolLM2 in float32, rank 16 in all linear layers, an update of .1 % of each weight: the
-log-probs differ from the learner's by 4e-3 in the mean, by 6e-6 when merged (ESS ratio .9995 and 1.0000 over 16 tokens),
-and a CPU gives an eighth of the tokens a second.
+`Adapters` uses vLLM's own LoRA support, and replaces one adapter in place. Version 0 must be the base model, and gets an
+all-zero adapter so that its completions can continue under the next version. An update then takes hundredths of a second at
+any model size. But vLLM computes W x + s B A x, while the trainer uses W + s B A rounded to bf16. For SmolLM2 in float32,
+with rank 16 in all linear layers and an update of 0.1% of each weight, log-probs differ from the trainer's by 4e-3 on
+average, against 6e-6 when merged (ESS ratio 0.9995 and 1.0000 over 16 tokens). CPU throughput drops to an eighth.
 """
 
 import shutil
@@ -38,15 +37,13 @@ from p2prl.models.tensors import map_state
 from p2prl.records import Version
 
 MERGE_NAME = "merge.msgpack"
-OVERRIDES = {
-    "tie_word_embeddings": False,
-    "head_dtype": "float32",
-}  # of the model's config; the learner's head is float32 too
+# Overrides of the model's config. The trainer's output head is float32 too.
+OVERRIDES = {"tie_word_embeddings": False, "head_dtype": "float32"}
 LOAD_FORMAT = "p2prl"
 LOCK = ".lock"
 ADAPTERS_NAME = "policy"
 ADAPTERS_NUMBER = 1
-RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)  # that vLLM has room for
+RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)  # the values that vLLM accepts for `max_lora_rank`
 
 
 @contextmanager
@@ -57,14 +54,14 @@ def scratch_folder(cache: Path, name: str = "model") -> Iterator[Path]:
     """
     parent = cache / ".vllm" / "weights"
     parent.mkdir(parents=True, exist_ok=True)
-    with FileLock(parent / LOCK):  # a new folder is not locked yet: it must not count as left
-        for left in parent.glob(f"*/{LOCK}"):
-            with suppress(Timeout), FileLock(left, timeout=0):
-                shutil.rmtree(left.parent, ignore_errors=True)
+    with FileLock(parent / LOCK):  # a new folder isn't locked yet, and must not be taken for abandoned
+        for lock_file in parent.glob(f"*/{LOCK}"):
+            with suppress(Timeout), FileLock(lock_file, timeout=0):
+                shutil.rmtree(lock_file.parent, ignore_errors=True)
         folder = next(path for number in count() if not (path := parent / f"{name}-{number}").exists())
         folder.mkdir()
-        held = FileLock(folder / LOCK).acquire()
-    with held:
+        lock = FileLock(folder / LOCK).acquire()
+    with lock:
         try:
             yield folder
         finally:
@@ -82,16 +79,16 @@ class Merge(msgspec.Struct, frozen=True):
 def version_tensors(
     folder: Path, stored: Iterable[tuple[str, torch.Tensor]], repeated: Mapping[str, str]
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield a version's weights from those `stored` in its folder: merged one at a time, and shared ones once more."""
+    """Yield a version's weights: the `stored` tensors with any adapters merged in, then the tied (`repeated`) ones."""
     file = folder / MERGE_NAME
-    order = msgspec.msgpack.decode(file.read_bytes(), type=Merge) if file.exists() else None
-    halves = map_state(Path(order.adapters)) if order else {}
+    spec = msgspec.msgpack.decode(file.read_bytes(), type=Merge) if file.exists() else None
+    factors = map_state(Path(spec.adapters)) if spec else {}
     device = "cuda" if torch.cuda.is_available() else "cpu"
     shared = {}
     for name, tensor in stored:
-        if order and name in order.transposed:
-            pair = halves[name + HALVES[0]], halves[name + HALVES[1]]
-            tensor = merge(tensor.to(device), pair, order.scale, order.transposed[name]).cpu()
+        if spec and name in spec.transposed:
+            pair = factors[name + HALVES[0]], factors[name + HALVES[1]]
+            tensor = merge(tensor.to(device), pair, spec.scale, spec.transposed[name]).cpu()
         if name in repeated.values():
             shared[name] = tensor
         yield name, tensor
@@ -102,7 +99,7 @@ def version_tensors(
 class Folders:
     """Makes the folder of the newest version in `scratch`, and has vLLM read it."""
 
-    sleep_level = 2  # vLLM forgets its weights, which are read again
+    sleep_level = 2  # vLLM discards its weights, and reloads them on waking
 
     def __init__(self, files: ModelFiles, scratch: Path, lora: Lora | None) -> None:
         assert files.folder is not None
@@ -138,7 +135,7 @@ class Folders:
         }
 
     def request(self) -> Any:
-        """Return the adapters that each completion names, None for none."""
+        """Return the `LoRARequest` to attach to each completion, if any."""
         return None
 
     def __call__(self, weights: Path, version: Version) -> Path:
@@ -149,7 +146,7 @@ class Folders:
             raise EngineError(f"can't load {version}: {error}") from error
 
     async def put(self, llm: Any, folder: Path) -> None:
-        """Have vLLM read the folder in place, while it samples nothing."""
+        """Have vLLM reload its weights from the folder. Generation must be paused."""
         await llm.collective_rpc("reload_weights", kwargs={"weights_path": str(folder)})
 
     def _folder_of(self, weights: Path, step: int) -> Path:
@@ -157,23 +154,25 @@ class Folders:
 
     def _make(self, weights: Path, lora: Lora | None) -> Path:
         link = self._scratch / WEIGHTS_NAME
-        order = self._scratch / MERGE_NAME
+        spec_file = self._scratch / MERGE_NAME
         if lora is None:
             self._check(weights)
-            order.unlink(missing_ok=True)
+            spec_file.unlink(missing_ok=True)
         else:
             targets = find_targets(self._module, lora.targets)
             read_pairs(weights, targets, lora.rank)  # refuses a wrong file here, not halfway through vLLM's reload
             transposed = {name: target.transposed for name, target in targets.items()}
-            wanted = Merge(adapters=str(weights.absolute()), scale=lora.scale, transposed=transposed)
-            order.write_bytes(msgspec.msgpack.encode(wanted))
+            spec = Merge(adapters=str(weights.absolute()), scale=lora.scale, transposed=transposed)
+            spec_file.write_bytes(msgspec.msgpack.encode(spec))
         link.unlink(missing_ok=True)
         link.symlink_to((weights if lora is None else self._base).absolute())
         return self._scratch
 
     def _check(self, weights: Path) -> None:
-        found = _shapes(weights)
-        wrong = sorted(name for name in found.keys() | self._shapes.keys() if found.get(name) != self._shapes.get(name))
+        shapes = _shapes(weights)
+        wrong = sorted(
+            name for name in shapes.keys() | self._shapes.keys() if shapes.get(name) != self._shapes.get(name)
+        )
         if wrong:
             raise BadRecord(
                 f"these weights are of another model: {wrong[0][:64]!r} and {len(wrong) - 1} more tensors differ in name, "
@@ -193,10 +192,10 @@ class Folders:
 
     @cached_property
     def _repeated(self) -> dict[str, str]:
-        """Map further names of shared weights to their names in a state file."""
+        """Map each alias of a tied weight to the name under which it is stored."""
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
-        every = self._module.named_parameters(remove_duplicate=False)
-        return {name: names[id(parameter)] for name, parameter in every if names[id(parameter)] != name}
+        with_aliases = self._module.named_parameters(remove_duplicate=False)
+        return {name: names[id(parameter)] for name, parameter in with_aliases if names[id(parameter)] != name}
 
 
 class Adapters(Folders):
@@ -207,7 +206,7 @@ class Adapters(Folders):
     def __init__(self, files: ModelFiles, scratch: Path, lora: Lora) -> None:
         """Raises EngineError for a rank or a layer that vLLM has no adapters for."""
         super().__init__(files, scratch, None)
-        self._rule = lora
+        self._lora_config = lora
         self._base_hash = files.hash
         self._targets: dict[str, Target] = find_targets(self._module, lora.targets)
         self._adapters = scratch / "adapters"
@@ -218,7 +217,7 @@ class Adapters(Folders):
             )
 
     def engine_args(self) -> dict[str, Any]:
-        rank = next(rank for rank in RANKS if rank >= self._rule.rank)
+        rank = next(rank for rank in RANKS if rank >= self._lora_config.rank)
         return {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
 
     def request(self) -> Any:
@@ -235,13 +234,13 @@ class Adapters(Folders):
     def _folder_of(self, weights: Path, step: int) -> Path:
         if not step and not (weights.samefile(self._base) or state_hash(weights) == self._base_hash):
             raise BadRecord("it is not the base model, as version 0 must be here; set rollout.adapters to merged")
-        pairs = read_pairs(weights, self._targets, self._rule.rank) if step else self._zeros()
+        pairs = read_pairs(weights, self._targets, self._lora_config.rank) if step else self._zeros()
         self._adapters.mkdir(exist_ok=True)
-        write_peft(self._adapters, self._rule, self._targets, pairs)
+        write_peft(self._adapters, self._lora_config, self._targets, pairs)
         return self._adapters
 
     def _zeros(self) -> dict[str, Pair]:
-        rank = self._rule.rank
+        rank = self._lora_config.rank
         return {
             name: (torch.zeros(rank, target.num_inputs).bfloat16(), torch.zeros(target.num_outputs, rank).bfloat16())
             for name, target in self._targets.items()
@@ -249,5 +248,5 @@ class Adapters(Folders):
 
 
 def _shapes(path: Path) -> dict[str, tuple[str, tuple[int, ...]]]:
-    with open_state(path) as (places, _):
-        return {place.name: (place.dtype, place.shape) for place in places}
+    with open_state(path) as (entries, _):
+        return {entry.name: (entry.dtype, entry.shape) for entry in entries}

@@ -24,11 +24,14 @@ def test_each_row_has_the_token_of_its_answers_next_number_and_its_logprob() -> 
     )
 
     from p2prl.rollout.decoding.sampling import filtered_logprobs
-    from p2prl.rollout.vllm.sampling import Order, VerifiableSampling
+    from p2prl.rollout.vllm.sampling import SamplingSpec, VerifiableSampling
 
     draws = VerifiableSampling(None, None)
     assert isinstance(draws, LogitsProcessor)
-    orders = {5: Order(Numbers(bytes(32), 3, first=2), PLAIN, 4), 2: Order(Numbers(bytes(32), 1), FILTERED, 7)}
+    orders = {
+        5: SamplingSpec(Numbers(bytes(32), 3, first=2), PLAIN, 4),
+        2: SamplingSpec(Numbers(bytes(32), 1), FILTERED, 7),
+    }
     for slot, order in orders.items():
         assert draws.add_request(slot, SimpleNamespace(**order.params()))
     assert not draws.add_request(0, SimpleNamespace(extra_args=None))  # vLLM's own, to warm up
