@@ -52,6 +52,6 @@ def pretend_cards(
     patch.setattr(torch.cuda, "get_device_name", lambda index: cards[index].name)
     patch.setattr(torch.cuda, "get_device_capability", lambda index: cards[index].capability)
     patch.setattr(torch.cuda, "mem_get_info", memory)
-    patch.setattr(accelerator, "probe", accelerator.look)
-    patch.setattr(accelerator, "_chosen", lambda: visible)
+    patch.setattr(accelerator, "probe", accelerator.query_gpus)
+    patch.setattr(accelerator, "_original_visible_devices", lambda: visible)
     patch.setenv(accelerator.VISIBLE, visible or "unchanged")

@@ -1,10 +1,10 @@
-"""Compares what two recipes take of a machine, so that a successor takes no more than its owner agreed to."""
+"""Checks that a successor (a changed recipe that continues a run) needs no more resources than the owner agreed to."""
 
 from p2prl.planning.machine import MachinePlan
 from p2prl.recipe import Recipe
 
 MAX_FACTOR = 1.5
-SLACK_BYTES = 256e6  # less than this is no reason to ask
+SLACK_BYTES = 256e6  # a smaller increase needs no consent
 CODE_GRADER = "python_tests"
 
 

@@ -18,25 +18,22 @@ from p2prl.engines import (
 )
 from p2prl.errors import ConfigError
 
-MAX_BATCH_TOKENS = {
-    "cpu": 2**16,
-    "cuda": 2**20,
-    "mps": 2**18,
-}  # with more in flight, completions only wait for each other
+# Beyond this KV cache size, completions only wait for each other.
+MAX_BATCH_TOKENS = {"cpu": 2**16, "cuda": 2**20, "mps": 2**18}
 SHARE = {"cpu": 0.5, "cuda": 0.85, "mps": 0.5}  # of the free memory; the learner and other programs need some too
-KILL_SHARE = 0.2  # of the free memory: the system does not kill an engine for using less
+KILL_SHARE = 0.2  # an engine that used a smaller share of free memory wasn't killed for lack of memory
 MIN_PROMPT = 32  # tokens that must fit before a completion of full length
 LARGE_FROM = 20_000_000  # parameters; a smaller model gains nothing from bfloat16
 FALLBACK = "int8"  # where the usual precision is too large
 
 
 class Wish(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings from config and recipe. `max_batch_tokens` fitted when memory ran out before; 0: not known.
+    """The engine settings requested by the node's config and the recipe.
 
-    `max_bytes`: the most memory that the engine may take; 0: its share of what is free.
-
-    `splits`: whether a model that is too large for one GPU may lie on several. `dictated`: whether the recipe prescribes the
-    random number of each token. `precisions`: those that it admits.
+    `max_batch_tokens`: the KV cache limit learnt from running out of memory; 0 for none. `max_bytes`: the engine's memory
+    limit; 0 for its default share of free memory. `splits`: whether a model too large for one GPU may use tensor
+    parallelism. `dictated`: whether the recipe prescribes each token's random number. `precisions`: those that the recipe
+    allows.
     """
 
     engine: str = AUTO
@@ -51,10 +48,10 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Machine(msgspec.Struct, frozen=True):
-    """The best device there is, its memory, and the engines that are installed. `total_bytes`: 0 for a CPU's.
+    """The best available device, its memory, and the installed engines. `total_bytes` is 0 for a CPU.
 
-    `num_gpus`: how many like this one an engine may use. `dtypes`: those that it runs. `cpu_dtypes`: those that
-    the CPU multiplies natively; empty where that is not known.
+    `num_gpus`: how many such GPUs an engine may use. `dtypes`: those that the device supports. `cpu_dtypes`: those that the
+    CPU multiplies natively; empty if unknown.
     """
 
     device: Literal["cpu", "cuda", "mps"]
@@ -86,15 +83,15 @@ class Model(msgspec.Struct, frozen=True):
         return 2 * self.num_layers * self.num_kv_heads * self.head_dim * (4 if dtype == "float32" else 2)
 
     def weights_bytes(self, dtype: str) -> int:
-        outside = 0 if dtype in WIDE else self.num_embedded
-        return int(PRECISIONS[dtype] * (self.num_parameters - outside)) + 2 * outside
+        num_unquantised = 0 if dtype in WIDE else self.num_embedded
+        return int(PRECISIONS[dtype] * (self.num_parameters - num_unquantised)) + 2 * num_unquantised
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """`batch_tokens`: cache positions in flight at once; `context`: the longest prompt and completion together.
+    """The chosen engine and its memory budget. With several GPUs, byte counts are per GPU.
 
-    `device_share`: what the engine needs in all, of the device's whole memory; 0.0 where that is not known. With several
-    `num_gpus` all bytes are of each.
+    `batch_tokens`: the KV cache's capacity. `context`: the maximum length of prompt plus completion. `device_share`: the
+    fraction of the device's total memory that the engine needs; 0.0 if unknown.
     """
 
     engine: str = ""  # "": nothing is planned yet
@@ -131,22 +128,22 @@ def decide(wish: Wish, machine: Machine, model: Model) -> Plan:
         why = ""
     attempts = [(kind, wish.dtype, 1) for kind in choices]
     if wish.splits:
-        numbers = [number for number in range(2, machine.num_gpus + 1) if model.num_kv_heads % number == 0]
-        attempts += [(kind, wish.dtype, number) for kind in choices if kind.splits for number in numbers]
+        gpu_counts = [count for count in range(2, machine.num_gpus + 1) if model.num_kv_heads % count == 0]
+        attempts += [(kind, wish.dtype, count) for kind in choices if kind.splits for count in gpu_counts]
     if wish.dtype == AUTO and FALLBACK in wish.precisions:
         attempts += [(kind, FALLBACK, 1) for kind in choices if FALLBACK in kind.precisions and kind.on]
-    for kind, asked, num_gpus in attempts:
-        dtype = _fastest_dtype(kind, wish, machine, model) if asked == AUTO else asked
+    for kind, requested_dtype, num_gpus in attempts:
+        dtype = _fastest_dtype(kind, wish, machine, model) if requested_dtype == AUTO else requested_dtype
         obstacle = _obstacle(kind, dtype, wish, machine, model)
         if not obstacle and not kind.on:
             return Plan(kind.name, machine.device, why=why)
         plan = None if obstacle else _fit(kind, dtype, why, wish, machine, model, num_gpus)
         if plan is not None:
             return plan
-        less = "" if wish.dtype == AUTO else "set rollout.dtype = auto, "
+        dtype_hint = "" if wish.dtype == AUTO else "set rollout.dtype = auto, "
         why = obstacle or (
             f"{kind.name} needs more memory for this model than there is ({machine.free_bytes / GIB:.1f} GiB are free, "
-            f"{machine.device}): free some, {less}or run a recipe with a smaller model"
+            f"{machine.device}): free some, {dtype_hint}or run a recipe with a smaller model"
         )
     raise ConfigError(why)
 
@@ -188,6 +185,7 @@ def _obstacle(kind: EngineKind, dtype: str, wish: Wish, machine: Machine, model:
 def _fit(
     kind: EngineKind, dtype: str, why: str, wish: Wish, machine: Machine, model: Model, num_gpus: int
 ) -> Plan | None:
+    """Size the KV cache for the free memory; None if not even one group fits."""
     needs = kind.on[machine.device]
     device = machine.device
     copied = model.num_shared if kind.copies_shared else 0
@@ -195,8 +193,8 @@ def _fit(
     share_bytes = int(SHARE[device] * machine.free_bytes)
     usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes
     position_bytes = model.position_bytes(dtype) // num_gpus
-    most = MAX_BATCH_TOKENS[device]
-    batch_tokens = min(most, wish.max_batch_tokens or most, usable // max(1, position_bytes))
+    device_limit = MAX_BATCH_TOKENS[device]
+    batch_tokens = min(device_limit, wish.max_batch_tokens or device_limit, usable // max(1, position_bytes))
     num_blocks = max(0, batch_tokens // needs.block - (needs.block > 1))
     context = min(model.max_positions, num_blocks // wish.group_size * needs.block)
     if context < min(model.max_positions, wish.max_new_tokens + MIN_PROMPT):
@@ -209,18 +207,29 @@ def _fit(
     needed_bytes = weights_bytes + cache_bytes + needs.overhead_bytes
     total_bytes = machine.total_bytes
     share = needed_bytes / total_bytes if total_bytes else 0.0
-    sizes = weights_bytes, cache_bytes, batch_tokens, context
-    return Plan(kind.name, device, dtype, *sizes, machine.free_bytes, why, share, num_gpus)
+    return Plan(
+        engine=kind.name,
+        device=device,
+        dtype=dtype,
+        weights_bytes=weights_bytes,
+        cache_bytes=cache_bytes,
+        batch_tokens=batch_tokens,
+        context=context,
+        free_bytes=machine.free_bytes,
+        why=why,
+        device_share=share,
+        num_gpus=num_gpus,
+    )
 
 
 def after_kill(plan: Plan, wish: Wish) -> int | None:
-    """Return the bound on cache positions to try once the system killed the engine.
+    """Return a smaller KV cache limit to try after the system killed the engine.
 
-    None where memory can't have been the reason, and where not even one group would fit within less.
+    None if memory can't have been the cause, or if a smaller cache wouldn't hold one group.
     """
     if plan.device != "cpu" or plan.weights_bytes + plan.cache_bytes < KILL_SHARE * plan.free_bytes:
         return None
     block = find(plan.engine).on[plan.device].block
     needed = min(plan.context, wish.max_new_tokens + MIN_PROMPT)
-    least = (wish.group_size * -(-needed // block) + (block > 1)) * block
-    return max(least, plan.batch_tokens // 2) if plan.batch_tokens > least else None
+    min_tokens = (wish.group_size * -(-needed // block) + (block > 1)) * block
+    return max(min_tokens, plan.batch_tokens // 2) if plan.batch_tokens > min_tokens else None

@@ -11,7 +11,7 @@ from p2prl.models.load import ModelFiles
 from p2prl.models.shape import BUILTIN, Shape, prepared_shape
 from p2prl.models.state import open_state
 from p2prl.planning.engine import Machine, Model
-from p2prl.runtime.accelerator import cpu_dtypes, look
+from p2prl.runtime.accelerator import cpu_dtypes, query_gpus
 
 CGROUP = Path("/sys/fs/cgroup")
 
@@ -20,11 +20,18 @@ def measure(device: str = "auto", splits: bool = False) -> Machine:
     """Raise ConfigError when `device` is "cuda" and no GPU responds. `splits`: measure all GPUs, not only the first."""
     import torch
 
-    gpus = () if device == "cpu" else look(None if splits else 1).gpus
+    gpus = () if device == "cpu" else query_gpus(None if splits else 1).gpus
     if gpus and not any(gpu.error for gpu in gpus):
         smallest = min(gpus, key=lambda gpu: gpu.free_bytes)
         dtypes = min((gpu.dtypes for gpu in gpus), key=len)
-        return Machine("cuda", smallest.free_bytes, installed(), smallest.total_bytes, len(gpus), dtypes)
+        return Machine(
+            device="cuda",
+            free_bytes=smallest.free_bytes,
+            engines=installed(),
+            total_bytes=smallest.total_bytes,
+            num_gpus=len(gpus),
+            dtypes=dtypes,
+        )
     if device == "cuda":
         raise ConfigError("the GPU that generated here is gone: look at nvidia-smi and the system's log, then restart")
     # On an Apple GPU, which shares the processor's memory, this is untested.
@@ -42,16 +49,23 @@ def free_memory(cgroup: Path = CGROUP) -> int:
         return free_bytes
     stat = cgroup / "memory.stat"
     counts = dict(line.split() for line in stat.read_text().splitlines()) if stat.exists() else {}
-    cached = int(counts.get("inactive_file", 0))  # files read before: the system drops them when memory is needed
+    cached = int(counts.get("inactive_file", 0))  # reclaimable page cache
     return max(0, min(free_bytes, limit - used + cached))
 
 
 def describe(files: ModelFiles) -> Model:
     if files.folder is not None:
         return model_of(prepared_shape(files.folder, f"the model in {files.folder}"))
-    with open_state(files.weights) as (places, _):
-        num_parameters = sum((place.end - place.begin) // 2 for place in places)
-    return Model(num_parameters, NUM_LAYERS, NUM_HEADS, HIDDEN_SIZE // NUM_HEADS, MAX_POSITIONS, False)
+    with open_state(files.weights) as (entries, _):
+        num_parameters = sum((entry.end - entry.begin) // 2 for entry in entries)
+    return Model(
+        num_parameters=num_parameters,
+        num_layers=NUM_LAYERS,
+        num_kv_heads=NUM_HEADS,
+        head_dim=HIDDEN_SIZE // NUM_HEADS,
+        max_positions=MAX_POSITIONS,
+        is_folder=False,
+    )
 
 
 def model_of(shape: Shape) -> Model:

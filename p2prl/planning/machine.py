@@ -1,7 +1,8 @@
 """Plan what a machine can do for a recipe: its roles, the memory of engine and learner, times, disk and traffic.
 
-On a GPU engine and learner take turns, so each may fill it; what the learner keeps between its turns waits in RAM. On a CPU
-both are in memory at once. Times are estimated from a GPU's published figures: trust their order of magnitude.
+On a GPU, engine and learner alternate, so each may fill it; the learner's state is offloaded to RAM in between. On a CPU
+both are in memory at once. Times are estimated from a GPU's published peak figures, so trust only their order of magnitude.
+A version is the weights after one training step.
 """
 
 from importlib.util import find_spec
@@ -33,13 +34,13 @@ GPU_OVERHEAD = GIB
 CPU_OVERHEAD = GIB // 2  # of a process with torch, apart from its model
 MIN_MICRO_BATCH = 64
 RAM_SHARE = 0.9  # of all RAM, that engine and learner may have on a machine without a GPU
-CHECKPOINT_BYTES = 12  # a trained parameter in a checkpoint: its master and Adam's moments
+CHECKPOINT_BYTES = 12  # per trained parameter: its float32 master weight and Adam's moments
 KEPT_CHECKPOINTS = 3
-BUS_BYTES = 10e9  # a second between RAM and GPU
+BUS_BYTES = 10e9  # per second, between RAM and GPU
 PUBLISH_S = 4.0  # for each GB of a version: hashes and a delta, with two threads
 USUAL_LEARNER_BYTES = 24 * 10**9
 MIN_VERSION_S = 5.0
-Fitted = tuple[int, MemoryUse, MemoryUse, str]
+Fitted = tuple[int, MemoryUse, MemoryUse, str]  # the result of `_fit_learner`
 
 
 class Speed(msgspec.Struct, frozen=True):
@@ -59,14 +60,14 @@ KNOWN_GPUS = (
     Speed("H100", 80 * 10**9, 989e12, 3350e9),
 )
 THREAD = Speed("a processor's core", 0, 50e9, 10e9)
-LEARN_SHARE = 0.15
-SAMPLING_SHARE = 0.4  # of the peaks, that training and generation reach
+LEARN_SHARE = 0.15  # fraction of peak speed that training reaches
+SAMPLING_SHARE = 0.4  # the same for generation
 
 
 class Hardware(msgspec.Struct, frozen=True):
-    """`machine` is as engines see it, with what is free now. `ram_bytes`: all RAM; `threads`: of engine and learner each.
+    """`machine`: the engine's device and its free memory. `ram_bytes`: usable RAM. `threads`: per child process.
 
-    `num_gpus`: how many like this one learn together.
+    `num_gpus`: how many GPUs the learner shards across.
     """
 
     machine: Machine
@@ -91,21 +92,21 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     no_engine: str
     no_learner: str
     engine: Plan
-    engine_limit: int  # bytes that it must keep to, so that the learner has room beside it; 0: none
+    engine_limit: int  # engine memory cap in bytes, which leaves room for the learner; 0: none
     engine_memory: MemoryUse
     learner_memory: MemoryUse
-    pass_tokens: int  # of a micro-batch
-    pass_limit: int  # the same where memory is what bounds it; else 0
-    resting: MemoryUse  # of the learner, in RAM while the engine has the GPU
-    draw_s: float  # for all completions of a version, sampled here alone and of full length
+    pass_tokens: int  # micro-batch size
+    pass_limit: int  # equals `pass_tokens` if memory limits it, else 0
+    resting: MemoryUse  # learner state offloaded to RAM while the engine has the GPU
+    draw_s: float  # to generate one step's completions at full length, on this machine alone
     learn_s: float
-    turn_s: float  # of learn_s, to move engine and learner out of the GPU and back
+    turn_s: float  # the part of `learn_s` spent swapping engine and learner on the GPU
     version_bytes: int
     delta_bytes: int  # a guess, from SmolLM2
     disk_bytes: int
     needed_bytes: int  # free memory with which any machine could learn
     learn_speed: int  # tokens a second, 0 where it can't learn
-    only_helps: bool = False  # in a committee: there is no memory for the optimiser
+    only_helps: bool = False  # can compute gradients for a leader, but has no memory for the optimiser
     model_bytes: int = 0
     version_s: float = 0.0  # between versions, as the daily figures assume it: the pace of one RTX 4090 that learns
     daily_download_bytes: int = 0
@@ -149,12 +150,14 @@ def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
     engine = config.rollout
     hardware = measure_machine(config)
     wish = Wish(engine=engine.engine, dtype=engine.dtype, splits=engine.gpus == "all", max_bytes=engine.memory)
-    packs = hardware.machine.device == "cuda" and find_spec("bitsandbytes") is not None
-    return make_plan(recipe, msgspec.structs.replace(shape, is_rounded=shape.is_rounded and packs), hardware, wish)
+    supports_nf4 = hardware.machine.device == "cuda" and find_spec("bitsandbytes") is not None
+    return make_plan(
+        recipe, msgspec.structs.replace(shape, is_rounded=shape.is_rounded and supports_nf4), hardware, wish
+    )
 
 
 def keep_to(plan: MachinePlan, config: NodeConfig) -> NodeConfig:
-    """Give up a role that this machine can't fill, unless the user asked for it, and keep engine and learner to their memory.
+    """Return the config with the plan's role and memory limits applied. A role that the user set is kept.
 
     Where it can't do anything now, it tries to generate: other programs may free the memory.
     """
@@ -185,7 +188,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         shape, recipe.learner, _min_micro_batch(recipe, shape), norms=needs_norms(recipe.objective)
     ).total
     engine_limit = 0
-    pass_tokens, learner_memory, resting, no_learner = _fit_learner(recipe, shape, hardware, engine)
+    pass_tokens, learner_memory, offloaded, no_learner = _fit_learner(recipe, shape, hardware, engine)
     if no_learner and not no_engine and hardware.machine.device == "cpu":  # an engine with less memory is only slower
         limit = max(1, hardware.ram_bytes - needed - 2 * overhead(hardware))
         smaller, too_small = _fit_engine(msgspec.structs.replace(wish, max_bytes=limit), model, hardware)
@@ -193,16 +196,16 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         if not too_small and not fitted[3]:
             engine = smaller
             engine_limit = limit
-            (pass_tokens, learner_memory, resting, no_learner) = fitted
+            (pass_tokens, learner_memory, offloaded, no_learner) = fitted
     as_member = _fit_learner(recipe, shape, hardware, engine, leads=False)
     if only_helps := bool(no_learner) and recipe.learner.committee > 1 and not as_member[3]:
-        pass_tokens, learner_memory, resting, no_learner = as_member
+        pass_tokens, learner_memory, offloaded, no_learner = as_member
     trained = num_trained(shape, recipe.learner)
     version_bytes = WEIGHT_BYTES * trained
-    turn_s = 2 * (resting.total + engine.weights_bytes) / BUS_BYTES if resting.total else 0.0
+    turn_s = 2 * (offloaded.total + engine.weights_bytes) / BUS_BYTES if offloaded.total else 0.0
     learn_s = 0.0 if no_learner else _learn_s(recipe, shape, hardware, pass_tokens) + turn_s
-    usual = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)
-    version_s = max(MIN_VERSION_S, _learn_s(recipe, shape, usual, pass_tokens))
+    reference_hardware = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)
+    version_s = max(MIN_VERSION_S, _learn_s(recipe, shape, reference_hardware, pass_tokens))
     delta_bytes = int(DELTA_SHARE[recipe.learner.training] * version_bytes)
     return MachinePlan(
         recipe=recipe.name,
@@ -217,7 +220,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         learner_memory=learner_memory,
         pass_tokens=pass_tokens,
         pass_limit=pass_tokens if pass_tokens < _best_micro_batch(recipe, shape, hardware) else 0,
-        resting=resting,
+        resting=offloaded,
         draw_s=0.0 if no_engine else _sampling_s(recipe, shape, engine, hardware),
         learn_s=learn_s,
         turn_s=turn_s,
@@ -254,16 +257,16 @@ def overhead(hardware: Hardware) -> int:
 
 
 def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan, leads: bool = True) -> Fitted:
-    """Return the tokens of a pass, the memory for it where it runs and in RAM, and "" or why there is too little."""
+    """Return the micro-batch size in tokens, the device memory, the offloaded memory, and why it doesn't fit (or "")."""
     learner = recipe.learner
     device = hardware.machine.device
     other = overhead(hardware)
     engine_bytes = _engine_memory(engine, hardware).total
     takes_turns = device != "cpu" and engine_bytes > 0
-    room = hardware.ram_bytes if device == "cpu" else hardware.machine.free_bytes
+    available_bytes = hardware.ram_bytes if device == "cpu" else hardware.machine.free_bytes
     if engine_bytes:
-        room -= other if takes_turns else engine_bytes  # an engine that sleeps leaves its context on the GPU
-    least = _min_micro_batch(recipe, shape)
+        available_bytes -= other if takes_turns else engine_bytes  # an engine that sleeps leaves its context on the GPU
+    min_tokens = _min_micro_batch(recipe, shape)
     tokens = _best_micro_batch(recipe, shape, hardware)
     num_gpus = hardware.num_gpus
     while True:
@@ -271,28 +274,28 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
             shape, learner, tokens, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus
         )
         use = msgspec.structs.replace(needed, optimiser=0 if takes_turns else needed.optimiser, other=other)
-        if use.total <= room or tokens == least:
+        if use.total <= available_bytes or tokens == min_tokens:
             break
-        tokens = max(least, tokens // 2)
-    alone = learner_memory_use(shape, learner, tokens, leads=leads)  # what all GPUs hold together
-    resting = MemoryUse(weights=alone.weights, optimiser=alone.optimiser) if takes_turns else MemoryUse()
+        tokens = max(min_tokens, tokens // 2)
+    unsharded = learner_memory_use(shape, learner, tokens, leads=leads)  # what all GPUs hold together
+    offloaded = MemoryUse(weights=unsharded.weights, optimiser=unsharded.optimiser) if takes_turns else MemoryUse()
     why = ""
-    if use.total > room:
-        why = f"{use.total / 1e9:.1f} GB are needed, and {max(0, room) / 1e9:.1f} GB are free for it"
-    elif resting.total > hardware.ram_bytes:
+    if use.total > available_bytes:
+        why = f"{use.total / 1e9:.1f} GB are needed, and {max(0, available_bytes) / 1e9:.1f} GB are free for it"
+    elif offloaded.total > hardware.ram_bytes:
         have = f"{hardware.ram_bytes / 1e9:.1f} GB"
-        why = f"{resting.total / 1e9:.1f} GB of RAM are needed while the engine has the GPU, and {have} are free"
-    return tokens, use, resting, why
+        why = f"{offloaded.total / 1e9:.1f} GB of RAM are needed while the engine has the GPU, and {have} are free"
+    return tokens, use, offloaded, why
 
 
 def _best_micro_batch(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
-    """Return the tokens of a pass where memory is no bound."""
+    """Return the micro-batch size, in tokens, if memory were unlimited."""
     enough = long_enough(hardware.machine.device, shape.size, needs_norms(recipe.objective))
     return max(_min_micro_batch(recipe, shape), min(recipe.learner.micro_batch_tokens, enough, _num_tokens(recipe)))
 
 
 def _min_micro_batch(recipe: Recipe, shape: Shape) -> int:
-    """Return the tokens of a pass with one completion."""
+    """Return the smallest micro-batch, in tokens, that holds one completion."""
     return max(MIN_MICRO_BATCH, min(shape.max_positions, recipe.max_completion_tokens + MIN_PROMPT))
 
 
@@ -305,22 +308,22 @@ def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) 
     speed = hardware.speed
     num_engines = max(1, hardware.machine.num_gpus // engine.num_gpus)
     length = recipe.max_completion_tokens + MIN_PROMPT
-    most = recipe.learner.groups_per_step * recipe.sampling.group_size
-    at_once = max(1, min(most, engine.batch_tokens // length))
-    cache_bytes = engine.cache_bytes / max(1, engine.batch_tokens) * at_once * length / 2  # half full on average
-    widened = 0 if engine.dtype in WIDE else 2 * WEIGHT_BYTES * shape.size  # written and read for each token
-    reading = (engine.weights_bytes + widened + cache_bytes) / speed.bytes_per_s
-    reckoning = 2 * shape.num_active * at_once / engine.num_gpus / speed.flops
-    return _num_tokens(recipe) / at_once * max(reading, reckoning) / SAMPLING_SHARE / num_engines
+    num_completions = recipe.learner.groups_per_step * recipe.sampling.group_size
+    concurrency = max(1, min(num_completions, engine.batch_tokens // length))
+    cache_bytes = engine.cache_bytes / max(1, engine.batch_tokens) * concurrency * length / 2  # half full on average
+    dequantised_bytes = 0 if engine.dtype in WIDE else 2 * WEIGHT_BYTES * shape.size  # written and read for each token
+    memory_bound_s = (engine.weights_bytes + dequantised_bytes + cache_bytes) / speed.bytes_per_s
+    compute_bound_s = 2 * shape.num_active * concurrency / engine.num_gpus / speed.flops
+    return _num_tokens(recipe) / concurrency * max(memory_bound_s, compute_bound_s) / SAMPLING_SHARE / num_engines
 
 
 def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int) -> float:
-    """Return the time for passes, and for writing the version."""
+    """Estimate the time of one training step, including writing the new version."""
     learner = recipe.learner
     passes = 3 + learner.gradient_checkpointing - (learner.training == "lora")
     flops = hardware.num_gpus * LEARN_SHARE * hardware.speed.flops
     training_s = 2 * passes * shape.num_active * _num_tokens(recipe) / flops
-    if hardware.num_gpus > 1:  # each round of passes fetches the weights twice, and sends the gradient
+    if hardware.num_gpus > 1:  # each round of micro-batches gathers the weights twice and reduces the gradient once
         sent = 2 * WEIGHT_BYTES * shape.size + GRADIENT_BYTES * num_trained(shape, learner)
         training_s += -(-_num_tokens(recipe) // (pass_tokens * hardware.num_gpus)) * sent / BUS_BYTES
     return training_s + PUBLISH_S * WEIGHT_BYTES * num_trained(shape, learner) / 1e9

@@ -1,8 +1,11 @@
 """Estimate a learner's memory from a model's shape and the recipe. Pure, without torch.
 
-A parameter in training costs 2 bytes for its bf16 value, 10 for the rest of its master and Adam's moments, 4 for its
-gradient. With LoRA that counts for the adapters alone, and the model costs 2 bytes a parameter, or .56 in 4 bits. Several
-GPUs divide all that, but for adapters' values and matrices of 4 bits; each also holds the embeddings and two layers whole.
+A trained parameter costs 2 bytes for its bf16 value, 10 for the rest of its master weight and Adam's moments, and 4 for its
+gradient. With LoRA that applies only to the adapters, and the base model costs 2 bytes per parameter, or 0.56 in 4 bits.
+Several GPUs shard all of this except adapter values and 4-bit matrices; each also holds the embeddings and two unsharded
+layers.
+
+Some objectives need score norms: the norm of the gradient of each completion's log-prob. These take extra memory.
 """
 
 from collections.abc import Sequence
@@ -23,11 +26,12 @@ MAX_LOGITS = 2**24  # in each of the output layer's two float32 buffers
 GPU_TILE = 2**23  # values of the output layer that are converted at once: enough to hide the launch of a kernel
 MAX_SHARING = 10**9  # trained parameters; see `may_share_prompts`
 
-# Bytes of a token in each layer, for each hidden value, query, key or value, and unit of the gated layer. Counted on the CPU.
+# Activation bytes per token and layer, for each element of (hidden state, queries, keys and values, MLP). Measured on a
+# CPU. SAVED_BYTES are kept for the backward pass, and TRANSIENT_BYTES exist only while it is in that layer.
 SAVED_BYTES = {"float32": (28, 16, 8, 16), "bfloat16": (28, 10.5, 5, 8)}
-PASSING_BYTES = {"float32": (0, 8, 4, 8), "bfloat16": (0, 13, 6, 4)}
+TRANSIENT_BYTES = {"float32": (0, 8, 4, 8), "bfloat16": (0, 13, 6, 4)}
 SCORE_BYTES = {"float32": (32, 16, 8, 12), "bfloat16": (28, 10, 5, 6)}  # inputs and output gradients, for score norms
-NORM_BYTES = 8  # less for norms that are not trained, and for queries and keys without any
+NORM_BYTES = 8  # subtracted for frozen normalisation layers, and for queries and keys that have none
 
 
 class MemoryUse(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,13 +56,18 @@ def num_trained(shape: Shape, learner: LearnerSection) -> int:
         return shape.size
     layers = shape.linear_layers
     names = target_names(learner.lora.targets, {layer.name for layer in layers}, shape.all_linear)
-    return sum(learner.lora.rank * (each.inputs + each.outputs) * each.number for each in layers if each.name in names)
+    return sum(
+        learner.lora.rank * (linear.inputs + linear.outputs) * linear.number
+        for linear in layers
+        if linear.name in names
+    )
 
 
 def may_share_prompts(learner: LearnerSection, trained: int) -> bool:
-    """Return whether a prompt may be run once for all its completions. The number of GPUs has no say: it changes no result.
+    """Whether a prompt may run once for all its completions. The number of GPUs is ignored, so that it changes no result.
 
-    A second gradient then waits for the prompt's backward pass, whole on each GPU. Checkpointed layers keep no cache.
+    Sharing keeps a second, unsharded gradient on each GPU until the prompt's backward pass. It also needs a KV cache, which
+    checkpointed layers don't keep.
     """
     return trained <= MAX_SHARING and not learner.gradient_checkpointing
 
@@ -79,27 +88,29 @@ def learner_memory_use(
     norms: bool = False,
     num_gpus: int = 1,
 ) -> MemoryUse:
-    """Return each GPU's memory in a step whose passes have `num_tokens` tokens, when it needs most: in its second pass.
+    """Return each GPU's peak memory for micro-batches of `num_tokens`. The peak comes in a step's second micro-batch.
 
-    `num_sampled` of them are of completions; 0: nearly all. Only a learner that `leads` has the optimiser. `norms`: score
-    norms.
+    `num_sampled`: how many are completion tokens; 0 means nearly all. Only a learner that `leads` holds the optimiser.
+    `norms`: whether score norms are computed.
     """
     trained = num_trained(shape, learner)
-    lasting, passing = _activation_bytes(shape, learner, norms)
+    retained, transient = _activation_bytes(shape, learner, norms)
     logits = _logit_bytes(shape, learner, num_sampled or num_tokens)
     weights = WEIGHT_BYTES * shape.size
     in_layers = shape.size - shape.num_outside - shape.num_in_experts
     if learner.training == "lora" and shape.is_rounded:
         weights -= int((WEIGHT_BYTES - PRECISIONS["nf4"]) * in_layers)
     elif num_gpus > 1:
-        whole = shape.num_outside + 2 * in_layers // shape.num_layers + shape.num_in_experts
-        weights = (weights - WEIGHT_BYTES * shape.num_in_experts) // num_gpus + WEIGHT_BYTES * whole
+        unsharded = shape.num_outside + 2 * in_layers // shape.num_layers + shape.num_in_experts
+        weights = (weights - WEIGHT_BYTES * shape.num_in_experts) // num_gpus + WEIGHT_BYTES * unsharded
     weights += WEIGHT_BYTES * shape.num_in_experts  # they are held in float32, and whole on each GPU
     if learner.training == "lora":
         weights += WEIGHT_BYTES * trained
-    activations = num_tokens * lasting + max(0, num_tokens * passing - logits)  # logits come before the layers' turn
+    # The logits are freed before the layers' backward pass.
+    activations = num_tokens * retained + max(0, num_tokens * transient - logits)
     if num_gpus > 1 and not norms and may_share_prompts(learner, trained):
-        activations = max(activations, GRADIENT_BYTES * trained - logits)  # the second gradient grows as they go
+        # The second gradient grows as activations are freed.
+        activations = max(activations, GRADIENT_BYTES * trained - logits)
     return MemoryUse(
         weights=weights,
         gradients=GRADIENT_BYTES * trained // num_gpus,
@@ -110,31 +121,36 @@ def learner_memory_use(
 
 
 def _activation_bytes(shape: Shape, learner: LearnerSection, norms: bool) -> tuple[int, int]:
-    """Return the bytes of a token that last through a pass, and those that a layer adds in its turn of the backward pass."""
+    """Return activation bytes per token: those retained for the backward pass, and the transient peak within one layer."""
     matrices = shape.matrices
     sizes = (shape.hidden, matrices["q_proj"][1], 2 * matrices["k_proj"][1], shape.intermediate)
 
-    def in_layer(each: Sequence[float], less: Sequence[float] = (0, 0, 0, 0)) -> int:
-        return round(sum(size * (num_bytes - saved) for size, num_bytes, saved in zip(sizes, each, less, strict=True)))
+    def in_layer(bytes_per_element: Sequence[float], savings: Sequence[float] = (0, 0, 0, 0)) -> int:
+        return round(
+            sum(
+                size * (num_bytes - saved)
+                for size, num_bytes, saved in zip(sizes, bytes_per_element, savings, strict=True)
+            )
+        )
 
     compute = "float32" if learner.compute == "auto" else learner.compute  # which needs more
     is_frozen = learner.training == "lora"
-    are_plain = not shape.has_head_norms
+    lacks_qk_norm = not shape.has_head_norms
     saved = in_layer(
-        SAVED_BYTES[compute], (NORM_BYTES * is_frozen, NORM_BYTES * are_plain, NORM_BYTES * are_plain / 2, 0)
+        SAVED_BYTES[compute], (NORM_BYTES * is_frozen, NORM_BYTES * lacks_qk_norm, NORM_BYTES * lacks_qk_norm / 2, 0)
     )
-    passing = in_layer(PASSING_BYTES[compute])
-    lasting = saved
+    transient = in_layer(TRANSIENT_BYTES[compute])
+    retained = saved
     if learner.gradient_checkpointing:
-        passing = passing + saved - 4 * shape.hidden
-        lasting = 4 * shape.hidden
-    if norms:  # what they keep takes the place of what the backward pass frees
-        untrained = NORM_BYTES * (is_frozen or are_plain)
+        transient = transient + saved - 4 * shape.hidden
+        retained = 4 * shape.hidden
+    if norms:  # tensors kept for score norms reuse the memory that the backward pass frees
+        untrained = NORM_BYTES * (is_frozen or lacks_qk_norm)
         kept = in_layer(SCORE_BYTES[compute], (2 * NORM_BYTES * is_frozen, untrained, untrained / 2, 0))
-        more = max(0, kept - lasting)
-        lasting = lasting + more
-        passing = max(0, passing - more)
-    return shape.num_layers * lasting, passing
+        extra = max(0, kept - retained)
+        retained = retained + extra
+        transient = max(0, transient - extra)
+    return shape.num_layers * retained, transient
 
 
 def _logit_bytes(shape: Shape, learner: LearnerSection, num_sampled: int) -> int:
@@ -144,15 +160,15 @@ def _logit_bytes(shape: Shape, learner: LearnerSection, num_sampled: int) -> int
     return 4 * max(2 * at_once + min(shape.num_embedded, GPU_TILE), backward)
 
 
-NAME = "pass-size"
+NAME = "pass-size"  # the file in which `MicroBatchSize` is saved
 MIN_TOKENS = 64
-FLOPS = {"cpu": 380 * 10**9, "cuda": 2**46}  # of a pass that is long enough: a longer one only needs more memory
+FLOPS = {"cpu": 380 * 10**9, "cuda": 2**46}  # per micro-batch, enough to saturate the device
 
 
 def long_enough(device: str, num_parameters: int, needs_norms: bool = False) -> int:
-    """Return the tokens beyond which a pass is no faster.
+    """Return the micro-batch size, in tokens, beyond which throughput stops improving.
 
-    Score norms get twice as many, since the pieces of a group that is cut run twice, all but one.
+    It doubles with score norms, because all but one of the micro-batches of a split group then run twice.
     """
     return max(MIN_TOKENS, (1 + needs_norms) * FLOPS.get(device, 2**46) // (6 * num_parameters))
 
@@ -162,26 +178,26 @@ def long_enough_for(module: Any, device: str, needs_norms: bool = False) -> int:
 
 
 class MicroBatchSize:
-    """The most tokens of one forward pass on this machine: what the recipe allows, less where memory ran out.
+    """The micro-batch token limit on this machine: the recipe's, lowered and saved whenever memory runs out.
 
-    Invariant: gradients are sums over passes, so their size changes no result but by rounding.
+    Gradients are summed over micro-batches, so their size affects results only through rounding.
     """
 
-    def __init__(self, folder: Path, device: str, most: int) -> None:
+    def __init__(self, folder: Path, device: str, max_tokens: int) -> None:
         self._path = folder / NAME
         self._device = device
-        self.tokens = min(most, self._known().get(device, most))
+        self.tokens = min(max_tokens, self._read_saved().get(device, max_tokens))
 
     def halve(self) -> bool:
-        """Remember half of the tokens for this device; return whether that is possible."""
+        """Halve the limit and save it for this device. Return False if it is too small to halve."""
         if self.tokens < 2 * MIN_TOKENS:
             return False
         self.tokens //= 2
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._path.write_bytes(msgspec.json.encode(self._known() | {self._device: self.tokens}))
+        self._path.write_bytes(msgspec.json.encode(self._read_saved() | {self._device: self.tokens}))
         return True
 
-    def _known(self) -> dict[str, int]:
+    def _read_saved(self) -> dict[str, int]:
         try:
             return msgspec.json.decode(self._path.read_bytes(), type=dict[str, int])
         except (OSError, msgspec.MsgspecError):  # none yet, or damaged: it is learnt again

@@ -1,7 +1,7 @@
-"""The one probe of this machine's GPUs: torch is asked, since torch is what computes.
+"""Detects this machine's GPUs by querying torch, since only the GPUs that torch can use matter.
 
-`look` runs in a process that has torch. The daemon and the commands have none, and run it in a child through `probe`.
-nvidia-smi and the kernel's files only hint that there is a GPU to ask about.
+`query_gpus` imports torch. The daemon and the CLI must not, so they run it in a subprocess through `probe`. nvidia-smi and
+the kernel's files only indicate whether probing is worthwhile.
 """
 
 import json
@@ -21,8 +21,8 @@ VISIBLE = "CUDA_VISIBLE_DEVICES"
 PROBE_S = 180.0  # torch's first import from a slow disk
 BFLOAT16_FROM = 80  # NVIDIA's compute capability 8.0, the RTX 30 series
 CPU_BFLOAT16_FLAGS = {"avx512_bf16", "amx_bf16"}
-MIN_AMD_BYTES = 3 * 10**9  # below it, graphics in the processor
-WINDOWS_BYTES = 2**30  # of a GPU's memory, left to the desktop of Windows
+MIN_AMD_BYTES = 3 * 10**9  # anything smaller is integrated graphics
+WINDOWS_BYTES = 2**30  # GPU memory reserved for the Windows desktop
 OUT_OF_MEMORY = ("allocate memory", "out of memory", "_alloc_failed", "outofmemory")
 
 
@@ -46,8 +46,8 @@ class Report(NamedTuple):
     error: str = ""
 
 
-def look(most: int | None = None) -> Report:
-    """Ask torch in this process about the first `most` GPUs. Each one that is asked holds some memory from then on."""
+def query_gpus(max_gpus: int | None = None) -> Report:
+    """Query the first `max_gpus` GPUs in this process, which keeps some memory allocated on each afterwards."""
     import torch
 
     hip = torch.version.hip
@@ -58,7 +58,7 @@ def look(most: int | None = None) -> Report:
     except (RuntimeError, AssertionError) as error:
         return Report(torch=torch.__version__, build=build, error=_first_line(error))
     gpus = []
-    for index in range(torch.cuda.device_count() if torch.cuda.is_available() else 0)[:most]:
+    for index in range(torch.cuda.device_count() if torch.cuda.is_available() else 0)[:max_gpus]:
         gpu = Gpu(name=f"GPU {index}")
         try:
             major, minor = torch.cuda.get_device_capability(index)
@@ -74,16 +74,18 @@ def look(most: int | None = None) -> Report:
 
 @cache
 def probe() -> Report:
-    """Return what `look` finds in a child. That takes seconds, so a machine without any GPU is not asked."""
+    """Run `query_gpus` in a subprocess. That takes seconds, so it is skipped if there is no sign of a GPU."""
     if not hinted_vendor() or os.environ.get(VISIBLE) in ("", "-1"):
         return Report()
     try:
-        done = subprocess.run([sys.executable, "-P", "-m", __name__], capture_output=True, timeout=PROBE_S, check=True)
-        torch, build, gpus, error = json.loads(done.stdout.splitlines()[-1])
+        process = subprocess.run(
+            [sys.executable, "-P", "-m", __name__], capture_output=True, timeout=PROBE_S, check=True
+        )
+        torch, build, gpus, error = json.loads(process.stdout.splitlines()[-1])
     except (OSError, subprocess.SubprocessError, ValueError, IndexError) as failure:
         return Report(error=f"torch does not answer: {_first_line(failure)}")
-    found = (Gpu(*gpu) for gpu in gpus)
-    return Report(torch, build, tuple(gpu._replace(dtypes=tuple(gpu.dtypes)) for gpu in found), error)
+    decoded = (Gpu(*gpu) for gpu in gpus)
+    return Report(torch, build, tuple(gpu._replace(dtypes=tuple(gpu.dtypes)) for gpu in decoded), error)
 
 
 def gpus() -> dict[str, Gpu]:
@@ -118,18 +120,18 @@ def hide_unusable_gpus() -> None:
 
 def _named_gpus() -> dict[str, Gpu]:
     gpus = probe().gpus
-    names = _chosen().split(",") if _chosen() else map(str, range(len(gpus)))
+    names = _original_visible_devices().split(",") if _original_visible_devices() else map(str, range(len(gpus)))
     return dict(zip(map(str.strip, names), gpus, strict=False))
 
 
 @cache
-def _chosen() -> str:
+def _original_visible_devices() -> str:
     """Return the user's choice of GPUs, as it was before any was hidden."""
     return os.environ.get(VISIBLE, "")
 
 
 def trouble(report: Report, vendor: str) -> tuple[str, str] | None:
-    """Return why a GPU of this machine is not used, and the remedy; None where all are."""
+    """Return why a GPU of this machine is unused, and the remedy; None if all are usable."""
     broken = next((gpu for gpu in report.gpus if gpu.error), None)
     if broken is None and (report.gpus or report == Report()):
         return None
@@ -158,13 +160,13 @@ def hinted_vendor() -> str:
         try:
             if int(file.read_text()) >= MIN_AMD_BYTES:
                 return "amd"
-        except (OSError, ValueError):  # the GPU was taken away, or sleeps
+        except (OSError, ValueError):  # the GPU was removed or is suspended
             continue
     return "amd" if any(Path(sys.prefix).glob("lib/*/site-packages/torch-*rocm*")) else ""
 
 
 def nvidia_smi() -> str | None:
-    """WSL keeps it in a folder that services and SSH logins don't have on their PATH."""
+    """Return the path of nvidia-smi. WSL keeps it in a folder that isn't on the PATH of services and SSH logins."""
     return shutil.which("nvidia-smi") or shutil.which(ROOT / "usr/lib/wsl/lib/nvidia-smi")
 
 
@@ -178,7 +180,7 @@ def forbid_spilling() -> None:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Recognise it by the words of torch, cuBLAS, cuDNN and HIP."""
+    """Recognise the out-of-memory messages of torch, cuBLAS, cuDNN and HIP."""
     return isinstance(error, MemoryError) or any(words in str(error).lower() for words in OUT_OF_MEMORY)
 
 
@@ -187,4 +189,4 @@ def _first_line(error: BaseException) -> str:
 
 
 if __name__ == "__main__":
-    print(json.dumps(look()))
+    print(json.dumps(query_gpus()))

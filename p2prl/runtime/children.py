@@ -54,12 +54,12 @@ NAMES = {  # for messages
     "p2prl.environments.rewards.process": "the reward process",
     "p2prl.trainer.process": "the learner process",
 }
-NOTICES = ("Beat", "Planned")  # names of records that answer no request
+NOTICES = ("Beat", "Planned")  # message types that aren't replies
 MAX_LOG_BYTES = 8 * 2**20
-MAX_LATE = 10  # times its timeout, for a child that gets little of the processor
+MAX_LATE = 10  # a child that is starved of CPU may take this many times its timeout
 BLOCKED_CPU_SHARE = 0.01  # below this CPU share, a child counts as blocked
 START = -1  # the id of the first reply
-START_PATIENCE_S = 0.5  # for a child that is stopped at its start: it has nothing to lose, and may not listen yet
+START_PATIENCE_S = 0.5  # grace period during startup, when a child has no work to lose and may not read its pipe yet
 
 
 class ChildDied(P2prlError):
@@ -95,10 +95,10 @@ class Child:
         self._process: Process | Forked | None = None
         self._pipe: AsyncPipe | None = None
         self._reader: asyncio.Task | None = None
-        self._ending: asyncio.Task[ChildDied] | None = None  # of the last process
-        self._waiting: dict[int, asyncio.Future] = {}
+        self._ending: asyncio.Task[ChildDied] | None = None  # cleanup of the previous process
+        self._pending_replies: dict[int, asyncio.Future] = {}
         self._ids = itertools.count()
-        self._heard = 0.0, 0.0  # event loop's time at the last record, and the CPU time that the child had used
+        self._last_message = 0.0, 0.0  # event loop time, and the child's CPU time
         self.num_starts = 0
         self.on_death: Callable[[str], None] = lambda why: None  # called when no request was waiting
         self.on_notice: Callable[[Any], None] = lambda notice: None
@@ -129,8 +129,8 @@ class Child:
 
     async def _spawn(self, pipe: int) -> Process | Forked:
         environ = {**os.environ, **self._environ}
-        brings_modules = "PYTHONPATH" in self._environ
-        if fork_server.SOCKET in environ and self.module in fork_server.MODULES and not brings_modules:
+        has_own_python_path = "PYTHONPATH" in self._environ
+        if fork_server.SOCKET in environ and self.module in fork_server.MODULES and not has_own_python_path:
             output = self._stderr if isinstance(self._stderr, int) else (self._stderr or sys.stderr).fileno()
             with contextlib.suppress(OSError):  # it may have ended
                 return await fork_server.fork(
@@ -144,15 +144,15 @@ class Child:
     async def request(self, make: Callable[[int], object], *, timeout_s: float) -> Any:
         """Send `make(id)`, return the reply with that id. Raises ChildDied, and P2prlError for a `Failed` reply.
 
-        The child is ended when it says nothing at all for `timeout_s`, or longer on a busy machine: see `hangs`. At long work
-        it sends `Beat`s.
+        The child is terminated if it sends nothing for `timeout_s`, or longer on a busy machine: see `hangs`. During long
+        work it must send heartbeats (`Beat`).
         """
         if not self.alive:
             if self._pipe is None and self._ending is None:
                 raise ChildDied(f"{self._name} is not running", self.module)
             raise await self._end("ended")
-        number = next(self._ids)
-        reply = await self._exchange(number, make(number), timeout_s)
+        request_id = next(self._ids)
+        reply = await self._exchange(request_id, make(request_id), timeout_s)
         if type(reply).__name__ == "Failed":
             raise P2prlError(f"{self._name}: {reply.message}")
         return reply
@@ -162,20 +162,20 @@ class Child:
         if self._process is not None or self._ending is not None:
             await self._end("was stopped", patience_s=patience_s)
 
-    async def _exchange(self, number: int, record: object | None, timeout_s: float) -> Any:
+    async def _exchange(self, request_id: int, record: object | None, timeout_s: float) -> Any:
         loop = asyncio.get_running_loop()
         pipe = self._pipe
         assert pipe is not None
         future = loop.create_future()
-        begun = (loop.time(), self._cpu_s())
-        self._waiting[number] = future
+        sent = (loop.time(), self._cpu_s())
+        self._pending_replies[request_id] = future
         try:
             if record is not None:
                 await pipe.send(record)
             while not future.done():
-                heard_at, heard_cpu_s = max(begun, self._heard)
-                silent_s = loop.time() - heard_at
-                if hangs(silent_s, self._cpu_s() - heard_cpu_s, timeout_s):
+                active_at, active_cpu_s = max(sent, self._last_message)
+                silent_s = loop.time() - active_at
+                if hangs(silent_s, self._cpu_s() - active_cpu_s, timeout_s):
                     raise PipeClosed(f"did not answer within {silent_s:.0f} s")
                 await asyncio.wait([future], timeout=max(timeout_s - silent_s, timeout_s / 10))
             return future.result()
@@ -183,25 +183,25 @@ class Child:
             future.cancel()  # the reply will not be read
             raise await self._end(str(error)) from None
         finally:
-            self._waiting.pop(number, None)
+            self._pending_replies.pop(request_id, None)
 
     async def _read(self) -> None:
         assert self._pipe is not None
         try:
             while True:
                 reply = await self._pipe.receive()
-                self._heard = asyncio.get_running_loop().time(), self._cpu_s()
+                self._last_message = asyncio.get_running_loop().time(), self._cpu_s()
                 kind = type(reply).__name__
-                number = getattr(reply, "id", START)
+                request_id = getattr(reply, "id", START)
                 if kind in NOTICES:
                     self.on_notice(reply)
-                elif kind == "Failed" and number == START:
+                elif kind == "Failed" and request_id == START:
                     raise PipeClosed(f"can't start: {reply.message}")
-                elif (future := self._waiting.get(number)) and not future.done():
+                elif (future := self._pending_replies.get(request_id)) and not future.done():
                     future.set_result(reply)
         except PipeClosed as error:
-            if self._process is not None:  # `stop` and a missed deadline take the process away first
-                await self._end(str(error), unasked=True)
+            if self._process is not None:  # `stop` and a timeout clear `_process` first
+                await self._end(str(error), unexpected=True)
 
     def _cpu_s(self) -> float:
         try:
@@ -209,17 +209,19 @@ class Child:
         except psutil.Error:  # it has just ended
             return 0.0
 
-    async def _end(self, why: str, *, unasked: bool = False, patience_s: float | None = None) -> ChildDied:
-        """End the process, which did `why`; a second call gets the first one's reason."""
+    async def _end(self, why: str, *, unexpected: bool = False, patience_s: float | None = None) -> ChildDied:
+        """Terminate the process; `why` goes into the returned error. Later calls return the first call's error."""
         if self._process is not None:
             process = self._process
             self._process = None
             patience_s = self._patience_s if patience_s is None else patience_s
-            self._ending = asyncio.create_task(self._bury(process, why, unasked, patience_s), name=f"end {self.module}")
+            self._ending = asyncio.create_task(
+                self._reap(process, why, unexpected, patience_s), name=f"end {self.module}"
+            )
         assert self._ending is not None
-        return await asyncio.shield(self._ending)  # which goes on where the caller is cancelled
+        return await asyncio.shield(self._ending)  # cleanup continues if the caller is cancelled
 
-    async def _bury(self, process: Process | Forked, why: str, unasked: bool, patience_s: float) -> ChildDied:
+    async def _reap(self, process: Process | Forked, why: str, unexpected: bool, patience_s: float) -> ChildDied:
         pipe = self._pipe
         self._pipe = None
         if pipe is not None:
@@ -240,25 +242,26 @@ class Child:
         died = ChildDied(
             f"{self._name} {why} ({describe_exit(code, log)})", self.module, killed=code == -signal.SIGKILL
         )
-        if unasked and not self._waiting:  # a request that waits raises it
+        if unexpected and not self._pending_replies:  # a request that waits raises it
             self.on_death(str(died))
-        for future in self._waiting.values():
+        for future in self._pending_replies.values():
             if not future.done():
                 future.set_exception(died)
         return died
 
 
 def hangs(silent_s: float, cpu_s: float, timeout_s: float) -> bool:
-    """Whether a child that has said nothing for `silent_s`, and used so much CPU time since then, is stuck.
+    """Whether a child is stuck, given that it has sent nothing for `silent_s` and used `cpu_s` of CPU time meanwhile.
 
-    One that works on a busy machine is late, and a new one would be later: only its own CPU time counts.
+    On a busy machine a working child is merely slow, and a restart would be slower still. So for a child that isn't blocked
+    the timeout applies to CPU time, up to `MAX_LATE` timeouts of wall time.
     """
     is_late = timeout_s <= silent_s < MAX_LATE * timeout_s and silent_s * BLOCKED_CPU_SHARE < cpu_s < timeout_s
     return silent_s >= timeout_s and not is_late
 
 
 def open_log(home: Home) -> IO[bytes]:
-    """Open the file for the output of a home's child processes; only its owner can read it. A long one makes room first."""
+    """Open the owner-only log file for the output of child processes, rotating it first if it is large."""
     if home.children_log.is_file() and home.children_log.stat().st_size > MAX_LOG_BYTES:
         home.children_log.replace(home.children_log.with_suffix(".log.1"))
     return open(home.children_log, "ab", buffering=0, opener=lambda path, flags: os.open(path, flags, 0o600))
@@ -266,8 +269,8 @@ def open_log(home: Home) -> IO[bytes]:
 
 def describe_exit(code: int | None, log: str = "") -> str:
     """Describe how a child ended; `code` None: we killed it."""
-    said = "killed, since it did not end by itself" if code is None else describe_exit_code(code)
-    return f"{said}; its last output is in {log}" if code and code > 0 and log else said
+    description = "killed, since it did not end by itself" if code is None else describe_exit_code(code)
+    return f"{description}; its last output is in {log}" if code and code > 0 and log else description
 
 
 # -- in the child -----------------------------------------------------------------------------------------------------
@@ -276,7 +279,7 @@ Start = Callable[[BlockingPipe], tuple[object, Callable[[], None]]]
 
 
 def run_child(fd: int, messages: Any, start: Start, *, niceness: int = 0) -> int:
-    """Be a child of the daemon until it closes the pipe; returns the exit code.
+    """Run a child's main loop until the daemon closes the pipe. Returns the exit code.
 
     `messages` has the types `Request` and `Failed`. `start(pipe)` returns the first reply and the function that serves
     requests from then on. An exception in `start` is sent to the daemon as the reason, and the exit code is 1.

@@ -1,4 +1,4 @@
-"""Time as an argument: `monotonic` seconds for decisions, `unix` seconds for timestamps that people and peers read.
+"""Injectable clocks: `monotonic` seconds for decisions, `unix` seconds for timestamps that people and peers read.
 
 The daemon uses `SystemClock`. With `LoopClock` both follow the event loop's time, so that the simulator runs hours in
 seconds and gives the same trace for the same seed.

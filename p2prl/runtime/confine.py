@@ -1,4 +1,4 @@
-"""Take rights from a process that reads what strangers send: which files it sees, which system calls it may make.
+"""Drops the privileges of a process that handles untrusted input: its file access and its system calls.
 
 The restrictions are permanent, and child processes inherit them.
 
@@ -24,18 +24,18 @@ from p2prl.runtime.seccomp import ESCAPES, filter_program, number_of
 READ = 0b1100
 RUN = 0b1101
 CHANGE = 0xF7BE
-_ON_FILES = 0xC007  # what a rule for a single file may allow
+_FILE_RIGHTS = 0xC007  # what a rule for a single file may allow
 _NUM_RIGHTS = (0, 13, 14, 15, 15, 16)  # by Landlock's version; the last one counts for later versions too
-_ALONE = 0b11  # LANDLOCK_SCOPE: no signals to other processes, no abstract sockets of theirs
-_CREATE_RULESET = 444
+_SCOPE_FLAGS = 0b11  # LANDLOCK_SCOPE: no signals to other processes, no abstract sockets of theirs
+_CREATE_RULESET = 444  # this and the next two are Landlock's system call numbers
 _ADD_RULE = 445
-_RESTRICT_SELF = 446  # system calls
+_RESTRICT_SELF = 446
 _PR_SET_NO_NEW_PRIVS = 38
 _SET_MODE_FILTER = 1
 _GET_ACTION_AVAIL = 2
 _ALL_THREADS = 1
 _CAPABILITIES_V3 = 0x20080522
-_KEPT = 1 << 1 | 1 << 2 | 1 << 10  # DAC_OVERRIDE, DAC_READ_SEARCH, NET_BIND_SERVICE
+_KEPT_CAPABILITIES = 1 << 1 | 1 << 2 | 1 << 10  # DAC_OVERRIDE, DAC_READ_SEARCH, NET_BIND_SERVICE
 _LAUNCH = "import sys; sys.path.append(sys.argv.pop(1)); from p2prl.runtime import confine; confine.launch()"
 
 
@@ -53,7 +53,7 @@ def lacks() -> str:
 def system_files() -> dict[str, int]:
     """Return the rights that most programs need: settings, time zones, facts about the machine."""
     settings = ["/etc"]
-    if os.geteuid() == 0:  # who could read the secrets there
+    if os.geteuid() == 0:  # root could read the secrets in /etc
         public = [entry.path for entry in os.scandir("/etc") if entry.is_file() and entry.stat().st_mode & 0o004]
         settings = [
             *public,
@@ -71,7 +71,7 @@ def system_files() -> dict[str, int]:
 
 
 def restrict(rights: Mapping[str, int], refused: Iterable[str], path_at: int = 0) -> None:
-    """Leave this process only these rights to files and all that is below them, and refuse system calls.
+    """Limit this process to `rights` (access bits by path, applied recursively), and deny the `refused` system calls.
 
     Call it while the process has one thread. Paths that don't exist are skipped. `path_at` is that of `filter_program`.
     """
@@ -100,25 +100,27 @@ def refuse_calls(refused: Iterable[str], path_at: int = 0) -> None:
 
 
 def _drop_capabilities() -> None:
-    """Keep, of those that root has, only access to files, which Landlock limits, and to ports below 1024."""
+    """Drop all capabilities except file access, which Landlock limits, and binding ports below 1024."""
     header = struct.pack("=Ii", _CAPABILITIES_V3, 0)
     sets = ctypes.create_string_buffer(24)
     _libc().capget(header, sets)
     effective, permitted, *_ = struct.unpack("=6I", sets.raw)
-    _libc().capset(header, struct.pack("=6I", effective & _KEPT, permitted & _KEPT, 0, 0, 0, 0))
+    _libc().capset(
+        header, struct.pack("=6I", effective & _KEPT_CAPABILITIES, permitted & _KEPT_CAPABILITIES, 0, 0, 0, 0)
+    )
 
 
 def _restrict_files(rights: Mapping[str, int]) -> None:
     version = _landlock_version()
     handled = (1 << _NUM_RIGHTS[min(version, len(_NUM_RIGHTS) - 1)]) - 1
-    attributes = struct.pack("=QQQ", handled, 0, _ALONE)[: 24 if version >= 6 else 8]
+    attributes = struct.pack("=QQQ", handled, 0, _SCOPE_FLAGS)[: 24 if version >= 6 else 8]
     rules = _call(_CREATE_RULESET, attributes, len(attributes), 0)
     for path, wanted in rights.items():
         try:
             file = os.open(path, os.O_PATH | os.O_CLOEXEC)
         except OSError:
             continue
-        allowed = wanted & handled & (handled if os.path.isdir(path) else _ON_FILES)
+        allowed = wanted & handled & (handled if os.path.isdir(path) else _FILE_RIGHTS)
         _call(_ADD_RULE, rules, 1, struct.pack("=Qi", allowed, file), 0)
         os.close(file)
     _call(_RESTRICT_SELF, rules, 0)
@@ -139,8 +141,8 @@ def _libc() -> Any:
 
 def _call(number: int, *args: bytes | int | None) -> int:
     """Make a system call. Raises OSError."""
-    given = [ctypes.c_long(arg) if isinstance(arg, int) else ctypes.c_char_p(arg) for arg in args]
-    result = _libc().syscall(ctypes.c_long(number), *given)
+    c_args = [ctypes.c_long(arg) if isinstance(arg, int) else ctypes.c_char_p(arg) for arg in args]
+    result = _libc().syscall(ctypes.c_long(number), *c_args)
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return result
@@ -153,19 +155,19 @@ def launcher(program: Sequence[str], rights: Mapping[str, int]) -> list[str]:
     """Return a command that starts `program` with only these rights. It can write no files and start no programs."""
     if not sys.platform.startswith("linux"):
         return list(program)
-    given = json.dumps({**rights, program[0]: RUN})
-    return [sys.executable, "-P", "-I", "-S", "-c", _LAUNCH, str(Path(__file__).parents[2]), given, *program]
+    rights_json = json.dumps({**rights, program[0]: RUN})
+    return [sys.executable, "-P", "-I", "-S", "-c", _LAUNCH, str(Path(__file__).parents[2]), rights_json, *program]
 
 
 def launch() -> None:
-    """Confine this process and replace it by the program in its arguments, which sees only Go's own variables."""
+    """Confine this process and exec the program in its arguments, with only the GO* environment variables."""
     rights = json.loads(sys.argv[1])
     program = [os.fsencode(arg) for arg in sys.argv[2:]]
     environ = [os.fsencode(f"{name}={value}") for name, value in os.environ.items() if name.startswith("GO")]
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the program would inherit that
-    half = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2  # of this machine's memory
-    for what, most in ((resource.RLIMIT_FSIZE, 0), (resource.RLIMIT_DATA, half)):
-        resource.setrlimit(what, (most, most))
+    half_of_ram = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2
+    for rlimit, limit in ((resource.RLIMIT_FSIZE, 0), (resource.RLIMIT_DATA, half_of_ram)):
+        resource.setrlimit(rlimit, (limit, limit))
     path = ctypes.create_string_buffer(program[0])
     restrict(rights, ESCAPES | {"execveat", "memfd_create"}, ctypes.addressof(path))
     _libc().execve(path, *((ctypes.c_char_p * (len(texts) + 1))(*texts, None) for texts in (program, environ)))

@@ -1,9 +1,10 @@
-"""Open the node's SQLite file: migrate it, keep it durable, set a corrupt one aside.
+"""Opens and migrates the node's SQLite database, and recovers from corruption.
 
-Invariants: a file that can't be read is never deleted, it is renamed and a new one begun, with what can still be read
-and proves itself (manifests are signed, addresses are dialled); a file of a newer release is left alone; one statement
-outside `transaction` is one transaction; a file that failed while it was used is checked at the next start; a file of an
-older release is copied before it is changed.
+A corrupt file is renamed, never deleted. The new database gets the rows that are still readable and are verified on use:
+manifests by their signatures, addresses by dialling them. A file that failed while in use is checked at the next start.
+
+A file from a newer release is left untouched, and one from an older release is backed up before migration. Statements
+outside `transaction` autocommit.
 """
 
 import contextlib
@@ -17,9 +18,9 @@ from typing import Any
 from p2prl.errors import StoreError
 
 MEMORY = Path(":memory:")
-QUICK_CHECK_BYTES = 64 * 2**20  # a larger file is read when it is used: checking it would hold up the start
+QUICK_CHECK_BYTES = 64 * 2**20  # a larger file isn't routinely checked, since that would delay startup
 
-BROKEN = ("malformed", "not a database", "disk I/O error")  # what sqlite says of a file that is not whole
+BROKEN = ("malformed", "not a database", "disk I/O error")  # SQLite's messages for a corrupt file
 SALVAGED = (("manifests", 5), ("addresses", 3))  # table, columns
 
 MIGRATIONS: tuple[str, ...] = (
@@ -40,7 +41,7 @@ MIGRATIONS: tuple[str, ...] = (
     CREATE TABLE addresses (number INTEGER PRIMARY KEY AUTOINCREMENT, address TEXT NOT NULL UNIQUE);
     CREATE TABLE standings (peer TEXT PRIMARY KEY, good REAL, bad REAL, at REAL) WITHOUT ROWID;
     """,
-    # A signed group is [kind, swarm, ...]: an array of 5, "Group" with its length, 32 bytes with theirs.
+    # A signed group is msgpack [kind, swarm, ...]. The array header, "Group" and a length prefix take 9 bytes.
     """
     ALTER TABLE groups ADD COLUMN swarm BLOB NOT NULL DEFAULT x'';
     UPDATE groups SET swarm = substr(body, 10, 32);
@@ -72,7 +73,7 @@ MIGRATIONS: tuple[str, ...] = (
 
 
 def mark(name: str, swarm: bytes) -> str:
-    """Return the name of a swarm's own row in the table `marks`."""
+    """Return the key of a per-swarm value in the key-value table `marks`."""
     return f"{name} {swarm.hex()}" if swarm else name
 
 
@@ -106,7 +107,7 @@ class Database:
                 f"the store {self.path} was written by a newer p2prl (schema {version}, this one knows "
                 f"{len(MIGRATIONS)}); update p2prl, or move the file away to begin a new one"
             )
-        suspect = suspicion(self.path)
+        suspect = suspect_marker(self.path)
         if self.path != MEMORY and (suspect.exists() or self.path.stat().st_size <= QUICK_CHECK_BYTES):
             (verdict,) = run("PRAGMA quick_check(1)").fetchone()
             if verdict != "ok":
@@ -132,9 +133,10 @@ class Database:
             self._connection.close()
 
     def checkpoint(self) -> None:
-        """Move the write-ahead log into the file, which SQLite would else do within some commit. For a thread of its own.
+        """Checkpoint the write-ahead log, so that no commit stalls to do it. Call this from a background thread.
 
-        Statements go on meanwhile. After a failure SQLite does it later, and the next statement reports a full disk.
+        Other statements can run meanwhile. Errors are ignored: SQLite retries later, and the next statement reports a full
+        disk.
         """
         if self.path != MEMORY:
             with contextlib.suppress(sqlite3.Error):
@@ -143,19 +145,19 @@ class Database:
 
     def run(self, sql: str, values: Sequence[Any] = ()) -> list[tuple]:
         """Execute one statement and return its rows."""
-        with self._failures():
+        with self._locked_with_store_errors():
             return self._connection.execute(sql, values).fetchall()
 
     def run_each(self, sql: str, rows: Sequence[Sequence[Any]]) -> None:
         """Execute one statement for many rows, all or none."""
-        with self.transaction(), self._failures():
+        with self.transaction(), self._locked_with_store_errors():
             self._connection.executemany(sql, rows)
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
         """Commit all of the block's statements, or none."""
         with self._lock:
-            with self._failures():
+            with self._locked_with_store_errors():
                 is_inside = self._connection.in_transaction
             if is_inside:  # the outer transaction decides
                 yield
@@ -180,14 +182,14 @@ class Database:
                 self.run("PRAGMA synchronous = NORMAL")
 
     @contextmanager
-    def _failures(self) -> Iterator[None]:
+    def _locked_with_store_errors(self) -> Iterator[None]:
         try:
             with self._lock:
                 yield
         except sqlite3.Error as error:
             if self.path != MEMORY and any(word in str(error) for word in BROKEN):
                 with contextlib.suppress(OSError):
-                    suspicion(self.path).touch()
+                    suspect_marker(self.path).touch()
             raise StoreError(
                 f"the store {self.path} can't be used: {error}; "
                 "free some disk space and check the disk, then start again"
@@ -209,7 +211,7 @@ def open_database(path: Path, now: float) -> Database:
         except sqlite3.DatabaseError as error:
             aside = _set_aside(path, now)
             why = str(error)
-        suspicion(path).unlink(missing_ok=True)
+        suspect_marker(path).unlink(missing_ok=True)
         database = Database(path, _notice(path, aside, why), now)
         _salvage(aside, database)
         return database
@@ -217,8 +219,8 @@ def open_database(path: Path, now: float) -> Database:
         raise StoreError(f"can't open the store {path}: {error}; check the disk's space and rights") from error
 
 
-def suspicion(path: Path) -> Path:
-    """Return the path of a mark that exists while the database is suspected to be corrupt."""
+def suspect_marker(path: Path) -> Path:
+    """Return the path of a marker file that exists while the database is suspected to be corrupt."""
     return path.with_name(f"{path.name}.suspect")
 
 
@@ -241,10 +243,10 @@ def _salvage(aside: Path, database: Database) -> None:
     with contextlib.suppress(sqlite3.Error):
         with contextlib.closing(sqlite3.connect(aside)) as old:
             for table, num_columns in SALVAGED:
-                marks = ", ".join("?" * num_columns)
+                placeholders = ", ".join("?" * num_columns)
                 with contextlib.suppress(sqlite3.Error, StoreError):  # up to the first page that can't be read
                     for row in old.execute(f"SELECT * FROM {table}"):
-                        database.run(f"INSERT OR IGNORE INTO {table} VALUES ({marks})", row)
+                        database.run(f"INSERT OR IGNORE INTO {table} VALUES ({placeholders})", row)
 
 
 def _notice(path: Path, aside: Path, why: str) -> str:

@@ -1,10 +1,10 @@
-"""Starts engines and learners in a moment: forks them from a process that has torch and transformers already.
+"""Starts engine and trainer processes quickly, by forking a server that has already imported torch and transformers.
 
-These take each child five seconds of a core. So nodes that share a machine, as in a demo, may share a `ForkServer`; its
-socket is in their environment. A node alone starts its children by itself, and so does one whose `ForkServer` is gone.
+Those imports cost each child five CPU seconds. Nodes on one machine, as in a demo, can share a `ForkServer`, which they
+find through an environment variable. Without one, a node spawns its children normally.
 
-Invariants: the process has one thread and never computes, so a child can't tell how it began. Only for Linux without a GPU:
-elsewhere forked processes can't use all of the system. It ends with its owner, and the children with their daemons.
+The server has one thread and runs no tensor operations, so a forked child behaves like a spawned one. It is used only on
+Linux without a GPU, since forking is unsafe elsewhere. It exits with its owner, and the children with their daemons.
 """
 
 import asyncio
@@ -28,33 +28,33 @@ from setproctitle import getproctitle, setproctitle
 from p2prl.runtime.accelerator import gpus
 from p2prl.runtime.tempdir import OwnedFolder
 
-SOCKET = "_P2PRL_WARM_START"  # in the environment: the path of the socket. Users set what begins with P2PRL_
+SOCKET = "_P2PRL_WARM_START"  # environment variable with the socket's path; P2PRL_* is reserved for user settings
 MODULES = frozenset({"p2prl.rollout.engine_process", "p2prl.trainer.process"})
-LOADED = (
+PRELOADED = (
     "p2prl.trainer.trainer",
     "p2prl.rollout.transformers_engine",
     "transformers:AutoModelForCausalLM",
     "transformers:AutoTokenizer",
     "transformers:LlamaForCausalLM",
 )
-MAX_ORDER_BYTES = 2**17
-ORDER_S = 5.0  # timeout for an order, once a node has connected
+MAX_REQUEST_BYTES = 2**17
+REQUEST_TIMEOUT_S = 5.0  # once a node has connected
 PIDFD_OPEN = 434  # the system call, on x86-64 and ARM
 MALLOPT = {"MALLOC_MMAP_THRESHOLD_": -3, "MALLOC_TRIM_THRESHOLD_": -1}  # numbers of these settings for `mallopt`
 
 
-class Order(msgspec.Struct):
-    """Names what to start. A pipe and the file for the output come with it."""
+class ForkRequest(msgspec.Struct):
+    """The module to run in a new child. The descriptors of its pipe and its output file are sent alongside."""
 
     module: str
     args: Sequence[str]
     environ: Mapping[str, str]
     folder: str
-    daemon: int  # its process id, for people who look at the list of processes
+    daemon: int  # the requester's pid, shown in the child's process title
 
 
 class ForkServer:
-    """Offers warm starts to the processes that this one starts, until `close`. Does nothing where they can't be."""
+    """Runs a fork server for this process's descendants until `close`. Does nothing on unsupported systems."""
 
     def __init__(self) -> None:
         self._folder: OwnedFolder | None = None
@@ -64,8 +64,8 @@ class ForkServer:
         path = f"{self._folder.name}/socket"
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(path)
-            listener.listen(128)  # children that are ordered meanwhile wait for torch here
-            ours, self._end = os.pipe()
+            listener.listen(128)  # requests queue here while the server imports torch
+            ours, self._keepalive_fd = os.pipe()
             command = [sys.executable, "-P", "-m", __name__, str(listener.fileno()), str(ours)]
             self._process = subprocess.Popen(
                 command, pass_fds=(listener.fileno(), ours), stdin=subprocess.DEVNULL, start_new_session=True
@@ -76,7 +76,7 @@ class ForkServer:
     def close(self) -> None:
         if self._folder is not None:
             del os.environ[SOCKET]
-            os.close(self._end)
+            os.close(self._keepalive_fd)
             self._process.terminate()  # it may be loading torch still
             self._process.wait()
             self._folder.cleanup()
@@ -95,7 +95,7 @@ class Forked:
         loop.add_reader(connection, self._read)
 
     def _read(self) -> None:
-        code = self._connection.recv(8)  # nothing comes where the process that forked it is gone too
+        code = self._connection.recv(8)  # empty if the fork server has exited too
         asyncio.get_running_loop().remove_reader(self._connection)
         self._connection.close()
         self.returncode = int.from_bytes(code, signed=True) if code else -signal.SIGKILL
@@ -110,14 +110,16 @@ class Forked:
 
 
 async def fork(path: str, module: str, args: Sequence[str], environ: Mapping[str, str], files: Sequence[int]) -> Forked:
-    """Start a child that inherits `files`: one that it may use, and one for its output. Raises OSError."""
+    """Start a child that inherits `files`: the descriptors of its pipe and of its output. Raises OSError."""
     loop = asyncio.get_running_loop()
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         connection.setblocking(False)
         await loop.sock_connect(connection, path)
-        order = msgspec.msgpack.encode(Order(module, args, environ, str(Path.cwd()), os.getpid()))
-        socket.send_fds(connection, [order], files)
+        request = msgspec.msgpack.encode(
+            ForkRequest(module=module, args=args, environ=environ, folder=str(Path.cwd()), daemon=os.getpid())
+        )
+        socket.send_fds(connection, [request], files)
         pid = int.from_bytes(await loop.sock_recv(connection, 8))
         if not pid:
             raise ConnectionResetError("the process that starts children has ended")
@@ -130,9 +132,12 @@ async def fork(path: str, module: str, args: Sequence[str], environ: Mapping[str
 # -- in the process that forks ------------------------------------------------------------------------------------------
 
 
-def serve(listener: socket.socket, owner: int) -> tuple[Order, list[int]] | None:
-    """Fork a child for each order. Returns the order and its files in a child, and None when the owner has ended."""
-    children: dict[int, tuple[int, socket.socket]] = {}  # process id and connection, by the descriptor of the process
+def serve(listener: socket.socket, owner: int) -> tuple[ForkRequest, list[int]] | None:
+    """Fork a child for each request.
+
+    Returns the request and its descriptors in the child, and None in the server when its owner has exited.
+    """
+    children: dict[int, tuple[int, socket.socket]] = {}  # pid and connection, by pidfd
     with selectors.DefaultSelector() as selector:
         selector.register(listener, selectors.EVENT_READ)
         selector.register(owner, selectors.EVENT_READ)
@@ -144,19 +149,19 @@ def serve(listener: socket.socket, owner: int) -> tuple[Order, list[int]] | None
                     pid, connection = children.pop(key.fd)
                     selector.unregister(key.fd)
                     os.close(key.fd)
-                    _tell(connection, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+                    _send_int(connection, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
                     connection.close()
-                elif taken := _take(listener):
-                    connection, order, files = taken
+                elif accepted := _accept(listener):
+                    connection, request, files = accepted
                     if (pid := os.fork()) == 0:
                         for descriptor, (_, others) in children.items():
                             os.close(descriptor)
                             others.close()
                         connection.detach()  # stays open as long as this process lives: see `Forked`
-                        return order, files
+                        return request, files
                     for file in files:
                         os.close(file)
-                    _tell(connection, pid)
+                    _send_int(connection, pid)
                     children[descriptor := _pidfd_open(pid)] = pid, connection
                     selector.register(descriptor, selectors.EVENT_READ)
 
@@ -169,61 +174,61 @@ def _pidfd_open(pid: int) -> int:
     return descriptor
 
 
-def _take(listener: socket.socket) -> tuple[socket.socket, Order, list[int]] | None:
-    """Return the order of a node that connects; None if it ended or said nothing."""
+def _accept(listener: socket.socket) -> tuple[socket.socket, ForkRequest, list[int]] | None:
+    """Accept a connection and read its request; None if the node disconnects or times out."""
     connection, _ = listener.accept()
-    connection.settimeout(ORDER_S)
+    connection.settimeout(REQUEST_TIMEOUT_S)
     try:
-        data, files, _, _ = socket.recv_fds(connection, MAX_ORDER_BYTES, 2)
-        return connection, msgspec.msgpack.decode(data, type=Order), list(files)
+        data, files, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, 2)
+        return connection, msgspec.msgpack.decode(data, type=ForkRequest), list(files)
     except (OSError, msgspec.MsgspecError):
         connection.close()
         return None
 
 
-def _tell(connection: socket.socket, number: int) -> None:
+def _send_int(connection: socket.socket, number: int) -> None:
     try:
         connection.send(number.to_bytes(8, signed=True))
     except OSError:
         pass  # the daemon has ended
 
 
-def become(order: Order, files: Sequence[int]) -> None:
-    """Be the process that `order` asks for."""
+def become(request: ForkRequest, files: Sequence[int]) -> None:
+    """Set up the forked child's session, environment and output, then run the requested module."""
     import torch
 
     pipe, output = files
     os.setsid()
-    os.chdir(order.folder)
+    os.chdir(request.folder)
     os.environ.clear()
-    os.environ.update(order.environ)
+    os.environ.update(request.environ)
     tempfile.tempdir = None  # may be another one now
     os.dup2(output, 1)
     os.dup2(output, 2)
     os.close(output)
     for name, option in MALLOPT.items():
-        if name in order.environ:
-            ctypes.CDLL(None).mallopt(option, int(order.environ[name]))
-    torch.set_num_threads(int(order.environ.get("OMP_NUM_THREADS", "1")))
-    sys.argv = [order.module, str(pipe), *order.args]
-    title = f"{sys.executable} -P -m {order.module} {pipe} of {order.daemon}"
+        if name in request.environ:
+            ctypes.CDLL(None).mallopt(option, int(request.environ[name]))
+    torch.set_num_threads(int(request.environ.get("OMP_NUM_THREADS", "1")))
+    sys.argv = [request.module, str(pipe), *request.args]
+    title = f"{sys.executable} -P -m {request.module} {pipe} of {request.daemon}"
     setproctitle(title)
-    runpy.run_module(order.module, run_name="__main__", alter_sys=True)
+    runpy.run_module(request.module, run_name="__main__", alter_sys=True)
 
 
 def main() -> None:
     listener = socket.socket(fileno=int(sys.argv[1]))
     owner = int(sys.argv[2])
-    getproctitle()  # finds its place, while the environment is still there
+    getproctitle()  # setproctitle must locate argv before the environment is replaced
     os.environ["TQDM_DISABLE"] = "1"  # read at its import
-    for name in LOADED:
+    for name in PRELOADED:
         pkgutil.resolve_name(name)
     gc.freeze()  # else each child copies the pages of all these objects
     with listener:
-        found = serve(listener, owner)
+        child_request = serve(listener, owner)
         os.close(owner)
-    if found:
-        become(*found)
+    if child_request:
+        become(*child_request)
 
 
 if __name__ == "__main__":

@@ -99,7 +99,7 @@ class Identity:
         return cls(Ed25519PrivateKey.generate()).save(path)
 
     def for_swarm(self, swarm: bytes) -> "Identity":
-        """Return the key that follows from this one for a swarm. Nobody else can tell that they belong together."""
+        """Derive this node's key for one swarm. Nobody else can link the two keys."""
         seed = self._key.private_bytes(Encoding.Raw, PrivateFormat.Raw, NoEncryption())
         return Identity.from_seed(blake3(seed + swarm, derive_key_context="p2prl key for a swarm 1").digest())
 

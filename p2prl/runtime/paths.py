@@ -36,7 +36,7 @@ class Home:
     config: Path
     state: Path
     cache: Path
-    swarm: str = ""  # whose weights `states`, `blobs` and `checkpoints` hold; "": the folder above all swarms
+    swarm: str = ""  # id prefix that selects the per-swarm subfolders; "" selects their parent
 
     @classmethod
     def locate(cls, home: str | os.PathLike | None = None) -> "Home":
@@ -59,7 +59,7 @@ class Home:
 
     @property
     def options(self) -> tuple[str, ...]:
-        """The options that lead a command to this home; none for the user's own one."""
+        """The command-line options that select this home; none for the default one."""
         is_usual = self.state == platformdirs.PlatformDirs("p2prl", appauthor=False).user_state_path
         return () if is_usual else ("--home", str(self.state.parent))
 
@@ -134,12 +134,12 @@ class Home:
 
     @property
     def cards(self) -> Path:
-        """Cards of public swarms that the user added."""
+        """Swarm cards (signed listings of public swarms) that the user added."""
         return self.state / "cards"
 
     @property
     def passed_cards(self) -> Path:
-        """Cards that peers passed on, and those of swarms founded here. The node shows them to its peers."""
+        """Swarm cards received from peers or created here. The node shares them with its peers."""
         return self.state / "passed-cards"
 
     @property
@@ -189,7 +189,7 @@ class Home:
 
     @property
     def run_log(self) -> Path:
-        """What a node prints that the Python API started."""
+        """Console output of a node started through the Python API."""
         return self.logs / "run.log"
 
     @property
@@ -199,7 +199,7 @@ class Home:
 
     @property
     def states(self) -> Path:
-        """State files of versions, named by state hash."""
+        """Full weights of versions, named by state hash."""
         return self.cache / "states" / self.swarm
 
     @property
@@ -209,12 +209,12 @@ class Home:
 
     @property
     def blobs(self) -> Path:
-        """Deltas, and anchors in transfer, named by content hash."""
+        """Weight deltas, and full weights in transfer, named by content hash."""
         return self.cache / "blobs" / self.swarm
 
     @property
     def parts(self) -> Path:
-        """Gradients of the version under way, computed here or by other learners."""
+        """Partial gradients of the current step, computed here or by other learners."""
         return self.cache / "parts" / self.swarm
 
     @property
@@ -233,7 +233,7 @@ class Home:
 
     @property
     def reward_scratch(self) -> Path:
-        """Has the only folder that each reward file may write to."""
+        """Contains one writable folder for each reward file, which can write nowhere else."""
         return self.cache / "rewards"
 
     @property

@@ -25,6 +25,7 @@ def program() -> str:
 
 
 def as_typed(text: str) -> str:
+    """Replace `p2prl` in the commands that `text` mentions with the name by which the user runs it."""
     return _WRITTEN.sub(lambda _: program(), text)
 
 

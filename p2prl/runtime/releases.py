@@ -1,6 +1,6 @@
 """Compare this release with those of peers, and with what a recipe needs: who must update, and how.
 
-Invariant: no text of a peer is shown, only numbers that were read from it.
+A peer's version string is untrusted and never displayed; only the numbers parsed from it are.
 """
 
 import re
@@ -45,14 +45,16 @@ def too_old_for(needed: object) -> bool:
 
 
 def is_older(software: str, release: str) -> bool:
-    """Whether a peer states a release before this one, written like 0.3.0."""
+    """Whether a peer's `software` string names a release before `release`, written like 0.3.0."""
     return () < _release(software) < _release(f"p2prl {release}")
 
 
 def newer(software: Iterable[str]) -> tuple[str, int]:
     """Return the newer release that most peers run, and how many do; ("", 0) if none does. One liar is outvoted."""
-    found = Counter(release for text in software if (release := _release(text)) > _release(f"p2prl {__version__}"))
-    release, num_peers = max(found.items(), key=lambda item: item[::-1], default=((), 0))
+    peer_counts = Counter(
+        release for text in software if (release := _release(text)) > _release(f"p2prl {__version__}")
+    )
+    release, num_peers = max(peer_counts.items(), key=lambda item: item[::-1], default=((), 0))
     return ".".join(map(str, release)), num_peers
 
 

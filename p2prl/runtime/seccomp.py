@@ -1,9 +1,9 @@
-"""Build filters of system calls, for the sandbox of programs and for the processes that p2prl confines.
+"""Builds seccomp filters, for the code sandbox and for the processes that p2prl confines.
 
 A filter is a BPF program that refuses the named calls with EPERM.
 
-Calls of other architectures are refused too. The newest calls, such as io_uring and clone3, are answered as by a kernel
-that doesn't have them, so that libraries use the older ones.
+Calls of other architectures are refused too. The newest calls, such as io_uring and clone3, fail with ENOSYS, so that
+libraries fall back to older ones.
 """
 
 import errno
@@ -35,11 +35,11 @@ ESCAPES = frozenset(
 ALL_BUT_COMPUTING = ESCAPES | {"clone", "fork", "vfork", "socket", "socketpair", "shmget", "semget", "msgget"}
 _NEWER_FROM = 424  # these have the same numbers everywhere; x86_64's other numbering, x32, is above them
 _NEW_NAMESPACES = 0x7E020000  # the flags of clone that make one
-_LOAD = 0x20
+_LOAD = 0x20  # BPF opcodes: BPF_LD|W|ABS, three conditional jumps, BPF_RET|K
 _EQUAL = 0x15
 _AT_LEAST = 0x35
 _ANY_BIT = 0x45
-_RETURN = 0x06  # BPF_LD|W|ABS, BPF_JMP|..., BPF_RET|K
+_RETURN = 0x06
 _ALLOW = 0x7FFF0000
 _ERRNO = 0x00050000
 _NUMBER_AT = 0
@@ -57,7 +57,10 @@ def number_of(call: str, machine: str) -> int:
 
 
 def filter_program(machine: str, refused: Iterable[str], path_at: int = 0) -> bytes:
-    """`path_at`: allow execve only with its path at this address, hence once. Raises ConfigError as `number_of` does."""
+    """Return the BPF program. Raises ConfigError for an unknown architecture.
+
+    With `path_at`, execve is allowed only if its path argument is at that address. A launcher can then exec once.
+    """
     numbers = sorted(filter(None, (number_of(call, machine) for call in refused)))
     allow = (_RETURN, 0, 0, _ALLOW)
     refuse = (_RETURN, 0, 0, _ERRNO | errno.EPERM)

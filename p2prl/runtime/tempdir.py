@@ -19,6 +19,8 @@ MIN_AGE_S = 10.0  # a younger one may not have its lock yet
 
 
 class OwnedFolder(tempfile.TemporaryDirectory):
+    """A temporary folder that stays locked until it is cleaned up or its process exits."""
+
     def __init__(self) -> None:
         _remove_dead()
         super().__init__(prefix=f"{PREFIX}{os.getpid()}-", dir=PLACE)
@@ -34,8 +36,8 @@ class OwnedFolder(tempfile.TemporaryDirectory):
 def _remove_dead() -> None:
     for folder in PLACE.glob(f"{PREFIX}*"):
         with suppress(OSError):  # another process was faster
-            found = folder.lstat()
-            if found.st_uid != os.getuid() or time.time() - found.st_mtime < MIN_AGE_S:
+            stat = folder.lstat()
+            if stat.st_uid != os.getuid() or time.time() - stat.st_mtime < MIN_AGE_S:
                 continue
             if (lock := _lock(folder)) is not None:
                 shutil.rmtree(folder, ignore_errors=True)
@@ -44,10 +46,10 @@ def _remove_dead() -> None:
 
 def _lock(folder: Path) -> int | None:
     """Return a descriptor that holds the folder's lock until it is closed; None if another process has it."""
-    found = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        fcntl.flock(found, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
-        os.close(found)
+        os.close(descriptor)
         return None
-    return found
+    return descriptor

@@ -1,8 +1,8 @@
-"""Text from strangers made safe to show: words of peers, recipes, models, environments and files.
+"""Makes untrusted text safe to display, whether from peers, recipes, models, environments or files.
 
 Control characters could move a terminal's cursor or hide what it shows.
 
-Invariant: foreign text stands in quotes in a message, and never in a command that a user may copy.
+Messages always quote untrusted text, and never put it in a command that a user might copy.
 """
 
 import io
@@ -12,7 +12,7 @@ MAX_QUOTED_CHARS = 200
 
 
 def escape(text: str, keep: str = "") -> str:
-    """Write out control characters but those in `keep`: newlines, ANSI sequences, bidirectional overrides."""
+    """Escape control characters (newlines, ANSI sequences, bidirectional overrides), except those in `keep`."""
     if text.isprintable():
         return text
     return "".join(
@@ -35,5 +35,5 @@ class _EscapingStream(io.TextIOWrapper):
 
 
 def escape_output() -> None:
-    """Escape what this process prints to stderr from now on: libraries warn in words of the model that they read."""
+    """Escape this process's stderr from now on, since library warnings can quote an untrusted model's files."""
     sys.stderr = _EscapingStream(sys.stderr.buffer, encoding="utf-8", errors="backslashreplace", write_through=True)

@@ -1,4 +1,4 @@
-"""Sections of TOML files as strict pydantic models, and their errors in words. Shared by recipes and config.toml."""
+"""Strict pydantic models for TOML sections, with readable validation errors. Shared by recipes and config.toml."""
 
 import codecs
 import difflib
@@ -12,7 +12,7 @@ MAX_KEY_CHARS = 100
 
 
 class Section(BaseModel):
-    """Refuses unknown keys, infinity and NaN. The text below a key is its documentation."""
+    """Rejects unknown keys, infinity and NaN. A field's docstring is its user documentation."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True, allow_inf_nan=False)
 

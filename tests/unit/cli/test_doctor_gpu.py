@@ -1,7 +1,7 @@
 import pytest
 
 from p2prl.cli.node.doctor import assess_gpu
-from p2prl.runtime.accelerator import look
+from p2prl.runtime.accelerator import query_gpus
 from tests.pretended_cards import GTX_1080, OLD_DRIVER, RTX_4090, T4, pretend_cards
 
 
@@ -21,6 +21,6 @@ from tests.pretended_cards import GTX_1080, OLD_DRIVER, RTX_4090, T4, pretend_ca
 )
 def test_trouble_has_a_name_and_a_command(monkeypatch, cards, torch, vendor, has_compiler, says, helps) -> None:
     pretend_cards(monkeypatch, *cards, **torch)
-    found = assess_gpu(look(), vendor, has_vllm=True, has_compiler=has_compiler)
+    found = assess_gpu(query_gpus(), vendor, has_vllm=True, has_compiler=has_compiler)
     assert says in found.message and helps in found.fix
     assert found.level == ("warn" if helps else "ok")

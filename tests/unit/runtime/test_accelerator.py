@@ -35,7 +35,7 @@ def put(file: Path, text: str) -> None:
 def test_torch_is_asked_in_a_child_where_wsl_has_nvidia_smi_off_the_path(root: Path) -> None:
     assert accelerator.probe.__wrapped__() == Report(), "without a sign of a card, nobody is asked"
     put(root / "usr/lib/wsl/lib/nvidia-smi", "#!/bin/sh\necho '[N/A], [N/A]'\n")
-    assert accelerator.probe.__wrapped__() == accelerator.look()
+    assert accelerator.probe.__wrapped__() == accelerator.query_gpus()
 
 
 def test_an_amd_card_is_a_sign_and_graphics_in_the_processor_are_none(root: Path) -> None:
