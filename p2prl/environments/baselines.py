@@ -1,4 +1,4 @@
-"""Trivial baselines: what completions earn that ignore the problem.
+"""Measures the rewards of trivial completions that ignore the problem.
 
 They reveal reward hacks, such as copying the question, before a policy finds them.
 """
@@ -15,17 +15,21 @@ EVERY = "every answer"
 SAME = "the same answer"
 ALTERED = "altered right answer"
 MAX_LISTED = 26  # references in one baseline completion
-TOLERATED = 0.1  # by which a copy may beat the best constant
+TOLERATED = 0.1  # margin by which a baseline may beat the best constant answer
 MAX_ALTERED = 0.5
 MAX_SAME = 0.9
-_AFTER = {"9": "0", "z": "a", "Z": "A"}
-_FREE = {EMPTY: "an empty completion", COPY: "a copy of the prompt", EVERY: "a list of other prompts' right answers"}
+_WRAP_AROUND = {"9": "0", "z": "a", "Z": "A"}
+_DESCRIPTIONS = {
+    EMPTY: "an empty completion",
+    COPY: "a copy of the prompt",
+    EVERY: "a list of other prompts' right answers",
+}
 _ADVICE = "a model learns that instead of the task. Take a stricter grader, or a stricter option of this one"
 _MARKUP = re.compile(r"(</?\w+>|\\[A-Za-z]+)")  # tags and LaTeX commands
 
 
 class Task(NamedTuple):
-    """`right` is "" where no reference is known. `member` names the environment of a mixture."""
+    """`right` is the reference answer, "" if unknown. `member` names the environment within a mixture."""
 
     prompt: str
     right: str
@@ -34,20 +38,20 @@ class Task(NamedTuple):
 
 def baseline_rewards(tasks: Sequence[Task], reward: Callable[[int, str], float]) -> tuple[dict[str, float], list[str]]:
     """Return the mean reward of each baseline. `reward` takes a task's position and a completion."""
-    places: dict[str, list[int]] = defaultdict(list)
-    for place, task in enumerate(tasks):
-        places[task.member].append(place)
+    indices_by_member: dict[str, list[int]] = defaultdict(list)
+    for index, task in enumerate(tasks):
+        indices_by_member[task.member].append(index)
     rewards = defaultdict[str, list[float]](list)
     problems = []
-    for member, own in places.items():
-        found = defaultdict[str, list[float]](list)
-        for place, completions in zip(own, baseline_completions([tasks[place] for place in own]), strict=True):
+    for member, indices in indices_by_member.items():
+        member_rewards = defaultdict[str, list[float]](list)
+        for index, completions in zip(indices, baseline_completions([tasks[index] for index in indices]), strict=True):
             for kind, completion in completions.items():
-                found[kind].append(reward(place, completion))
-        for kind, values in found.items():
+                member_rewards[kind].append(reward(index, completion))
+        for kind, values in member_rewards.items():
             rewards[kind] += values
-        name = f"{member}: " if len(places) > 1 else ""
-        problems += [name + problem for problem in exploits(means_of(found))]
+        name = f"{member}: " if len(indices_by_member) > 1 else ""
+        problems += [name + problem for problem in exploits(means_of(member_rewards))]
     return means_of(rewards), problems
 
 
@@ -59,19 +63,19 @@ def baseline_completions(tasks: Sequence[Task]) -> list[dict[str, str]]:
     """Return each task's baseline completions, by kind."""
     common = [right for right, _ in Counter(task.right for task in tasks if task.right).most_common(MAX_LISTED)]
     guesses = {EVERY: "\n".join(common), SAME: common[0]} if common else {}
-    found = []
+    completions = []
     for task in tasks:
         other = altered(task.right)
-        found.append({EMPTY: "", COPY: task.prompt} | guesses | ({ALTERED: other} if other != task.right else {}))
-    return found
+        completions.append({EMPTY: "", COPY: task.prompt} | guesses | ({ALTERED: other} if other != task.right else {}))
+    return completions
 
 
 def altered(right: str) -> str:
-    """Return the reference with other digits, or other letters if it has none. The last ones alone may not matter."""
-    signs = "[0-9]" if re.search("[0-9]", right) else "[A-Za-z]"
+    """Return the reference with every digit changed, or every letter if it has none. A grader may ignore the last few."""
+    pattern = "[0-9]" if re.search("[0-9]", right) else "[A-Za-z]"
     parts = _MARKUP.split(right)
     parts[::2] = [
-        re.sub(signs, lambda found: _AFTER.get(found[0]) or chr(ord(found[0]) + 1), part) for part in parts[::2]
+        re.sub(pattern, lambda match: _WRAP_AROUND.get(match[0]) or chr(ord(match[0]) + 1), part) for part in parts[::2]
     ]
     return "".join(parts)
 
@@ -79,9 +83,13 @@ def altered(right: str) -> str:
 def exploits(means: dict[str, float]) -> list[str]:
     """Describe the baselines that earn more than a guess."""
     limit = means.get(SAME, 0.0) + TOLERATED
-    found = [f"{what} earns {means[kind]:.2f}: {_ADVICE}" for kind, what in _FREE.items() if means.get(kind, 0) > limit]
+    problems = [
+        f"{what} earns {means[kind]:.2f}: {_ADVICE}"
+        for kind, what in _DESCRIPTIONS.items()
+        if means.get(kind, 0) > limit
+    ]
     if means.get(SAME, 0.0) > MAX_SAME:
-        found.append(f"always the same answer earns {means[SAME]:.2f}: {_ADVICE}")
+        problems.append(f"always the same answer earns {means[SAME]:.2f}: {_ADVICE}")
     if means.get(ALTERED, 0.0) > MAX_ALTERED:
-        found.append(f"right answers with other digits, or other letters, still earn {means[ALTERED]:.2f}")
-    return found
+        problems.append(f"right answers with other digits, or other letters, still earn {means[ALTERED]:.2f}")
+    return problems

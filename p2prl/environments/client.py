@@ -77,29 +77,29 @@ class EnvironmentClient:
 
     async def run_reward_code(self, item: ScoringItem) -> GroupScores:
         """Run the recipe's reward code on a group. Raises ConfigError where it may not run, or can't be imported."""
-        (given,) = (await self._request(to_score=(item,))).reward_inputs
-        return await self._rewards.score(given)
+        (reward_input,) = (await self._request(to_score=(item,))).reward_inputs
+        return await self._rewards.score(reward_input)
 
     async def prompts(self, indices: Sequence[int]) -> tuple[Prompt, ...]:
-        found: list[Prompt] = []
-        for some in _batches(indices):
+        prompts: list[Prompt] = []
+        for batch in _batches(indices):
             try:
-                found += (await self._request(indices=some)).prompts
-            except ChildDied as error:  # maybe of earlier work, or killed for memory
+                prompts += (await self._request(indices=batch)).prompts
+            except ChildDied as error:  # perhaps because of an earlier request, or for lack of memory
                 self._report(error)
-                found += (await self._request(indices=some)).prompts
-        return tuple(found)
+                prompts += (await self._request(indices=batch)).prompts
+        return tuple(prompts)
 
     async def turns(self, items: Sequence[TurnItem]) -> tuple[tuple[int, ...], ...]:
         """Return the environment's tokens before each next turn; () if the conversation is over, or crashes the process."""
-        found: list[tuple[int, ...]] = []
-        for some in _batches(items):
+        replies: list[tuple[int, ...]] = []
+        for batch in _batches(items):
             try:
-                found += (await self._request(turns=some)).given
+                replies += (await self._request(turns=batch)).given
             except ChildDied as error:
                 self._report(error)
-                found += [await self._turn_alone(item) for item in some]
-        return tuple(found)
+                replies += [await self._turn_alone(item) for item in batch]
+        return tuple(replies)
 
     async def _turn_alone(self, item: TurnItem) -> tuple[int, ...]:
         try:
@@ -110,7 +110,7 @@ class EnvironmentClient:
             return ()  # scoring it crashes the process on every node
 
     async def texts(self, parts: Sequence[tuple[int, ...]]) -> tuple[str, ...]:
-        """Return the texts of a completion's sampled, given, sampled, ... parts; of sampled parts, the text that counts."""
+        """Decode a completion's alternating policy and environment turns. Policy turns are cut as the grader sees them."""
         return (await self._request(parts=tuple(parts))).texts
 
     async def score_groups(self, groups: Sequence[Group]) -> tuple[ScoringResult, ...]:
@@ -122,58 +122,57 @@ class EnvironmentClient:
 
     async def _score_item(self, item: ScoringItem) -> ScoringResult:
         try:
-            return (await self._ask(item))[0]
+            return (await self._score_timed(item))[0]
         except ChildDied as error:
             self._report(error)
             return await self._one_by_one(item)
 
-    async def _ask(self, item: ScoringItem) -> tuple[ScoringResult, float]:
+    async def _score_timed(self, item: ScoringItem) -> tuple[ScoringResult, float]:
         """Return the result, and the seconds it took without waiting for the process or starting it."""
         reply, seconds = await self._timed(self._patience_s + group_s(len(item.completions)), groups=(item,))
         return reply.results[0], seconds
 
     async def _one_by_one(self, item: ScoringItem) -> ScoringResult:
-        prompt, _ = await self._ask(
-            ScoringItem(item.index, item.prompt_ids, ())
-        )  # raises if the prompt ends the process
+        # Check the prompt alone first. This raises if the prompt itself crashes the process.
+        prompt, _ = await self._score_timed(ScoringItem(item.index, item.prompt_ids, ()))
         count = len(item.completions)
         if not prompt.prompt_ok:
             return zero_rewards(count, "the prompt has other tokens", prompt_ok=False)
         results: list[ScoringResult] = []
-        num_deadly = 0
+        num_crashes = 0
         left_s = group_s(count)
-        for place in range(count):
-            one = slice(place, place + 1)
-            alone = ScoringItem(
+        for index in range(count):
+            one = slice(index, index + 1)
+            single = ScoringItem(
                 index=item.index,
                 prompt_ids=item.prompt_ids,
                 completions=item.completions[one],
                 finishes=item.finishes[one],
                 runs=item.runs[one],
             )
-            if num_deadly == MAX_SLOW_COMPLETIONS:
-                why = f"not graded: {num_deadly} completions of this group ended the environment process"
-                found = _unscored(alone, why)
+            if num_crashes == MAX_SLOW_COMPLETIONS:
+                why = f"not graded: {num_crashes} completions of this group ended the environment process"
+                result = _unscored(single, why)
             elif left_s <= 0:
                 return too_slow(count)
             else:
                 try:
-                    found, seconds = await self._ask(alone)
+                    result, seconds = await self._score_timed(single)
                     left_s -= seconds
                 except ChildDied as error:
                     if self._stopped:
                         raise
-                    num_deadly += 1
-                    found = _unscored(alone, f"grading it ended the environment process: {error}")
-            if found.refused:  # then the other completions don't matter
-                return _refused_group(found, place, count)
-            results.append(found)
+                    num_crashes += 1
+                    result = _unscored(single, f"grading it ended the environment process: {error}")
+            if result.refused:  # then the other completions don't matter
+                return _refused_group(result, index, count)
+            results.append(result)
         return ScoringResult(
-            True, tuple(each.rewards[0] for each in results), tuple(each.details[0] for each in results)
+            True, tuple(scored.rewards[0] for scored in results), tuple(scored.details[0] for scored in results)
         )
 
     def _report(self, error: ChildDied) -> None:
-        """Report a death that no caller hears of, because the request is sent again. Raises `error` after `stop`."""
+        """Report a crash that the caller won't see, because the request is retried. Raises `error` after `stop`."""
         if self._stopped:
             raise error
         self._child.on_death(str(error))
@@ -197,15 +196,15 @@ def _batches(items: Sequence[T]) -> list[tuple[T, ...]]:
     return [tuple(items[first : first + ITEMS_AT_ONCE]) for first in range(0, len(items), ITEMS_AT_ONCE)]
 
 
-def _unscored(alone: ScoringItem, why: str) -> ScoringResult:
+def _unscored(single: ScoringItem, why: str) -> ScoringResult:
     """Give 0 to a completion that can't be scored, and refuse it if it has environment tokens, which are then unchecked."""
-    if any(len(runs) > 1 for runs in alone.runs):
+    if any(len(runs) > 1 for runs in single.runs):
         return zero_rewards(1, f"completion 0: the environment's turns can't be compared: {why}", bad_turns=0)
     return zero_rewards(1, why)
 
 
-def _refused_group(alone: ScoringResult, place: int, count: int) -> ScoringResult:
-    """Refuse a group for its completion at `place`, which was scored alone."""
-    detail = alone.details[0].replace("completion 0:", f"completion {place}:", 1)
-    places: dict[str, Any] = {name: place for name in ("bad_finish", "bad_turns") if getattr(alone, name) >= 0}
-    return zero_rewards(count, detail, too_slow=alone.too_slow, **places)
+def _refused_group(single: ScoringResult, index: int, count: int) -> ScoringResult:
+    """Refuse a group for its completion at `index`, which was scored alone."""
+    detail = single.details[0].replace("completion 0:", f"completion {index}:", 1)
+    flaws: dict[str, Any] = {name: index for name in ("bad_finish", "bad_turns") if getattr(single, name) >= 0}
+    return zero_rewards(count, detail, too_slow=single.too_slow, **flaws)

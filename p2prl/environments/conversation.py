@@ -33,10 +33,10 @@ def runs_of(segments: Sequence[Segment]) -> tuple[int, ...]:
     if len(segments) == 1 and segments[0].drawn:
         return (segments[0].num_tokens,)  # nearly always
     runs = [0]
-    drawn = True
+    is_sampled = True
     for segment in segments:
-        if segment.drawn != drawn:
-            drawn = segment.drawn
+        if segment.drawn != is_sampled:
+            is_sampled = segment.drawn
             runs.append(0)
         runs[-1] += segment.num_tokens
     return tuple(runs)

@@ -1,6 +1,6 @@
-"""Completions as people read them.
+"""Decodes rollout groups into records for display in the CLI and on the web page.
 
-Texts come from peers and models: whoever shows them escapes them.
+The text comes from peers and models, so the code that displays it must escape it.
 """
 
 import itertools
@@ -85,21 +85,21 @@ class Texts(Protocol):
 async def shown_completions(
     environment: Texts, trajectories: Sequence[Trajectory], versions: Sequence[Version] = ()
 ) -> tuple[ShownCompletion, ...]:
-    """Decode the completions of a group in one request, and one more where `versions` sampled a completion together."""
+    """Decode a group's completions in one request, plus one for each completion that several policy versions sampled."""
     parts: list[tuple[int, ...]] = []
     begins: list[int] = []
-    for completion in (each.completion for each in trajectories):
+    for completion in (trajectory.completion for trajectory in trajectories):
         begins.append(len(parts))
         runs = runs_of(completion.segments)
         ends = itertools.accumulate(runs)
         parts += [completion.token_ids[end - length : end] for length, end in zip(runs, ends, strict=True)]
-        parts += [()] * (len(runs) % 2)  # sampled and given parts alternate, from one completion to the next as well
+        parts += [()] * (len(runs) % 2)  # pad, so that policy turns stay at even indices
     texts = await environment.texts(parts)
     completions = tuple(map(_shown, trajectories, (texts[begin:] for begin in begins)))
     if len(versions) < 2:
         return completions
     return tuple(
-        [await _in_pieces(environment, *each, versions) for each in zip(completions, trajectories, strict=True)]
+        [await _in_pieces(environment, *pair, versions) for pair in zip(completions, trajectories, strict=True)]
     )
 
 
@@ -117,7 +117,7 @@ async def _in_pieces(
         turn += segment.drawn != (turn % 2 == 0)
         if segment.drawn:
             steps.append((turn, versions[segment.version].step))
-            parts += [trajectory.completion.token_ids[begin:end], ()]  # texts of sampled and given parts alternate
+            parts += [trajectory.completion.token_ids[begin:end], ()]  # policy text goes at even indices
     if len({step for _, step in steps}) < 2:
         return completion
     texts = (await environment.texts(parts))[::2]
@@ -125,8 +125,8 @@ async def _in_pieces(
     return msgspec.structs.replace(
         completion,
         turns=tuple(
-            msgspec.structs.replace(each, pieces=tuple(piece for turn, piece in pieces if turn == number))
-            for number, each in enumerate(completion.turns)
+            msgspec.structs.replace(shown_turn, pieces=tuple(piece for turn, piece in pieces if turn == number))
+            for number, shown_turn in enumerate(completion.turns)
         ),
     )
 
@@ -159,7 +159,7 @@ class TrainedSample(msgspec.Struct, frozen=True):
 
 
 class Reading(msgspec.Struct, frozen=True):
-    """`source` is the peer whose sample this is; `note` says what is missing."""
+    """The reply to a query for trained groups. `source`: the peer that they came from. `note` says what is missing."""
 
     source: str = ""
     note: str = ""
@@ -177,8 +177,8 @@ def trajectories_of(completions: Sequence[Completion], result: ScoringResult) ->
     """Return the completions with their rewards; by function too, where reward code has scored them."""
     scored = list(zip(completions, result.rewards, result.details, strict=True))
     if not result.by_function:
-        return tuple(Trajectory(*each) for each in scored)
-    return tuple(ScoredTrajectory(*each, values) for each, values in zip(scored, result.by_function, strict=True))
+        return tuple(Trajectory(*fields) for fields in scored)
+    return tuple(ScoredTrajectory(*fields, values) for fields, values in zip(scored, result.by_function, strict=True))
 
 
 def too_long_text(prompt: Prompt, completion_tokens: int, context: int) -> str:

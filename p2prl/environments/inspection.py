@@ -28,7 +28,7 @@ from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.spec import Spec, open_environment
 from p2prl.errors import ConfigError, P2prlError
 
-OPENING = Limits(call_s=60.0, memory_bytes=2**36)  # for another package's imports, or a large data file
+LOAD_LIMITS = Limits(call_s=60.0, memory_bytes=2**36)  # for another package's imports, or a large data file
 NUM_CHECKED = 100  # prompts, a tenth of them held out
 NUM_REPEATED = 10  # prompts whose wrong completions are scored twice
 WRONG = ("I don't know.", "7", "\ufffd" * 50)
@@ -69,7 +69,7 @@ class Shown(msgspec.Struct, frozen=True):
     answer: str | None
     reward: float | None
     answers: tuple[str, ...] = ()
-    said: tuple[str, ...] = ()
+    said: tuple[str, ...] = ()  # the environment's replies
 
 
 class ShowReply(msgspec.Struct, frozen=True, tag=True):
@@ -88,7 +88,7 @@ class ShowReply(msgspec.Struct, frozen=True, tag=True):
 class ScoreReply(msgspec.Struct, frozen=True, tag=True):
     reward: float
     detail: str
-    said: tuple[str, ...] = ()
+    said: tuple[str, ...] = ()  # the environment's replies
 
 
 class CheckReply(msgspec.Struct, frozen=True, tag=True):
@@ -116,11 +116,11 @@ class CheckReply(msgspec.Struct, frozen=True, tag=True):
 def open_guarded(spec: Spec, *, strict: bool) -> Guarded:
     """Open an environment inside limits. `strict`: refuse what a node refuses, such as a missing version or hash."""
     try:
-        environment = LimitGuard(OPENING)(lambda: open_environment(spec, strict=strict))
+        environment = LimitGuard(LOAD_LIMITS)(lambda: open_environment(spec, strict=strict))
     except RanTooLong:
         names = ", ".join(member.name for member in spec.members)
         raise ConfigError(
-            f"{names} was not loaded within {OPENING.call_s:g} s: its package may wait for a network, or for a lock; "
+            f"{names} was not loaded within {LOAD_LIMITS.call_s:g} s: its package may wait for a network, or for a lock; "
             "ask its author, or take another environment"
         ) from None
     return Guarded(environment, LimitGuard(Limits()))
@@ -128,13 +128,13 @@ def open_guarded(spec: Spec, *, strict: bool) -> Guarded:
 
 def replies(task: Guarded, index: int, answers: Sequence[str]) -> tuple[str, ...]:
     """Return the reply to each completion. Raises ConfigError if the conversation is over before the last one."""
-    found: list[str] = []
+    responses: list[str] = []
     for number, response in enumerate(task.responses(index, answers), 1):
         if response is not None:
-            found.append(response)
+            responses.append(response)
         elif number < len(answers):
             raise ConfigError(f"it is over after {number} of the {len(answers)} turns; give no more than that")
-    return tuple(found)
+    return tuple(responses)
 
 
 def repeated(task: Guarded, index: int, answer: str, max_turns: int) -> list[str]:
@@ -151,15 +151,20 @@ def show(question: ShowQuestion) -> ShowReply:
 
     def shown(index: int) -> Shown:
         text = task.prompt(index)
-        right = task.references(index)
+        references = task.references(index)
         try:
-            reward = task.reward(index, right)[0] if right else None
-            said = replies(task, index, right)
+            reward = task.reward(index, references)[0] if references else None
+            responses = replies(task, index, references)
         except (RewardFailed, ConfigError):
             reward = None
-            said = ()
+            responses = ()
         return Shown(
-            index=index, prompt=text, answer=right[0] if right else None, reward=reward, answers=right, said=said
+            index=index,
+            prompt=text,
+            answer=references[0] if references else None,
+            reward=reward,
+            answers=references,
+            said=responses,
         )
 
     environment = task.environment
@@ -181,8 +186,8 @@ def show(question: ShowQuestion) -> ShowReply:
 def score(question: ScoreQuestion) -> ScoreReply:
     task = open_guarded(question.spec, strict=False)
     try:
-        said = replies(task, question.index, question.answers)
-        return ScoreReply(*task.reward(question.index, question.answers), said)
+        responses = replies(task, question.index, question.answers)
+        return ScoreReply(*task.reward(question.index, question.answers), responses)
     except RewardFailed as error:
         return ScoreReply(0.0, str(error))
 
@@ -196,7 +201,7 @@ def check(question: CheckQuestion) -> CheckReply:
     prompt_s = []
     reward_s = []
 
-    def tried(seconds: list[float], work: Callable[..., Any], *args: Any) -> Any:
+    def timed(seconds: list[float], work: Callable[..., Any], *args: Any) -> Any:
         started = time.perf_counter()
         try:
             return work(*args)
@@ -207,40 +212,40 @@ def check(question: CheckQuestion) -> CheckReply:
             seconds.append(time.perf_counter() - started)
 
     def earned(index: int, answers: Sequence[str]) -> float:
-        return (tried(reward_s, task.reward if has_grader else lambda *_: None, index, answers) or (0.0,))[0]
+        return (timed(reward_s, task.reward if has_grader else lambda *_: None, index, answers) or (0.0,))[0]
 
     def earned_by(index: int, text: str) -> float:
-        return earned(index, tried([], repeated, task, index, text, max_turns) or [text])
+        return earned(index, timed([], repeated, task, index, text, max_turns) or [text])
 
     indices = [*range(NUM_CHECKED * 9 // 10), *range(HELD_OUT_FROM, HELD_OUT_FROM + NUM_CHECKED // 10)]
-    prompts = [tried(prompt_s, task.prompt, index) for index in indices]
+    prompts = [timed(prompt_s, task.prompt, index) for index in indices]
     has_grader = not question.spec.has_reward_code  # otherwise the grader's rewards are not the recipe's
-    known = [(tried([], task.references, index) or ())[:max_turns] if has_grader else () for index in indices]
-    right = [earned(index, answers) for index, answers in zip(indices, known, strict=True) if answers]
+    references = [(timed([], task.references, index) or ())[:max_turns] if has_grader else () for index in indices]
+    right = [earned(index, answers) for index, answers in zip(indices, references, strict=True) if answers]
     wrong = [earned_by(index, text) for index in indices for text in WRONG]
-    for_nothing, exploits = baseline_rewards(
+    baselines, exploits = baseline_rewards(
         [
             Task(prompt or "", answers[0] if len(answers) == 1 else "", task.member(index).name)
-            for index, prompt, answers in zip(indices, prompts, known, strict=True)
+            for index, prompt, answers in zip(indices, prompts, references, strict=True)
         ],
-        lambda place, text: earned_by(indices[place], text),
+        lambda position, text: earned_by(indices[position], text),
     )
     if converses(environment) and max_turns == 1:
         problems["it is multi-turn, and the recipe gives it no second turn: set [environment] max_turns"] = None
-    if prompts != [tried([], task.prompt, index) for index in indices]:
+    if prompts != [timed([], task.prompt, index) for index in indices]:
         problems["a prompt changed when it was asked for again: receivers would refuse its groups"] = None
     if len(set(prompts)) < NUM_CHECKED // 10:
         problems[f"only {len(set(prompts))} of {NUM_CHECKED} prompts differ: there is little to learn"] = None
     if right and statistics.fmean(right) <= statistics.fmean(wrong):
         problems["right answers earn no more than wrong ones: check grader, columns and extract"] = None
-    lengths = [fewest_tokens(text) for answers in known for text in answers]
+    lengths = [fewest_tokens(text) for answers in references for text in answers]
     if (num_long := sum(length > question.max_new_tokens for length in lengths)) > len(lengths) // 10:
         problems[
             f"{num_long} of {len(lengths)} reference answers can't be earned: they have up to {max(lengths)} tokens or more, "
             f"and sampling.max_new_tokens is {question.max_new_tokens}. Raise it, "
             "or take the final answer alone as the reference"
         ] = None
-    problems |= dict.fromkeys([*exploits, *changes(task, indices[:NUM_REPEATED], max_turns)])
+    problems |= dict.fromkeys([*exploits, *nondeterminism(task, indices[:NUM_REPEATED], max_turns)])
     texts = [prompt for prompt in prompts if prompt is not None]
     return CheckReply(
         name=environment.name,
@@ -254,8 +259,8 @@ def check(question: CheckQuestion) -> CheckReply:
         reward_s=statistics.fmean(reward_s),
         slowest_s=max(*prompt_s, *reward_s),
         problems=tuple(problems),
-        num_turns=max(1, *map(len, known)),
-        for_nothing=for_nothing,
+        num_turns=max(1, *map(len, references)),
+        for_nothing=baselines,
         has_reward_code=not has_grader,
     )
 
@@ -265,32 +270,32 @@ def fewest_tokens(text: str) -> int:
     return len(re.findall(r"[^\W\d]+|\d{1,3}|[^\w\s]{1,2}", text))
 
 
-def changes(task: Guarded, indices: Sequence[int], max_turns: int) -> list[str]:
+def nondeterminism(task: Guarded, indices: Sequence[int], max_turns: int) -> list[str]:
     """Return which replies and rewards change when the same completions are scored again."""
-    found = []
+    problems = []
     again = "when the same completions were scored again: receivers would refuse its groups"
     for index in indices:
         try:
             answers = repeated(task, index, WRONG[0], max_turns)
             if len({replies(task, index, answers) for _ in range(2)}) > 1:
-                found.append(f"a reply changed {again}")
+                problems.append(f"a reply changed {again}")
             if len({task.reward(index, answers)[0] for _ in range(2)}) > 1:
-                found.append(f"a reward changed {again}")
+                problems.append(f"a reward changed {again}")
         except ConfigError:
-            found.append(f"a conversation ended sooner {again}")
+            problems.append(f"a conversation ended sooner {again}")
         except RewardFailed:
             continue  # `check` reports it
-    return found
+    return problems
 
 
 def main() -> int:
     reply_file = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     try:
-        asked = msgspec.json.decode(sys.stdin.buffer.read(), type=Question)
-        if not isinstance(asked, ListQuestion):
-            restrict(asked.spec)
-        match asked:
+        request = msgspec.json.decode(sys.stdin.buffer.read(), type=Question)
+        if not isinstance(request, ListQuestion):
+            restrict(request.spec)
+        match request:
             case ListQuestion(folders):
                 reply = ListReply(tuple(registry.entries([Path(folder) for folder in folders])))
             case ShowQuestion() as question:

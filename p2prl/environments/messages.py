@@ -12,10 +12,10 @@ from p2prl.records import Completion, Group, Hash, Prompt
 
 
 class ScoringItem(msgspec.Struct, frozen=True, array_like=True):
-    """A group to score: are these the prompt's tokens, and what are its completions worth?
+    """A group whose prompt tokens are to be verified, and whose completions are to be scored.
 
-    `finishes` are the completions' finish reasons, checked if the recipe has stop strings or turns; () skips the check.
-    `runs` are those of `conversation`, one per completion; () if every completion has one turn.
+    `finishes`: the finish reasons, checked if the recipe has stop strings or turns; () skips the check. `runs`: each
+    completion's lengths of alternating policy and environment turns; () if all have one turn.
     """
 
     index: int
@@ -26,9 +26,9 @@ class ScoringItem(msgspec.Struct, frozen=True, array_like=True):
 
 
 def scoring_item(prompt: Prompt, completions: Sequence[Completion]) -> ScoringItem:
-    token_ids = tuple(each.token_ids for each in completions)
-    finishes = tuple(each.finish_reason for each in completions)
-    runs = tuple(runs_of(each.segments) for each in completions)
+    token_ids = tuple(completion.token_ids for completion in completions)
+    finishes = tuple(completion.finish_reason for completion in completions)
+    runs = tuple(runs_of(completion.segments) for completion in completions)
     return ScoringItem(
         index=prompt.index, prompt_ids=prompt.token_ids, completions=token_ids, finishes=finishes, runs=runs
     )
@@ -42,8 +42,8 @@ def scoring_item_of(group: Group) -> ScoringItem:
 class ScoringResult(msgspec.Struct, frozen=True, array_like=True):
     """Has a reward and a detail for each completion, even if the prompt is wrong.
 
-    `bad_finish` is the first completion that does not end as it says, `bad_turns` the first whose given tokens are not the
-    environment's, -1 if there is none. `too_slow`: scoring the group took longer than it may.
+    `bad_finish` is the index of the first completion with a wrong finish reason, and `bad_turns` of the first whose
+    environment turns don't match; -1 if there is none. `too_slow`: scoring exceeded its time limit.
     """
 
     prompt_ok: bool
@@ -62,7 +62,7 @@ class ScoringResult(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TurnItem(msgspec.Struct, frozen=True, array_like=True):
-    """An unfinished completion whose last turn is complete: what does the environment reply?"""
+    """A conversation that awaits the environment's next reply."""
 
     index: int
     token_ids: tuple[int, ...]
@@ -79,7 +79,7 @@ class RewardInput(msgspec.Struct, frozen=True):
 
 
 class Preview(msgspec.Struct, frozen=True):
-    """The first prompt with its chat template, its reference, and sentences on what does not fit the lengths."""
+    """The first prompt with its chat template, its reference, and warnings about overlong prompts."""
 
     prompt: str
     reference: str
@@ -91,10 +91,8 @@ class Request(msgspec.Struct, frozen=True):
     indices: tuple[int, ...] = ()
     groups: tuple[ScoringItem, ...] = ()
     turns: tuple[TurnItem, ...] = ()
-    parts: tuple[
-        tuple[int, ...], ...
-    ] = ()  # the sampled, given, sampled, ... tokens of one completion, to be shown as texts
-    to_score: tuple[ScoringItem, ...] = ()
+    parts: tuple[tuple[int, ...], ...] = ()  # alternating policy and environment turns, to decode
+    to_score: tuple[ScoringItem, ...] = ()  # groups to convert to `RewardInput`s
     preview: tuple[int, int] | None = None  # the model's context, and the most tokens of a completion
 
 
@@ -102,9 +100,7 @@ class Result(msgspec.Struct, frozen=True, tag=True):
     id: int
     prompts: tuple[Prompt, ...] = ()
     results: tuple[ScoringResult, ...] = ()
-    given: tuple[
-        tuple[int, ...], ...
-    ] = ()  # the tokens before each completion's next turn; () if its conversation is over
+    given: tuple[tuple[int, ...], ...] = ()  # the environment's reply to each of `turns`; () ends the conversation
     texts: tuple[str, ...] = ()
     reward_inputs: tuple[RewardInput, ...] = ()
     preview: Preview | None = None

@@ -1,7 +1,6 @@
 """Combine several environments into one, sampled by weight.
 
-The choice is a hash of the index alone, so that every node makes the same. A held-out index stays held out for the
-member.
+The member is chosen by a hash of the prompt index, so all nodes agree. A held-out index stays held out in the member.
 """
 
 from bisect import bisect_right
@@ -35,12 +34,12 @@ class Mixture:
         return self.members[member_number(index, self._bounds)]
 
     def prompt(self, index: int) -> str:
-        member, own = member_of(self, index)
-        return member.prompt(own)
+        member, local_index = member_of(self, index)
+        return member.prompt(local_index)
 
     def reward(self, index: int, answer: str | Sequence[str]) -> tuple[float, str]:
-        member, own = member_of(self, index)
-        return member.reward(own, answer)
+        member, local_index = member_of(self, index)
+        return member.reward(local_index, answer)
 
 
 def member_number(index: int, bounds: Sequence[float]) -> int:
@@ -64,8 +63,8 @@ def num_held_out_of(environment: Environment) -> int | None:
 def member_of(environment: Environment, index: int) -> tuple[Environment, int]:
     """Return the environment that `index` falls to, and the index to ask it for."""
     if isinstance(environment, Mixture) and environment.sets and index >= SETS_FROM:
-        number, place = divmod(index - SETS_FROM, SET_SIZE)
-        return environment.sets[number % len(environment.sets)], HELD_OUT_FROM + place
+        number, offset = divmod(index - SETS_FROM, SET_SIZE)
+        return environment.sets[number % len(environment.sets)], HELD_OUT_FROM + offset
     member = environment.member(index) if isinstance(environment, Mixture) else environment
     return member, own_index(member, index)
 

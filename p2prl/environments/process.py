@@ -4,8 +4,8 @@ It needs PYTHONHASHSEED=0, without which some data sets differ between machines.
 
     python -m p2prl.environments.process FD SOURCE CACHE SPEC_JSON [STOP_STRINGS_JSON [TEMPLATE_OPTIONS_JSON]]
 
-Invariant: before environments are loaded, the process loses the right to read the user's files; before it reads peers'
-completions, that to use the network.
+The process gives up access to the user's files before it loads environments, and network access before it reads peers'
+completions.
 """
 
 import os
@@ -88,12 +88,12 @@ def handle(scorer: Scorer, request: Request) -> Result | Failed:
     try:
         prompts = map(scorer.prompt, request.indices)
         results = map(scorer.check, request.groups)
-        given = map(scorer.turn, request.turns)
+        replies = map(scorer.turn, request.turns)
         return Result(
             id=request.id,
             prompts=tuple(prompts),
             results=tuple(results),
-            given=tuple(given),
+            given=tuple(replies),
             texts=scorer.texts(request.parts),
             reward_inputs=tuple(map(scorer.reward_input, request.to_score)),
             preview=request.preview and scorer.preview(*request.preview),

@@ -16,8 +16,8 @@ from p2prl import __version__
 from p2prl.errors import ConfigError
 
 HELD_OUT_FROM = 2**40
-SETS_FROM = 2**44
-SET_SIZE = 2**32  # held-out indices of the first set of [eval], and of each
+SETS_FROM = 2**44  # first prompt index of the recipe's extra evaluation sets
+SET_SIZE = 2**32  # indices reserved for each such set
 
 
 class Environment(Protocol):
@@ -95,9 +95,9 @@ class Source(Protocol):
 def keywords(kind: Callable[..., Any]) -> dict[str, Any]:
     """Return the parameters of a class or function with their defaults, None for those without."""
     return {
-        name: None if known.default is known.empty else known.default
-        for name, known in inspect.signature(kind).parameters.items()
-        if known.kind in (known.POSITIONAL_OR_KEYWORD, known.KEYWORD_ONLY)
+        name: None if parameter.default is parameter.empty else parameter.default
+        for name, parameter in inspect.signature(kind).parameters.items()
+        if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
     }
 
 
@@ -109,9 +109,9 @@ def package_version(package: str) -> str:
         return ""
 
 
-def refuse_unknown(given: Iterable[str], known: Iterable[str], owner: str) -> None:
+def refuse_unknown(names: Iterable[str], known: Iterable[str], owner: str) -> None:
     known = sorted(known)
-    for name in given:
+    for name in names:
         if name not in known:
             hint = f"did you mean {nearest(name, known)!r}?" if known else "it has none"
             raise ConfigError(f"{owner} has no parameter {name!r}; {hint}")

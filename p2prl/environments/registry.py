@@ -44,7 +44,11 @@ def _source(name: str) -> Source:
 def entries(folders: Sequence[Path] = ()) -> list[Entry]:
     """Return every environment on this machine. No code of other packages runs, except reasoning-gym's list."""
     names = [*SOURCES, *(name for name in plugins.packages() if name not in SOURCES)]
-    return [Entry(f"{name}:{own}", *more) for name in names for own, *more in _source(name).entries(folders)]
+    return [
+        Entry(f"{name}:{short_name}", *details)
+        for name in names
+        for short_name, *details in _source(name).entries(folders)
+    ]
 
 
 def full_name(name: str, folders: Sequence[Path] = ()) -> str:
@@ -55,26 +59,26 @@ def full_name(name: str, folders: Sequence[Path] = ()) -> str:
     if rest and source != "builtin" and (source in SOURCES or source in plugins.packages()):
         return name
     known = [entry.name for entry in entries(folders)]
-    found = [full for full in known if full.partition(":")[2] == name]
-    if len(found) == 1:
-        return found[0]
-    if found:
-        raise ConfigError(f"there are {len(found)} environments named {name!r}: say which, {' or '.join(found)}")
+    matches = [full for full in known if full.partition(":")[2] == name]
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        raise ConfigError(f"there are {len(matches)} environments named {name!r}: say which, {' or '.join(matches)}")
     bare = [] if colon else [full.partition(":")[2] for full in known]
-    near = f"{source}:NAME" if source in SOURCES and not rest else nearest(name, [*known, *bare])
-    raise ConfigError(f"there is no environment {quote(name)}; did you mean {near!r}? `p2prl env list` shows all")
+    suggestion = f"{source}:NAME" if source in SOURCES and not rest else nearest(name, [*known, *bare])
+    raise ConfigError(f"there is no environment {quote(name)}; did you mean {suggestion!r}? `p2prl env list` shows all")
 
 
 def load_environment(name: str, params: Mapping[str, Any], folders: Sequence[Path] = ()) -> Environment:
     """Raises ConfigError for an unknown name, parameter or value, or a package that is not installed."""
-    source, _, own = full_name(name, folders).partition(":")
-    return _source(source).load(own, params, folders)
+    source, _, short_name = full_name(name, folders).partition(":")
+    return _source(source).load(short_name, params, folders)
 
 
 def parameters(name: str, params: Mapping[str, Any], folders: Sequence[Path] = ()) -> tuple[str, ...]:
     """Return all parameters of an environment that was loaded with `params`, as lines of a recipe: `digits = 2`."""
-    source, _, own = full_name(name, folders).partition(":")
-    return tuple(parameter_line(key, value) for key, value in _source(source).parameters(own, params).items())
+    source, _, short_name = full_name(name, folders).partition(":")
+    return tuple(parameter_line(key, value) for key, value in _source(source).parameters(short_name, params).items())
 
 
 def parameter_line(name: str, default: Any) -> str:

@@ -1,8 +1,8 @@
 """Tokenize prompts, and score completions that arrive as tokens, possibly from a peer.
 
-Invariants: rewards are in [0, 1] and details are short texts, whatever the environment's code does. The tokens between a
-completion's turns must be what the environment replies here, or the group is refused. If the environment fails, an honest
-worker's conversation is over, so nothing may follow.
+Rewards are in [0, 1] and details are short, whatever the environment's code does. In a multi-turn completion, the
+environment's ("given") tokens must equal its replies on this machine, or the group is refused. An environment error ends an
+honest worker's conversation, so no turn may follow one.
 """
 
 import json
@@ -67,7 +67,7 @@ class Stops(Protocol):
 
     def text(self, token_ids: Sequence[int]) -> str: ...
     def cut(self, text: str) -> str: ...
-    def ends_as_said(self, token_ids: Sequence[int], finish_reason: str) -> bool: ...
+    def matches_finish_reason(self, token_ids: Sequence[int], finish_reason: str) -> bool: ...
 
 
 def group_s(num_completions: int) -> float:
@@ -112,10 +112,10 @@ class Scorer:
 
     def prompt(self, index: int) -> Prompt:
         """Raises RewardFailed if the environment can't make the prompt, ConfigError if the model can't read it."""
-        own = self._messages(index)
-        messages = with_preamble(self._prompts.preamble, own)
+        row_messages = self._messages(index)
+        messages = with_preamble(self._prompts.preamble, row_messages)
         token_ids = self._tokenizer.encode_prompt(messages if len(messages) > 1 else messages[0]["content"])
-        return Prompt(index, transcript(own), tuple(token_ids))
+        return Prompt(index, transcript(row_messages), tuple(token_ids))
 
     def _messages(self, index: int) -> list[Message]:
         return [{**message, "content": _clean(message["content"])} for message in self._environment.messages(index)]
@@ -143,7 +143,7 @@ class Scorer:
         )
 
     def text(self, token_ids: Sequence[int]) -> str:
-        """Return the part of a completion's text that counts."""
+        """Return a completion's text as the grader sees it, up to its first stop string."""
         if self._prompts.keeps_special_tokens:
             text = self._tokenizer.decode_with_tags(token_ids)
             return _clean(text if self._stops is None else self._stops.cut(text))
@@ -159,7 +159,7 @@ class Scorer:
         """Return the environment's tokens before the next turn; () if the conversation is over."""
         parts = split_turns(item.token_ids, item.runs)
         try:
-            return self._next(item.index, parts, self._turn_texts(parts))
+            return self._next_reply(item.index, parts, self._turn_texts(parts))
         except RewardFailed:
             return ()  # scoring the completion fails in the same way, and says why
 
@@ -171,15 +171,14 @@ class Scorer:
         """Check a group's prompt tokens for admission, and score its completions."""
         count = len(item.completions)
         try:
-            wrong = "" if self.prompt(item.index).token_ids == item.prompt_ids else "the prompt has other tokens"
+            mismatch = "" if self.prompt(item.index).token_ids == item.prompt_ids else "the prompt has other tokens"
         except (RewardFailed, ConfigError) as error:
-            wrong = f"no such prompt: {error}"
-        if (
-            wrong
-        ):  # rewards for another prompt's completions mean nothing, and a peer must not make us spend time on them
-            return zero_rewards(count, wrong, prompt_ok=False)
-        if (place := self._bad_finish(item)) >= 0:
-            return zero_rewards(count, "not graded: a completion has a wrong finish reason", bad_finish=place)
+            mismatch = f"no such prompt: {error}"
+        # Rewards for another prompt are meaningless, and a peer must not make us spend time on them.
+        if mismatch:
+            return zero_rewards(count, mismatch, prompt_ok=False)
+        if (position := self._bad_finish(item)) >= 0:
+            return zero_rewards(count, "not graded: a completion has a wrong finish reason", bad_finish=position)
         ends_at = self._clock() + group_s(count)
         with self._within(group_s(count)):
             result = self._score_item(item)
@@ -191,37 +190,37 @@ class Scorer:
         rewards = []
         details = []
         num_slow = 0
-        known = dict[Any, tuple[float, str]]()
-        for place in range(len(item.completions)):
-            same = tuple(each[place : place + 1] for each in (item.completions, item.runs, item.finishes))
+        cache = dict[Any, tuple[float, str]]()
+        for position in range(len(item.completions)):
+            key = tuple(column[position : position + 1] for column in (item.completions, item.runs, item.finishes))
             try:
-                if same not in known or num_slow >= MAX_SLOW_COMPLETIONS:
+                if key not in cache or num_slow >= MAX_SLOW_COMPLETIONS:
                     with self._within(COMPLETION_S):
-                        known[same] = self._score(item, place, num_slow)
-                reward, detail = known[same]
+                        cache[key] = self._score(item, position, num_slow)
+                reward, detail = cache[key]
             except RewardFailed as error:
                 reward = 0.0
                 detail = str(error)
                 num_slow += isinstance(error, RanTooLong)
             except TurnMismatch as error:
-                return zero_rewards(len(item.completions), f"completion {place}: {error}", bad_turns=place)
+                return zero_rewards(len(item.completions), f"completion {position}: {error}", bad_turns=position)
             rewards.append(reward)
             details.append(_clean(name + detail)[:MAX_DETAIL_CHARACTERS])
         return ScoringResult(True, tuple(rewards), tuple(details))
 
-    def _score(self, item: ScoringItem, place: int, num_slow: int) -> tuple[float, str]:
+    def _score(self, item: ScoringItem, position: int, num_slow: int) -> tuple[float, str]:
         """Return reward and detail of one completion, after `num_slow` others that ran too long."""
-        parts = split_turns(item.completions[place], item.runs[place] if item.runs else ())
+        parts = split_turns(item.completions[position], item.runs[position] if item.runs else ())
         try:
             if num_slow >= MAX_SLOW_COMPLETIONS:
                 raise RewardFailed(f"not graded: {num_slow} completions of this group ran too long")
             texts = self._turn_texts(parts)
-            self._compare(item.index, parts, texts)
+            self._verify_replies(item.index, parts, texts)
         except RewardFailed as error:
             if not parts.given:
                 raise
             raise TurnMismatch(f"what it was given can't be what the environment says: {error}") from error
-        if item.finishes[place : place + 1] == ("stop",) and self._next(item.index, parts, texts):
+        if item.finishes[position : position + 1] == ("stop",) and self._next_reply(item.index, parts, texts):
             raise TurnMismatch(f"it ends after turn {len(texts)}, and the environment has more to say")
         if self._prompts.has_reward_code and item.index < SETS_FROM:
             return 0.0, ""
@@ -230,7 +229,7 @@ class Scorer:
         return self._environment.reward(item.index, texts)
 
     def _opens_reasoning(self, item: ScoringItem) -> bool:
-        """Whether the chat template has opened the reasoning, which a grader of revision 2 must know."""
+        """Whether the prompt ends with <think>. A revision 2 grader must know that the completion starts inside it."""
         if getattr(self._environment.member(item.index), "revision", 1) == 1 or not self._prompts.keeps_special_tokens:
             return False
         return self._tokenizer.decode_with_tags(item.prompt_ids[-16:]).rstrip().endswith(THINK_OPEN)
@@ -238,41 +237,41 @@ class Scorer:
     def _turn_texts(self, parts: TurnTokens) -> list[str]:
         return self._guard(lambda: list(map(self.text, parts.drawn)))
 
-    def _next(self, index: int, parts: TurnTokens, texts: Sequence[str]) -> tuple[int, ...]:
+    def _next_reply(self, index: int, parts: TurnTokens, texts: Sequence[str]) -> tuple[int, ...]:
         """Return what the environment gives after these turns; () if the conversation is over."""
         if len(texts) >= self._rules.max_turns:
             return ()
-        return self._tokens(self._environment.respond(index, texts), parts, len(texts))
+        return self._encode_reply(self._environment.respond(index, texts), parts, len(texts))
 
-    def _compare(self, index: int, parts: TurnTokens, texts: Sequence[str]) -> None:
+    def _verify_replies(self, index: int, parts: TurnTokens, texts: Sequence[str]) -> None:
         """Raises TurnMismatch if a completion holds other replies than the environment gives."""
         responses = self._environment.responses(index, texts[: len(parts.given)])
-        for turn, given in enumerate(parts.given, 1):
-            if turn >= self._rules.max_turns or self._tokens(next(responses), parts, turn) != given:
+        for turn, reply_ids in enumerate(parts.given, 1):
+            if turn >= self._rules.max_turns or self._encode_reply(next(responses), parts, turn) != reply_ids:
                 raise TurnMismatch(f"what it was given after turn {turn} is not what the environment says")
 
-    def _tokens(self, response: str | None, parts: TurnTokens, turn: int) -> tuple[int, ...]:
+    def _encode_reply(self, response: str | None, parts: TurnTokens, turn: int) -> tuple[int, ...]:
         """Return the tokens of a response after `turn` turns; () if it ends the conversation or is too long."""
         if response is None or len(response) > CHARACTERS_A_TOKEN * self._rules.max_given_tokens:
             return ()
         try:
-            given = tuple(self._tokenizer.encode_turn(_clean(response), parts.drawn[turn - 1][-1]))
+            reply_ids = tuple(self._tokenizer.encode_turn(_clean(response), parts.drawn[turn - 1][-1]))
         except ConfigError as error:
             raise RewardFailed(f"the model can't read what the environment said: {error}") from error
-        if not given:
+        if not reply_ids:
             raise RewardFailed("the environment said nothing; None ends a conversation")
         num_before = sum(map(len, parts.given[: turn - 1]))
-        return given if num_before + len(given) <= self._rules.max_given_tokens else ()
+        return reply_ids if num_before + len(reply_ids) <= self._rules.max_given_tokens else ()
 
     def _bad_finish(self, item: ScoringItem) -> int:
         """Return the first completion that goes on after a stop string, or wrongly claims to end with one; -1 if none."""
         if self._stops is None:
             return -1
-        for place, (token_ids, reason) in enumerate(zip(item.completions, item.finishes, strict=False)):
-            *before, last = split_turns(token_ids, item.runs[place] if item.runs else ()).drawn
+        for position, (token_ids, reason) in enumerate(zip(item.completions, item.finishes, strict=False)):
+            *before, last = split_turns(token_ids, item.runs[position] if item.runs else ()).drawn
             ends = [*((turn, "stop") for turn in before), (last, reason)]
-            if not all(self._stops.ends_as_said(turn, how) for turn, how in ends):
-                return place
+            if not all(self._stops.matches_finish_reason(turn, how) for turn, how in ends):
+                return position
         return -1
 
 

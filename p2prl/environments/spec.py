@@ -28,7 +28,7 @@ if TYPE_CHECKING:
         MixMember,  # pydantic would double the time in which a process starts
     )
 
-# What this release installs itself, by extra. A recipe comes from strangers: it can't make us recommend a package.
+# Packages that our extras install. Recipes are untrusted, so we recommend installing only these.
 PINNED = {"reasoning-gym==0.1.25": "tasks", "math-verify==0.9.0": "tasks", "verifiers==0.4.0": "verifiers"}
 
 
@@ -57,8 +57,8 @@ class Spec(msgspec.Struct, frozen=True):
 
 def spec_of(section: "EnvironmentSection", folders: Sequence[Path], sets: "Sequence[MixMember]" = ()) -> Spec:
     members, evaluated = (
-        tuple(Member(each.name, each.version, each.params, each.weight) for each in found)
-        for found in (section.members, sets)
+        tuple(Member(member.name, member.version, member.params, member.weight) for member in listed)
+        for listed in (section.members, sets)
     )
     rules = TurnRules(section.max_turns, section.max_given_tokens)
     preamble = [{"role": "system", "content": section.system}] if section.system else []
@@ -98,14 +98,14 @@ def open_environment(spec: Spec, python: str = "", *, strict: bool = True) -> En
             f"the recipe wants Python {spec.same_python} on every node (same_python), this is {python}; use that one"
         )
     opened = [_open(member, spec, strict) for member in spec.members]
-    weights = [each.weight for each in spec.members]
+    weights = [entry.weight for entry in spec.members]
     sets = [_open_set(member, spec, strict) for member in spec.sets]
-    made = Mixture(opened, weights, sets) if spec.mixed or sets else opened[0]
-    if spec.rules.max_turns > 1 and not converses(made):
+    environment = Mixture(opened, weights, sets) if spec.mixed or sets else opened[0]
+    if spec.rules.max_turns > 1 and not converses(environment):
         raise ConfigError(
-            f"{made.name} is single-turn, but the recipe has max_turns = {spec.rules.max_turns}; take it out"
+            f"{environment.name} is single-turn, but the recipe has max_turns = {spec.rules.max_turns}; take it out"
         )
-    return made
+    return environment
 
 
 def _open(member: Member, spec: Spec, strict: bool) -> Environment:
@@ -113,21 +113,21 @@ def _open(member: Member, spec: Spec, strict: bool) -> Environment:
     if strict and not member.params.get("hash") and full_name(member.name, folders).startswith("dataset:"):
         # Before the file is read: a stranger's recipe may name any.
         raise ConfigError(f"{quote(member.name)} has no hash in the recipe; `p2prl env show NAME` prints it")
-    found = load_environment(member.name, member.params, folders)
+    environment = load_environment(member.name, member.params, folders)
     if strict:
-        _check_sameness(member, found, spec.same_python)
-    return found
+        _check_reproducible(member, environment, spec.same_python)
+    return environment
 
 
 def _open_set(member: Member, spec: Spec, strict: bool) -> Environment:
-    """Open a set to evaluate on. One that is gone stops evaluations here, and nothing else."""
+    """Open an evaluation set. If it is unavailable, only evaluations on it fail."""
     try:
         return _open(member, spec, strict)
     except ConfigError as error:
-        return Gone(member.name, error)
+        return UnavailableEnvironment(member.name, error)
 
 
-class Gone:
+class UnavailableEnvironment:
     """Implements `protocol.Environment` for one that can't be opened."""
 
     version = ""
@@ -144,7 +144,7 @@ class Gone:
         raise self._why
 
 
-def _check_sameness(member: Member, environment: Environment, same_python: str) -> None:
+def _check_reproducible(member: Member, environment: Environment, same_python: str) -> None:
     if member.version and member.version != environment.version:
         advice = "p2prl does not know what the recipe wants: install it only if you trust its author"
         if member.version in PINNED:

@@ -2,8 +2,9 @@
 
 Prompt indices from `HELD_OUT_FROM` on are the held-out ones.
 
-A tenth is held out: by text, so that equal texts are on the same side; the last items, by tail; or by row. By row, a
-prompt counts as the first row that gives it, so that a row is on the same side in every environment made from a file.
+A tenth is held out, in one of three ways. `by_text` hashes the text, so equal texts are on the same side. `tail` takes the
+last items. `by_row` hashes the number of the first row with that prompt, so a row is on the same side in every environment
+made from a file.
 """
 
 from collections.abc import Sequence
@@ -22,7 +23,7 @@ def held_out(text: str) -> bool:
 
 @dataclass(frozen=True)
 class Split:
-    """Places of items. If one side would be empty, both sides have all items."""
+    """The item positions on each side. If one side would be empty, both have all items."""
 
     training: Sequence[int]
     evaluation: Sequence[int]
@@ -30,15 +31,15 @@ class Split:
     @classmethod
     def by_text(cls, texts: Sequence[str]) -> "Split":
         sides: tuple[list[int], list[int]] = ([], [])
-        for place, text in enumerate(texts):
-            sides[held_out(text)].append(place)
+        for position, text in enumerate(texts):
+            sides[held_out(text)].append(position)
         return cls(sides[0] or sides[1], sides[1] or sides[0])
 
     @classmethod
     def by_row(cls, file_hash: str, prompts: Sequence[str]) -> "Split":
         first: dict[str, int] = {}
-        for place, prompt in enumerate(prompts):
-            first.setdefault(prompt, place)
+        for position, prompt in enumerate(prompts):
+            first.setdefault(prompt, position)
         return cls.by_text([f"{file_hash} {first[prompt]}" for prompt in prompts])
 
     @classmethod
@@ -47,6 +48,7 @@ class Split:
         return cls(range(first), range(first, num_items) or range(num_items))
 
     def place(self, index: int) -> int:
+        """Return the item position for a prompt index, wrapping around within its side."""
         if index >= HELD_OUT_FROM:
             return self.evaluation[(index - HELD_OUT_FROM) % len(self.evaluation)]
         return self.training[index % len(self.training)]

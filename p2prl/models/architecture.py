@@ -73,7 +73,7 @@ def is_multimodal(config: Any) -> bool:
 
 
 def text_layers(module: Any) -> set[Any]:
-    """Return the submodules that write text: all of them, but for the image and audio towers of a multimodal model."""
+    """Return all submodules except the image and audio towers of a multimodal model."""
     if not is_multimodal(getattr(module, "config", None)):
         return set(module.modules())
     return {*module.get_decoder().modules(), module.get_output_embeddings()}

@@ -1,7 +1,7 @@
 """Keep attention on a fused kernel, whose memory grows linearly with the length, as the plan assumes.
 
 Without a mask, transformers asks torch for grouped-query attention. On a GPU only the flash kernel has that, and it needs 16
-bits and a card with bfloat16. Else torch falls back to plain attention, which keeps every attention weight for the backward
+bits and a GPU with bfloat16. Else torch falls back to plain attention, which keeps every attention weight for the backward
 pass: twice the activations at 2,000 tokens. With keys and values repeated for each head, the memory-efficient kernel runs.
 """
 

@@ -2,7 +2,7 @@
 
 Sums are in float64, and the mean is rounded to bf16.
 
-Steps at a constant learning rate end in a cloud round a good point. The mean of the last versions is nearer to that point.
+At a constant learning rate the weights fluctuate around an optimum, and the mean of the last versions is closer to it.
 """
 
 import math
@@ -21,31 +21,31 @@ def write_average(states: Sequence[Path], target: Path) -> bytes:
     """Write the mean and return its state hash. Raises BadRecord for files of different models."""
     with ExitStack() as stack:
         files = [stack.enter_context(open_state(path)) for path in states]
-        places = files[0][0]
+        entries = files[0][0]
         for path, (others, _) in zip(states, files, strict=True):
-            require_like(others, places, f"the weights {path.name[:16]} are of another model than the first")
+            require_like(others, entries, f"the weights {path.name[:16]} are of another model than the first")
 
         def mean(number: int) -> Payload:
-            place = places[number]
-            if place.dtype != BF16:  # a buffer, which training leaves alone
-                return copy_of(place, files[0][1])
+            entry = entries[number]
+            if entry.dtype != BF16:  # a buffer, which training leaves alone
+                return copy_of(entry, files[0][1])
 
             def read() -> memoryview:
-                found = numpy.empty(math.prod(place.shape), "<u2")
-                for first in range(0, len(found), _SLICE):
-                    part = found[first : first + _SLICE]
+                averaged = numpy.empty(math.prod(entry.shape), "<u2")
+                for first in range(0, len(averaged), _SLICE):
+                    part = averaged[first : first + _SLICE]
                     begins = ((data, others[number].begin + 2 * first) for others, data in files)
                     part[:] = _mean(data[begin : begin + part.nbytes] for data, begin in begins)
-                return found.data.cast("B")
+                return averaged.data.cast("B")
 
-            return Payload(place.name, place.shape, read)
+            return Payload(entry.name, entry.shape, read)
 
-        return write_payloads(target, [mean(number) for number in range(len(places))], durable=False)
+        return write_payloads(target, [mean(number) for number in range(len(entries))], durable=False)
 
 
 def _mean(contents: Iterable[bytes]) -> numpy.ndarray:
     """Return the bits of the mean of bf16 arrays, rounded to the nearest even."""
-    values = [(numpy.frombuffer(each, "<u2").astype("<u4") << 16).view("<f4") for each in contents]
-    with numpy.errstate(invalid="ignore"):  # weights that are no numbers show in the evaluation
+    values = [(numpy.frombuffer(content, "<u2").astype("<u4") << 16).view("<f4") for content in contents]
+    with numpy.errstate(invalid="ignore"):  # NaN weights will show up in the evaluation
         bits = numpy.mean(values, 0, dtype=numpy.float64).astype("<f4").view("<u4")
     return (bits + 0x7FFF + (bits >> 16 & 1)) >> 16

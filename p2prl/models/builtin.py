@@ -1,7 +1,6 @@
 """The built-in policy: a Llama small enough for a swarm on two cores, with weights in the package.
 
-Out: its architecture, a module with fresh weights, the path of the warm-started weights. Only `make_builtin` imports
-torch and transformers.
+Only `make_builtin` imports torch and transformers. `WEIGHTS` is the path of the warm-started weights.
 """
 
 from pathlib import Path
@@ -12,7 +11,7 @@ from p2prl.models.char_tokenizer import END_ID, PAD_ID, VOCAB_SIZE
 if TYPE_CHECKING:
     from transformers import LlamaForCausalLM
 
-# Two layers rather than four: on a small model a token's cost is calls, not arithmetic.
+# Only two layers: at this size, call overhead dominates the cost of a token.
 HIDDEN_SIZE = 128
 NUM_LAYERS = 2
 NUM_HEADS = 4

@@ -1,7 +1,8 @@
 """The model card of an exported version: what it is, how it was trained, how to use it. No torch, no files.
 
-Invariants: data from peers (numbers of manifests, the text of a recipe) can't break out of its place in the page:
-numbers that are not finite are left out, the recipe's fence is longer than any in it, control characters are escaped.
+Data from peers (the numbers in manifests, which are the signed records of versions, and the recipe's text) can't inject
+markup. Non-finite numbers are omitted, the recipe's code fence is longer than any inside it, and control characters are
+escaped.
 """
 
 import math
@@ -25,7 +26,7 @@ BAR = 20  # characters, for a reward of 1
 
 
 class Span(msgspec.Struct, frozen=True):
-    """Consecutive versions. `reward`: mean over their completions; `eval_reward`: of the last one that was tried."""
+    """Consecutive versions. `reward`: mean over their completions; `eval_reward`: of the last one that was evaluated."""
 
     first: int
     last: int
@@ -37,7 +38,7 @@ class Span(msgspec.Struct, frozen=True):
 
 
 class Training(msgspec.Struct, frozen=True):
-    """The history of a version. `learners`: peer ids with their steps, most first; `makers`: names with their groups."""
+    """A version's training history. `learners`: peer ids with their numbers of steps, in descending order."""
 
     swarm: str  # hex
     version: str
@@ -76,7 +77,7 @@ def training_of(version: Version, chain: Sequence[Manifest], scores: Mapping[int
     `recipe`: fields that come from the recipe.
     """
     steps = Counter(manifest.learner for manifest in chain)
-    makers = Counter(tag for manifest in chain for tag in manifest.makers)
+    workers = Counter(tag for manifest in chain for tag in manifest.makers)
     size = max(1, math.ceil(len(chain) / NUM_SPANS))
     return Training(
         version=str(version),
@@ -86,7 +87,7 @@ def training_of(version: Version, chain: Sequence[Manifest], scores: Mapping[int
         num_groups=_num_groups(chain),
         num_answers=sum(sum(manifest.group_answers) for manifest in chain),
         learners=tuple(sorted(steps.items(), key=lambda item: (-item[1], item[0]))),
-        makers=tuple((name_of_digest(tag), number) for tag, number in makers.most_common(MAX_WORKERS)),
+        makers=tuple((name_of_digest(tag), number) for tag, number in workers.most_common(MAX_WORKERS)),
         spans=tuple(_span(chain[begin : begin + size], scores) for begin in range(0, len(chain), size)),
         eval_reward=scores.get(version.step),
         eval_base=scores.get(0),
@@ -96,24 +97,26 @@ def training_of(version: Version, chain: Sequence[Manifest], scores: Mapping[int
 
 
 def _num_groups(chain: Sequence[Manifest]) -> int:
-    """Count the groups of all swarms of a lineage. Each counts its own from 0, beginning with a manifest without a parent."""
+    """Count the groups across recipe changes. Each new recipe restarts the count, at a manifest without a parent."""
     lasts = [before for before, after in pairwise(chain) if not any(after.parent_id)]
     return sum(manifest.num_groups for manifest in (*lasts, *chain[-1:]))
 
 
-def _span(part: Sequence[Manifest], scores: Mapping[int, float]) -> Span:
-    pairs = [pair for one in part for pair in zip(one.group_rewards, one.group_answers, strict=False)]
+def _span(manifests: Sequence[Manifest], scores: Mapping[int, float]) -> Span:
+    pairs = [
+        pair for manifest in manifests for pair in zip(manifest.group_rewards, manifest.group_answers, strict=False)
+    ]
     num_answers = sum(completions for _, completions in pairs)
     total = math.fsum(reward * completions for reward, completions in pairs if math.isfinite(reward))
-    tried = [one.version.step for one in part if one.version.step in scores]
+    evaluated_steps = [manifest.version.step for manifest in manifests if manifest.version.step in scores]
     return Span(
-        first=part[0].version.step,
-        last=part[-1].version.step,
-        num_groups=sum(len(one.group_ids) for one in part),
+        first=manifests[0].version.step,
+        last=manifests[-1].version.step,
+        num_groups=sum(len(manifest.group_ids) for manifest in manifests),
         num_answers=num_answers,
         reward=_finite(total / num_answers) if num_answers else None,
-        eval_reward=scores[tried[-1]] if tried else None,
-        until=_finite(part[-1].published_at),
+        eval_reward=scores[evaluated_steps[-1]] if evaluated_steps else None,
+        until=_finite(manifests[-1].published_at),
     )
 
 

@@ -62,7 +62,7 @@ def write_char_tokenizer(folder: Path) -> None:
     from tokenizers.models import WordLevel
     from transformers import PreTrainedTokenizerFast
 
-    vocabulary = {"<pad>": PAD_ID, "<end>": END_ID} | {character: 2 + place for place, character in enumerate(ALPHABET)}
+    vocabulary = {"<pad>": PAD_ID, "<end>": END_ID} | {character: 2 + index for index, character in enumerate(ALPHABET)}
     backend = Tokenizer(WordLevel(vocabulary, unk_token="<none>"))  # not in the vocabulary: unknown text is an error
     backend.pre_tokenizer = pre_tokenizers.Split(Regex(r"[\s\S]"), "isolated")  # pyright: ignore[reportAttributeAccessIssue]
     backend.decoder = decoders.Fuse()  # pyright: ignore[reportAttributeAccessIssue]

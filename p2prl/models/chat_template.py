@@ -51,9 +51,8 @@ class ChatTemplate:
         """The names that the template reads and a recipe can set."""
         from jinja2 import Environment, meta
 
-        source = re.sub(
-            r"{%-?\s*(end)?generation\s*-?%}", "", self._tokenizer.get_chat_template()
-        )  # transformers' own tag
+        # `generation` is a tag of transformers, which plain Jinja can't parse.
+        source = re.sub(r"{%-?\s*(end)?generation\s*-?%}", "", self._tokenizer.get_chat_template())
         environment = Environment(extensions=["jinja2.ext.loopcontrols"])
         read = meta.find_undeclared_variables(environment.parse(source))
         return frozenset(read - {*NO_TEMPLATE_OPTIONS, "raise_exception", *self._tokenizer.SPECIAL_TOKENS_ATTRIBUTES})
@@ -61,16 +60,18 @@ class ChatTemplate:
     @cached_property
     def thinking_switch(self) -> str:
         """The variable that turns thinking on and off, or "" if there is none."""
-        return next((name for name in _SWITCHES if self._ask({name: True}) != self._ask({name: False})), "")
+        return next(
+            (name for name in _SWITCHES if self._render_probe({name: True}) != self._render_probe({name: False})), ""
+        )
 
     @property
     def thinks(self) -> bool:
         """Whether the model reasons before it replies, with these options, as far as its template shows."""
         if self.thinking_switch:
-            return self._ask({}) != self._ask({self.thinking_switch: False})
-        return "reasoning_effort" in self.variables or _OPEN_THOUGHT.search(self._ask({})) is not None
+            return self._render_probe({}) != self._render_probe({self.thinking_switch: False})
+        return "reasoning_effort" in self.variables or _OPEN_THOUGHT.search(self._render_probe({})) is not None
 
-    def _ask(self, options: TemplateOptions) -> str:
+    def _render_probe(self, options: TemplateOptions) -> str:
         return ChatTemplate(self._tokenizer, self._options | dict(options)).render(as_messages("?"))
 
     def _apply(self, messages: Sequence[Message]) -> str:
@@ -110,9 +111,9 @@ def fold_system(messages: Sequence[Message]) -> list[Message]:
     """Move the text of all system messages to the start of the first user message."""
     system = [message for message in messages if message["role"] == "system"]
     others = [message for message in messages if message["role"] != "system"]
-    for place, message in enumerate(others):
+    for index, message in enumerate(others):
         if message["role"] == "user":
-            others[place] = {"role": "user", "content": as_text([*system, message])}
+            others[index] = {"role": "user", "content": as_text([*system, message])}
             return others
     return [{"role": "user", "content": as_text(system)}, *others]
 

@@ -85,10 +85,10 @@ def export(request: Request, progress: Callable[[str], None]) -> Written:
     require_hash(files, bytes.fromhex(request.base_hash), request.source)
     state = Path(request.state) if request.state else files.weights
     weights_hash = request.training.state_hash
-    for path, wanted in ((str(state), weights_hash), *request.earlier):
-        if state_hash(Path(path)).hex() != wanted:
+    for path, expected in ((str(state), weights_hash), *request.earlier):
+        if state_hash(Path(path)).hex() != expected:
             raise StoreError(
-                f"the weights {wanted[:16]} on this disk are corrupt: they have another hash. See: p2prl weights verify"
+                f"the weights {expected[:16]} on this disk are corrupt: they have another hash. See: p2prl weights verify"
             )
     if request.earlier:
         from p2prl.models.average import write_average
@@ -117,7 +117,7 @@ def export(request: Request, progress: Callable[[str], None]) -> Written:
         ) from error
     finally:
         shutil.rmtree(staged, ignore_errors=True)
-    return Written(str(target), kind, weights_hash, num_bytes, names)
+    return Written(folder=str(target), kind=kind, weights_hash=weights_hash, num_bytes=num_bytes, files=names)
 
 
 # -- weights --------------------------------------------------------------------------------------------------------
@@ -132,25 +132,25 @@ def _write_model(
     skeleton = _skeleton_of(files)
     origin = original_files(request.source)
     is_merged = request.lora is not None and bool(request.state)
-    with open_state(files.weights) as (base, base_data), open_state(state) as (places, data):
+    with open_state(files.weights) as (base, base_data), open_state(state) as (entries, data):
         if is_merged:
-            payloads = _merged(request, skeleton, [copy_of(place, base_data) for place in base], state)
+            payloads = _merged(request, skeleton, [copy_of(entry, base_data) for entry in base], state)
         else:
-            require_like(places, base, f"the weights {state.name[:16]} are of another model than the recipe's")
-            payloads = [copy_of(place, data) for place in places]
-        whole = None
+            require_like(entries, base, f"the weights {state.name[:16]} are of another model than the recipe's")
+            payloads = [copy_of(entry, data) for entry in entries]
+        multimodal = None
         config_folder = origin["config.json"].parent if origin else files.folder
         if config_folder is not None and left_towers_out(skeleton, config_folder):
-            whole = with_towers(skeleton, payloads, origin) if origin else None
-            if whole is None:
+            multimodal = with_towers(skeleton, payloads, origin) if origin else None
+            if multimodal is None:
                 progress("the base model's original files are not on this machine: exporting its text model alone")
-        skeleton, written = whole or (skeleton, published(skeleton, payloads))
+        skeleton, written = multimodal or (skeleton, published(skeleton, payloads))
         progress("writing the configuration and the tokenizer")
         _write_config(files, staged, skeleton, origin)
         _write_tokenizer(request, files, staged, skeleton.config)
         progress("writing the weights")
         digest = write_payloads(staged / WEIGHTS_NAME, written, _FORMAT)
-        if {(each.name, each.shape) for each in written} != {(each.name, each.shape) for each in payloads}:
+        if {(tensor.name, tensor.shape) for tensor in written} != {(tensor.name, tensor.shape) for tensor in payloads}:
             digest = hash_payloads(payloads)
     return "merged" if is_merged else "whole", digest.hex()
 
@@ -165,10 +165,12 @@ def _merged(request: Request, skeleton: Any, base: Sequence[Payload], adapters: 
     pairs = read_pairs(adapters, targets, lora.rank)
 
     def read(matrix: Payload) -> memoryview:
-        whole = merge(tensor_of(matrix), pairs[matrix.name], lora.scale, targets[matrix.name].transposed)
-        return payload_of(matrix.name, whole).read()
+        merged = merge(tensor_of(matrix), pairs[matrix.name], lora.scale, targets[matrix.name].transposed)
+        return payload_of(matrix.name, merged).read()
 
-    return [Payload(each.name, each.shape, partial(read, each)) if each.name in pairs else each for each in base]
+    return [
+        Payload(tensor.name, tensor.shape, partial(read, tensor)) if tensor.name in pairs else tensor for tensor in base
+    ]
 
 
 def _write_adapter(request: Request, files: ModelFiles, staged: Path, progress: Callable[[str], None]) -> str:
@@ -183,7 +185,7 @@ def _write_adapter(request: Request, files: ModelFiles, staged: Path, progress: 
         raise ConfigError("version 0 is the base model, without adapters; leave --adapter out")
     skeleton = _skeleton_of(files)
     targets = find_targets(skeleton, request.lora.targets)
-    has_experts = any(is_stack_of_experts(name, each.shape) for name, each in skeleton.named_parameters())
+    has_experts = any(is_stack_of_experts(name, tensor.shape) for name, tensor in skeleton.named_parameters())
     if has_experts and any(name.split(".")[-2] in FEED_FORWARD for name in targets):
         progress("peft takes the feed-forward adapters of this model for its experts' and drops them; export it merged")
     write_peft(staged, request.lora, targets, read_pairs(Path(request.state), targets, request.lora.rank))
@@ -237,7 +239,14 @@ def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) ->
     training = request.training
     is_builtin = request.source == "builtin:addition"
     num_averaged = 1 + len(request.earlier)
-    facts = Facts(kind, weights_hash, licence_of(request.source), is_builtin, f"p2prl {__version__}", num_averaged)
+    facts = Facts(
+        kind=kind,
+        weights_hash=weights_hash,
+        licence=licence_of(request.source),
+        has_char_tokenizer=is_builtin,
+        software=f"p2prl {__version__}",
+        num_averaged=num_averaged,
+    )
     (staged / "README.md").write_text(card(training, facts), "utf-8")
     record = {"schema": 1, "kind": kind, "weights_hash": weights_hash, "averaged": num_averaged, "training": training}
     (staged / FACTS_NAME).write_bytes(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
@@ -253,8 +262,8 @@ def licence_of(source: str) -> str:
     except (OSError, UnicodeDecodeError):
         return ""
     front = re.match(r"---\n(.*?)\n---", text, re.DOTALL)
-    found = re.search(r"^license:\s*['\"]?([A-Za-z0-9.+-]{1,40})['\"]?\s*$", front[1] if front else "", re.MULTILINE)
-    return found[1] if found else ""
+    match = re.search(r"^license:\s*['\"]?([A-Za-z0-9.+-]{1,40})['\"]?\s*$", front[1] if front else "", re.MULTILINE)
+    return match[1] if match else ""
 
 
 def main() -> int:

@@ -68,17 +68,17 @@ def parse_repository(target: str) -> Repository:
 def pin(target: str) -> str:
     """Return the target with the commit that its revision means now. Raises ConfigError or HubUnreachable.
 
-    What follows a "#" stays.
+    A suffix such as #nf4 is preserved.
     """
-    name, mark, rounding = target.partition("#")
+    name, separator, suffix = target.partition("#")
     repository = parse_repository(name)
     if repository.is_pinned:
         return target
     from huggingface_hub import HfApi
 
     with _explained(repository):
-        found = HfApi().model_info(repository.name, revision=repository.revision or None)
-    return f"{parse_repository(f'{repository.name}@{found.sha}')}{mark}{rounding}"
+        metadata = HfApi().model_info(repository.name, revision=repository.revision or None)
+    return f"{parse_repository(f'{repository.name}@{metadata.sha}')}{separator}{suffix}"
 
 
 def fetch(
@@ -127,7 +127,7 @@ def _list_files(repository: Repository) -> dict[str, int]:
 
     with _explained(repository):  # mirrors know the tree of a commit, and not always the commit itself
         tree = list(HfApi().list_repo_tree(repository.name, revision=repository.revision or None))
-    sizes = {each.path: each.size for each in tree if isinstance(each, RepoFile)}
+    sizes = {entry.path: entry.size for entry in tree if isinstance(entry, RepoFile)}
     small = {name: size for name, size in sizes.items() if name in (*SMALL_FILES, *PROCESSOR_FILES, INDEX)}
     if too_large := [name for name, size in small.items() if size > MAX_SMALL_BYTES]:
         raise ConfigError(f"{too_large[0]} of {repository} has {small[too_large[0]]} bytes; use another model")
@@ -175,7 +175,7 @@ def _fetch_file(repository: Repository, name: str) -> Path:
 
 
 def _fetch_blob(repository: Repository, name: str) -> None:
-    """Download a large file to its place in the cache. huggingface_hub itself starts again after an interruption."""
+    """Download a large file into the Hub cache, resumably. huggingface_hub itself would restart after an interruption."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_download, hf_hub_url
     from huggingface_hub.constants import MAX_HTTP_DOWNLOAD_SIZE
     from huggingface_hub.file_download import http_get
@@ -185,23 +185,23 @@ def _fetch_blob(repository: Repository, name: str) -> None:
         return
     with _explained(repository):
         url = hf_hub_url(repository.name, name, revision=repository.revision)
-        found = get_hf_file_metadata(url)
+        metadata = get_hf_file_metadata(url)
         headers = build_hf_headers()
-        place = hf_hub_download(repository.name, name, revision=repository.revision, dry_run=True).local_path
-    is_long = (found.size or 0) > MAX_HTTP_DOWNLOAD_SIZE
-    if is_long or found.etag is None or not _ETAG.fullmatch(found.etag):
+        local_path = hf_hub_download(repository.name, name, revision=repository.revision, dry_run=True).local_path
+    is_too_large = (metadata.size or 0) > MAX_HTTP_DOWNLOAD_SIZE
+    if is_too_large or metadata.etag is None or not _ETAG.fullmatch(metadata.etag):
         return  # huggingface_hub fetches the file in its own way
-    blob = Path(place).parents[2] / "blobs" / found.etag
-    part = blob.with_name(f"{found.etag}.p2prl")
+    blob = Path(local_path).parents[2] / "blobs" / metadata.etag
+    part = blob.with_name(f"{metadata.etag}.p2prl")
     blob.parent.mkdir(parents=True, exist_ok=True)
     with _explained(repository), FileLock(f"{part}.lock"):
         if blob.exists():
             return
         with part.open("ab") as file:
-            if found.size is not None and file.tell() > found.size:
+            if metadata.size is not None and file.tell() > metadata.size:
                 file.truncate(0)
-            http_get(url, file, resume_size=file.tell(), headers=headers, expected_size=found.size)
-        if len(found.etag) == 64 and _sha256(part) != found.etag:
+            http_get(url, file, resume_size=file.tell(), headers=headers, expected_size=metadata.size)
+        if len(metadata.etag) == 64 and _sha256(part) != metadata.etag:
             part.unlink()
             raise OSError(f"{name} came damaged")
         os.replace(part, blob)
@@ -234,7 +234,7 @@ def _explained(repository: Repository) -> Iterator[None]:
         raise HubUnreachable(f"can't fetch {repository.name}: HF_HUB_OFFLINE is set; unset it") from error
     except (errors.HTTPError, OSError) as error:  # pyright: ignore[reportPrivateImportUsage]
         if getattr(error, "errno", None) is not None:
-            raise  # our disk
+            raise  # a local disk error
         raise HubUnreachable(
             f"can't fetch {repository.name} from {hub}: {str(error)[:200] or type(error).__name__}; check the "
             "connection, then run this again: it continues where it stopped"

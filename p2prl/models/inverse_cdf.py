@@ -15,17 +15,17 @@ def uniform(data: bytes) -> Tensor:
 
 
 def sample(logprobs: Tensor, numbers: Tensor) -> Tensor:
-    """Return a token [R, 1] of each distribution [R, V], by a number [R]. None has probability 0."""
-    below = logprobs.exp().cumsum(-1)
-    total = below[:, -1:].contiguous()
-    last = torch.searchsorted(below, total)  # rounding may lift a number up to the total
-    return torch.searchsorted(below, numbers[:, None] * total, right=True).minimum(last)
+    """Return a token [R, 1] from each distribution [R, V], given uniform numbers [R]. Zero-probability tokens never occur."""
+    cdf = logprobs.exp().cumsum(-1)
+    total = cdf[:, -1:].contiguous()
+    last = torch.searchsorted(cdf, total)  # rounding may lift a number up to the total
+    return torch.searchsorted(cdf, numbers[:, None] * total, right=True).minimum(last)
 
 
 def interval(logprobs: Tensor, tokens: Tensor) -> tuple[Tensor, Tensor]:
     """Return the bounds [N] between which a number makes `sample` give this token [N]."""
-    chances = logprobs.exp()
+    probs = logprobs.exp()
     smaller = torch.arange(logprobs.shape[1], device=tokens.device) < tokens[:, None]
-    own = chances.gather(1, tokens[:, None])[:, 0]
-    below = (chances * smaller).sum(-1)
-    return below, below + own
+    token_probs = probs.gather(1, tokens[:, None])[:, 0]
+    below = (probs * smaller).sum(-1)
+    return below, below + token_probs

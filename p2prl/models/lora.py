@@ -1,10 +1,10 @@
-"""LoRA as a version's content: low-rank updates in a state file, and their sum with the base model's matrices.
+"""Reads LoRA adapters from a version's weights file, and merges them into the base model's matrices.
 
 The file has the tensors `<weight>.lora_a` and `<weight>.lora_b`.
 
-Invariants: a file is accepted only with both halves of each adapted weight and nothing else, in bf16, finite, of the
-recipe's rank. A merged weight is the bf16 rounding of W + s B A, made from bf16 W, B and A in float64, where such sums
-of products are exact or nearly so: learner, engine and export have the same bits, whatever their device and threads.
+A file must hold exactly the two factors of each adapted weight: finite, in bf16 and of the recipe's rank. A merged weight
+is W + s B A, computed in float64 from bf16 inputs and rounded to bf16. float64 is exact or nearly so here, so trainer,
+engine and export get identical bits on any device and thread count.
 """
 
 from collections import Counter
@@ -58,30 +58,32 @@ def find_targets(module: nn.Module, names: Sequence[str]) -> dict[str, Target]:
     Of a multimodal model only the text part is adapted.
     """
     uses = Counter(id(parameter) for _, parameter in module.named_parameters(remove_duplicate=False))
-    of_text = text_layers(module)
+    text_modules = text_layers(module)
     linear = {name: layer for name, layer in module.named_modules() if type(layer) is nn.Linear or is_conv1d(layer)}
-    elsewhere = {_last(name) for name, layer in module.named_modules() if layer not in of_text or name not in linear}
-    linear = {name: layer for name, layer in linear.items() if layer in of_text}
+    ambiguous_names = {
+        _last(name) for name, layer in module.named_modules() if layer not in text_modules or name not in linear
+    }
+    linear = {name: layer for name, layer in linear.items() if layer in text_modules}
     output = getattr(module, "get_output_embeddings", lambda: None)()
     inner = {_last(name) for name, layer in linear.items() if layer is not output}
     wanted = target_names(
-        names, inner, all_linear(inner, {name: each.shape for name, each in module.named_parameters()})
+        names, inner, all_linear(inner, {name: tensor.shape for name, tensor in module.named_parameters()})
     )
     if missing := wanted - set(map(_last, linear)):
         raise ConfigError(
             f"this model has no linear layer named {min(missing)!r}; correct learner.lora.targets. It has "
             f'{", ".join(sorted(inner))}, and ["{ALL_LINEAR}"] means all of them'
         )
-    found: dict[str, Target] = {}
+    targets: dict[str, Target] = {}
     for name, layer in linear.items():
         if _last(name) not in wanted:
             continue
-        target = Target(layer, is_conv1d(layer), name if _last(name) in elsewhere else _last(name))
+        target = Target(layer, is_conv1d(layer), name if _last(name) in ambiguous_names else _last(name))
         if uses[id(target.weight)] == 1:
-            found[f"{name}.weight"] = target
+            targets[f"{name}.weight"] = target
         elif _last(name) in names:
             raise ConfigError(f"{name} shares its weight with another layer; take it out of learner.lora.targets")
-    return found
+    return targets
 
 
 def _last(name: str) -> str:
@@ -101,8 +103,8 @@ def is_conv1d(layer: nn.Module) -> bool:
 
 
 def is_adapter_file(path: Path) -> bool:
-    with open_state(path) as (places, _):
-        return bool(places) and all(place.name.endswith(HALVES) for place in places)
+    with open_state(path) as (entries, _):
+        return bool(entries) and all(entry.name.endswith(HALVES) for entry in entries)
 
 
 def read_pairs(path: Path, targets: Mapping[str, Target], rank: int) -> dict[str, Pair]:
@@ -110,8 +112,8 @@ def read_pairs(path: Path, targets: Mapping[str, Target], rank: int) -> dict[str
     shapes: dict[str, tuple[int, int]] = {}
     for name, target in targets.items():
         shapes |= {name + HALVES[0]: (rank, target.num_inputs), name + HALVES[1]: (target.num_outputs, rank)}
-    with open_state(path) as (places, _):
-        require_tensors(places, shapes, "these adapters are of another recipe or model")
+    with open_state(path) as (entries, _):
+        require_tensors(entries, shapes, "these adapters are of another recipe or model")
     tensors = read_state(path)
     for name, tensor in tensors.items():
         if not bool(torch.isfinite(tensor).all()):
@@ -119,7 +121,7 @@ def read_pairs(path: Path, targets: Mapping[str, Target], rank: int) -> dict[str
     return {name: (tensors[name + HALVES[0]], tensors[name + HALVES[1]]) for name in targets}
 
 
-# -- the sum --------------------------------------------------------------------------------------------------------
+# -- merging --------------------------------------------------------------------------------------------------------
 
 
 @torch.no_grad()
@@ -130,7 +132,7 @@ def merge(base: Tensor, pair: Pair, scale: float, transposed: bool = False) -> T
     """
     result = base.detach().to("cpu" if base.is_mps else base.device, torch.bfloat16, copy=True)
     rows = result.t() if transposed else result  # [d_out, d_in]
-    a, b = (half.detach().to(result.device, torch.bfloat16).double() for half in pair)
+    a, b = (factor.detach().to(result.device, torch.bfloat16).double() for factor in pair)
     height = max(1, _BLOCK // max(1, rows.shape[1]))
     for begin in range(0, len(rows), height):
         part = rows[begin : begin + height]

@@ -40,7 +40,10 @@ def is_stack_of_experts(name: str, shape: Sequence[int]) -> bool:
 
 
 def target_names(targets: Sequence[str], linear_names: Collection[str], automatic: Collection[str]) -> set[str]:
-    """Return the layer names that a recipe's targets mean. `automatic`: the model's `all_linear`."""
+    """Return the layer names that a recipe's targets select.
+
+    `automatic`, the model's `all_linear`, replaces "all-linear", and the default list if the model lacks any of its layers.
+    """
     default_misses = set(targets) == set(LINEAR_LAYERS) and not set(targets) <= set(linear_names)
     return set(automatic) if ALL_LINEAR in targets or default_misses else set(targets)
 

@@ -1,7 +1,7 @@
 """Run a transformers model on packed tokens: one row without padding, with attention computed by the caller.
 
 Apart from attention, a transformer treats each token alone. So the trainer can pack a micro-batch into a prefix tree, and the
-engine can keep its own KV cache, both on the model's unchanged code. transformers' attention interface is the seam. A model
+engine can keep its own KV cache, both on the model's unchanged code. transformers' attention interface is the hook. A model
 that mixes tokens in any other way fails the probes, and runs on padded batches.
 """
 
@@ -23,7 +23,7 @@ LAYER_TYPES = {"full_attention", SLIDING}
 class AttentionLayer(NamedTuple):
     number: int
     scale: float | None
-    window: int | None  # a token sees so many positions, its own included
+    window: int | None  # sliding window size, including the token itself
 
 
 class PackedAttention(Protocol):
@@ -46,7 +46,7 @@ def may_pack(module: Any) -> bool:
 
 
 def packed_logits(module: Any, ids: Tensor, positions: Tensor, wanted: Tensor, attention: PackedAttention) -> Tensor:
-    """Return the model's output [W, V] at the places `wanted` [W] of the tokens `ids` [N]."""
+    """Return the model's output [W, V] at the indices `wanted` [W] of the tokens `ids` [N]."""
     _install()
     output = module(
         input_ids=ids[None],
@@ -61,7 +61,7 @@ def packed_logits(module: Any, ids: Tensor, positions: Tensor, wanted: Tensor, a
 
 def attend(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor, bias: Tensor | None) -> Tensor:
     """Attention within one sequence of [tokens, heads, head_dim], with an additive mask [Q, K]; None is causal."""
-    query, key, value = (each.transpose(0, 1)[None] for each in (query, key, value))
+    query, key, value = (tensor.transpose(0, 1)[None] for tensor in (query, key, value))
     num_repeats = query.shape[1] // key.shape[1]
     if num_repeats > 1 and not fuses_grouped_queries(key, is_masked=bias is not None):
         key = key.repeat_interleave(num_repeats, 1)
@@ -85,7 +85,7 @@ def as_bias(mask: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def common_prefix_length(first: Sequence[int], second: Sequence[int]) -> int:
-    differences = (place for place, (one, other) in enumerate(zip(first, second, strict=False)) if one != other)
+    differences = (index for index, (one, other) in enumerate(zip(first, second, strict=False)) if one != other)
     return next(differences, min(len(first), len(second)))
 
 
@@ -102,11 +102,13 @@ def _install() -> None:
     from transformers import AttentionInterface
     from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
-    def forward(layer: Any, query: Tensor, key: Tensor, value: Tensor, *more: Any, **named: Any) -> tuple[Tensor, None]:
-        packed: PackedAttention | None = named.get("packed_attention")
+    def forward(
+        layer: Any, query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any
+    ) -> tuple[Tensor, None]:
+        packed: PackedAttention | None = kwargs.get("packed_attention")
         if packed is None:
-            return sdpa_attention_forward(layer, query, key, value, *more, **named)
-        by_token = (each.squeeze(0).transpose(0, 1).to(value.dtype) for each in (query, key, value))
-        return packed(_describe(layer, named), *by_token).contiguous()[None], None
+            return sdpa_attention_forward(layer, query, key, value, *args, **kwargs)
+        by_token = (tensor.squeeze(0).transpose(0, 1).to(value.dtype) for tensor in (query, key, value))
+        return packed(_describe(layer, kwargs), *by_token).contiguous()[None], None
 
     AttentionInterface.register("sdpa", forward)

@@ -36,14 +36,16 @@ def published(skeleton: Any, payloads: Sequence[Payload]) -> list[Payload]:
     def read(layer: str, name: str) -> memoryview:
         return exact_payload(name, converted(layer)[name]).read()
 
-    found = []
+    result = []
     for layer, members in layers.items():
-        empty = {each.name: torch.empty(each.shape, dtype=DTYPES[each.dtype], device="meta") for each in members}
+        empty = {
+            member.name: torch.empty(member.shape, dtype=DTYPES[member.dtype], device="meta") for member in members
+        }
         for name, tensor in _reverted(skeleton, empty).items():
-            found.append(
+            result.append(
                 Payload(name, tuple(tensor.shape), partial(read, layer, name), exact_payload(name, tensor).dtype)
             )
-    return found
+    return result
 
 
 def with_towers(text: Any, payloads: Sequence[Payload], origin: Mapping[str, Path]) -> tuple[Any, list[Payload]] | None:
@@ -54,19 +56,26 @@ def with_towers(text: Any, payloads: Sequence[Payload], origin: Mapping[str, Pat
     from transformers import AutoModelForImageTextToText
 
     with torch.device("meta"):
-        whole = AutoModelForImageTextToText.from_config(read_config(origin["config.json"].parent, "the base model"))
-    prefixes = text_prefixes(text, whole)
-    moved = [Payload(renamed(each.name, prefixes) or each.name, each.shape, each.read, each.dtype) for each in payloads]
-    of_text = text_layers(whole)
-    tensors = dict(whole.named_parameters()) | stored_buffers(whole)
+        multimodal = AutoModelForImageTextToText.from_config(
+            read_config(origin["config.json"].parent, "the base model")
+        )
+    prefixes = text_prefixes(text, multimodal)
+    moved = [
+        Payload(renamed(tensor.name, prefixes) or tensor.name, tensor.shape, tensor.read, tensor.dtype)
+        for tensor in payloads
+    ]
+    text_modules = text_layers(multimodal)
+    tensors = dict(multimodal.named_parameters()) | stored_buffers(multimodal)
     towers = {
-        name: each for name, each in tensors.items() if whole.get_submodule(name.rpartition(".")[0]) not in of_text
+        name: tensor
+        for name, tensor in tensors.items()
+        if multimodal.get_submodule(name.rpartition(".")[0]) not in text_modules
     }
     stored = _mapped(path for name, path in origin.items() if name.endswith(".safetensors"))
-    wanted = _reverted(whole, towers).keys()
-    if {each.name for each in moved} != tensors.keys() - towers.keys() or not wanted <= stored.keys():
+    tower_names = _reverted(multimodal, towers).keys()
+    if {tensor.name for tensor in moved} != tensors.keys() - towers.keys() or not tower_names <= stored.keys():
         return None
-    return whole, [*published(whole, moved), *(exact_payload(name, stored[name]) for name in wanted)]
+    return multimodal, [*published(multimodal, moved), *(exact_payload(name, stored[name]) for name in tower_names)]
 
 
 def left_towers_out(skeleton: Any, folder: Path) -> bool:

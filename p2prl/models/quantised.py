@@ -1,8 +1,7 @@
-"""Linear layers whose matrices lie in int8 or in 4 bits, and are upcast to bf16 for one product at a time.
+"""Linear layers whose weights are stored in int8 or 4 bits, and upcast to bf16 for each matrix product.
 
-int8: 32 neighbours share a scale. nf4: 64 do, by bitsandbytes. What is quantised a second time stays the same.
-
-Invariants: embeddings and the output layer stay as they are; whatever reads a layer's `weight` gets the upcast matrix.
+int8 has one scale per 32 values, and nf4 (from bitsandbytes) one per 64. Quantisation is idempotent. Embeddings and the
+output layer are not quantised. Reading a layer's `weight` returns the upcast matrix.
 """
 
 from typing import Any
@@ -18,7 +17,7 @@ INT8_BLOCK = 32
 NF4_BLOCK = 64
 INT8 = "int8"
 NF4 = "nf4"
-NF4_VALUES = (  # of bitsandbytes, which takes the nearest one
+NF4_VALUES = (  # bitsandbytes' code book; weights round to the nearest value
     -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453, -0.28444138169288635, -0.18477343022823334,
     -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
     0.44070982933044434, 0.5626170039176941, 0.7229568362236023, 1.0,
@@ -81,27 +80,27 @@ class _Quantised:
 
 def quantise_layers(module: nn.Module, precision: str) -> dict[str, QuantisedWeight]:
     """Quantise the matrices of linear layers, but for the output layer, and return them by their weight's name."""
-    found = {}
+    weights = {}
     for name, layer in _layers(module):
         quantised = QuantisedWeight(layer.weight.detach(), precision)
         del layer.weight
         layer.__class__ = type(f"Quantised{type(layer).__name__}", (_Quantised, type(layer)), {})
-        layer.quantised = found[f"{name}.weight"] = quantised
-    return found
+        layer.quantised = weights[f"{name}.weight"] = quantised
+    return weights
 
 
 @torch.no_grad()
 def round_matrices(module: nn.Module) -> None:
-    """Round what `quantise_layers` quantises to the values of nf4, so that quantising it costs nothing.
+    """Round what `quantise_layers` quantises to the values of nf4, so that quantising it is lossless.
 
     Needs no bitsandbytes.
     """
     values = torch.tensor(NF4_VALUES)
-    between = (values[1:] + values[:-1]) / 2
+    midpoints = (values[1:] + values[:-1]) / 2
     for _, layer in _layers(module):
         for part in layer.weight.detach().view(-1, NF4_BLOCK).split(_SLICE):
             scale = part.float().abs().amax(1, keepdim=True).clamp(min=1e-30)
-            part.copy_(values[torch.bucketize(part.float() / scale, between)] * scale)
+            part.copy_(values[torch.bucketize(part.float() / scale, midpoints)] * scale)
 
 
 def _layers(module: nn.Module) -> list[tuple[str, Any]]:

@@ -38,7 +38,7 @@ def probe_prompts(folder: Path) -> list[list[int]]:
             ids = tokenizer.encode_text(text)
         except Exception:  # noqa: BLE001  # what tokenizers raises for a vocabulary without these letters
             ids = []
-        prompts.append([*ids, *(place % 8 for place in range(length))][:length])
+        prompts.append([*ids, *(index % 8 for index in range(length))][:length])
     return prompts
 
 
@@ -62,7 +62,7 @@ class Reference:
         for layer in list(self._module.modules()):
             for key, parameter in list(layer.named_parameters(recurse=False)):
                 setattr(layer, key, nn.Parameter(torch.empty(0), requires_grad=False))
-                register_parametrization(layer, key, _Widened(reads[names[id(parameter)]]), unsafe=True)
+                register_parametrization(layer, key, _UpcastOnRead(reads[names[id(parameter)]]), unsafe=True)
 
     @torch.no_grad()
     def logprobs(self, prompt: Sequence[int], completion: Sequence[int]) -> Tensor:
@@ -76,8 +76,8 @@ def completion_logprobs(module: Any, prompt: Sequence[int], completion: Sequence
     return logits.float().log_softmax(-1).gather(1, torch.tensor(completion)[:, None])[:, 0]
 
 
-class _Widened(nn.Module):
-    """Stands for a parameter: reads it in float32 at each use."""
+class _UpcastOnRead(nn.Module):
+    """A parametrization that reads a weight and upcasts it to float32 on each use."""
 
     def __init__(self, read: Callable[[], Tensor]) -> None:
         super().__init__()

@@ -32,10 +32,10 @@ _ALIASES = {  # other families' keys for the same thing
     "max_position_embeddings": ("n_positions", "max_seq_len"),
     "num_experts_per_tok": ("experts_per_token", "top_k_experts", "moe_k", "moe_topk"),
 }
-_PLAIN = ("llama", "mistral", "qwen2", "qwen3")  # whose tensors are just those of `Shape.matrices`: a quick way only
-_INNER = re.compile(
-    r".*\.(?!\w*embed|wte|wpe|lm_head)(\w+)\.weight"
-)  # a matrix but for embeddings and the output layer
+# Families that `Shape.matrices` describes exactly, which saves building them.
+_PLAIN = ("llama", "mistral", "qwen2", "qwen3")
+# Matches any weight except the embeddings and the output layer.
+_INNER = re.compile(r".*\.(?!\w*embed|wte|wpe|lm_head)(\w+)\.weight")
 _TOWER = re.compile(r"vision|visual|audio|multi_modal")
 
 
@@ -49,7 +49,7 @@ class Linear(NamedTuple):
 
 
 class Shape(msgspec.Struct, frozen=True, kw_only=True):
-    """A decoder with grouped attention heads and a gated layer of `intermediate` units, or the nearest such one.
+    """A decoder with grouped-query attention and a gated MLP of width `intermediate`. Others are approximated as one.
 
     The KV cache of a hybrid model is planned as if all its layers had attention.
     """
@@ -64,10 +64,10 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     max_positions: int
     is_tied: bool = False  # the embeddings are the output layer too
     has_head_norms: bool = False  # queries and keys are normalised, as in Qwen3
-    num_parameters: int = 0  # 0: as `matrices` has them
-    is_rounded: bool = False  # matrices in layers have values of 4 bits
-    linear: tuple[Linear, ...] = ()  # all but the output layer; (): as `matrices` has them
-    all_linear: tuple[str, ...] = LINEAR_LAYERS  # the names of those that LoRA adapts by itself
+    num_parameters: int = 0  # 0: computed from `matrices`
+    is_rounded: bool = False  # the layers' matrices are rounded to 4 bits (nf4)
+    linear: tuple[Linear, ...] = ()  # all but the output layer; (): derived from `matrices`
+    all_linear: tuple[str, ...] = LINEAR_LAYERS  # the layers that the LoRA target "all-linear" selects
     num_in_experts: int = 0  # parameters of stacked experts, which are no linear layers
     num_idle: int = 0  # parameters that a token does not use: those of the experts that it is not routed to
 
@@ -83,11 +83,11 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     def matrices(self) -> dict[str, tuple[int, int]]:
         """Return inputs and outputs of a layer's matrices, by the names that recipes use for LoRA."""
         query_width = self.num_heads * self.head_dim
-        kept = self.num_kv_heads * self.head_dim
+        kv_width = self.num_kv_heads * self.head_dim
         return {
             "q_proj": (self.hidden, query_width),
-            "k_proj": (self.hidden, kept),
-            "v_proj": (self.hidden, kept),
+            "k_proj": (self.hidden, kv_width),
+            "v_proj": (self.hidden, kv_width),
             "o_proj": (query_width, self.hidden),
             "gate_proj": (self.hidden, self.intermediate),
             "up_proj": (self.hidden, self.intermediate),
@@ -137,15 +137,15 @@ def parse_config(config: Mapping[str, Any], name: str, tensors: Mapping[str, Seq
     text = config.get("text_config") or config
 
     def value(key: str, default: int | None = None) -> Any:
-        found = next((text[each] for each in (key, *_ALIASES.get(key, ())) if text.get(each)), default)
-        if found is None:
+        setting = next((text[alias] for alias in (key, *_ALIASES.get(key, ())) if text.get(alias)), default)
+        if setting is None:
             raise LookupError(f"its config has no {key}")
-        return max(found) if isinstance(found, list) else found  # one for each layer
+        return max(setting) if isinstance(setting, list) else setting  # one for each layer
 
     try:
         hidden = value("hidden_size")
         heads = value("num_attention_heads", 1 if tensors else None)  # a state-space model has none
-        found = {
+        fields = {
             "num_layers": value("num_hidden_layers"),
             "hidden": hidden,
             "intermediate": value("intermediate_size", 4 * hidden),
@@ -157,7 +157,7 @@ def parse_config(config: Mapping[str, Any], name: str, tensors: Mapping[str, Seq
             "is_tied": bool(text.get("tie_word_embeddings", False)),
             "has_head_norms": text.get("model_type") in HEAD_NORMS,
         }
-        shape = msgspec.convert(found, Shape)
+        shape = msgspec.convert(fields, Shape)
         return _with_tensors(shape, tensors, value("num_experts_per_tok", 0)) if tensors else shape
     except (LookupError, TypeError, ValueError, ArithmeticError) as error:  # msgspec's errors are ValueErrors
         kind = str(text.get("model_type", "unknown"))
@@ -165,22 +165,22 @@ def parse_config(config: Mapping[str, Any], name: str, tensors: Mapping[str, Seq
 
 
 def _with_tensors(shape: Shape, tensors: Mapping[str, Sequence[int]], experts_per_token: int) -> Shape:
-    of_text = {name: tuple(sizes) for name, sizes in tensors.items() if not _TOWER.search(name)}
+    text_tensors = {name: tuple(sizes) for name, sizes in tensors.items() if not _TOWER.search(name)}
     matrices = Counter(
         (match[1], sizes[1], sizes[0])
-        for name, sizes in of_text.items()
+        for name, sizes in text_tensors.items()
         if len(sizes) == 2 and (match := _INNER.fullmatch(name))
     )
-    experts = [sizes for name, sizes in of_text.items() if is_stack_of_experts(name, sizes)]
+    experts = [sizes for name, sizes in text_tensors.items() if is_stack_of_experts(name, sizes)]
     num_in_experts = sum(map(prod, experts))
     num_routed = sum(prod(sizes[1:]) * min(sizes[0], experts_per_token or sizes[0]) for sizes in experts)
     return msgspec.structs.replace(
         shape,
         intermediate=max(shape.intermediate, num_routed // (3 * shape.hidden * shape.num_layers)),
-        is_tied=list(of_text.values()).count((shape.vocab_size, shape.hidden)) < 2,
+        is_tied=list(text_tensors.values()).count((shape.vocab_size, shape.hidden)) < 2,
         num_parameters=sum(map(prod, tensors.values())),
         linear=tuple(Linear(*key, number) for key, number in matrices.items()),
-        all_linear=tuple(sorted(all_linear({name for name, _, _ in matrices}, of_text))),
+        all_linear=tuple(sorted(all_linear({name for name, _, _ in matrices}, text_tensors))),
         num_in_experts=num_in_experts,
         num_idle=num_in_experts - num_routed,
     )
@@ -212,8 +212,8 @@ def _find(source: str, kind: str, target: str, cache: Path) -> Shape:
 
 def prepared_shape(folder: Path, name: str) -> Shape:
     """Return the shape of a model in the cache. Raises ConfigError, or BadRecord or StoreError for damaged weights."""
-    with open_state(folder / WEIGHTS_NAME) as (places, _):
-        tensors = {place.name: place.shape for place in places}
+    with open_state(folder / WEIGHTS_NAME) as (entries, _):
+        tensors = {entry.name: entry.shape for entry in entries}
     try:
         return parse_config(_read(folder, name), name, tensors)
     except ConfigError:  # the config leaves a size to transformers' defaults, or has its own key for it

@@ -1,4 +1,4 @@
-"""The state file of a version: a safetensors file, its checks and its hash. No torch.
+"""Reads, validates, writes and hashes state files: the safetensors files that hold a version's weights. No torch.
 
 Parameters are bf16; a stored buffer has another type where bf16 would change it. A file may come from a hostile peer.
 
@@ -60,9 +60,11 @@ class Payload(msgspec.Struct, frozen=True):
         return _DTYPE_BYTES[self.dtype] * prod(self.shape)
 
 
-def copy_of(place: TensorPlace, data: mmap.mmap) -> Payload:
+def copy_of(location: TensorPlace, data: mmap.mmap) -> Payload:
     """Return a tensor of an open state file, to write it unchanged."""
-    return Payload(place.name, place.shape, lambda: memoryview(data[place.begin : place.end]), place.dtype)
+    return Payload(
+        location.name, location.shape, lambda: memoryview(data[location.begin : location.end]), location.dtype
+    )
 
 
 # -- reading --------------------------------------------------------------------------------------------------------
@@ -83,7 +85,7 @@ def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return result
 
 
-def _place(name: str, entry: _Entry, data_begin: int) -> TensorPlace:
+def _locate(name: str, entry: _Entry, data_begin: int) -> TensorPlace:
     begin, end = entry.data_offsets
     if not name or len(name.encode()) > MAX_NAME_BYTES:
         raise ValueError(f"a tensor name is empty or over {MAX_NAME_BYTES} bytes")
@@ -99,19 +101,19 @@ def parse_header(header: bytes, file_bytes: int) -> list[TensorPlace]:
         tree = msgspec.convert(json.loads(header, object_pairs_hook=_refuse_duplicates), dict[str, Any])
         msgspec.convert(tree.pop(_METADATA, {}), dict[str, str])
         entries = msgspec.convert(tree, dict[str, _Entry])
-        places = [_place(name, entry, data_begin) for name, entry in entries.items()]
+        locations = [_locate(name, entry, data_begin) for name, entry in entries.items()]
     except (ValueError, RecursionError) as error:  # errors of json, msgspec and Unicode are ValueErrors
         raise BadRecord(f"not a weights file: {str(error)[:200]}; fetch it from another peer") from error
-    by_offset = sorted(places, key=lambda place: (place.begin, place.end))
-    ends = [data_begin, *(place.end for place in by_offset)]
-    if any(place.begin != end for place, end in zip(by_offset, ends, strict=False)) or ends[-1] != file_bytes:
+    by_offset = sorted(locations, key=lambda location: (location.begin, location.end))
+    ends = [data_begin, *(location.end for location in by_offset)]
+    if any(location.begin != end for location, end in zip(by_offset, ends, strict=False)) or ends[-1] != file_bytes:
         raise BadRecord("not a weights file: its tensors overlap, leave holes or end elsewhere than the file does")
-    return sorted(places, key=lambda place: place.name)
+    return sorted(locations, key=lambda location: location.name)
 
 
 @contextmanager
 def open_state(path: Path) -> Iterator[tuple[list[TensorPlace], mmap.mmap]]:
-    """Give the checked tensor places, sorted by name, and the file's bytes."""
+    """Yield the validated tensor locations, sorted by name, and the memory-mapped file."""
     try:
         with path.open("rb") as file:
             file_bytes = os.fstat(file.fileno()).st_size
@@ -123,9 +125,9 @@ def open_state(path: Path) -> Iterator[tuple[list[TensorPlace], mmap.mmap]]:
                 raise BadRecord(
                     f"{path.name} is not a weights file: its header claims {header_bytes} bytes; fetch it again"
                 )
-            places = parse_header(file.read(header_bytes), file_bytes)
+            locations = parse_header(file.read(header_bytes), file_bytes)
             with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-                yield places, data
+                yield locations, data
     except OSError as error:
         raise StoreError(
             f"can't read the weights {path}: {error.strerror or error}; fetch or make them again"
@@ -133,28 +135,30 @@ def open_state(path: Path) -> Iterator[tuple[list[TensorPlace], mmap.mmap]]:
 
 
 def require_tensors(
-    places: Sequence[TensorPlace], wanted: Mapping[str, Sequence[int]], what: str, dtypes: Mapping[str, str] = {}
+    locations: Sequence[TensorPlace], wanted: Mapping[str, Sequence[int]], what: str, dtypes: Mapping[str, str] = {}
 ) -> None:
     """Raise BadRecord unless the file has exactly the wanted shapes, in `dtypes` or else bf16. `what` begins the message."""
-    held = {place.name for place in places}
-    missing = sorted(wanted.keys() - held)
-    unexpected = sorted(held - wanted.keys())
+    present = {location.name for location in locations}
+    missing = sorted(wanted.keys() - present)
+    unexpected = sorted(present - wanted.keys())
     if missing or unexpected:
         raise BadRecord(
             f"{what}: the file {'lacks' if missing else 'has an unknown'} {(missing or unexpected)[0][:64]!r} "
             f"({len(missing)} missing, {len(unexpected)} unexpected)"
         )
-    for place in places:
-        shape = tuple(wanted[place.name])
-        dtype = dtypes.get(place.name, BF16)
-        if place.shape != shape or place.dtype != dtype:
-            raise BadRecord(f"{what}: {place.name!r} is {place.dtype} {list(place.shape)}, not {dtype} {list(shape)}")
+    for location in locations:
+        shape = tuple(wanted[location.name])
+        dtype = dtypes.get(location.name, BF16)
+        if location.shape != shape or location.dtype != dtype:
+            raise BadRecord(
+                f"{what}: {location.name!r} is {location.dtype} {list(location.shape)}, not {dtype} {list(shape)}"
+            )
 
 
-def require_like(places: Sequence[TensorPlace], model: Sequence[TensorPlace], what: str) -> None:
+def require_like(locations: Sequence[TensorPlace], model: Sequence[TensorPlace], what: str) -> None:
     """Raise BadRecord unless the file has the names, shapes and types of `model`."""
-    shapes = {place.name: place.shape for place in model}
-    require_tensors(places, shapes, what, {place.name: place.dtype for place in model})
+    shapes = {location.name: location.shape for location in model}
+    require_tensors(locations, shapes, what, {location.name: location.dtype for location in model})
 
 
 def _frame(name: str, dtype: str, shape: Sequence[int], num_bytes: int) -> bytes:
@@ -166,12 +170,12 @@ def _frame(name: str, dtype: str, shape: Sequence[int], num_bytes: int) -> bytes
 
 def state_hash(path: Path) -> bytes:
     """blake3 over the tensors sorted by name. Raises BadRecord for a malformed file, StoreError for an unreadable one."""
-    with open_state(path) as (places, data):
+    with open_state(path) as (locations, data):
         digest = blake3(_DOMAIN, max_threads=blake3.AUTO)
-        for place in places:
-            digest.update(_frame(place.name, place.dtype, place.shape, place.end - place.begin))
-            for begin in range(place.begin, place.end, _CHUNK_BYTES):
-                digest.update(data[begin : min(place.end, begin + _CHUNK_BYTES)])
+        for location in locations:
+            digest.update(_frame(location.name, location.dtype, location.shape, location.end - location.begin))
+            for begin in range(location.begin, location.end, _CHUNK_BYTES):
+                digest.update(data[begin : min(location.end, begin + _CHUNK_BYTES)])
     return digest.digest()
 
 

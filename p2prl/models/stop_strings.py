@@ -40,16 +40,16 @@ class StopStrings:
         """Tell whether the last token completes a stop string, in a completion that had none before it."""
         if not self.strings or not (length := self._text_length(token_ids[-1])):
             return False
-        wanted = self._longest + length + _MARGIN
-        size = self._longest + 1 + _MARGIN
+        min_characters = self._longest + length + _MARGIN
+        num_tokens = self._longest + 1 + _MARGIN
         while True:
-            window = self._decode(token_ids[-size:])
-            if size >= len(token_ids) or (len(window) >= wanted and window[0] != PARTIAL):
+            window = self._decode(token_ids[-num_tokens:])
+            if num_tokens >= len(token_ids) or (len(window) >= min_characters and window[0] != PARTIAL):
                 break
-            size *= 2  # tokens without text, or a window that starts within a character
+            num_tokens *= 2  # tokens without text, or a window that starts within a character
         return self._end(window) is not None and self._end(self._decode(token_ids)) is not None
 
-    def ends_as_said(self, token_ids: Sequence[int], finish_reason: str) -> bool:
+    def matches_finish_reason(self, token_ids: Sequence[int], finish_reason: str) -> bool:
         """Check that only the last token ends the completion, and that its finish reason is "stop" exactly if it does."""
         if not self.strings:
             return True
@@ -64,13 +64,13 @@ class StopStrings:
 
     def _text_length(self, token: int) -> int:
         """Return the length of a token's own text; 0 where it can't complete a stop string."""
-        known = self._text_lengths.get(token)
-        if known is None:
+        length = self._text_lengths.get(token)
+        if length is None:
             text = self._decode((token,))
             # A leading space may be missing in the text of a single token.
-            able = " " in self._last or PARTIAL in text or not self._last.isdisjoint(text)
-            known = self._text_lengths[token] = max(1, len(text)) if able else 0
-        return known
+            may_complete = " " in self._last or PARTIAL in text or not self._last.isdisjoint(text)
+            length = self._text_lengths[token] = max(1, len(text)) if may_complete else 0
+        return length
 
 
 def load_stop_strings(strings: Sequence[str], source: str, cache: Path, stop_ids: Sequence[int]) -> StopStrings:

@@ -70,34 +70,34 @@ def tensor_of(payload: Payload) -> torch.Tensor:
 
 def read_state(path: Path) -> dict[str, torch.Tensor]:
     """Return copies of the tensors of a file without buffers, by name. Raises BadRecord unless all are bf16."""
-    with open_state(path) as (places, data):
-        for place in places:
-            if place.dtype != BF16:
-                raise BadRecord(f"weights are bf16, but {place.name!r} is {place.dtype}; fetch them from another peer")
-        return dict(_tensors(places, data))
+    with open_state(path) as (entries, data):
+        for entry in entries:
+            if entry.dtype != BF16:
+                raise BadRecord(f"weights are bf16, but {entry.name!r} is {entry.dtype}; fetch them from another peer")
+        return dict(_tensors(entries, data))
 
 
 def map_state(path: Path) -> dict[str, torch.Tensor]:
-    """Return the file's tensors without reading them: the system loads what is used, and can drop it again."""
-    with open_state(path) as (places, _):
+    """Return the file's tensors, memory-mapped."""
+    with open_state(path) as (entries, _):
         content = torch.from_file(str(path), shared=False, size=path.stat().st_size, dtype=torch.uint8)
     tensors = {}
-    for place in places:
-        dtype = DTYPES[place.dtype]
-        raw = content[place.begin : place.end]
-        aligned = raw.clone() if place.begin % dtype.itemsize else raw
-        tensors[place.name] = aligned.view(dtype).view(place.shape)
+    for entry in entries:
+        dtype = DTYPES[entry.dtype]
+        raw = content[entry.begin : entry.end]
+        aligned = raw.clone() if entry.begin % dtype.itemsize else raw
+        tensors[entry.name] = aligned.view(dtype).view(entry.shape)
     return tensors
 
 
-def _tensors(places: list[TensorPlace], data: mmap) -> Iterator[tuple[str, torch.Tensor]]:
-    return ((place.name, tensor_of(copy_of(place, data))) for place in places)
+def _tensors(entries: list[TensorPlace], data: mmap) -> Iterator[tuple[str, torch.Tensor]]:
+    return ((entry.name, tensor_of(copy_of(entry, data))) for entry in entries)
 
 
 def load_into(module: torch.nn.Module, path: Path, quantised: Mapping[str, Any] = {}) -> None:
     """Copy the file's state into the module (any dtype, any device). Raises BadRecord unless it fits exactly.
 
-    `quantised`: matrices that are no parameters, see `models.quantised`.
+    `quantised`: quantised matrices, which aren't registered as parameters; see `models.quantised`.
     """
     buffers = stored_buffers(module)
     targets = dict(module.named_parameters()) | buffers | dict(quantised)
@@ -111,7 +111,7 @@ def checked_tensors(
     path: Path, shapes: Mapping[str, torch.Size], any_dtype: Collection[str] = ()
 ) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield the file's tensors one by one. Raises BadRecord before the first unless they have these shapes."""
-    with open_state(path) as (places, data):
-        dtypes = {place.name: place.dtype for place in places if place.name in any_dtype}
-        require_tensors(places, shapes, "these weights are of another model than the recipe's", dtypes)
-        yield from _tensors(places, data)
+    with open_state(path) as (entries, data):
+        dtypes = {entry.name: entry.dtype for entry in entries if entry.name in any_dtype}
+        require_tensors(entries, shapes, "these weights are of another model than the recipe's", dtypes)
+        yield from _tensors(entries, data)

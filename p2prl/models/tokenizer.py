@@ -17,7 +17,7 @@ from p2prl.models.chat_template import ChatTemplate, Prompt, TemplateOptions, Te
 _RULE = "p2prl chat prompt 1: one user message, then the generation prompt"
 _TURN_RULE = "p2prl chat turn 1: the answer as it was drawn, its end, one user message, the generation prompt"
 _COMPLETION = "p2prl-answer"  # placeholder for a completion in the chat template
-_SAID = "p2prl-said"  # placeholder for the user's next message
+_USER_MESSAGE = "p2prl-said"  # placeholder for the user's next message
 _ROLES = ("user", "assistant", "user")
 _PROBE = "State 12 + 7 = ?\n\tna\u00efve \u4f60\u597d  x"
 
@@ -37,8 +37,11 @@ class Tokenizer(Protocol):
         ...
 
     def encode_turn(self, text: str, last: int) -> list[int]:
-        """Encode everything between a completion, whose last token is `last`, and the next one: the end of the completion if
-        `last` is not it, the user's `text`, the generation prompt. Raises ConfigError as `encode_prompt` does."""
+        """Encode everything between two completions. Raises ConfigError as `encode_prompt` does.
+
+        That is the end-of-turn token (unless the previous completion's `last` token is it), the user's `text`, and the
+        generation prompt.
+        """
         ...
 
     def decode(self, ids: Sequence[int]) -> str:
@@ -46,7 +49,7 @@ class Tokenizer(Protocol):
         ...
 
     def decode_with_tags(self, ids: Sequence[int]) -> str:
-        """Do the same, but keep all other special tokens, such as <completion> and </think>."""
+        """Like `decode`, but keep all other special tokens, such as <answer> and </think>."""
         ...
 
     def decode_verbatim(self, ids: Sequence[int]) -> str:
@@ -80,7 +83,9 @@ class FolderTokenizer:
             return self._plain(f"\n{text}\n")
         after = _after_completion(self.template, text)
         if last in self.stop_ids:  # the completion has its end token already
-            head = _after_completion(self.template, _SAID).partition(_SAID)[0]  # `text` may look like an end token
+            head = _after_completion(self.template, _USER_MESSAGE).partition(_USER_MESSAGE)[
+                0
+            ]  # `text` may look like an end token
             first = min((end for end in self._ends if end in head), key=head.find, default="")
             if first == self._ends[self.stop_ids.index(last)]:  # after another end token the template's own follows
                 after = after[head.find(first) + len(first) :]
@@ -153,13 +158,13 @@ def _merges(folder: Path) -> list[str]:
 
 
 def _stop_ids(folder: Path, tokenizer: Any) -> tuple[int, ...]:
-    found: set[int] = set()
+    ids: set[int] = set()
     for name in ("generation_config.json", "config.json"):
         if (folder / name).is_file():
             eos = json.loads((folder / name).read_text(encoding="utf-8")).get("eos_token_id")
-            found |= {eos} if isinstance(eos, int) else set(eos or ())
+            ids |= {eos} if isinstance(eos, int) else set(eos or ())
     if tokenizer.eos_token_id is not None:
-        found.add(tokenizer.eos_token_id)
-    if not found:
+        ids.add(tokenizer.eos_token_id)
+    if not ids:
         raise ConfigError(f"{folder} names no end-of-text token; set eos_token_id in its config.json")
-    return tuple(sorted(found))
+    return tuple(sorted(ids))

@@ -274,7 +274,7 @@ async def test_an_answer_ends_by_a_stop_string_and_says_so(model: Path) -> None:
             assert isinstance(generated, messages.Generated)
             check({base: engine.module()}, generated, sampling)
             answers = [answer for group in generated.completions for answer in group]
-            assert all(stops.ends_as_said(answer.token_ids, answer.finish_reason) for answer in answers)
+            assert all(stops.matches_finish_reason(answer.token_ids, answer.finish_reason) for answer in answers)
             assert any(answer.finish_reason == "stop" and answer.token_ids[-1] != 1 for answer in answers)
             assert generated.num_tokens == sum(len(answer.token_ids) for answer in answers)
         with pytest.raises(P2prlError, match="stop strings"):

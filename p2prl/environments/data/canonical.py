@@ -53,22 +53,22 @@ class CanonicalFile:
         train = array("I")
         test = array("I")
         with path.open("rb") as file:
-            for place, line in enumerate(iter(lambda: file.readline(MAX_LINE_BYTES), b"")):
+            for position, line in enumerate(iter(lambda: file.readline(MAX_LINE_BYTES), b"")):
                 end = self._offsets[-1] + len(line)
                 if end > MAX_BYTES or not line.startswith(tuple(_STARTS.values())):
                     raise ConfigError(
-                        f"line {place + 1} of {path} is not as `p2prl recipe new` writes it; run that again"
+                        f"line {position + 1} of {path} is not as `p2prl recipe new` writes it; run that again"
                     )
                 self._offsets.append(end)
-                (test if line.startswith(_STARTS["test"]) else train).append(place)
+                (test if line.startswith(_STARTS["test"]) else train).append(position)
         self.split = Split(training=train or test, evaluation=test or train)
 
     def row(self, index: int) -> tuple[dict[str, Any], str]:
         """Return the row of a prompt index, and its name for messages."""
-        place = self.split.place(index)
-        where = f"row {place + 1} of {self._name}"
-        start = self._offsets[place]
+        position = self.split.place(index)
+        where = f"row {position + 1} of {self._name}"
+        start = self._offsets[position]
         try:
-            return json.loads(os.pread(self._descriptor, self._offsets[place + 1] - start, start)), where
+            return json.loads(os.pread(self._descriptor, self._offsets[position + 1] - start, start)), where
         except (ValueError, RecursionError) as error:
             raise ConfigError(f"{where} is not valid JSON: {error}; run `p2prl recipe new` again") from None

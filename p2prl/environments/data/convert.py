@@ -94,8 +94,8 @@ class _Conversion:
         known = known_columns(self._options.template, self._options.answer)
         for file in files:
             for row in read_rows(file.path, known):
-                said = row.columns.get(SPLIT) or row.columns.get("split") or row.part
-                yield file.split or (split_of(said) if isinstance(said, str) else ""), row
+                declared = row.columns.get(SPLIT) or row.columns.get("split") or row.part
+                yield file.split or (split_of(declared) if isinstance(declared, str) else ""), row
 
     def run(self) -> Converted:
         layout = self._layout
@@ -139,11 +139,11 @@ class _Conversion:
             counts["leaked"] += 1
             return
         split = split or (TEST if held_out(text) else TRAIN)
-        if found := self._references(columns, row.where):
-            columns[REFERENCE] = found
+        if answers := self._references(columns, row.where):
+            columns[REFERENCE] = answers
         if layout.system and not is_empty(system := lookup(columns, layout.system)):
             columns[SYSTEM] = as_text(system)
-        if not self._lost_backslash and _LOST_BACKSLASH.search(f"{text} {' '.join(map(as_text, found))}"):
+        if not self._lost_backslash and _LOST_BACKSLASH.search(f"{text} {' '.join(map(as_text, answers))}"):
             self._lost_backslash = row.where
         if split == TRAIN and len(self._result.examples) < self._options.num_shots:
             self._add_example(messages, columns, row.where)
@@ -161,10 +161,10 @@ class _Conversion:
             self._progress(counts.total())
 
     def _add_example(self, messages: list[Message], columns: Mapping[str, Any], where: str) -> None:
-        shown = columns.get(REFERENCE) if self._is_choice else worked_answer(self._layout, columns, where)
-        if not shown:
+        replies = columns.get(REFERENCE) if self._is_choice else worked_answer(self._layout, columns, where)
+        if not replies:
             raise ConfigError(f"--shots needs rows with an answer, and {where} has none")
-        self._result.examples.append({"user": messages[-1]["content"], "assistant": as_text(shown[0])})
+        self._result.examples.append({"user": messages[-1]["content"], "assistant": as_text(replies[0])})
 
     @property
     def _is_choice(self) -> bool:
@@ -175,24 +175,24 @@ class _Conversion:
         name = self._layout.answer
         if options.grader in ("python_tests", "regex"):  # tests and patterns are taken as they are
             value = lookup(columns, name)
-            found = [] if is_empty(value) else [value if options.grader == "python_tests" else as_text(value)]
+            answers = [] if is_empty(value) else [value if options.grader == "python_tests" else as_text(value)]
         elif options.has_reward:  # the functions get every column, whatever it holds
             try:
                 return references(self._layout, columns, where, self._is_choice)
             except ConfigError:
                 return []
         else:
-            found = references(self._layout, columns, where, self._is_choice)
-        if not found:
+            answers = references(self._layout, columns, where, self._is_choice)
+        if not answers:
             raise ConfigError(f"{where} has nothing in column {name!r}; fill it or remove the row")
-        for text in found if options.grader in ("", "number") else ():
+        for text in answers if options.grader in ("", "number") else ():
             if options.grader and only_number(text) is None:
                 raise ConfigError(
                     f"column {name!r} of {where} has {text[:50]!r}, which is not one number; correct it, or take "
                     "--param grader=math or grader=exact"
                 )
             self._kinds["number" if is_number(text) else "math" if _MATH.search(text) else "text"] += 1
-        return found
+        return answers
 
     def _best_grader(self) -> str:
         kinds = self._kinds

@@ -15,7 +15,7 @@ from p2prl.errors import ConfigError
 MAX_BYTES = 2**31  # of a file, after decompression
 LEGACY = "cp1252"
 _BLOCK_BYTES = 2**20
-_MARKS = (  # UTF-32's little-endian mark begins with UTF-16's
+_BYTE_ORDER_MARKS = (  # UTF-32's little-endian mark begins with UTF-16's
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -42,7 +42,7 @@ def detect_encoding(path: Path) -> str:
     """Return the name of the file's codec. Raises ConfigError where that would be a guess, or the file is too large."""
     with _open_bytes(path) as file:
         start = file.read(64)
-    encoding = next((name for mark, name in _MARKS if start.startswith(mark)), "")
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if start.startswith(mark)), "")
     if not encoding and start.count(0) > len(start) // 4:
         encoding = "utf-16-be" if start[0] == 0 else "utf-16-le"
     decoder = codecs.getincrementaldecoder("utf-8")()

@@ -43,8 +43,8 @@ def split_of(name: str) -> str:
     """Return the split that a name or path mentions, like "test" for "main/test-00000-of-00001.parquet"; or ""."""
     for part in reversed(PurePosixPath(name).parts):
         words = re.findall(r"[a-z]+", part.lower())
-        if found := [split for split, names in _SPLITS.items() if set(names) & set(words)]:
-            return found[0] if len(found) == 1 else ""
+        if mentioned := [split for split, names in _SPLITS.items() if set(names) & set(words)]:
+            return mentioned[0] if len(mentioned) == 1 else ""
     return ""
 
 
@@ -96,7 +96,7 @@ def _download(target: str) -> list[DataFile]:
     name = parsed["name"]
     try:
         info = HfApi().dataset_info(name, revision=parsed["revision"], files_metadata=True)
-        sizes = {each.rfilename: each.size or 0 for each in info.siblings or ()}
+        sizes = {sibling.rfilename: sibling.size or 0 for sibling in info.siblings or ()}
         configs = (info.card_data.to_dict().get("configs") if info.card_data else None) or []
         splits = _of_config(name, parsed["config"] or "", configs, list(sizes))
         if (num_bytes := sum(sizes[file] for file in splits)) > MAX_BYTES:
@@ -124,23 +124,27 @@ def _of_config(name: str, wanted: str, configs: Sequence[dict[str, Any]], files:
     declared = {str(config.get("config_name", "default")): config for config in configs}
     folders = {file.partition("/")[0] for file in files if "/" in file and suffix_of(file)}
     names = list(declared) or sorted(folder for folder in folders if not split_of(folder))
-    marked = [each for each, config in declared.items() if config.get("default")]
-    usual = marked or [each for each in ("default", "main") if each in names] or (names if len(names) == 1 else [])
-    chosen = wanted or next(iter(usual), "")
+    declared_defaults = [candidate for candidate, config in declared.items() if config.get("default")]
+    defaults = (
+        declared_defaults
+        or [candidate for candidate in ("default", "main") if candidate in names]
+        or (names if len(names) == 1 else [])
+    )
+    chosen = wanted or next(iter(defaults), "")
     if (names or wanted) and chosen not in names:
-        choices = ", ".join(f"{HUB}{name}:{each}" for each in names[:20]) or f"{HUB}{name}"
+        choices = ", ".join(f"{HUB}{name}:{candidate}" for candidate in names[:20]) or f"{HUB}{name}"
         raise ConfigError(f"say which part of the data set {name} you want: {choices}")
     patterns = declared.get(chosen, {}).get("data_files")
     if not patterns:
         return _by_split([file for file in files if file.startswith(f"{chosen}/")] or files, HUB + name)
-    found: dict[str, str] = {}
+    splits: dict[str, str] = {}
     for entry in _as_list(patterns):
         split, paths = (split_of(entry["split"]), entry["path"]) if isinstance(entry, dict) else (TRAIN, entry)
         matching = (file for file in sorted(files) if any(fnmatch(file, path) for path in _as_list(paths)))
-        found |= {file: split for file in matching if split and suffix_of(file)}
-    if not found:
+        splits |= {file: split for file in matching if split and suffix_of(file)}
+    if not splits:
         raise ConfigError(f"{HUB}{name} has no train or test split in a format that p2prl reads; download it yourself")
-    return found
+    return splits
 
 
 def _as_list(value: Any) -> list[Any]:

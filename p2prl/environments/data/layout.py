@@ -14,7 +14,7 @@ from p2prl.environments.data.prompts import MISSING, as_text, fields, is_chat, i
 from p2prl.environments.graders.extract import extract
 from p2prl.errors import ConfigError
 
-# The first one that a row has counts.
+# Column names, in order of preference.
 PROMPTS = ("prompt", "messages", "conversations", "question", "problem", "instruction", "query", "input", "text")
 ANSWERS = (
     *("reward_model.ground_truth", "ground_truth", "answerkey", "final_answer", "answer", "answers", "expected_answer"),
@@ -77,7 +77,7 @@ def _choices(columns: Mapping[str, Any]) -> tuple[str, ...]:
         return (name,)
     for prefix in ("", "option_", "choice_", "option "):
         names = [prefix + letter for letter in "abcdefghij"]
-        count = next((place for place, name in enumerate(names) if lookup(columns, name) is MISSING), len(names))
+        count = next((index for index, name in enumerate(names) if lookup(columns, name) is MISSING), len(names))
         if count >= 3:  # a and b alone are likelier operands
             return tuple(names[:count])
     return ()
@@ -118,7 +118,7 @@ def worked_answer(layout: Layout, columns: Mapping[str, Any], where: str) -> lis
                 f"--param answer={layout.answer}.{next(iter(value))}"
             )
         value = lookup(value, part)
-    return [each for each in (value if isinstance(value, list) else [value]) if not is_empty(each)]
+    return [answer for answer in (value if isinstance(value, list) else [value]) if not is_empty(answer)]
 
 
 def references(layout: Layout, columns: Mapping[str, Any], where: str, is_choice: bool) -> list[str]:

@@ -59,8 +59,8 @@ def read_rows(path: Path, known: Collection[str] = ()) -> Iterator[Row]:
     else:
         rows = csv_rows(path, known) if suffix in CSV_SUFFIXES else sheet_rows(path, known)
     try:
-        for place, value, part in rows:
-            where = f"{place} of {path.name}"
+        for location, value, part in rows:
+            where = f"{location} of {path.name}"
             if not isinstance(value, dict):
                 raise ConfigError(f'{where} is not an object with columns; write it like {{"question": "..."}}')
             columns = {column_name(name): _plain(cell, where) for name, cell in value.items()}

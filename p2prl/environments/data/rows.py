@@ -26,12 +26,12 @@ Row = dict[str, Any]
 
 def data_files(folders: Sequence[Path]) -> dict[str, Path]:
     """Return data files and folders by name. If several folders have a name, the first one counts."""
-    found: dict[str, Path] = {}
+    paths: dict[str, Path] = {}
     for folder in folders:
         for path in sorted(folder.iterdir()) if folder.is_dir() else ():
             if path.suffix in DATA_ENDINGS or any((path / name).is_file() for name in _SAVED):
-                found.setdefault(path.name, path)
-    return found
+                paths.setdefault(path.name, path)
+    return paths
 
 
 def find_data(name: str, folders: Sequence[Path]) -> Path:
@@ -39,15 +39,15 @@ def find_data(name: str, folders: Sequence[Path]) -> Path:
     try:
         path = Path(name).expanduser()
         inside = [folder / path for folder in folders if path.parts and ".." not in path.parts]
-        found = next((choice for choice in ([path] if path.is_absolute() else inside) if choice.exists()), None)
+        existing = next((choice for choice in ([path] if path.is_absolute() else inside) if choice.exists()), None)
     except (OSError, ValueError, RuntimeError) as error:  # no such home folder, a name too long, no permission
         raise ConfigError(f"can't look for the data file {quote(name)}: {error}; correct its name") from error
-    if found is None:
+    if existing is None:
         known = data_files(folders)
         where = folders[0] if folders else "a folder"
         hint = f"; did you mean {nearest(name, known)!r}?" if known else "."
         raise ConfigError(f"there is no data file {quote(name)} here{hint} Put it into {where}, or name its whole path")
-    return found
+    return existing
 
 
 def parts(path: Path) -> list[Path]:
@@ -66,10 +66,10 @@ def parts(path: Path) -> list[Path]:
     entries = list(itertools.islice(path.rglob("*"), _MAX_FOLDER_ENTRIES + 1))
     if len(entries) > _MAX_FOLDER_ENTRIES:
         raise ConfigError(f"{path} holds more than {_MAX_FOLDER_ENTRIES} files; name a folder of data files alone")
-    found = sorted(part for part in entries if part.suffix in DATA_ENDINGS and part.is_file())
-    if not found:
+    files = sorted(part for part in entries if part.suffix in DATA_ENDINGS and part.is_file())
+    if not files:
         raise ConfigError(f"{path} holds no {', '.join(DATA_ENDINGS)}; name a data file or a folder of such")
-    return found
+    return files
 
 
 def data_hash(path: Path) -> str:
@@ -88,10 +88,10 @@ def data_hash(path: Path) -> str:
 
 def read_rows(path: Path) -> list[Row]:
     """Raises ConfigError for an empty or broken file."""
-    found = [row for part in parts(path) for row in (_lines(part) if part.suffix == ".jsonl" else _table(part))]
-    if not found:
+    rows = [row for part in parts(path) for row in (_lines(part) if part.suffix == ".jsonl" else _table(part))]
+    if not rows:
         raise ConfigError(f"{path} has no rows; an environment needs at least one")
-    return found
+    return rows
 
 
 def _lines(path: Path) -> Iterator[Row]:

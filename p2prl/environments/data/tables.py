@@ -25,7 +25,7 @@ _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 _DECIMAL = re.compile(r"-?[0-9]{1,15}\.[0-9]{1,15}")
 
 Numbered = tuple[int, Sequence[Any]]  # a row's number in the file, and its cells
-TableRow = tuple[str, dict[str, Any], str]  # the place for messages, the cells by column, the sheet
+TableRow = tuple[str, dict[str, Any], str]  # its location for messages, the cells by column, the sheet
 
 
 def column_name(name: object) -> str:
@@ -40,11 +40,11 @@ def csv_rows(path: Path, known: Collection[str]) -> Iterator[TableRow]:
     parsers: dict[str, list[Callable[[str], Any]]] = {}
     for _, row, _ in _under_header(_csv_cells(path, delimiter), known, path.name):
         for name, cell in row.items():
-            left = parsers.setdefault(name, [_number, _boolean, _structure])
-            parsers[name] = [parse for parse in left if not cell or parse(cell) is not None]
-    for place, row, sheet in _under_header(_csv_cells(path, delimiter), known, path.name):
+            candidates = parsers.setdefault(name, [_number, _boolean, _structure])
+            parsers[name] = [parse for parse in candidates if not cell or parse(cell) is not None]
+    for location, row, sheet in _under_header(_csv_cells(path, delimiter), known, path.name):
         typed = {name: parsers[name][0](cell) if cell and parsers[name] else cell for name, cell in row.items()}
-        yield place, typed, sheet
+        yield location, typed, sheet
 
 
 def _csv_cells(path: Path, delimiter: str) -> Iterator[Numbered]:
@@ -66,14 +66,14 @@ def _delimiter(path: Path, known: Collection[str]) -> str:
     """Return the separator that gives the best header; a table of one column gets that of its suffix."""
     with open_text(path) as file:
         lines = list(itertools.islice(iter(lambda: file.readline(MAX_CELL_CHARACTERS), ""), MAX_TITLE_ROWS))
-    usual = "," if ".csv" in path.name.lower() else "\t"
+    default = "," if ".csv" in path.name.lower() else "\t"
 
-    def merit(delimiter: str) -> tuple[int, int, bool]:
+    def score(delimiter: str) -> tuple[int, int, bool]:
         rows = [next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), []) for line in lines]
         best = max(rows, key=lambda cells: _num_known(cells, known), default=[])
-        return _num_known(best, known), len(best), delimiter == usual
+        return _num_known(best, known), len(best), delimiter == default
 
-    return max(DELIMITERS, key=merit)
+    return max(DELIMITERS, key=score)
 
 
 def _num_known(cells: Sequence[Any], known: Collection[str]) -> int:
@@ -87,22 +87,22 @@ def _under_header(rows: Iterable[Numbered], known: Collection[str], name: str, s
     start = list(itertools.islice(filled, MAX_TITLE_ROWS))
     if not start:
         return
-    merits = [(_num_known(cells, known), sum(cell is not None for cell in cells)) for _, cells in start]
-    at = merits.index(max(merits))
-    header = [None if cell is None else column_name(cell) for cell in start[at][1]]
-    names = [each for each in header if each is not None]
-    if repeated := [each for each in names if names.count(each) > 1]:
-        raise ConfigError(f"row {start[at][0]} of {name} names the column {repeated[0]!r} twice; rename one")
-    for number, cells in itertools.chain(start[at + 1 :], filled):
-        place = f"row {number} in sheet {sheet!r}" if sheet else f"row {number}"
+    scores = [(_num_known(cells, known), sum(cell is not None for cell in cells)) for _, cells in start]
+    header_index = scores.index(max(scores))
+    header = [None if cell is None else column_name(cell) for cell in start[header_index][1]]
+    names = [title for title in header if title is not None]
+    if repeated := [title for title in names if names.count(title) > 1]:
+        raise ConfigError(f"row {start[header_index][0]} of {name} names the column {repeated[0]!r} twice; rename one")
+    for number, cells in itertools.chain(start[header_index + 1 :], filled):
+        location = f"row {number} in sheet {sheet!r}" if sheet else f"row {number}"
         if any(cell is not None for cell in cells[len(header) :]):
             raise ConfigError(
-                f"{place} of {name} has {len(cells)} cells, and the header {len(header)}; put text that holds the "
+                f"{location} of {name} has {len(cells)} cells, and the header {len(header)}; put text that holds the "
                 "separator in quotation marks"
             )
-        if cells != start[at][1]:
+        if cells != start[header_index][1]:
             by_column = itertools.zip_longest(header, cells[: len(header)])
-            yield place, {column: cell for column, cell in by_column if column is not None}, sheet
+            yield location, {column: cell for column, cell in by_column if column is not None}, sheet
 
 
 def _tidy(cell: Any) -> Any:

@@ -96,14 +96,14 @@ class PythonTests(Grader):
         if outcome.trouble:
             return f"the program failed: {outcome.trouble}"
         try:
-            found = msgspec.json.decode(outcome.output, type=list[str])
+            results = msgspec.json.decode(outcome.output, type=list[str])
         except msgspec.MsgspecError:
-            found = []
-        for place, test in enumerate(tests):
-            given = found[place] if place < len(found) else "nothing"
-            wanted = _canonical(test.result or "")
-            if given != wanted:
-                return f"{test.call[:80]} gave {given[:60]}, not {wanted[:60]}"
+            results = []
+        for index, test in enumerate(tests):
+            actual = results[index] if index < len(results) else "nothing"
+            expected = _canonical(test.result or "")
+            if actual != expected:
+                return f"{test.call[:80]} gave {actual[:60]}, not {expected[:60]}"
         return ""
 
     def _prints(self, tests: Sequence[Test], program: str) -> str:
@@ -117,8 +117,8 @@ class PythonTests(Grader):
 
 
 def program_of(answer: str) -> str:
-    found = _BLOCK.findall(answer)
-    return found[-1] if found else answer
+    blocks = _BLOCK.findall(answer)
+    return blocks[-1] if blocks else answer
 
 
 def _canonical(result: str) -> str:

@@ -28,13 +28,13 @@ def extract(rule: str, completion: str) -> str | None:
     return completion.strip()
 
 
-def wrap(rule: str, right: str) -> str:
-    """Return a completion from which `extract` takes `right`."""
-    return {"tag": f"<answer>{right}</answer>", "boxed": f"\\boxed{{{right}}}"}.get(rule, right)
+def wrap(rule: str, answer: str) -> str:
+    """Return a completion from which `extract` takes `answer`."""
+    return {"tag": f"<answer>{answer}</answer>", "boxed": f"\\boxed{{{answer}}}"}.get(rule, answer)
 
 
 def _last_tag(text: str) -> str | None:
-    """Uses plain searches: on a text with many open tags a regular expression takes quadratic time."""
+    """Return the last tag's content. A regular expression would take quadratic time on many unclosed tags."""
     before, closed, _ = text.rpartition(_CLOSE)
     _, opened, inside = before.rpartition(_OPEN)
     return inside.partition(_CLOSE)[0].strip() if closed and opened else None
@@ -46,8 +46,8 @@ def _last_box(text: str) -> str | None:
         return None
     depth = 1
     first = start + len(_BOX)
-    for place in range(first, len(text)):
-        depth += (text[place] == "{") - (text[place] == "}")
+    for index in range(first, len(text)):
+        depth += (text[index] == "{") - (text[index] == "}")
         if depth == 0:
-            return text[first:place].strip()
+            return text[first:index].strip()
     return None

@@ -22,7 +22,8 @@ from p2prl.errors import ConfigError
 from p2prl.runtime.program import install_command
 
 _MAX_CHARACTERS = 4000
-# sympy works out whole powers and factorials in C code that no alarm interrupts. What these miss ends the process.
+# Sympy evaluates powers and factorials in C, where no alarm interrupts it. A case that these patterns miss kills the
+# process.
 _HUGE = (
     re.compile(r"[0-9]{51}"),
     re.compile(r"(?:\*\*|\^)[\s{(\\a-z]*-?[0-9]{4}"),  # an exponent of four digits
@@ -62,7 +63,7 @@ class MathGrader(Grader):
         text = str(value).strip()
         if _too_large(text):
             raise ConfigError(f"the answer of {where}, {text[:50]!r}, is too large to work out; correct it")
-        parsed = self._parse(_marked(text), parsing_timeout=0)
+        parsed = self._parse(_in_math_mode(text), parsing_timeout=0)
         if not parsed:
             raise ConfigError(f"the answer of {where}, {text[:50]!r}, is no mathematics; correct it")
         return Gold(text, parsed)
@@ -72,37 +73,37 @@ class MathGrader(Grader):
 
     def grade(self, gold: Gold, answer: str) -> tuple[float, str]:
         text, parsed, prompt = gold
-        counts = answer[-_MAX_CHARACTERS:]
+        tail = answer[-_MAX_CHARACTERS:]
         if is_copy(answer, prompt):
             return 0.0, "a copy of the prompt"
-        if _too_large(counts):
+        if _too_large(tail):
             return 0.0, "a number, power or factorial too large to work out"
-        found = self._parse(counts, parsing_timeout=0)
-        if not found:
+        candidate = self._parse(tail, parsing_timeout=0)
+        if not candidate:
             return 0.0, "no mathematics in the answer"
-        if not self._same(parsed, found):
+        if not self._same(parsed, candidate):
             return 0.0, f"expected {text}"[:200]
-        if self._same_form and not self._is_worked_out(parsed, found):
+        if self._same_form and not self._is_simplified(parsed, candidate):
             return 0.0, f"worth the same, but not worked out: expected {text}"[:200]
-        if _notation(str(found[-1])) != _notation(str(parsed[-1])) and self._stands_in(prompt, parsed):
+        if _notation(str(candidate[-1])) != _notation(str(parsed[-1])) and self._appears_in(prompt, parsed):
             return 0.0, f"worth the same, as the prompt is: expected {text}"[:200]
         return 1.0, "right"
 
-    def _same(self, right: Any, found: Any) -> bool:
-        return self._verify(right, found, timeout_seconds=0)
+    def _same(self, expected: Any, candidate: Any) -> bool:
+        return self._verify(expected, candidate, timeout_seconds=0)
 
-    def _stands_in(self, prompt: str, right: list[Any]) -> bool:
+    def _appears_in(self, prompt: str, expected: list[Any]) -> bool:
         """Whether an expression near the end of the prompt equals the reference."""
         texts = {"".join(groups) for groups in _EXPRESSION.findall(prompt[-_MAX_CHARACTERS:])}
         parsed = (self._parse(f"${text}$", parsing_timeout=0) for text in sorted(texts) if not _too_large(text))
-        return any(self._same(right, each) for each in parsed)
+        return any(self._same(expected, expression) for expression in parsed)
 
-    def _is_worked_out(self, right: list[Any], found: list[Any]) -> bool:
-        """`parse` returns expressions, then the text that they were read from."""
-        if right[-1] == found[-1]:
+    def _is_simplified(self, expected: list[Any], candidate: list[Any]) -> bool:
+        """Whether the candidate is as simplified as the reference. Each list has expressions, then their source text."""
+        if expected[-1] == candidate[-1]:
             return True
-        pairs = [(self._result(one), self._result(other)) for one in right[:-1] for other in found[:-1]]
-        return is_reduced(str(found[-1])) and any(has_form(one, other) for one, other in pairs)
+        pairs = [(self._result(one), self._result(other)) for one in expected[:-1] for other in candidate[:-1]]
+        return is_reduced(str(candidate[-1])) and any(has_form(one, other) for one, other in pairs)
 
     def _result(self, expression: Any) -> Any:
         """Return b of an equation a = b if a is a name, or always equals b. "3x = 6" has no result, though x is 2."""
@@ -114,7 +115,7 @@ class MathGrader(Grader):
         return right if left.is_Symbol or self._same(left, right) else expression
 
     def reference(self, gold: Gold) -> str:
-        return _marked(gold.text)
+        return _in_math_mode(gold.text)
 
 
 def is_copy(answer: str, prompt: str) -> bool:
@@ -122,7 +123,7 @@ def is_copy(answer: str, prompt: str) -> bool:
     return 2 * len(answer.strip()) > len(prompt) > 0 and answer.strip() in prompt
 
 
-def _marked(text: str) -> str:
+def _in_math_mode(text: str) -> str:
     return text if "\\boxed" in text or "$" in text else f"${text}$"
 
 

@@ -18,13 +18,13 @@ Form = Fraction | str | tuple[Any, ...]
 
 def is_reduced(text: str) -> bool:
     """Whether all fractions of whole numbers in a LaTeX text are in lowest terms. The parser reduces them itself."""
-    return all(math.gcd(int(above), int(below)) == 1 for above, below in _FRACTION.findall(text))
+    return all(math.gcd(int(numerator), int(denominator)) == 1 for numerator, denominator in _FRACTION.findall(text))
 
 
-def has_form(right: Any, found: Any) -> bool:
-    """Whether `found` is simplified as far as `right`."""
-    wanted = form_of(right)
-    form = form_of(found)
+def has_form(reference: Any, candidate: Any) -> bool:
+    """Whether `candidate` is simplified as far as `reference`."""
+    wanted = form_of(reference)
+    form = form_of(candidate)
     return form == wanted or (isinstance(form, Fraction) and isinstance(wanted, Fraction))
 
 
@@ -64,9 +64,13 @@ def _number(leaf: Any) -> Form:
 def _one_number(factors: list[Form]) -> list[Form]:
     """Multiply signs, a whole number and a unit fraction, as in -3/4 or 3x/4. Other products are still to be simplified."""
     numbers = [factor for factor in factors if isinstance(factor, Fraction)]
-    above = [abs(number.numerator) for number in numbers if abs(number.numerator) != 1]
-    below = [number.denominator for number in numbers if number.denominator != 1]
-    if len(above) > 1 or len(below) > 1 or (math.gcd(*above, *below) != 1 and above and below):
+    numerators = [abs(number.numerator) for number in numbers if abs(number.numerator) != 1]
+    denominators = [number.denominator for number in numbers if number.denominator != 1]
+    if (
+        len(numerators) > 1
+        or len(denominators) > 1
+        or (math.gcd(*numerators, *denominators) != 1 and numerators and denominators)
+    ):
         return factors
     rest: list[Form] = [factor for factor in factors if not isinstance(factor, Fraction)]
     product = math.prod(numbers, start=Fraction(1))

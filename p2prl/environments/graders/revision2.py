@@ -1,6 +1,6 @@
 """Revision 2 of the graders, which new recipes name: it reads a completion as a careful person would.
 
-Nodes check each other's rewards, so a correction is a new revision, and older recipes keep theirs. Beside revision 1:
+Nodes check each other's rewards, so a correction is a new revision, and older recipes keep theirs. Unlike revision 1:
 
 * Only the text after a model's reasoning counts, and unfinished reasoning earns nothing.
 * Markdown emphasis is no part of an answer.
@@ -36,7 +36,7 @@ class Exact(text.Exact):
     def grade(self, gold: str, answer: str) -> tuple[float, str]:
         ignores_case = self._ignore_case or gold in ("true", "false")
         wanted = _comparable(gold, ignores_case)
-        is_right = any(_comparable(each, ignores_case) == wanted for each in (answer, without_emphasis(answer)))
+        is_right = any(_comparable(variant, ignores_case) == wanted for variant in (answer, without_emphasis(answer)))
         return text.verdict(is_right, gold)
 
 
@@ -63,10 +63,10 @@ class Number(text.Grader):
     def grade(self, gold: tuple[Fraction, str], answer: str) -> tuple[float, str]:
         number, written = gold
         end = answer[-MAX_CHARACTERS:]
-        found = last_number(extract("boxed", end) or without_emphasis(end))
-        if found is None:
+        candidate = last_number(extract("boxed", end) or without_emphasis(end))
+        if candidate is None:
             return 0.0, "no plain number in the answer"
-        return text.verdict(abs(found - number) <= self._tolerance * abs(number), written)
+        return text.verdict(abs(candidate - number) <= self._tolerance * abs(number), written)
 
     def reference(self, gold: tuple[Fraction, str]) -> str:
         return gold[1]

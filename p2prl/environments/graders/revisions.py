@@ -1,4 +1,7 @@
-"""What all sources of prompts share about grader revisions: their numbers, and from revision 2 on the rule for reasoning."""
+"""Grader revision numbers, and the handling of <think> blocks from revision 2 on.
+
+Peers recompute each other's rewards, so a grader never changes. A fix is a new revision, which recipes select.
+"""
 
 from p2prl.errors import ConfigError
 

@@ -19,7 +19,7 @@ _NUMBER = re.compile(
 )
 _MAX_NUMBER_CHARACTERS = 100
 _WORD_FOLLOWS = r"[ \t]{1,4}(?!(?:is|was|because|since|as|and|or)\b)\w"  # after "A" and "I": then they are words
-# After "the answer is" a capital counts; a small letter only before a mark or an end, since "a" is a word too.
+# After "the answer is", any capital counts. A lower-case letter must precede punctuation or the end, since "a" is a word.
 _STATED_CHOICE = re.compile(
     r"\b(?i:answer|choice|option)(?i:\s{1,4}is)?\s{0,4}[:=]?\W{0,4}"
     rf"(?:(?!I{_WORD_FOLLOWS})([A-Z])(?!\w|['\u2019]\w)|([a-z])(?=[\])}}*.,;:]|\s{{0,4}}(?:[-:\n]|\Z)))"
@@ -60,8 +60,8 @@ class Exact(Grader):
         self._ignore_case = ignore_case
 
     def grade(self, gold: str, answer: str) -> tuple[float, str]:
-        found = answer.strip()
-        return verdict(found.casefold() == gold.casefold() if self._ignore_case else found == gold, gold)
+        candidate = answer.strip()
+        return verdict(candidate.casefold() == gold.casefold() if self._ignore_case else candidate == gold, gold)
 
 
 class Number(Grader):
@@ -73,24 +73,24 @@ class Number(Grader):
         self._tolerance = Decimal(str(tolerance))
 
     def gold(self, value: object, where: str) -> Decimal:
-        found = last_number(str(value))
-        if found is None:
+        number = last_number(str(value))
+        if number is None:
             raise ConfigError(f"the answer of {where}, {str(value)[:50]!r}, holds no number; correct it")
-        return found
+        return number
 
     def grade(self, gold: Decimal, answer: str) -> tuple[float, str]:
-        found = last_number(answer)
-        if found is None:
+        candidate = last_number(answer)
+        if candidate is None:
             return 0.0, "no number in the answer"
-        return verdict(abs(found - gold) <= self._tolerance * abs(gold), gold)
+        return verdict(abs(candidate - gold) <= self._tolerance * abs(gold), gold)
 
 
 def last_number(text: str) -> Decimal | None:
-    found = _NUMBER.findall(text.replace("\u2212", "-"))
-    if not found or len(found[-1]) > _MAX_NUMBER_CHARACTERS:
+    matches = _NUMBER.findall(text.replace("\u2212", "-"))
+    if not matches or len(matches[-1]) > _MAX_NUMBER_CHARACTERS:
         return None
     try:
-        return Decimal(found[-1].replace(",", ""))
+        return Decimal(matches[-1].replace(",", ""))
     except InvalidOperation:
         return None
 
@@ -115,8 +115,8 @@ class Regex(Grader):
             pass
         if last is None:
             return 0.0, "the pattern is not in the answer"
-        found = last.group(1) if self._pattern.groups else last.group()
-        return verdict((found or "").strip() == gold, gold)
+        candidate = last.group(1) if self._pattern.groups else last.group()
+        return verdict((candidate or "").strip() == gold, gold)
 
     def reference(self, gold: Any) -> str | None:
         return None
@@ -148,8 +148,8 @@ class Choice(Grader):
         return letter
 
     def grade(self, gold: str, answer: str) -> tuple[float, str]:
-        found = chosen_letter(answer)
-        return (0.0, "no letter in the answer") if found is None else verdict(found == gold, gold)
+        candidate = chosen_letter(answer)
+        return (0.0, "no letter in the answer") if candidate is None else verdict(candidate == gold, gold)
 
 
 def chosen_letter(answer: str) -> str | None:

@@ -19,7 +19,7 @@ _SECRET = re.compile(r"TOKEN|SECRET|PASSW|CREDENTIAL|_KEY|_PAT\b")
 
 
 def environ(home: Home) -> dict[str, str]:
-    """Return what to add to a new process's variables: its own folder, and what makes prompts the same everywhere."""
+    """Return environment variables for the child: its scratch folder, settings for determinism, and blanked secrets."""
     home.scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
     own = dict.fromkeys(("TMPDIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "HF_HOME"), str(home.scratch))
     secrets = {name: "" for name in os.environ if _SECRET.search(name)}
@@ -33,7 +33,7 @@ def python_rights() -> dict[str, int]:
 
 
 def restrict(spec: Spec) -> None:
-    """Leave this process Python, the environments' data and its own folder. Call it before environments are loaded."""
+    """Limit file access to Python, the environments' data and the scratch folder. Call it before loading environments."""
     if any("sandbox" in member.params for member in spec.members):
         sandbox_runner.start()
     named = [Path(member.name.removeprefix("dataset:")).expanduser() for member in spec.members]

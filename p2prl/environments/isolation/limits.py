@@ -43,34 +43,36 @@ class Guard(Protocol):
 
 
 class Guarded:
+    """Wraps an environment, or a mixture of them, so that every call into its code runs under `guard`."""
+
     def __init__(self, environment: Environment, guard: Guard) -> None:
         self.environment = environment
         self._guard = guard
-        self._known: dict[tuple[int, type], bool] = {}
+        self._implements_cache: dict[tuple[int, type], bool] = {}
 
-    def _can(self, member: Environment, protocol: type[P]) -> TypeGuard[P]:
-        """Whether the member has a protocol's methods; Python takes as long to find out as a simple reward."""
+    def _implements(self, member: Environment, protocol: type[P]) -> TypeGuard[P]:
+        """A cached `isinstance`, since checking a runtime protocol takes as long as a simple reward."""
         key = id(member), protocol
-        if key not in self._known:
-            self._known[key] = isinstance(member, protocol)
-        return self._known[key]
+        if key not in self._implements_cache:
+            self._implements_cache[key] = isinstance(member, protocol)
+        return self._implements_cache[key]
 
     def prompt(self, index: int) -> str:
-        member, own = member_of(self.environment, index)
-        return self._guard(lambda: member.prompt(own))
+        member, local_index = member_of(self.environment, index)
+        return self._guard(lambda: member.prompt(local_index))
 
     def messages(self, index: int) -> list[dict[str, str]]:
         """Return the prompt as a chat; that of most environments is one user message."""
-        member, own = member_of(self.environment, index)
-        if self._can(member, Chatting):
-            return self._guard(lambda: member.messages(own))
+        member, local_index = member_of(self.environment, index)
+        if self._implements(member, Chatting):
+            return self._guard(lambda: member.messages(local_index))
         return [{"role": "user", "content": self.prompt(index)}]
 
     def columns(self, index: int) -> dict[str, object]:
         """Return what reward functions get beside the prompt: a row's columns, else the reference as `answer`."""
-        member, own = member_of(self.environment, index)
-        if self._can(member, Tabular):
-            return self._guard(lambda: member.columns(own))
+        member, local_index = member_of(self.environment, index)
+        if self._implements(member, Tabular):
+            return self._guard(lambda: member.columns(local_index))
         return dict.fromkeys(("answer", "reference"), next(iter(self.references(index)), None))
 
     def member(self, index: int) -> Environment:
@@ -78,35 +80,41 @@ class Guarded:
 
     def references(self, index: int) -> tuple[str, ...]:
         """Return one text per turn; none if the environment knows no reference."""
-        member, own = member_of(self.environment, index)
-        known = self._guard(lambda: member.answer(own)) if self._can(member, Answered) else None
-        return () if known is None else (known,) if isinstance(known, str) else tuple(known)
+        member, local_index = member_of(self.environment, index)
+        reference = self._guard(lambda: member.answer(local_index)) if self._implements(member, Answered) else None
+        return () if reference is None else (reference,) if isinstance(reference, str) else tuple(reference)
 
     def respond(self, index: int, turns: Sequence[str]) -> str | None:
         """Return the reply to these answers, or None if the conversation is over."""
-        member, own = member_of(self.environment, index)
-        return self._guard(lambda: member.respond(own, list(turns))) if self._can(member, Conversing) else None
+        member, local_index = member_of(self.environment, index)
+        return (
+            self._guard(lambda: member.respond(local_index, list(turns)))
+            if self._implements(member, Conversing)
+            else None
+        )
 
     def responses(self, index: int, turns: Sequence[str]) -> Iterator[str | None]:
         """Yield the reply after each of these turns, computed in one pass if the environment can."""
-        member, own = member_of(self.environment, index)
-        if self._can(member, Replaying):
-            replies = self._guard(lambda: list(member.responses(own, list(turns))))
+        member, local_index = member_of(self.environment, index)
+        if self._implements(member, Replaying):
+            replies = self._guard(lambda: list(member.responses(local_index, list(turns))))
             yield from (replies[number] if number < len(replies) else None for number in range(len(turns)))
         else:
             yield from (self.respond(index, turns[:number]) for number in range(1, len(turns) + 1))
 
     def reward(self, index: int, turns: Sequence[str]) -> tuple[float, str]:
-        member, own = member_of(self.environment, index)
+        member, local_index = member_of(self.environment, index)
 
         def work() -> tuple[float, str]:
-            given, detail = member.reward(own, list(turns) if self._can(member, Conversing) else turns[-1])
-            return float(given), str(detail)
+            value, detail = member.reward(
+                local_index, list(turns) if self._implements(member, Conversing) else turns[-1]
+            )
+            return float(value), str(detail)
 
-        given, detail = self._guard(work)
-        if not 0.0 <= given <= 1.0:  # true for NaN too
-            raise RewardFailed(f"the environment gave {given}, which is not in 0 to 1")
-        return given, detail
+        value, detail = self._guard(work)
+        if not 0.0 <= value <= 1.0:  # true for NaN too
+            raise RewardFailed(f"the environment gave {value}, which is not in 0 to 1")
+        return value, detail
 
 
 _REPEAT_S = 0.2
@@ -130,7 +138,7 @@ class LimitGuard:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._budgets: list[tuple[float, float]] = []  # when each one ends, and its whole length
+        self._budgets: list[tuple[float, float]] = []  # deadline and duration of each active `within`
 
     @contextmanager
     def within(self, seconds: float) -> Iterator[None]:
@@ -145,8 +153,8 @@ class LimitGuard:
         now = time.monotonic()
         call_s = self._limits.call_s
         alarm = _Alarm()
-        left_s, whole_s = min([(call_s, call_s), *((end - now, whole) for end, whole in self._budgets)])
-        too_long = RanTooLong(f"the environment ran longer than {whole_s:g} s")
+        left_s, budget_s = min([(call_s, call_s), *((end - now, whole) for end, whole in self._budgets)])
+        too_long = RanTooLong(f"the environment ran longer than {budget_s:g} s")
         if left_s <= 0:
             raise too_long
         previous = signal.signal(signal.SIGALRM, alarm)
@@ -156,12 +164,12 @@ class LimitGuard:
                     # The alarm repeats, for code that swallows the first one.
                     signal.setitimer(signal.ITIMER_REAL, left_s, _REPEAT_S)
                     signal.setitimer(signal.ITIMER_PROF, left_s + _GRACE_S)
-                    made = self._tried(work)
+                    result = self._call_catching(work)
                 finally:
                     signal.setitimer(signal.ITIMER_REAL, 0)
             if alarm.rang:
                 raise too_long
-            return made
+            return result
         except (_TimedOut, RewardFailed) as error:
             raise (too_long if alarm.rang else error) from None
         finally:
@@ -170,7 +178,7 @@ class LimitGuard:
             signal.setitimer(signal.ITIMER_PROF, 0)
             signal.signal(signal.SIGALRM, previous)
 
-    def _tried(self, work: Callable[[], T]) -> T:
+    def _call_catching(self, work: Callable[[], T]) -> T:
         try:
             return work()
         except (ConfigError, _TimedOut):
@@ -182,7 +190,7 @@ class LimitGuard:
 
 
 class _Alarm:
-    """Interrupts again and again. Code that swallows that for `_GRACE_S` ends with its process."""
+    """A SIGALRM handler that raises on every alarm. If the code swallows these for `_GRACE_S`, the process is killed."""
 
     def __init__(self) -> None:
         self._num_left = round(_GRACE_S / _REPEAT_S)

@@ -5,7 +5,7 @@ other user or environment variable. It can start no process and no thread. CPU t
 limited, and after `wall_s` the kernel ends it together with bubblewrap. Linux only.
 
 The same program gives the same output on every node, as far as Python allows: hashes and process ids are fixed,
-unseeded generators start alike, clocks start at one moment and advance by a microsecond with each look, and sleeping
+unseeded generators start alike, clocks start at one moment and advance by a microsecond with each read, and sleeping
 only advances them. Addresses still differ (`id`, the order of a set of plain objects), and so does how far a program
 gets within its limits. Then a completion may earn another reward elsewhere, and its group is refused there.
 """
@@ -39,7 +39,7 @@ _s.setrecursionlimit(5000)
 del _r, _s, _what, _most
 """
 # Makes random numbers and clocks the same in every run.
-_SAME = """
+_DETERMINISM = """
 def _same():
     import _random, posix, sys, time
     base, kept = _random.Random, _random.Random(0)
@@ -121,7 +121,7 @@ class Sandbox:
 
 
 def run_program(program: str, stdin: bytes, limits: SandboxLimits = SandboxLimits()) -> Outcome:
-    prelude = _PRELUDE.format(**{name: getattr(limits, name) for name in limits.__struct_fields__}) + _SAME
+    prelude = _PRELUDE.format(**{name: getattr(limits, name) for name in limits.__struct_fields__}) + _DETERMINISM
     with _memory_file(filter_program(platform.machine(), ALL_BUT_COMPUTING)) as rules, _memory_file() as output:
         # Not -I, which ignores PYTHONHASHSEED: the order of a set must be the same on every machine.
         command = [*_bubblewrap(rules.fileno()), "--", _PYTHON, "-P", "-s", "-S", "-B", "-c", prelude + program]

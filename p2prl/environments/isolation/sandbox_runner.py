@@ -33,10 +33,10 @@ def start() -> None:
         )  # fmt: skip
 
     def run(program: str, stdin: bytes) -> sandbox.Outcome:
-        connection, given = socket.socketpair()
+        connection, runner_end = socket.socketpair()
         with connection:
-            with given:
-                socket.send_fds(ours, [b"\0"], [given.fileno()])
+            with runner_end:
+                socket.send_fds(ours, [b"\0"], [runner_end.fileno()])
             pipe: BlockingPipe[sandbox.Outcome] = BlockingPipe(connection, sandbox.Outcome)
             pipe.send(Task(program, stdin))
             return pipe.receive()

@@ -21,7 +21,11 @@ class BadResult(Exception):
 
 
 class RewardFunctions:
-    """`spellings` are the words of the file: a column `answer` is passed as `ShownCompletion` too, where the file says so."""
+    """Calls a reward file's functions on a group.
+
+    `spellings` are the file's parameter names and strings. A column `answer` is also passed as `Answer` if the file uses
+    that spelling.
+    """
 
     def __init__(
         self,
@@ -36,22 +40,22 @@ class RewardFunctions:
         self._spellings = spellings
         self._runner: asyncio.Runner | None = None  # one loop for all calls, since clients keep connections in it
 
-    def score(self, given: RewardInput) -> tuple[list[Values], list[str]]:
+    def score(self, group: RewardInput) -> tuple[list[Values], list[str]]:
         """Return each completion's values by function, and its error or ""."""
-        arguments = self._arguments(given)
-        count = len(given.completions)
+        arguments = self._arguments(group)
+        count = len(group.completions)
         values: list[Values] = [[] for _ in range(count)]
         errors = [""] * count
         for name, function in self._functions.items():
-            for place, (value, error) in enumerate(self._each(name, function, arguments, count)):
-                values[place].append(value)
-                errors[place] = errors[place] or error
+            for index, (value, error) in enumerate(self._score_with(name, function, arguments, count)):
+                values[index].append(value)
+                errors[index] = errors[index] or error
         return values, errors
 
-    def _each(
+    def _score_with(
         self, name: str, function: Callable[..., Any], arguments: dict[str, list[Any]], count: int
     ) -> list[tuple[float | None, str]]:
-        """Call a function on the group. If it raises, call it on each completion, so that one spoils no other."""
+        """Call a function on the group. If it raises, retry each completion alone, so that the others still get rewards."""
         try:
             return [(value, "") for value in self._call(function, arguments, count)]
         except BadResult as error:
@@ -59,12 +63,12 @@ class RewardFunctions:
         except BaseException as error:  # noqa: BLE001  # foreign code; it may well call exit() through eval()
             if count == 1:
                 return [(None, f"{name} raised {describe(error, self._file_name)}"[:MAX_ERROR_CHARACTERS])]
-        singles = ({key: column[place : place + 1] for key, column in arguments.items()} for place in range(count))
-        return [self._each(name, function, single, 1)[0] for single in singles]
+        singles = ({key: column[index : index + 1] for key, column in arguments.items()} for index in range(count))
+        return [self._score_with(name, function, single, 1)[0] for single in singles]
 
     def _call(self, function: Callable[..., Any], arguments: dict[str, list[Any]], count: int) -> Values:
         parameters = inspect.signature(function).parameters
-        takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+        takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         offered = {**_TRAINER_ARGUMENTS, **copy.deepcopy(arguments)}
         result = function(**{key: value for key, value in offered.items() if takes_any or key in parameters})
         if inspect.iscoroutine(result):
@@ -72,18 +76,18 @@ class RewardFunctions:
             result = self._runner.run(result)
         return _checked(result, count)
 
-    def _arguments(self, given: RewardInput) -> dict[str, list[Any]]:
-        columns = json.loads(given.columns_json)
+    def _arguments(self, group: RewardInput) -> dict[str, list[Any]]:
+        columns = json.loads(group.columns_json)
         folded = {name.casefold(): value for name, value in columns.items()}
         columns = {word: folded[word.casefold()] for word in self._spellings if word.casefold() in folded} | columns
-        prompt = list(given.messages) if self._is_chat else given.messages[-1]["content"]
-        count = len(given.completions)
+        prompt = list(group.messages) if self._is_chat else group.messages[-1]["content"]
+        count = len(group.completions)
         return {name: [value] * count for name, value in columns.items()} | {
             "prompts": [prompt] * count,
             "completions": [
-                [{"role": "assistant", "content": text}] if self._is_chat else text for text in given.completions
+                [{"role": "assistant", "content": text}] if self._is_chat else text for text in group.completions
             ],
-            "completion_ids": [list(ids) for ids in given.completion_ids],
+            "completion_ids": [list(ids) for ids in group.completion_ids],
         }
 
 
@@ -119,6 +123,6 @@ def _number(item: Any) -> float | None:
 def describe(error: BaseException, file_name: str) -> str:
     """Return the error with the last line of the reward file that led to it."""
     lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == file_name]
-    place = f" at line {lines[-1]} of {file_name}" if lines else ""
+    location = f" at line {lines[-1]} of {file_name}" if lines else ""
     text = traceback.format_exception_only(error)[-1].strip().encode("utf-8", "replace").decode()
-    return f"{text[:160]}{place}"
+    return f"{text[:160]}{location}"

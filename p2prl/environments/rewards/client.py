@@ -68,7 +68,7 @@ class RewardClient:
             )
         await asyncio.to_thread(fetch_models, reward.models, self._home.reward_models)
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
-        devices = [found for name in _GPU_DEVICES for found in Path("/dev").glob(name)]
+        devices = [device for name in _GPU_DEVICES for device in Path("/dev").glob(name)]
         setup = messages.Setup(
             path=str(path),
             name=Path(reward.file).name,
@@ -90,10 +90,10 @@ class RewardClient:
     async def stop(self) -> None:
         await self._child.stop()
 
-    async def score(self, given: RewardInput) -> GroupScores:
+    async def score(self, group: RewardInput) -> GroupScores:
         """Return a group's rewards, or why it has none. Raises ConfigError only when the process can't start."""
         reward = self._recipe.reward
-        count = len(given.completions)
+        count = len(group.completions)
         timeout_s = self._settings.timeout_s
         async with self._lock:
             if not self._child.alive:
@@ -101,7 +101,7 @@ class RewardClient:
             try:
                 async with asyncio.timeout(timeout_s):
                     reply = await self._child.request(
-                        lambda number: messages.Score(number, given), timeout_s=timeout_s * 2
+                        lambda request_id: messages.Score(request_id, group), timeout_s=timeout_s * 2
                     )
             except TimeoutError:
                 await self._child.stop(0.0)

@@ -1,4 +1,4 @@
-"""Which reward files this home's owner has agreed to run. Consent covers one hash, and nothing that follows it."""
+"""Records which reward files the machine's owner has agreed to run. Consent is per hash, so an edit needs it again."""
 
 from collections.abc import Sequence
 from importlib.util import find_spec

@@ -25,7 +25,7 @@ class GroupScores(msgspec.Struct, frozen=True):
 
     @property
     def failure(self) -> str:
-        """The first error of a function; abstaining is none."""
+        """The first error of a function. Returning None or NaN doesn't count as one."""
         return next((error for error in self.errors if error not in ("", ABSTAINED)), "")
 
 
@@ -61,7 +61,7 @@ def as_scoring_result(scores: GroupScores, functions: Sequence[str]) -> ScoringR
     return ScoringResult(
         prompt_ok=True,
         rewards=scores.totals,
-        details=tuple(detail(functions, *each) for each in zip(scores.values, scores.errors, strict=True)),
+        details=tuple(detail(functions, *pair) for pair in zip(scores.values, scores.errors, strict=True)),
         by_function=tuple(dict(zip(functions, values, strict=True)) for values in scores.values),
-        unscored=tuple(place for place, error in enumerate(scores.errors) if error),
+        unscored=tuple(index for index, error in enumerate(scores.errors) if error),
     )

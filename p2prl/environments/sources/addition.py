@@ -54,8 +54,8 @@ class Addition:
         return str(sum(self.pair(index)))[::-1]
 
     def reward(self, index: int, answer: str) -> tuple[float, str]:
-        right = self.answer(index)
-        return (1.0, "right") if answer == right else (0.0, f"expected {right}")
+        expected = self.answer(index)
+        return (1.0, "right") if answer == expected else (0.0, f"expected {expected}")
 
 
 def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:

@@ -43,8 +43,8 @@ class CanonicalRows:
 
     def columns(self, index: int) -> dict[str, Any]:
         row, _ = self._file.row(index)
-        own = {"reference": row[REFERENCE][0]} if row.get(REFERENCE) else {}
-        return own | {name: value for name, value in row.items() if name not in OWN_COLUMNS}
+        reference = {"reference": row[REFERENCE][0]} if row.get(REFERENCE) else {}
+        return reference | {name: value for name, value in row.items() if name not in OWN_COLUMNS}
 
     def answer(self, index: int) -> str | None:
         golds = self._golds(index)
@@ -64,4 +64,6 @@ class CanonicalRows:
     def _read_golds(self, index: int) -> list[Any]:
         row, where = self._file.row(index)
         question = self.messages(index)[-1]["content"]
-        return [self._grader.for_prompt(self._grader.gold(each, where), question) for each in row.get(REFERENCE, ())]
+        return [
+            self._grader.for_prompt(self._grader.gold(answer, where), question) for answer in row.get(REFERENCE, ())
+        ]

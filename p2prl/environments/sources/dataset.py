@@ -33,7 +33,7 @@ GRADERS: dict[str, type[Grader]] = {
 _DEFAULTS = {"hash": "", "template": "{question}", "answer": "answer", "extract": "all", "grader": "exact"}
 _REVISION = {"revision": 1}
 _ANY_OPTION = frozenset(name for grader in GRADERS.values() for name in keywords(grader))
-_PLACE = re.compile(r"\{([A-Za-z0-9_ -]+)\}")
+_PLACEHOLDER = re.compile(r"\{([A-Za-z0-9_ -]+)\}")
 _MAX_PROMPT_CHARACTERS = 2**17
 _MAX_CHARACTERS = 2**30  # of all prompts: a long template times many rows
 _MAX_CHOICES = 26
@@ -60,14 +60,14 @@ class RowsEnvironment:
         return self._prompts[self._split.place(index)]
 
     def answer(self, index: int) -> str | None:
-        right = self._grader.reference(self._golds[self._split.place(index)])
-        return None if right is None else wrap(self._rule, right)
+        reference = self._grader.reference(self._golds[self._split.place(index)])
+        return None if reference is None else wrap(self._rule, reference)
 
     def reward(self, index: int, answer: str) -> tuple[float, str]:
-        counts = extract(self._rule, answer)
-        if counts is None:
+        extracted = extract(self._rule, answer)
+        if extracted is None:
             return 0.0, MISSING[self._rule]
-        return self._grader.grade(self._golds[self._split.place(index)], counts)
+        return self._grader.grade(self._golds[self._split.place(index)], extracted)
 
 
 def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:
@@ -81,40 +81,42 @@ def parameters(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
 def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsEnvironment | CanonicalRows:
     """Raises ConfigError for a missing or different file, a missing column, a bad row or an unknown parameter."""
     owner = f"environment dataset:{name}"
-    own = {**_DEFAULTS, **{key: value for key, value in params.items() if key in _DEFAULTS}}
-    for key, value in own.items():
+    settings = {**_DEFAULTS, **{key: value for key, value in params.items() if key in _DEFAULTS}}
+    for key, value in settings.items():
         if not isinstance(value, str):
             raise ConfigError(f"{owner}: {key} = {value!r} is no text; change it in the recipe")
-    if own["grader"] not in GRADERS:
-        raise ConfigError(f"{owner} has no grader {own['grader']!r}; did you mean {nearest(own['grader'], GRADERS)!r}?")
-    is_open = params.get("revision", 1) != 1 and "grader" not in params  # the conversion will choose the grader
-    refuse_unknown(params, {*parameters(name, params), *(_ANY_OPTION if is_open else ())}, owner)
-    rule = checked_rule(own["extract"], owner)
+    if settings["grader"] not in GRADERS:
+        raise ConfigError(
+            f"{owner} has no grader {settings['grader']!r}; did you mean {nearest(settings['grader'], GRADERS)!r}?"
+        )
+    is_grader_unset = params.get("revision", 1) != 1 and "grader" not in params  # the conversion will choose the grader
+    refuse_unknown(params, {*parameters(name, params), *(_ANY_OPTION if is_grader_unset else ())}, owner)
+    rule = checked_rule(settings["extract"], owner)
     if revisions.checked_revision(params.get("revision", 1), owner) > 1:
         return _load_canonical(name, params, rule, rows.find_data(name, folders))
-    grader = make_grader(own["grader"], _options(params), owner)
+    grader = make_grader(settings["grader"], _options(params), owner)
     path = rows.find_data(name, folders)
-    found = _checked_hash(path, own["hash"])
+    digest = _checked_hash(path, settings["hash"])
     prompts = []
     golds = []
     num_characters = 0
     for number, row in enumerate(rows.read_rows(path), 1):
         where = f"row {number} of {path.name}"
-        prompts.append(_filled(own["template"], row, where))
+        prompts.append(_filled(settings["template"], row, where))
         num_characters += len(prompts[-1])
         if num_characters > _MAX_CHARACTERS:
             raise ConfigError(
                 f"the prompts of {path} have more than {_MAX_CHARACTERS} characters; shorten the template"
             )
-        golds.append(grader.for_prompt(grader.gold(_value(row, own["answer"], where), where), prompts[-1]))
-    return RowsEnvironment(f"dataset:{name}", prompts, golds, grader, rule, found)
+        golds.append(grader.for_prompt(grader.gold(_value(row, settings["answer"], where), where), prompts[-1]))
+    return RowsEnvironment(f"dataset:{name}", prompts, golds, grader, rule, digest)
 
 
 def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path) -> CanonicalRows:
     wanted = params.get("hash", "")
     notes: list[str] = []
     if canonical.is_canonical(path) and "answer" not in params and (wanted or "template" in params):
-        found = _checked_hash(path, wanted)
+        digest = _checked_hash(path, wanted)
         file = canonical.CanonicalFile(path)
     elif wanted:
         _checked_hash(path, wanted)
@@ -123,7 +125,7 @@ def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path)
             "of answers; make the recipe with that command"
         )
     else:
-        found = rows.data_hash(path) if path.suffix in rows.DATA_ENDINGS else ""
+        digest = rows.data_hash(path) if path.suffix in rows.DATA_ENDINGS else ""
         with tempfile.NamedTemporaryFile() as converted:
             result = convert(find_files(str(path)), Path(converted.name), convert_options(params))
             file = canonical.CanonicalFile(Path(converted.name), path.name)
@@ -133,19 +135,19 @@ def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path)
     refuse_unknown(params, parameters(name, params), owner)
     grader = make_grader(params.get("grader", "exact"), _options(params), owner, revision2.GRADERS)
     template = params.get("template", _DEFAULTS["template"])
-    environment = CanonicalRows(f"dataset:{name}", file, template, grader, rule, found)
+    environment = CanonicalRows(f"dataset:{name}", file, template, grader, rule, digest)
     environment.notes = notes
     return environment
 
 
-def new_params(given: Mapping[str, Any], converted: Converted) -> dict[str, Any]:
+def new_params(user_params: Mapping[str, Any], converted: Converted) -> dict[str, Any]:
     """Return the parameters of a new recipe for converted data, with the user's own on top."""
     params: dict[str, Any] = {"revision": revisions.NEWEST_REVISION, "template": converted.template}
     if converted.grader:
         params["grader"] = converted.grader
     if converted.grader == "math":  # otherwise a copy of the question can earn 1
         params |= {"same_form": True, "no_copy": True}
-    return params | {key: value for key, value in given.items() if key != "answer"}
+    return params | {key: value for key, value in user_params.items() if key != "answer"}
 
 
 def _options(params: Mapping[str, Any]) -> dict[str, Any]:
@@ -153,13 +155,13 @@ def _options(params: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _checked_hash(path: Path, wanted: str) -> str:
-    found = rows.data_hash(path)
-    if wanted and wanted != found:
+    digest = rows.data_hash(path)
+    if wanted and wanted != digest:
         raise ConfigError(
-            f"{path} has hash {found[:16]}, the recipe wants {wanted[:16]}: "
+            f"{path} has hash {digest[:16]}, the recipe wants {wanted[:16]}: "
             "it is another file or another version. Get the very file that the recipe names"
         )
-    return found
+    return digest
 
 
 def make_grader(
@@ -177,7 +179,7 @@ def make_grader(
 
 
 def _filled(template: str, row: rows.Row, where: str) -> str:
-    text = _PLACE.sub(lambda found: _as_text(_value(row, found[1], where), where), template)
+    text = _PLACEHOLDER.sub(lambda match: _as_text(_value(row, match[1], where), where), template)
     if not text.strip() or len(text) > _MAX_PROMPT_CHARACTERS:
         raise ConfigError(f"the prompt of {where} has {len(text)} characters; it takes 1 to {_MAX_PROMPT_CHARACTERS}")
     return text
@@ -188,7 +190,7 @@ def _as_text(value: object, where: str) -> str:
     if isinstance(value, list):
         if len(value) > _MAX_CHOICES:
             raise ConfigError(f"{where} has a list of {len(value)}, and there are {_MAX_CHOICES} letters; shorten it")
-        return "\n".join(f"{chr(ord('A') + place)}. {item}" for place, item in enumerate(value))
+        return "\n".join(f"{chr(ord('A') + index)}. {item}" for index, item in enumerate(value))
     return str(value)
 
 

@@ -38,10 +38,10 @@ GROUP = "p2prl.environments"
 class Plugin:
     """Implements `protocol.Environment` and `protocol.Answered`."""
 
-    def __init__(self, name: str, version: str, made: Any, count: object) -> None:
+    def __init__(self, name: str, version: str, instance: Any, count: object) -> None:
         self.name = name
         self.version = version
-        self._made = made
+        self._instance = instance
         if count is not None and (type(count) is not int or not 1 <= count <= HELD_OUT_FROM):
             raise ConfigError(
                 f"environment {name} has num_prompts = {count!r}, no whole number from 1 to 2**40; ask its author"
@@ -49,28 +49,34 @@ class Plugin:
         self._split = None if count is None else Split.tail(count)
         self.num_prompts: int | None = None if self._split is None else len(self._split.training)
 
-    def _own(self, index: int) -> int:
+    def _local_index(self, index: int) -> int:
         return index if self._split is None else self._split.place(index)
 
     def prompt(self, index: int) -> str:
-        return _text(self._made.prompt(self._own(index)), "prompt")
+        return _text(self._instance.prompt(self._local_index(index)), "prompt")
 
     def reward(self, index: int, answer: str | Sequence[str]) -> tuple[float, str]:
-        given = self._made.reward(self._own(index), answer)
-        value, detail = given if isinstance(given, tuple) else (given, "the environment's own reward")
+        result = self._instance.reward(self._local_index(index), answer)
+        value, detail = result if isinstance(result, tuple) else (result, "the environment's own reward")
         return float(value), str(detail)
 
     def answer(self, index: int) -> str | Sequence[str] | None:
-        own = getattr(self._made, "answer", None)
-        known = own(self._own(index)) if own else None
-        return list(map(str, known)) if isinstance(known, (list, tuple)) else None if known is None else str(known)
+        method = getattr(self._instance, "answer", None)
+        reference = method(self._local_index(index)) if method else None
+        return (
+            list(map(str, reference))
+            if isinstance(reference, (list, tuple))
+            else None
+            if reference is None
+            else str(reference)
+        )
 
 
 class ConversingPlugin(Plugin):
     """Implements `protocol.Conversing` too."""
 
     def respond(self, index: int, answers: Sequence[str]) -> str | None:
-        response = self._made.respond(self._own(index), list(answers))
+        response = self._instance.respond(self._local_index(index), list(answers))
         return None if response is None else _text(response, "response")
 
 
@@ -86,12 +92,12 @@ def source_name(package: str) -> str:
 
 
 def packages() -> dict[str, "Package"]:
-    found: dict[str, Package] = {}
+    by_name: dict[str, Package] = {}
     for point in entry_points(group=GROUP):
         if point.dist:
             name = source_name(point.dist.name)
-            found.setdefault(name, Package(name, f"{point.dist.name}=={point.dist.version}")).points.append(point)
-    return dict(sorted(found.items()))
+            by_name.setdefault(name, Package(name, f"{point.dist.name}=={point.dist.version}")).points.append(point)
+    return dict(sorted(by_name.items()))
 
 
 class Package:
@@ -119,34 +125,34 @@ class Package:
             raise ConfigError(
                 f"environment {full} ({point.value}) can't be loaded: {described(error)}; ask its author"
             ) from error
-        if not any(known.kind is inspect.Parameter.VAR_KEYWORD for known in signature.parameters.values()):
+        if not any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in signature.parameters.values()):
             refuse_unknown(params, signature.parameters, f"environment {full}")
         try:
-            made = kind(**params)
-            count = getattr(made, "num_prompts", None)
+            instance = kind(**params)
+            count = getattr(instance, "num_prompts", None)
         except (Exception, SystemExit) as error:
             raise ConfigError(
                 f"environment {full} can't be made from {quote(dict(params))}: {described(error)}; correct its parameters"
             ) from error
-        missing = [method for method in ("prompt", "reward") if not callable(getattr(made, method, None))]
+        missing = [method for method in ("prompt", "reward") if not callable(getattr(instance, method, None))]
         if missing:
             raise ConfigError(
                 f"environment {full} ({point.value}) has no method {' and no '.join(missing)}; ask its author"
             )
-        conversing = callable(getattr(made, "respond", None))
-        return (ConversingPlugin if conversing else Plugin)(full, self._version, made, count)
+        conversing = callable(getattr(instance, "respond", None))
+        return (ConversingPlugin if conversing else Plugin)(full, self._version, instance, count)
 
     def _point(self, name: str) -> EntryPoint:
-        found = [point for point in self.points if point.name == name]
-        if not found:
+        matches = [point for point in self.points if point.name == name]
+        if not matches:
             near = f"{self._name}:{nearest(name, [point.name for point in self.points])}"
             raise ConfigError(f"the package {self._name} has no environment {name!r}; did you mean {near!r}?")
-        if len(found) > 1:
+        if len(matches) > 1:
             raise ConfigError(
                 f"there are two environments named '{self._name}:{name}': "
-                f"{', '.join(sorted(point.value for point in found))}. Rename one entry point, or uninstall its package"
+                f"{', '.join(sorted(point.value for point in matches))}. Rename one entry point, or uninstall its package"
             )
-        return found[0]
+        return matches[0]
 
 
 def described(error: BaseException) -> str:

@@ -52,29 +52,29 @@ class ReasoningGym:
 
     num_prompts: int | None = None
 
-    def __init__(self, dataset: str, params: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-        """`params` have the data set's own types; `own` are score, extract, template and revision."""
+    def __init__(self, dataset: str, params: Mapping[str, Any], options: Mapping[str, Any]) -> None:
+        """`params` have the data set's own types; `options` are score, extract, template and revision."""
         self.name = f"reasoning_gym:{dataset}"
         self.version = package_version("reasoning-gym")
         names = (dataset, *(part.name for part in params.get("datasets", ()) if dataset == "composite"))
         self.unsafe = "; ".join(f"{name}: {UNSAFE[name]}" for name in names if name in UNSAFE)
         self._dataset = dataset
         self._params = dict(params)
-        self._score = own["score"]
-        self._extract = own["extract"]
-        self._template = own["template"]
-        self.revision: int = own["revision"]
+        self._score = options["score"]
+        self._extract = options["extract"]
+        self._template = options["template"]
+        self.revision: int = options["revision"]
         self._reseeded: Any = None
         self._sampled = lru_cache(maxsize=256)(self._sample)  # a group's completions share one question
 
     def _seeded(self, seed: int) -> Any:
         import reasoning_gym
 
-        made = self._reseeded or reasoning_gym.create_dataset(self._dataset, seed=seed, size=1, **self._params)
+        dataset = self._reseeded or reasoning_gym.create_dataset(self._dataset, seed=seed, size=1, **self._params)
         if self._dataset in _RESEEDED:
-            self._reseeded = made
-            made.seed = seed
-        return made
+            self._reseeded = dataset
+            dataset.seed = seed
+        return dataset
 
     def _sample(self, index: int) -> tuple[Any, dict[str, Any]]:
         import numpy
@@ -96,8 +96,8 @@ class ReasoningGym:
         return self._template.replace("{question}", question) if self._template else question
 
     def answer(self, index: int) -> str | None:
-        right = self._sampled(index)[1]["answer"]
-        return None if right is None else wrap(self._extract, str(right))
+        expected = self._sampled(index)[1]["answer"]
+        return None if expected is None else wrap(self._extract, str(expected))
 
     def reward(self, index: int, answer: str) -> tuple[float, str]:
         data, entry = self._sampled(index)
@@ -105,24 +105,26 @@ class ReasoningGym:
         if final is None:
             return 0.0, UNFINISHED
         final = final if final == answer else final.strip()
-        counts = final if self._extract == "all" else extract(self._extract, final)
-        if counts is None:
+        extracted = final if self._extract == "all" else extract(self._extract, final)
+        if extracted is None:
             return 0.0, MISSING[self._extract]
         if self._score == "last_integer":
-            found = last_integer(counts)
-            right = last_integer(str(entry["answer"]))
-            if found is None:
+            actual = last_integer(extracted)
+            expected = last_integer(str(entry["answer"]))
+            if actual is None:
                 return 0.0, "no integer in the answer"
-            return (1.0, "right") if found == right else (0.0, f"expected {right}, last integer is {found}"[:200])
-        return float(data.score_answer(counts, entry)), "the data set's own score"
+            return (
+                (1.0, "right") if actual == expected else (0.0, f"expected {expected}, last integer is {actual}"[:200])
+            )
+        return float(data.score_answer(extracted, entry)), "the data set's own score"
 
 
 def last_integer(text: str) -> int | None:
     """Return the text's last number if it is whole. A minus after an operand does not count: 8-3 ends in 3."""
-    found = _NUMBER.findall(text.replace("\u2212", "-"))
-    if not found or len(found[-1]) > _MAX_INTEGER_CHARACTERS:
+    matches = _NUMBER.findall(text.replace("\u2212", "-"))
+    if not matches or len(matches[-1]) > _MAX_INTEGER_CHARACTERS:
         return None
-    whole, _, fraction = found[-1].partition(".")
+    whole, _, fraction = matches[-1].partition(".")
     return None if fraction.strip("0") else int(whole)
 
 
@@ -157,19 +159,21 @@ def parameters(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
 def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> ReasoningGym:
     owner = f"environment reasoning_gym:{name}"
     refuse_unknown(params, parameters(name, params), owner)
-    given = {key: value for key, value in params.items() if key not in _DEFAULTS}
-    own = _own_params({**_DEFAULTS, **params}, owner)
+    dataset_params = {key: value for key, value in params.items() if key not in _DEFAULTS}
+    options = _own_params({**_DEFAULTS, **params}, owner)
     try:
-        made = _converted(_config(name), given, owner)
-        for part in made.get("datasets", ()) if name == "composite" else ():
+        converted = _converted(_config(name), dataset_params, owner)
+        for part in converted.get("datasets", ()) if name == "composite" else ():
             part.config = _converted(_config(part.name), part.config, f"{owner}, {part.name}")
-        environment = ReasoningGym(name, made, own)
+        environment = ReasoningGym(name, converted, options)
         environment.prompt(0)
     except ConfigError:
         raise
     except (AssertionError, ValueError, TypeError, KeyError, AttributeError) as error:
         reason = str(error)[:200] or type(error).__name__
-        raise ConfigError(f"{owner} can't be made from {quote(given)}: {reason}; correct its parameters") from error
+        raise ConfigError(
+            f"{owner} can't be made from {quote(dataset_params)}: {reason}; correct its parameters"
+        ) from error
     return environment
 
 
@@ -208,16 +212,16 @@ def _converted(config: Any, params: Mapping[str, object], owner: str) -> dict[st
     """
     hints = get_type_hints(config)
     refuse_unknown(params, hints.keys() - set(_FROM_INDEX), owner)
-    made = {}
+    converted = {}
     for key, value in params.items():
         try:
-            made[key] = _convert(hints[key], value, f"{owner}, {key}")
+            converted[key] = _convert(hints[key], value, f"{owner}, {key}")
         except (ValueError, TypeError, KeyError) as error:
             if isinstance(error, ConfigError):
                 raise
             kind = hints[key].__name__ if isinstance(hints[key], type) else hints[key]
             raise ConfigError(f"{owner}: {key} = {value!r} is no {kind}; change it") from error
-    return made
+    return converted
 
 
 def _convert(kind: Any, value: Any, owner: str) -> Any:

@@ -3,7 +3,7 @@
 The parameters are the task set's; those of its environment go into the table `env`.
 
 Tasks with tools have several turns, and so have those whose package brings an `Env` that talks to its one agent. They
-are played in this process, each time from the beginning (`verifiers_episode`). Whatever needs more is refused: containers,
+are rerun in this process, each time from the beginning (`verifiers_episode`). Whatever needs more is refused: containers,
 remote tool servers, set-up and clean-up, several agents, special harnesses, rewritten completions (training uses them as
 they were sampled), and models as judge or user (receivers could not compute the same reward). Rewards are the task's own,
 weighted, and divided by the sum of their weights if that is above 1. The last tenth of the tasks is held out.
@@ -48,53 +48,53 @@ class TasksetEnvironment:
     def prompt(self, index: int) -> str:
         from p2prl.environments.sources.verifiers_text import opening
 
-        play, asked = self._play(index, [])
-        if not asked:
+        conversation, needs_completion = self._replay(index, [])
+        if not needs_completion:
             raise ValueError("the task is over before anything was asked")
-        return opening(play.asked, play.tools)
+        return opening(conversation.pending, conversation.tools)
 
     def reward(self, index: int, answer: str | Sequence[str]) -> tuple[float, str]:
         from p2prl.environments.sources.verifiers_episode import scored
 
         turns = [answer] if isinstance(answer, str) else answer
         trace = asyncio.run(scored(self._env, self._tasks[self._split.place(index)], turns))
-        given = {name: reward for name, reward in trace.rewards.items() if reward is not None}
-        total = sum(reward.value for reward in given.values())
-        weights = sum(max(0.0, reward.weight) for reward in given.values())
-        detail = ", ".join(f"{name} {reward.score:g}" for name, reward in sorted(given.items()))
+        rewards = {name: reward for name, reward in trace.rewards.items() if reward is not None}
+        total = sum(reward.value for reward in rewards.values())
+        weights = sum(max(0.0, reward.weight) for reward in rewards.values())
+        detail = ", ".join(f"{name} {reward.score:g}" for name, reward in sorted(rewards.items()))
         return total / max(1.0, weights), detail or "the task gave no reward"
 
-    def _play(self, index: int, turns: Sequence[str]) -> tuple[Any, bool]:
-        from p2prl.environments.sources.verifiers_episode import played
+    def _replay(self, index: int, turns: Sequence[str]) -> tuple[Any, bool]:
+        from p2prl.environments.sources.verifiers_episode import replay
 
-        return asyncio.run(played(self._env, self._tasks[self._split.place(index)], turns))
+        return asyncio.run(replay(self._env, self._tasks[self._split.place(index)], turns))
 
 
 class ConversingTaskset(TasksetEnvironment):
     """Implements `protocol.Conversing` and `protocol.Replaying` too."""
 
     def respond(self, index: int, turns: Sequence[str]) -> str | None:
-        play, asked = self._play(index, turns)
-        return play.heard[-1] if asked else None
+        conversation, needs_completion = self._replay(index, turns)
+        return conversation.inputs[-1] if needs_completion else None
 
     def responses(self, index: int, turns: Sequence[str]) -> Sequence[str]:
-        return self._play(index, turns)[0].heard[1:]
+        return self._replay(index, turns)[0].inputs[1:]
 
 
 def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:
     """Return the installed packages that need verifiers. Only loading one shows whether it has a task set."""
-    found = []
+    packages = []
     for package in distributions():
         needs = [need for need in package.requires or () if "extra ==" not in need]
         if "verifiers" in (re.split(r"[^A-Za-z0-9_.-]", need, maxsplit=1)[0] for need in needs):
             name = source_name(package.name).replace("-", "_")
-            found.append((name, f"{package.name}=={package.version}", "made for verifiers"))
-    return sorted(found)
+            packages.append((name, f"{package.name}=={package.version}", "made for verifiers"))
+    return sorted(packages)
 
 
 def refuse_foreign_code(name: str, params: Mapping[str, Any]) -> None:
     """Raises ConfigError if the name or a parameter leads to a module that was not made for verifiers, or to a file."""
-    made = {entry[0] for entry in entries(())}
+    allowed = {entry[0] for entry in entries(())}
     for key, value in (("id", name), *_nested_items(params)):
         if key in ("fn", "system_prompt") and value:
             raise ConfigError(
@@ -102,22 +102,22 @@ def refuse_foreign_code(name: str, params: Mapping[str, Any]) -> None:
                 "this machine; take it out of the recipe"
             )
         module = str(value).rsplit("/", 1)[-1].partition("@")[0].replace("-", "_").lower()  # as verifiers reads it
-        if key == "id" and module not in made and not _comes_with_verifiers(module):
-            hint = f"did you mean {nearest(module, made)!r}?" if made else "is its package installed?"
+        if key == "id" and module not in allowed and not _comes_with_verifiers(module):
+            hint = f"did you mean {nearest(module, allowed)!r}?" if allowed else "is its package installed?"
             raise ConfigError(f"there is no package {quote(value)} made for verifiers here; {hint}")
 
 
 def _nested_items(value: Any) -> Iterator[tuple[str, Any]]:
     """Yield every key of nested parameters with its value."""
     inner = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, list) else ()
-    for key, each in inner:
-        yield str(key), each
-        yield from _nested_items(each)
+    for key, child in inner:
+        yield str(key), child
+        yield from _nested_items(child)
 
 
 def _comes_with_verifiers(module: str) -> bool:
     spec = find_spec("verifiers")  # which imports nothing
-    folders = [Path(place, "v1") for place in (spec and spec.submodule_search_locations) or ()]
+    folders = [Path(location, "v1") for location in (spec and spec.submodule_search_locations) or ()]
     groups = ("tasksets", "envs", "harnesses", "judges")
     return module.isidentifier() and any(
         (folder / group / name).exists() for folder in folders for group in groups for name in (module, f"{module}.py")
@@ -136,7 +136,7 @@ def parameters(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> TasksetEnvironment:
-    """Raises ConfigError for a task set that is missing, can't be made, or can't be played here."""
+    """Raises ConfigError for a task set that is missing, can't be made, or can't be run here."""
     owner = f"environment verifiers:{name}"
     if find_spec("verifiers") is None:
         raise ConfigError(f"{owner} needs the package verifiers; install it with: {install_command('verifiers')}")
@@ -150,8 +150,8 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Tasks
         raise ConfigError(f"{owner} can't be loaded: {described(error)}; ask its author") from error
     refuse_unknown(params, known, owner)
     try:
-        own = {key: value for key, value in params.items() if key != "env"}
-        env = env_kind(loaders.resolve_env_config({**params.get("env", {}), "taskset": own | {"id": name}}))
+        taskset_params = {key: value for key, value in params.items() if key != "env"}
+        env = env_kind(loaders.resolve_env_config({**params.get("env", {}), "taskset": taskset_params | {"id": name}}))
         tasks = list(itertools.islice(env.taskset, MAX_TASKS))
     except Exception as error:  # noqa: BLE001  # another package's code
         raise ConfigError(
@@ -161,15 +161,15 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Tasks
         raise ConfigError(f"{owner} has no tasks; an environment needs at least one")
     plain = "env" not in known
     shared = env.taskset.toolsets(env.taskset.config)
-    lacks = _env_needs(name, env, shared) or next(filter(None, (_task_needs(task, plain) for task in tasks)), "")
-    if lacks:
-        raise ConfigError(f"{owner} {lacks}: p2prl plays a task with one agent, by code alone; take another")
+    obstacle = _env_needs(name, env, shared) or next(filter(None, (_task_needs(task, plain) for task in tasks)), "")
+    if obstacle:
+        raise ConfigError(f"{owner} {obstacle}: p2prl plays a task with one agent, by code alone; take another")
     converses = not plain or bool(shared) or any(type(task).toolsets(task.config) for task in tasks)
     return (ConversingTaskset if converses else TasksetEnvironment)(name, tasks, env)
 
 
 def _env_needs(name: str, env: Any, shared: Sequence[Any]) -> str:
-    """Return why an environment can't be played in this process, "" if it can."""
+    """Return why an environment can't be run in this process, "" if it can."""
     from verifiers.v1.configs.agent import agent_config_fields
     from verifiers.v1.env import Env
     from verifiers.v1.utils import loaders
@@ -192,7 +192,7 @@ def _is_remote(toolset: Any) -> bool:
 
 
 def _task_needs(task: Any, plain: bool) -> str:
-    """Return why a task can't be played without a runtime, "" if it can. `plain`: no `Env` speaks for the user."""
+    """Return why a task can't be run without a runtime, "" if it can. `plain`: no `Env` speaks for the user."""
     from verifiers.v1.session import Response, hook_boundary
     from verifiers.v1.task import Task
     from verifiers.v1.utils.decorators import discover_decorated
@@ -213,7 +213,7 @@ def _task_needs(task: Any, plain: bool) -> str:
         "has tasks that need a container": bool(data.image) or bool(getattr(task, "NEEDS_CONTAINER", False)),
         "prepares or clears up a runtime": kind.setup is not Task.setup or kind.finalize is not Task.finalize,
         "has a model as judge": bool(task.config.judges),
-        "has rewards that need a runtime": any(given and given.default is given.empty for given in runtimes),
+        "has rewards that need a runtime": any(runtime and runtime.default is runtime.empty for runtime in runtimes),
         "has no rewards": not rewards,
     }
     return next((what for what, needed in needs.items() if needed), "")

@@ -1,4 +1,4 @@
-"""Play one conversation with a task of `verifiers` 0.4 from its beginning, with the completions so far.
+"""Replays a conversation with a task of `verifiers` 0.4 from its beginning, feeding it the completions so far.
 
 The task's code runs as it does in verifiers: tool servers with the rollout's state, stops and interceptions around the
 model (`RolloutSession`), the environment's `run` with its one agent. What we replace is the loop of verifiers' `null`
@@ -43,15 +43,15 @@ from p2prl.environments.sources.verifiers_text import (
 )
 
 
-class Asked(BaseException):
-    """The model is asked and has no completion yet. Not an Exception, so that environment code does not swallow it."""
+class NeedsCompletion(BaseException):
+    """The replay has run out of completions. Not an Exception, so that environment code does not swallow it."""
 
 
-class Over(Exception):
+class ConversationEnded(Exception):
     """A stop ended the conversation."""
 
 
-async def played(env: Any, task: Any, turns: Sequence[str]) -> tuple["Play", bool]:
+async def replay(env: Any, task: Any, turns: Sequence[str]) -> tuple["Conversation", bool]:
     """Return the conversation, and whether the model is asked for another completion."""
     stubs: list[AgentStub] = []
 
@@ -60,29 +60,31 @@ async def played(env: Any, task: Any, turns: Sequence[str]) -> tuple["Play", boo
         return stubs[-1]
 
     agents = Agents(env.config, make)
-    asked = False
+    needs_completion = False
     try:
         await env.setup(agents)
         await env.run(task, agents)
-    except Asked:
-        asked = True
+    except NeedsCompletion:
+        needs_completion = True
     except BaseExceptionGroup as group:  # the environment waits for the completion in a group of tasks
-        if group.subgroup(Asked) is None:
+        if group.subgroup(NeedsCompletion) is None:
             raise
-        asked = True
-    if (play := stubs[0].played) is None:
+        needs_completion = True
+    if (conversation := stubs[0].conversation) is None:
         raise ValueError("the environment ran no agent")
-    return play, asked
+    return conversation, needs_completion
 
 
 async def scored(env: Any, task: Any, turns: Sequence[str]) -> Any:
     """Return the conversation's trace with its rewards."""
-    play, asked = await played(env, task, turns)
-    if asked:
-        await play.close("max_turns")
-    episode = Episode(env=EnvInfo(id=env.config.env_id), task=play.trace.task, traces=[play.trace], ok=True)
+    conversation, needs_completion = await replay(env, task, turns)
+    if needs_completion:
+        await conversation.close("max_turns")
+    episode = Episode(
+        env=EnvInfo(id=env.config.env_id), task=conversation.trace.task, traces=[conversation.trace], ok=True
+    )
     await env.finalize(task, episode)
-    return play.trace
+    return conversation.trace
 
 
 class AgentStub:
@@ -93,42 +95,46 @@ class AgentStub:
         self.name = name
         self.config = config
         self.trainable = True
-        self._left = list(turns)
+        self._remaining_turns = list(turns)
         self._shared = shared
-        self.played: Play | None = None
+        self.conversation: Conversation | None = None
 
     async def run(self, task: Any, **_: Any) -> Any:
-        async with self._open(task) as play:
-            await play.segment([])
-        return play.trace
+        async with self._open(task) as conversation:
+            await conversation.segment([])
+        return conversation.trace
 
     @asynccontextmanager
-    async def interaction(self, task: Any, **_: Any) -> AsyncIterator["Play"]:
-        async with self._open(task) as play:
-            yield play
-            await play.close("user_closed")
+    async def interaction(self, task: Any, **_: Any) -> AsyncIterator["Conversation"]:
+        async with self._open(task) as conversation:
+            yield conversation
+            await conversation.close("user_closed")
 
     @asynccontextmanager
-    async def _open(self, task: Any) -> AsyncIterator["Play"]:
-        if self.played is not None:
+    async def _open(self, task: Any) -> AsyncIterator["Conversation"]:
+        if self.conversation is not None:
             raise TypeError("the environment runs its agent more than once, which are several conversations")
         info = AgentInfo(config=self.config, name=self.name, trainable=self.trainable)
-        self.played = play = Play(task, self._left, info)
+        self.conversation = conversation = Conversation(task, self._remaining_turns, info)
         async with AsyncExitStack() as stack:
-            await play.start(stack, self._shared)
-            yield play
-        await play.close("agent_completed")
+            await conversation.start(stack, self._shared)
+            yield conversation
+        await conversation.close("agent_completed")
 
 
-class Play:
-    """`asked` are the new messages that the model was last asked with, `heard` their texts each time it was asked."""
+class Conversation:
+    """One replayed conversation.
 
-    def __init__(self, task: Any, left: list[str], info: AgentInfo) -> None:
+    `inputs` has the text that the model received before each turn. `pending` has the messages that still await a
+    completion.
+    """
+
+    def __init__(self, task: Any, remaining_turns: list[str], info: AgentInfo) -> None:
         self.task = task
-        self._left = left
+        self._remaining_turns = remaining_turns
         self._begun = False
-        self.asked: list[Any] = []
-        self.heard: list[str] = []
+        self.pending: list[Any] = []
+        self.inputs: list[str] = []
         self.tools: list[Tool] = []
         self._servers: dict[str, tuple[MCPServer, str]] = {}
         self._messages: list[Any] = []
@@ -182,12 +188,12 @@ class Play:
             message = [UserMessage(content=message)]
         before = len(self.trace.nodes)
         num_turns = self.trace.num_turns
-        await self.segment([parse_message(each) if isinstance(each, dict) else each for each in message or []])
+        await self.segment([parse_message(item) if isinstance(item, dict) else item for item in message or []])
         if self.trace.num_turns == num_turns:
             return Segment(messages=[], terminated=True)
         new = [node.message for node in self.trace.nodes[before:]]
-        first = next(place for place, each in enumerate(new) if isinstance(each, AssistantMessage))
-        return Segment(messages=[each for each in new[first:] if isinstance(each, (AssistantMessage, ToolMessage))])
+        first = next(index for index, item in enumerate(new) if isinstance(item, AssistantMessage))
+        return Segment(messages=[item for item in new[first:] if isinstance(item, (AssistantMessage, ToolMessage))])
 
     async def close(self, reason: str) -> None:
         """End and score the conversation. Only the first reason counts."""
@@ -197,7 +203,7 @@ class Play:
             await self.task.score(self.trace, None)
 
     async def segment(self, messages: list[Any]) -> None:
-        """Play on until a completion calls no tool, or the conversation ends."""
+        """Continue until a completion calls no tool, or the conversation ends."""
         try:
             if messages and self._session.request_interceptors:
                 prepared, records = await self._session.prepare_users(Request(messages=messages))
@@ -206,8 +212,8 @@ class Play:
             self._messages += messages
             while calls := await self._take_turn():
                 for call in calls:
-                    self._messages.append(await self._called(call))
-        except Over:
+                    self._messages.append(await self._call_tool(call))
+        except ConversationEnded:
             return
 
     async def _take_turn(self) -> list[ToolCall]:
@@ -215,7 +221,7 @@ class Play:
         session = self._session
         trace = self.trace
         if session.stopped or await session.refused() is not None:
-            raise Over
+            raise ConversationEnded
         request, records, stopped = await session.rewrite_request(
             Request(messages=self._messages, tools=self.tools or None)
         )
@@ -224,11 +230,11 @@ class Play:
         if stopped is not None:
             turn.commit_prompt()
             self._stop(stopped)
-        self.heard.append(between_turns(turn.tail))
-        if not self._left:
-            self.asked = turn.tail
-            raise Asked
-        message = assistant(self._left.pop(0), trace.num_turns, bool(self.tools))
+        self.inputs.append(between_turns(turn.tail))
+        if not self._remaining_turns:
+            self.pending = turn.tail
+            raise NeedsCompletion
+        message = assistant(self._remaining_turns.pop(0), trace.num_turns, bool(self.tools))
         reason = "tool_calls" if message.tool_calls else "stop"
         response = Response(id=str(trace.num_turns), created=0, model="", message=message, finish_reason=reason)
         response, _, stopped = await session.rewrite_response(response)
@@ -242,9 +248,9 @@ class Play:
 
     def _stop(self, reason: str) -> None:
         self.trace.stop(reason)
-        raise Over
+        raise ConversationEnded
 
-    async def _called(self, call: ToolCall) -> ToolMessage:
+    async def _call_tool(self, call: ToolCall) -> ToolMessage:
         try:
             arguments: object = json.loads(call.arguments or "{}")
         except json.JSONDecodeError as error:

@@ -47,7 +47,7 @@ def opening(messages: Sequence[Any], tools: Sequence[Tool]) -> str:
 
 
 def between_turns(messages: Sequence[Any]) -> str:
-    """Return what the model is told between two turns."""
+    """Return the text that the model receives between two turns."""
     return "\n".join(map(_text, messages))
 
 
@@ -57,11 +57,11 @@ def _text(message: Any) -> str:
 
 
 def assistant(text: str, turn: int, has_tools: bool) -> AssistantMessage:
-    """Calls that can't be read stay text."""
+    """Parse a completion into a message with tool calls. Malformed calls are ignored."""
     calls: list[ToolCall] = []
-    for found in _CALL.finditer(text) if has_tools else ():
+    for match in _CALL.finditer(text) if has_tools else ():
         try:
-            call = json.loads(found[1])
+            call = json.loads(match[1])
         except (ValueError, RecursionError):
             continue
         if isinstance(call, Mapping) and _is_name(call.get("name")) and _is_flat(call):
@@ -76,13 +76,15 @@ def _is_name(name: object) -> bool:
 
 
 def _is_flat(call: object) -> bool:
-    """Goes level by level, because recursion would need too much stack."""
+    """Whether the JSON is within MAX_DEPTH. Breadth-first, since recursion could overflow the stack."""
     level = [call]
     for _ in range(MAX_DEPTH):
         level = [
             part
-            for whole in level
-            for part in (whole.values() if isinstance(whole, dict) else whole if isinstance(whole, list) else ())
+            for container in level
+            for part in (
+                container.values() if isinstance(container, dict) else container if isinstance(container, list) else ()
+            )
         ]
         if not level:
             return True

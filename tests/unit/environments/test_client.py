@@ -175,7 +175,7 @@ async def test_the_time_of_a_judgement_does_not_count_the_wait_for_other_request
     clock = asyncio.get_running_loop().time
     began = clock()
     async with client._lock:
-        asking = asyncio.create_task(client._ask(ScoringItem(4, ids("4="), (ids("1"),))))
+        asking = asyncio.create_task(client._score_timed(ScoringItem(4, ids("4="), (ids("1"),))))
         await asyncio.sleep(0.1)
         waited_s = clock() - began
     judged, seconds = await asking
@@ -232,7 +232,7 @@ async def test_a_prompt_is_made_between_two_groups_that_are_judged(
 async def test_a_refused_answer_keeps_its_place_when_it_is_judged_alone(
     client: EnvironmentClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask = client._ask
+    ask = client._score_timed
 
     async def unsure(item: ScoringItem) -> tuple[ScoringResult, float]:
         found, seconds = await ask(item)
@@ -240,7 +240,7 @@ async def test_a_refused_answer_keeps_its_place_when_it_is_judged_alone(
             found = msgspec.structs.replace(found, bad_turns=0, details=("completion 0: other words",))
         return found, seconds
 
-    monkeypatch.setattr(client, "_ask", unsure)
+    monkeypatch.setattr(client, "_score_timed", unsure)
     (judged,) = await client.score_items((ScoringItem(4, ids("4="), (ids("9"), ids("1"), ids("2"))),))
     assert judged.refused and judged.bad_turns == 2 and judged.rewards == (0.0,) * 3
     assert set(judged.details) == {"completion 2: other words"}

@@ -51,7 +51,7 @@ def test_words_and_rewards_that_change_are_a_problem(install, respond: str, rewa
     name = f"odd-{problem.split()[-1]}-{len(problem)}"
     install(name, {"odd": f"{name.replace('-', '_')}:Odd"}, name.replace("-", "_"), code)
     spec = Spec((Member(f"{name}:odd", f"{name}==1.0"),), rules=TurnRules(3, 100))
-    found = inspection.changes(inspection.open_guarded(spec, strict=True), [0], 3)
+    found = inspection.nondeterminism(inspection.open_guarded(spec, strict=True), [0], 3)
     assert len(found) == 1 and found[0].startswith(problem)
 
 

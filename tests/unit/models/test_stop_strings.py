@@ -37,18 +37,20 @@ def test_the_token_that_completes_a_stop_string_is_the_last() -> None:
     ids = [word("<answer>"), ord("4"), ord("2"), word("</ans"), word("wer>\n")]
     assert [found.complete(ids[: n + 1]) for n in range(5)] == [False] * 4 + [True]
     assert found.text(ids) == "<answer>42</answer>"  # with the stop string, without what its token holds beyond
-    assert found.ends_as_said(ids, "stop") and not found.ends_as_said(ids, "length")
+    assert found.matches_finish_reason(ids, "stop") and not found.matches_finish_reason(ids, "length")
     assert found.text(ids[:4]) == "<answer>42</ans"
-    assert found.ends_as_said(ids[:4], "length") and not found.ends_as_said(ids[:4], "stop")
+    assert found.matches_finish_reason(ids[:4], "length") and not found.matches_finish_reason(ids[:4], "stop")
 
 
 def test_an_answer_goes_on_past_no_stop_string() -> None:
     found, ids = stops("</answer>"), [word("</answer>"), ord("!")]
-    assert not any(found.ends_as_said(ids, reason) for reason in ("stop", "length"))
-    assert not found.ends_as_said([*ids, END], "stop")
-    assert not found.ends_as_said([word("</answer>"), END], "stop")
-    assert found.ends_as_said([ord("!"), END], "stop") and not found.ends_as_said([ord("!"), END], "length")
-    assert not found.ends_as_said([], "stop")
+    assert not any(found.matches_finish_reason(ids, reason) for reason in ("stop", "length"))
+    assert not found.matches_finish_reason([*ids, END], "stop")
+    assert not found.matches_finish_reason([word("</answer>"), END], "stop")
+    assert found.matches_finish_reason([ord("!"), END], "stop") and not found.matches_finish_reason(
+        [ord("!"), END], "length"
+    )
+    assert not found.matches_finish_reason([], "stop")
 
 
 def test_the_stop_string_that_ends_first_counts() -> None:
@@ -71,7 +73,11 @@ def test_tokens_without_text_hide_no_stop_string() -> None:
 def test_without_stop_strings_the_text_is_all_of_it() -> None:
     none = stops()
     assert none.text(list(b"a</answer>b")) == "a</answer>b"
-    assert not none.complete([65]) and none.ends_as_said([65], "length") and none.ends_as_said([], "stop")
+    assert (
+        not none.complete([65])
+        and none.matches_finish_reason([65], "length")
+        and none.matches_finish_reason([], "stop")
+    )
 
 
 TOKENS = st.lists(
@@ -90,7 +96,7 @@ def test_a_growing_answer_ends_where_the_whole_one_does(ids: list[int], strings:
     whole = next((n for n in range(1, len(ids) + 1) if any(s in decode(ids[:n]) for s in strings)), None)
     assert grown == whole
     kept = ids[:grown]
-    assert found.ends_as_said(kept, "stop" if grown else "length")
+    assert found.matches_finish_reason(kept, "stop" if grown else "length")
     text = found.text(kept)
     assert decode(kept).startswith(text)
     assert any(text.endswith(string) for string in strings) if grown else text == decode(kept)
@@ -106,7 +112,7 @@ def test_bytes_that_decode_only_together_are_decoded_together(run: int) -> None:
     ids = [*("\u4f60" * run).encode(), 10]
     assert [n for n in range(1, len(ids) + 1) if found.complete(ids[:n])] == [len(ids)]
     broken = [0xFF, *ids]
-    assert not found.complete(broken) and found.ends_as_said(broken, "length")
+    assert not found.complete(broken) and found.matches_finish_reason(broken, "length")
 
 
 def test_stop_strings_use_the_models_tokenizer(tmp_path) -> None:

@@ -29,7 +29,7 @@ def test_an_answer_ends_with_the_token_that_completes_a_stop_string(tmp_path: Pa
     for prompt, answers in zip(UNEVEN, drawn, strict=True):
         for answer in answers:
             text = TOKENIZER.decode(answer.token_ids)
-            assert stops.ends_as_said(answer.token_ids, answer.finish_reason)
+            assert stops.matches_finish_reason(answer.token_ids, answer.finish_reason)
             assert "7" not in text[:-1] and "11" not in text[:-1]
             num_tokens = len(answer.token_ids)
             assert answer.finish_reason == "stop" or num_tokens == 8
