@@ -154,12 +154,12 @@ class LazyGroup(click.Group):
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit(1)
         except OSError as error:
-            place = error.filename or "a file"
+            path = error.filename or "a file"
             if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
                 why = "The file belongs to another user, or its disk is read-only"
-                _fail(f"can't use {place}: {error.strerror}. {why}", REFUSED)
+                _fail(f"can't use {path}: {error.strerror}. {why}", REFUSED)
             if error.errno == errno.ENOSPC:
-                _fail(f"the disk is full: can't write {place}. Free some space, then try again", PREFLIGHT)
+                _fail(f"the disk is full: can't write {path}. Free some space, then try again", PREFLIGHT)
             raise
 
 

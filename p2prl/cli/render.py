@@ -1,6 +1,6 @@
 """Text for terminals: the screens of `p2prl status` and `p2prl peers`, tables, sizes, times.
 
-Peers choose some of the words, so all output is free of control characters.
+Some of the text comes from peers, so control characters are escaped in all output.
 """
 
 import re
@@ -22,7 +22,7 @@ REACH = {"yes": "; others can reach it", "no": "; others reach it through relays
 
 
 def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
-    """Print text that may hold a stranger's words. Every command prints through this."""
+    """Print text that may be untrusted. Every command prints through this."""
     text = as_typed(escape(text, keep="\n"))
     if (sys.stderr if err else sys.stdout).isatty():
         width = shutil.get_terminal_size().columns
@@ -31,9 +31,9 @@ def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
 
 
 def fold(line: str, width: int) -> str:
-    """Break a long line between words; what follows stands below the text, not below its label.
+    """Wrap a long line, with a hanging indent after its label.
 
-    One with an address that is too long, or with a comment, stays whole, so that it can be copied.
+    A line with a comment or an overlong word, such as an address, stays unwrapped so that it can be copied.
     """
     if len(line) <= width or "# " in line or max(map(len, line.split()), default=0) >= width:
         return line
@@ -45,7 +45,7 @@ def fold(line: str, width: int) -> str:
 
 
 def plain(text: object) -> str:
-    """Make a word of a peer safe for a terminal, and short."""
+    """Escape and shorten untrusted text for a terminal."""
     return cut(escape(str(text)), MAX_CELL_CHARS)
 
 
@@ -100,7 +100,7 @@ def status_text(status: Status, now: datetime) -> str:
     """Return the screen of `p2prl status`."""
     node = status.node
     swarm = status.swarm
-    given = status.given
+    work = status.given
     training = status.training
     rates = status.rates
     policy = status.policy
@@ -110,7 +110,7 @@ def status_text(status: Status, now: datetime) -> str:
     next_step = f"; computing the next step, for {span(training.next_s)} so far" if training.next_s else ""
     running = span((now - datetime.fromisoformat(node.started_at)).total_seconds()) if node.started_at else "-"
     relayed = f" ({swarm.peers_relayed} relayed)" if swarm.peers_relayed else ""
-    refused = ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(given.refused.items()))
+    refused = ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(work.refused.items()))
     start = f"at step {swarm.start_step}" if swarm.start_step else "at the start"
     since = f" since step {swarm.start_step}" if swarm.start_step else ""
     rewards = ((training.reward_mean, "in the last step"), (training.reward_first, start),
@@ -118,6 +118,8 @@ def status_text(status: Status, now: datetime) -> str:
                (training.eval_average, "held-out with averaged weights"), (training.eval_base, f"held-out {start}"),
                *((now, f"on {name}") for name, (now, _) in training.eval_sets.items()))  # fmt: skip
     rewards += tuple((value, f"from {name}") for name, value in training.reward_functions.items())
+    screened_out = f"{work.screened_out} screened out, " if work.screened_out else ""
+    too_old = f"{work.too_old} grew too old, " if work.too_old else ""
     rows = {
         "state": ("idle" if status.state.is_idle else status.state.now) + (f" ({reasons})" if reasons else "")
                  + ("; this node leads the training" if swarm.role == "leader" else ""),
@@ -128,14 +130,14 @@ def status_text(status: Status, now: datetime) -> str:
         "training": f"{_count(training.step, 'step')}, {_count(training.num_groups, 'group')}{since}; "
                     f"{training.buffered} more are waiting" + next_step,
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
-        "you gave": f"{_count(given.groups, 'group')}: {given.admitted} accepted, {given.trained} trained on, "
-                    + f"{given.screened_out} screened out, " * bool(given.screened_out) + f"{given.waiting} not used yet, "
-                    + f"{given.too_old} grew too old, " * bool(given.too_old) + f"refused: {refused or 'none'}",
-        "your work": given.use in USE and USE[given.use]
-                     + (f": {percent(given.share)} of the recent training data" if given.share else ""),
+        "you gave": f"{_count(work.groups, 'group')}: {work.admitted} accepted, {work.trained} trained on, "
+                    + screened_out + f"{work.waiting} not used yet, "
+                    + too_old + f"refused: {refused or 'none'}",
+        "your work": work.use in USE and USE[work.use]
+                     + (f": {percent(work.share)} of the recent training data" if work.share else ""),
         "speed": f"generating {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
-                   f"receiving {size(rates.down_bytes_per_s)}/s; {size(given.sent_bytes)} sent in all"
+                   f"receiving {size(rates.down_bytes_per_s)}/s; {size(work.sent_bytes)} sent in all"
                    + REACH.get(swarm.reachability, ""),
         "health": _count(len(status.health), "problem") if status.health else "good",
     }  # fmt: skip
@@ -164,7 +166,7 @@ def learner_lines(status: Status, names: Mapping[str, str] | None = None) -> lis
 
 
 def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
@@ -192,7 +194,7 @@ def peers_text(peers: Sequence[PeerRow], width: int | None = None) -> str:
     columns = dict(PEER_COLUMNS)
     dropped = list(DROPPED_FIRST)
     while True:
-        right = [place for place, name in enumerate(columns) if name in NUMBERS]
+        right = [index for index, name in enumerate(columns) if name in NUMBERS]
         text = table(list(columns), [[cell(peer) for cell in columns.values()] for peer in peers], right)
         if width is None or not dropped or max(map(len, text.splitlines())) <= width:
             return text

@@ -1,4 +1,4 @@
-"""Ask the owner before a founder's reward file runs on this machine."""
+"""Asks the machine's owner for consent before a recipe's Python reward file runs here."""
 
 import asyncio
 import os
@@ -52,16 +52,16 @@ def settle_trust(
 ) -> bool:
     """Return whether the reward file may run: by `flag`, by an earlier answer, or by a question in a terminal.
 
-    With `patience_s` the question stays open if nobody answers so soon.
+    If nobody answers within `patience_s`, no decision is saved. `asks_again`: ask even after an earlier refusal.
     """
     from p2prl.environments.rewards import consent
 
     _check_original(home, recipe, Path(name))
-    known = consent.decision(home, recipe.reward.hash)
-    is_open = known is None or (asks_again and not known)
-    if flag is None and is_open and sys.stdin.isatty() and sys.stderr.isatty():
+    earlier = consent.decision(home, recipe.reward.hash)
+    is_undecided = earlier is None or (asks_again and not earlier)
+    if flag is None and is_undecided and sys.stdin.isatty() and sys.stderr.isatty():
         flag = _ask(home, recipe, settings, patience_s)
-    is_trusted = bool(known) if flag is None else flag
+    is_trusted = bool(earlier) if flag is None else flag
     if is_trusted:
         consent.require_packages(recipe)
     if flag is not None:
@@ -94,7 +94,7 @@ def _check_original(home: "Home", recipe: "Recipe", recipe_file: Path) -> None:
 
 
 def _ask(home: "Home", recipe: "Recipe", settings: "NodeConfig", patience_s: float | None = None) -> bool | None:
-    """Return None where the question can't be put: the file can't be read first, or could not run here."""
+    """Prompt for consent. Returns None on a timeout, if the file isn't available to review, or if it lacks packages."""
     from p2prl.environments.rewards import consent
     from p2prl.node.node import fetch_data
 

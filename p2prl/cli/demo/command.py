@@ -17,7 +17,7 @@ import click
 import msgspec
 
 from p2prl.cli.demo.nodes import SILENT, DemoNode, DemoNodes
-from p2prl.cli.demo.view import Seen, View, open_view
+from p2prl.cli.demo.view import Snapshot, View, open_view
 from p2prl.cli.render import echo
 from p2prl.errors import P2prlError
 
@@ -63,25 +63,27 @@ def demo(
         view.say(f"Starting {nodes} nodes; the first one needs some seconds.")
         failover = Failover(swarm, kill_leader_at)
         death = MemberDeath(swarm, kill_member_at, failover)
-        moments = watch(swarm, failover, death, view, target_reward)
-        seen = next(moments)
-        while seen.reward < target_reward or not (failover.is_over and death.is_over) or not swarm.are_together():
-            if seen.elapsed_s > limit_s:
+        snapshots = watch(swarm, failover, death, view, target_reward)
+        snapshot = next(snapshots)
+        while snapshot.reward < target_reward or not (failover.is_over and death.is_over) or not swarm.are_together():
+            if snapshot.elapsed_s > limit_s:
                 raise P2prlError(
-                    f"the mean reward is {seen.reward:.2f} after {limit_s:.0f} s, the target is {target_reward}. Allow "
+                    f"the mean reward is {snapshot.reward:.2f} after {limit_s:.0f} s, the target is {target_reward}. Allow "
                     "more time with --limit, or set a lower --target-reward"
                 )
-            seen = next(moments)
-        summary = summarize(seen, failover, death)
+            snapshot = next(snapshots)
+        summary = summarize(snapshot, failover, death)
         if stay:
             failover.notes.append("The target is reached. Ctrl-C ends the swarm.")
             with suppress(KeyboardInterrupt):
-                for _ in moments:  # shows the swarm
+                for _ in snapshots:  # shows the swarm
                     continue
-    echo(json.dumps(summary) if as_json else "\n".join((*seen.learners, summary_text(summary))))
+    echo(json.dumps(summary) if as_json else "\n".join((*snapshot.learners, summary_text(summary))))
 
 
-def watch(swarm: DemoNodes, failover: "Failover", death: "MemberDeath", view: View, target: float) -> Iterator[Seen]:
+def watch(
+    swarm: DemoNodes, failover: "Failover", death: "MemberDeath", view: View, target: float
+) -> Iterator[Snapshot]:
     """Start the swarm, then show it twice a second."""
     started = time.monotonic()
     swarm.start()
@@ -89,15 +91,15 @@ def watch(swarm: DemoNodes, failover: "Failover", death: "MemberDeath", view: Vi
         swarm.poll()
         failover.advance()
         death.advance()
-        seen = Seen(
+        snapshot = Snapshot(
             elapsed_s=time.monotonic() - started,
             target=target,
             page=swarm.page(),
             statuses=swarm.statuses,
             notes=tuple(failover.notes),
         )
-        view.show(seen)
-        yield seen
+        view.show(snapshot)
+        yield snapshot
         time.sleep(POLL_S)
 
 
@@ -126,7 +128,7 @@ class Failover:
             if self.seconds is None:
                 self._restart(self._killed)
             return
-        leader = next((each for each in self._swarm.nodes if each.status.swarm.role == "leader"), None)
+        leader = next((candidate for candidate in self._swarm.nodes if candidate.status.swarm.role == "leader"), None)
         if (
             self._kill_at is None
             or leader is None
@@ -170,22 +172,23 @@ class MemberDeath:
         return self._kill_at is None or self.seconds is not None
 
     def advance(self) -> None:
-        training = max((status.training for status in self._swarm.statuses), key=lambda each: each.step)
+        training = max((status.training for status in self._swarm.statuses), key=lambda candidate: candidate.step)
         if self.is_over or training.step < (self._kill_at or 0):
             return
         if self._killed is not None:
-            node, at, step = self._killed
+            node, killed_at, step = self._killed
             if training.step >= step + 2:
-                self.seconds = time.monotonic() - at
+                self.seconds = time.monotonic() - killed_at
                 self._failover.notes.append(f"Two more versions after {self.seconds:.1f} s. Restarting the member.")
                 self._swarm.launch(node)
         elif SILENT not in self._swarm.statuses:
             others = {
-                each.status.node.peer_id: each for each in self._swarm.nodes if each.status.swarm.role != "leader"
+                candidate.status.node.peer_id: candidate
+                for candidate in self._swarm.nodes
+                if candidate.status.swarm.role != "leader"
             }
-            others.pop(
-                self._failover.last_status.node.peer_id if len(others) > 1 else "", None
-            )  # it has left the committee
+            # The killed leader has left the committee.
+            others.pop(self._failover.last_status.node.peer_id if len(others) > 1 else "", None)
             if node := next((others[peer] for peer in training.learners if peer in others), None):
                 self._killed = (node, time.monotonic(), training.step)
                 self.last_status = node.status
@@ -193,14 +196,14 @@ class MemberDeath:
                 self._failover.notes.append(f"Killed a member of the committee at version {training.step}.")
 
 
-def summarize(seen: Seen, failover: Failover, death: MemberDeath) -> dict[str, Any]:
+def summarize(snapshot: Snapshot, failover: Failover, death: MemberDeath) -> dict[str, Any]:
     """Return what `demo --json` prints."""
-    statuses = seen.statuses
-    head = seen.furthest
+    statuses = snapshot.statuses
+    head = snapshot.furthest
     leader = next((status for status in statuses if status.swarm.role == "leader"), head)
-    lives = [*statuses, failover.last_status, death.last_status]  # a restarted node counts from 0
+    all_statuses = [*statuses, failover.last_status, death.last_status]  # a restarted node counts from 0
     refused: Counter[str] = Counter()
-    for status in lives:
+    for status in all_statuses:
         refused.update(status.given.refused)
     return {
         "schema": 1,
@@ -208,18 +211,19 @@ def summarize(seen: Seen, failover: Failover, death: MemberDeath) -> dict[str, A
         "reward_last": head.training.reward_last,
         "versions": head.training.step,
         "groups": {
-            "made": sum(status.given.groups for status in lives),
+            "made": sum(status.given.groups for status in all_statuses),
             "admitted": head.training.num_groups + leader.training.buffered,
             "refused": refused,
         },
         "bytes": {
-            kind: sum(status.traffic.sent.get(kind, 0) for status in lives) for kind in ("announce", "group", "weights")
+            kind: sum(status.traffic.sent.get(kind, 0) for status in all_statuses)
+            for kind in ("announce", "group", "weights")
         },
         "age": {"p50": leader.policy.staleness_p50, "p95": leader.policy.staleness_p95},
         "learners": msgspec.to_builtins(head.training.learners),
         "member_death_s": death.seconds,
         "failover_s": failover.seconds,
-        "terms": sorted({change.term for status in lives for change in status.failover.term_changed_at}),
+        "terms": sorted({change.term for status in all_statuses for change in status.failover.term_changed_at}),
         "nodes": [
             {
                 "peer_id": status.node.peer_id,
@@ -229,7 +233,7 @@ def summarize(seen: Seen, failover: Failover, death: MemberDeath) -> dict[str, A
             }
             for status in statuses
         ],
-        "wall_s": seen.elapsed_s,
+        "wall_s": snapshot.elapsed_s,
     }
 
 
@@ -237,8 +241,8 @@ def with_committee(text: str, size: int) -> str:
     """Return a recipe's text with another number of learners."""
     text = re.sub(r"(?m)^committee *=.*$", "", text)
     line = f"[learner]\ncommittee = {size}\n"
-    changed, found = re.subn(r"(?m)^\[learner\].*\n", line, text)
-    return changed if found else f"{text}\n{line}"
+    changed, num_replaced = re.subn(r"(?m)^\[learner\].*\n", line, text)
+    return changed if num_replaced else f"{text}\n{line}"
 
 
 def summary_text(summary: dict[str, Any]) -> str:

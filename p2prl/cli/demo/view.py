@@ -22,7 +22,7 @@ LEFT = ("  node", "state", "version")
 RIGHT = ("groups", "tok/s", "peers", "out", "in")
 
 
-class Seen(msgspec.Struct, frozen=True):
+class Snapshot(msgspec.Struct, frozen=True):
     """The swarm at one moment. `notes` says what has happened so far."""
 
     elapsed_s: float
@@ -58,25 +58,27 @@ class Lines:
     def say(self, text: str) -> None:
         echo(text, err=True)
 
-    def show(self, seen: Seen) -> None:
-        for note in seen.notes[self._num_notes :]:
+    def show(self, snapshot: Snapshot) -> None:
+        for note in snapshot.notes[self._num_notes :]:
             self.say(note)
-        self._num_notes = len(seen.notes)
-        if seen.elapsed_s < self._next_s:
+        self._num_notes = len(snapshot.notes)
+        if snapshot.elapsed_s < self._next_s:
             return
         if self._next_s == 0.0:
             self.say("For each node: its version of the model and the rollout groups it generated; * leads.")
-        self._next_s = seen.elapsed_s + LINES_EVERY_S
-        if seen.page != self._page:  # a login code works once, for a minute
-            self._page = seen.page
-            self.say(f"The swarm's page: {seen.page}")
+        self._next_s = snapshot.elapsed_s + LINES_EVERY_S
+        if snapshot.page != self._page:  # a login code works once, for a minute
+            self._page = snapshot.page
+            self.say(f"The swarm's page: {snapshot.page}")
         parts = [
             "no reply yet"
             if status == SILENT
             else f"{'*' if status.swarm.role == 'leader' else ' '}v{status.training.step:<4}{status.given.groups:>5}g"
-            for status in seen.statuses
+            for status in snapshot.statuses
         ]
-        self.say(f"{seen.elapsed_s:5.0f} s  reward {reward(seen.furthest.training.reward_last):>5}  {'  '.join(parts)}")
+        self.say(
+            f"{snapshot.elapsed_s:5.0f} s  reward {reward(snapshot.furthest.training.reward_last):>5}  {'  '.join(parts)}"
+        )
 
     def close(self) -> None: ...
 
@@ -92,8 +94,8 @@ class LiveTable:
     def say(self, text: str) -> None:
         self._live.console.print(text, markup=False, highlight=False)
 
-    def show(self, seen: Seen) -> None:
-        self._live.update(table_of(seen), refresh=True)
+    def show(self, snapshot: Snapshot) -> None:
+        self._live.update(table_of(snapshot), refresh=True)
 
     def close(self) -> None:
         self._live.stop()
@@ -106,24 +108,24 @@ def open_view() -> View:
     return LiveTable() if sys.stderr.isatty() else Lines()
 
 
-def table_of(seen: Seen) -> "Table":
+def table_of(snapshot: Snapshot) -> "Table":
     """Return the reward on its way to the target, then a row for each node."""
     from rich.markup import escape
     from rich.table import Table
 
-    training = seen.furthest.training
-    done = round(BAR_CHARS * min(1.0, seen.reward / seen.target)) if seen.target else BAR_CHARS
+    training = snapshot.furthest.training
+    done = round(BAR_CHARS * min(1.0, snapshot.reward / snapshot.target)) if snapshot.target else BAR_CHARS
     title = (
-        f"reward {reward(training.reward_first)} -> {reward(training.reward_last)} of {seen.target:g}  "
-        f"{'#' * done}{'.' * (BAR_CHARS - done)}  {training.step} versions in {span(seen.elapsed_s)}"
+        f"reward {reward(training.reward_first)} -> {reward(training.reward_last)} of {snapshot.target:g}  "
+        f"{'#' * done}{'.' * (BAR_CHARS - done)}  {training.step} versions in {span(snapshot.elapsed_s)}"
     )
-    caption = "\n".join((*map(escape, seen.learners), f"page: {seen.page}", *seen.notes[-4:]))
+    caption = "\n".join((*map(escape, snapshot.learners), f"page: {snapshot.page}", *snapshot.notes[-4:]))
     table = Table(
         title=title, caption=caption, title_justify="left", caption_justify="left", title_style="bold", box=None
     )
     for name in (*LEFT, *RIGHT):
         table.add_column(name, justify="left" if name in LEFT else "right", no_wrap=True)
-    for index, status in enumerate(seen.statuses):
+    for index, status in enumerate(snapshot.statuses):
         if status == SILENT:
             table.add_row(f"  node{index}", "no reply yet", style="dim")
             continue

@@ -37,20 +37,20 @@ def answers(
         raise click.UsageError("--beside shows fixed prompts: leave out --best, --worst and --peer", ctx)
     query = {"order": order or "newest", "peer": peer, "task": task, "limit": count}
     query |= {name: value for name, value in (("step", step), ("beside", beside)) if value is not None}
-    found = daemon_of(ctx).read("/api/v1/answers", Reading, **query)
+    reply = daemon_of(ctx).read("/api/v1/answers", Reading, **query)
     if wants_json(ctx, as_json):
-        print_json({"schema": 1} | msgspec.to_builtins(found))
+        print_json({"schema": 1} | msgspec.to_builtins(reply))
         return
     if title := daemon_of(ctx).read("/api/v1/recipe", Titled).title:
         echo(f"This swarm learns: {title}", err=True)
-    if found.groups:
+    if reply.groups:
         from p2prl.cli.recipe.generate import printer
 
         show = printer(ctx.color)
-        for group in found.groups:
+        for group in reply.groups:
             show(group.shown, title_of(group))
-    if found.note or not found.groups:
-        echo(found.note or "no such completions yet")
+    if reply.note or not reply.groups:
+        echo(reply.note or "no such completions yet")
 
 
 def title_of(group: TrainedSample) -> str:

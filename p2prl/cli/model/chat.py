@@ -93,31 +93,33 @@ def _talk(
     remembers: bool = True,
     preamble: tuple[dict[str, str], ...] = (),
 ) -> None:
-    """Answer each line. The built-in model knows single sums only, so it gets no earlier lines."""
+    """Reply to each input line. Without `remembers` there is no history: the built-in model handles only single sums."""
     from p2prl.rollout.messages import Outdated
 
-    said: list[int] = []
-    for number in range(2**31):
+    history: list[int] = []
+    for seed in range(2**31):
         try:
             text = input("> ")
         except EOFError:
             echo("")
             return
         if not text:
-            said = []
+            history = []
             echo("(a new chat)")
             continue
         try:
             first = [*preamble, {"role": "user", "content": text}] if preamble else text
-            prompt = [*said, *tokenizer.encode_turn(text, said[-1])] if said else tokenizer.encode_prompt(first)
-            sampled = runner.run(engine.generate(version, [tuple(prompt)], 1, number))
+            prompt = (
+                [*history, *tokenizer.encode_turn(text, history[-1])] if history else tokenizer.encode_prompt(first)
+            )
+            sampled = runner.run(engine.generate(version, [tuple(prompt)], 1, seed))
         except P2prlError as error:  # text that the model can't read, or a chat over its length
             if not engine.alive:
                 raise
             echo(f"{error}\n(a new chat)", err=True)
-            said = []
+            history = []
             continue
         assert not isinstance(sampled, Outdated), "nobody else changes this engine's version"
         completion = sampled.completions[0][0]
-        said = [*prompt, *completion.token_ids] if remembers else []
-        echo(tokenizer.decode(completion.token_ids) + " ..." * (completion.finish_reason == "length"))
+        history = [*prompt, *completion.token_ids] if remembers else []
+        echo(tokenizer.decode(completion.token_ids) + (" ..." if completion.finish_reason == "length" else ""))

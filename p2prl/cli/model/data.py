@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from p2prl.node.stored_versions import Versions
 
 MAX_ROWS = 16_384
-MAX_TOKENS = 2**22  # of a part of the file that is in memory at once
+MAX_TOKENS = 2**22  # buffered in memory before a row group is written
 WHY_MISSING = "a node keeps only the steps that it led itself with learner.keep=all, as far as storage.archive has room"
 
 
@@ -77,7 +77,7 @@ def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
 
 
 def no_archive(versions: "Versions") -> str:
-    """Say that a swarm's completions were not kept, and what to do."""
+    """Return the error message for a swarm whose rollouts weren't archived."""
     others = versions.home.archive.parent
     elsewhere = ". There are rollouts of another swarm: name its recipe with --recipe" if others.is_dir() else ""
     return (
@@ -87,7 +87,7 @@ def no_archive(versions: "Versions") -> str:
 
 
 def write_parquet(file: Path, steps: Iterator[tuple[Version, StepInput]], versions: "Versions") -> tuple[int, int]:
-    """Write a table part by part; return the number of steps and of rows. The file is whole or not there."""
+    """Write the table atomically, in row groups. Return the numbers of steps and rows."""
     try:
         import pyarrow
         import pyarrow.parquet
@@ -125,14 +125,14 @@ def write_parquet(file: Path, steps: Iterator[tuple[Version, StepInput]], versio
 
 def _schema(pa: Any) -> Any:
     text = pa.string()
-    whole = pa.int64()
+    integer = pa.int64()
     number = pa.float64()
     tokens = pa.list_(pa.int32())
     columns = {
-        "step": whole, "version": text, "group": text, "maker": text, "made_at": number, "engine": text,
-        "environment": text, "prompt_index": whole, "prompt": text,
+        "step": integer, "version": text, "group": text, "maker": text, "made_at": number, "engine": text,
+        "environment": text, "prompt_index": integer, "prompt": text,
         "text": text, "prompt_ids": tokens, "temperature": number, "token_ids": tokens,
-        "logprobs": pa.list_(pa.float32()), "drawn": pa.list_(pa.bool_()), "token_steps": pa.list_(whole),
+        "logprobs": pa.list_(pa.float32()), "drawn": pa.list_(pa.bool_()), "token_steps": pa.list_(integer),
         "token_ages": tokens, "reward": number, "detail": text, "finish_reason": text,
     }  # fmt: skip
     return pa.schema(columns)
@@ -143,7 +143,7 @@ def rows_of(version: Version, step: StepInput, tokenizer: "Tokenizer") -> Iterat
     import numpy
 
     for group_id, group, ages in zip(step.group_ids, step.groups, step.ages, strict=True):
-        of_group = {
+        group_columns = {
             "step": version.step, "version": str(version), "group": group_id.hex(), "maker": group.maker,
             "made_at": group.made_at, "environment": group.environment, "prompt_index": group.prompt_index,
             "prompt": tokenizer.decode(group.prompt_ids), "prompt_ids": group.prompt_ids,
@@ -151,20 +151,22 @@ def rows_of(version: Version, step: StepInput, tokenizer: "Tokenizer") -> Iterat
         }  # fmt: skip
         for trajectory in group.trajectories:
             completion = trajectory.completion
-            yield of_group | {
+            yield group_columns | {
                 "text": tokenizer.decode(completion.token_ids),
                 "token_ids": completion.token_ids,
                 "logprobs": numpy.frombuffer(completion.logprobs, "<f4"),
-                "drawn": _each(trajectory, [segment.drawn for segment in completion.segments]),
-                "token_steps": _each(trajectory, [group.versions[each.version].step for each in completion.segments]),
-                "token_ages": _each(trajectory, [ages[segment.version] for segment in completion.segments]),
+                "drawn": _per_token(trajectory, [segment.drawn for segment in completion.segments]),
+                "token_steps": _per_token(
+                    trajectory, [group.versions[segment.version].step for segment in completion.segments]
+                ),
+                "token_ages": _per_token(trajectory, [ages[segment.version] for segment in completion.segments]),
                 "reward": trajectory.reward,
                 "detail": trajectory.detail,
                 "finish_reason": completion.finish_reason,
             }
 
 
-def _each(trajectory: Trajectory, of_segments: list[Any]) -> list[Any]:
+def _per_token(trajectory: Trajectory, segment_values: list[Any]) -> list[Any]:
     """Return the value of each token, from that of each segment."""
-    segments = zip(trajectory.completion.segments, of_segments, strict=True)
+    segments = zip(trajectory.completion.segments, segment_values, strict=True)
     return [value for segment, value in segments for _ in range(segment.num_tokens)]

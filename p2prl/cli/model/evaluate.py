@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from p2prl.runtime.paths import Home
 
 BASE = "base"
-GENERATED_PROMPTS = 256  # of an environment whose prompts have no end
+GENERATED_PROMPTS = 256  # test prompts for an environment that generates unlimited ones
 UNSCORED = "not scored"
 
 
@@ -99,7 +99,7 @@ def evaluate(
             if out is not None:
                 _write(out, model, groups)
             rewards.append(_rewards(groups))
-            passes = {str(k): statistics.pass_at(rewards[-1], k, threshold) for k in _sizes(samples)}
+            passes = {str(k): statistics.pass_at(rewards[-1], k, threshold) for k in _pass_at_ks(samples)}
             reports.append(
                 {"model": model.name, **statistics.summary(rewards[-1]), "pass_at": passes, **_counts(groups)}
             )
@@ -168,11 +168,11 @@ def _rewards(groups: "Sequence[Shown]") -> dict[int, list[float]]:
 def _counts(groups: "Sequence[Shown]") -> dict[str, Any]:
     completions = [completion for group in groups for completion in group.answers]
     values = {name: [completion.rewards.get(name) for completion in completions] for name in completions[0].rewards}
-    given = {name: [value for value in column if value is not None] for name, column in values.items()}
+    scored = {name: [value for value in column if value is not None] for name, column in values.items()}
     unscored = [completion.detail for completion in completions if completion.detail.startswith(UNSCORED)]
     skipped = [group.error for group in groups if group.error]
     return {
-        "functions": {name: sum(column) / len(column) if column else None for name, column in given.items()},
+        "functions": {name: sum(column) / len(column) if column else None for name, column in scored.items()},
         "mean_tokens": sum(completion.num_tokens for completion in completions) / len(completions),
         "truncated": sum(completion.finish_reason == "length" for completion in completions) / len(completions),
         "num_skipped": len(skipped),
@@ -181,7 +181,7 @@ def _counts(groups: "Sequence[Shown]") -> dict[str, Any]:
     }
 
 
-def _sizes(samples: int) -> list[int]:
+def _pass_at_ks(samples: int) -> list[int]:
     return sorted({2**power for power in range(samples.bit_length())} | {samples}) if samples > 1 else []
 
 
@@ -203,17 +203,17 @@ def _write(out: TextIO, model: Model, groups: "Sequence[Shown]") -> None:
 
 def _text(reports: Sequence[dict[str, Any]], difference: dict[str, Any] | None) -> str:
     lines = []
-    for each in reports:
-        lines.append(each["model"])
+    for report in reports:
+        lines.append(report["model"])
         lines.append(
-            f"  reward       {each['reward']:.4g} +- {each['standard_error']:.2g} on {each['num_prompts']} prompts"
+            f"  reward       {report['reward']:.4g} +- {report['standard_error']:.2g} on {report['num_prompts']} prompts"
         )
-        lines += [f"  {name:<12} {value:.4g}" for name, value in each["functions"].items() if value is not None]
-        lines += [f"  pass@{k:<7} {value:.3f}" for k, value in each["pass_at"].items()]
-        lines.append(f"  length       {each['mean_tokens']:.0f} tokens, {each['truncated']:.0%} cut off")
-        if each["problems"]:
-            left_out = f"{each['num_skipped']} prompts and {each['num_unscored']} completions are left out"
-            lines.append(f"  ! {left_out}: {'; '.join(each['problems'])}")
+        lines += [f"  {name:<12} {value:.4g}" for name, value in report["functions"].items() if value is not None]
+        lines += [f"  pass@{k:<7} {value:.3f}" for k, value in report["pass_at"].items()]
+        lines.append(f"  length       {report['mean_tokens']:.0f} tokens, {report['truncated']:.0%} cut off")
+        if report["problems"]:
+            left_out = f"{report['num_skipped']} prompts and {report['num_unscored']} completions are left out"
+            lines.append(f"  ! {left_out}: {'; '.join(report['problems'])}")
     if difference is not None:
         lines.append(
             f"difference     {difference['reward']:+.4g} +- {difference['standard_error']:.2g} (paired); better on "

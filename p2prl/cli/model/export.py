@@ -103,8 +103,9 @@ def export(
         return
     kinds = {"whole": "weights", "merged": "weights with the adapters merged", "adapter": "adapters"}
     whose = f"{1 + len(earlier)} versions up to" if earlier else "version"
+    mean = "mean " if earlier else ""
     echo(
-        f"{folder} has the {'mean ' * bool(earlier)}{kinds[reply.kind]} of {whose} {version} of {versions.recipe.name}: "
+        f"{folder} has the {mean}{kinds[reply.kind]} of {whose} {version} of {versions.recipe.name}: "
         f"{reply.num_bytes / 1e6:.1f} MB, {', '.join(reply.files)}"
     )
     if url:
@@ -155,10 +156,10 @@ def _scratch(target: Path) -> Iterator[Path]:
 def check_folder(folder: Path) -> None:
     """Raise ConfigError for a folder that is not empty."""
     try:
-        taken = folder.exists() and (not folder.is_dir() or any(folder.iterdir()))
+        is_occupied = folder.exists() and (not folder.is_dir() or any(folder.iterdir()))
     except OSError as error:
         raise ConfigError(f"can't look into {folder}: {error.strerror}; name another folder") from None
-    if taken:
+    if is_occupied:
         raise ConfigError(f"{folder} is not empty; name a new folder, or empty this one first")
 
 
@@ -174,13 +175,13 @@ def base_of(versions: "Versions") -> Path:
 def _earlier(versions: "Versions", version: "Version", number: int, scratch: Path) -> tuple[tuple[str, str], ...]:
     """Return paths and hashes of the last versions before this one that are on the disk; fewer if there aren't as many."""
     steps = [step for step in versions.steps_here() if 0 < step < version.step] if number else []
-    found = []
+    states = []
     for step in steps[-number:]:
         folder = scratch / str(step)
-        wanted = versions.version(step)
+        earlier = versions.version(step)
         folder.mkdir()
-        found.append((str(versions.state_of(wanted, folder, lambda: base_of(versions))), wanted.hash.hex()))
-    return tuple(found)
+        states.append((str(versions.state_of(earlier, folder, lambda: base_of(versions))), earlier.hash.hex()))
+    return tuple(states)
 
 
 def request_of(
@@ -207,7 +208,7 @@ def request_of(
     )
     changes = changes_of(Lineage(recipe, versions.home))
     training = msgspec.structs.replace(
-        training, changes=tuple((each.step, each.swarm, each.settings) for each in changes)
+        training, changes=tuple((change.step, change.swarm, change.settings) for change in changes)
     )
     request = {
         "source": recipe.model.source,

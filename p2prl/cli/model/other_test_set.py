@@ -15,17 +15,21 @@ from p2prl.errors import ConfigError
 
 
 def with_test_set(
-    ctx: click.Context, found: tuple[recipes.Recipe, str], data: str, reward: str | None, params: dict[str, Any]
+    ctx: click.Context,
+    recipe_and_text: tuple[recipes.Recipe, str],
+    data: str,
+    reward: str | None,
+    params: dict[str, Any],
 ) -> recipes.Recipe:
     """Return the recipe with `data` as its test set, for local use.
 
-    What tells the model how to answer stays: the system prompt, the few-shot turns and `extract`. So do the reward
+    The system prompt, the few-shot turns and `extract` are kept, since they define the answer format. So are the reward
     functions, unless `reward` or a grader in `params` replaces them.
     """
     if reward and "grader" in params:
         raise ConfigError("reward functions replace the grader. Leave out --param grader, or --reward")
     home = home_of(ctx)
-    recipe, document = as_new(found)
+    recipe, document = as_new(recipe_and_text)
     file = RewardFile(reward) if reward else None
     has_reward = file is not None or (recipe.has_reward_code and "grader" not in params)
     if "extract" in recipe.environment.params and not has_reward:

@@ -20,7 +20,7 @@ from p2prl.telemetry.status import Status, StepRow
 POLL_S = 5.0
 RETRY_S = 60.0  # after a tracker error
 MAX_ROWS = 1000  # steps per request to the node
-NODE_METRICS = {each.name for each in FIGURES if each.source.startswith("rates.") or each.name == "peers"}
+NODE_METRICS = {figure.name for figure in FIGURES if figure.source.startswith("rates.") or figure.name == "peers"}
 
 
 @click.command()
@@ -29,11 +29,11 @@ NODE_METRICS = {each.name for each in FIGURES if each.source.startswith("rates."
 @click.option("--once", is_flag=True, help="Send what is there, then end.")
 @click.pass_context
 def track(ctx: click.Context, kind: str, project: str, once: bool) -> None:
-    """Show the training in an experiment tracker, beside a node that runs.
+    """Send a running node's training metrics to an experiment tracker.
 
-    All versions that the node knows are sent first, then each new one. When the tracker was down, it gets what it
-    missed. Log in with the tracker's own command, like `wandb login`; its own variables count too, like WANDB_ENTITY or
-    TRACKIO_SPACE_ID.
+    Past steps are sent first, then each new one. Steps missed during an outage are sent afterwards. Log in with the
+    tracker's own command, such as `wandb login`. The tracker's environment variables, such as WANDB_ENTITY or
+    TRACKIO_SPACE_ID, apply as usual.
     """
     home = home_of(ctx)
     while True:
@@ -64,7 +64,12 @@ def run_of(home: Home, project: str) -> Run:
     key, _ = open_identity(home, recipe)
     swarm = recipe.swarm_id.hex()
     config = recipe.model_dump(mode="json", by_alias=True) | {"swarm": swarm, "node": key.name}
-    return Run(project, f"{swarm[:16]}-{key.peer_id[-8:]}", f"{recipe.name}-{swarm[:8]}-{key.name}", config)
+    return Run(
+        project=project,
+        id=f"{swarm[:16]}-{key.peer_id[-8:]}",
+        name=f"{recipe.name}-{swarm[:8]}-{key.name}",
+        config=config,
+    )
 
 
 def follow(home: Home, tracker: Tracker, once: bool) -> None:

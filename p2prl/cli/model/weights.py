@@ -1,7 +1,8 @@
 """`p2prl weights`: list the versions on this disk, verify them, delete what is no longer needed.
 
-`gc` needs a stopped daemon, since a running one deletes by itself. The weights of this home's other swarms are shown and
-verified, and never deleted.
+A version is stored as a state (its full weights), as deltas from earlier versions, or both. `gc` needs a stopped daemon,
+since a running one collects garbage itself. The weights of this home's other swarms are listed and verified, but never
+deleted.
 """
 
 import os
@@ -49,10 +50,10 @@ def list_(ctx: click.Context, as_json: bool) -> None:
 
 def _list(ctx: click.Context, as_json: bool) -> None:
     versions = _versions(ctx)
-    found = _holdings(versions, _store(versions.home))
-    elsewhere = _elsewhere(versions.home)
-    here = [each for each in found.versions if each.kept]
-    awaited = found.awaited
+    usage = _holdings(versions, _store(versions.home))
+    other_swarms = _other_swarm_sizes(versions.home)
+    retained = [stored for stored in usage.versions if stored.kept]
+    awaited = usage.awaited
     if wants_json(ctx, as_json):
         print_json(
             {
@@ -66,16 +67,16 @@ def _list(ctx: click.Context, as_json: bool) -> None:
                     "bytes": awaited.total.num_bytes,
                     "bytes_here": awaited.here_bytes,
                 },
-                "versions": [_row(each) for each in here],
-                "ahead": {"files": found.ahead.num_files, "bytes": found.ahead.num_bytes},
-                "others": {"files": found.others.num_files, "bytes": found.others.num_bytes},
-                "other_recipes": {"folders": len(elsewhere), "bytes": sum(elsewhere.values())},
-                "bytes": found.num_bytes,
+                "versions": [_row(stored) for stored in retained],
+                "ahead": {"files": usage.ahead.num_files, "bytes": usage.ahead.num_bytes},
+                "others": {"files": usage.others.num_files, "bytes": usage.others.num_bytes},
+                "other_recipes": {"folders": len(other_swarms), "bytes": sum(other_swarms.values())},
+                "bytes": usage.num_bytes,
             }
         )
         return
     newest = f"newest version {versions.head}" if versions.chain else "no version yet but the base model"
-    echo(f"{newest} of {versions.recipe.name}; {_count(len(here), 'version')} here, {size(found.num_bytes)}")
+    echo(f"{newest} of {versions.recipe.name}; {_count(len(retained), 'version')} here, {size(usage.num_bytes)}")
     if awaited and awaited.total.num_files:
         files = f"{awaited.whole.num_files} of {_count(awaited.total.num_files, 'file')}"
         num_bytes = f"{size(awaited.here_bytes)} of {size(awaited.total.num_bytes)}"
@@ -85,25 +86,27 @@ def _list(ctx: click.Context, as_json: bool) -> None:
         echo(f"best trained version {best.version}, reward {best.reward:.3f}; to save it: p2prl export DIR --best")
         if warning := worse_than_start(versions, best.reward):
             echo(f"! {warning}")
-    for each in here:
-        score = f", reward {scores[each.version.step]:.3f} on held-out prompts" if each.version.step in scores else ""
-        state = [f"state {size(each.state_bytes)}"] if each.state_bytes else []
-        deltas = [part for part in each.parts if part.is_held and part.kind == "delta"]
+    for stored in retained:
+        score = (
+            f", reward {scores[stored.version.step]:.3f} on held-out prompts" if stored.version.step in scores else ""
+        )
+        state = [f"state {size(stored.state_bytes)}"] if stored.state_bytes else []
+        deltas = [part for part in stored.parts if part.is_held and part.kind == "delta"]
         files = ", ".join([*state, *(f"delta from {part.base_step} {size(part.num_bytes)}" for part in deltas)])
-        echo(f"{each.version.step:>8}  {each.version!s:<20} {files}: {each.kept}{score}")
+        echo(f"{stored.version.step:>8}  {stored.version!s:<20} {files}: {stored.kept}{score}")
     if versions.base.step:
         echo(
             f"{versions.base.step:>8}  {versions.base!s:<20} where this recipe starts, in {versions.home.start.parent}"
         )
     echo(f"{0:>8}  {versions.version(0)!s:<20} the base model, in {versions.home.models}")
     for files, what in (
-        (found.ahead, "of versions that this node does not follow yet"),
-        (found.others, f"of no version known here; to delete them, run: {versions.home.command} weights gc"),
+        (usage.ahead, "of versions that this node does not follow yet"),
+        (usage.others, f"of no version known here; to delete them, run: {versions.home.command} weights gc"),
     ):
         if files.num_files:
             echo(f"{_count(files.num_files, 'file')}, {size(files.num_bytes)}, {what}")
-    for swarm in dict.fromkeys(folder.name for folder in elsewhere):
-        folders = {folder: num_bytes for folder, num_bytes in elsewhere.items() if folder.name == swarm}
+    for swarm in dict.fromkeys(folder.name for folder in other_swarms):
+        folders = {folder: num_bytes for folder, num_bytes in other_swarms.items() if folder.name == swarm}
         echo(_describe_other(replace(versions.home, swarm=swarm), folders))
 
 
@@ -137,10 +140,10 @@ def verify(ctx: click.Context, as_json: bool) -> None:
     total = 0
     faults = []
     for store in map(_store, _homes(home)):
-        held = store.held
+        on_disk = store.held
         for names, path_of, why_wrong in (
-            (held.states, store.state_path, wrong_state),
-            (held.contents, store.content_path, wrong_content),
+            (on_disk.states, store.state_path, wrong_state),
+            (on_disk.contents, store.content_path, wrong_content),
         ):
             num_files = num_files + len(names)
             total = total + sum(names.values())
@@ -184,8 +187,12 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
             )
         store = _store(home)
         garbage = _holdings(versions, store).garbage
-        held = store.held
-        tables = ((held.states, garbage.states), (held.contents, garbage.contents), (held.parts, garbage.parts))
+        on_disk = store.held
+        tables = (
+            (on_disk.states, garbage.states),
+            (on_disk.contents, garbage.contents),
+            (on_disk.parts, garbage.parts),
+        )
         sizes = [table[name] for table, names in tables for name in names]
         aside = [path for folder in (home.states, home.blobs) for path in folder.glob(f"*/*{CORRUPT}")]
         sizes += [path.stat().st_size for path in aside]
@@ -227,15 +234,15 @@ def _homes(home: Home) -> list[Home]:
     return [above, *(replace(above, swarm=name) for name in sorted(names))]
 
 
-def _elsewhere(home: Home) -> dict[Path, int]:
+def _other_swarm_sizes(home: Home) -> dict[Path, int]:
     """Return the bytes of other recipes' weights, by folder."""
-    found: dict[Path, int] = {}
+    sizes: dict[Path, int] = {}
     for other in _homes(home):
-        held = _store(other).held
-        for folder, table in ((other.states, held.states), (other.blobs, held.contents)):
+        on_disk = _store(other).held
+        for folder, table in ((other.states, on_disk.states), (other.blobs, on_disk.contents)):
             if table and other.swarm != home.swarm:
-                found[folder] = sum(table.values())
-    return found
+                sizes[folder] = sum(table.values())
+    return sizes
 
 
 def _holdings(versions: "Versions", store: "WeightStore") -> "Holdings":
@@ -278,16 +285,16 @@ def _count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def _row(each: "Holding") -> dict[str, object]:
+def _row(stored: "Holding") -> dict[str, object]:
     contents = [
         {"kind": part.kind, "base_step": part.base_step, "bytes": part.num_bytes, "held": part.is_held}
-        for part in each.parts
+        for part in stored.parts
     ]
     return {
-        "step": each.version.step,
-        "version": str(each.version),
-        "state_hash": each.version.hash.hex(),
-        "state_bytes": each.state_bytes,
+        "step": stored.version.step,
+        "version": str(stored.version),
+        "state_hash": stored.version.hash.hex(),
+        "state_bytes": stored.state_bytes,
         "contents": contents,
-        "kept": each.kept,
+        "kept": stored.kept,
     }

@@ -60,12 +60,12 @@ def paths(ctx: click.Context, as_json: bool) -> None:
         "models",
         "scratch",
     )
-    places = {name: str(getattr(home_of(ctx), name)) for name in names}
+    locations = {name: str(getattr(home_of(ctx), name)) for name in names}
     if wants_json(ctx, as_json):
-        print_json({"schema": 1, **places})
+        print_json({"schema": 1, **locations})
         return
-    for name, place in places.items():
-        echo(f"{name:<12} {place}" + (f"  ({NOTES[name]})" if name in NOTES else ""))
+    for name, path in locations.items():
+        echo(f"{name:<12} {path}" + (f"  ({NOTES[name]})" if name in NOTES else ""))
 
 
 @click.command()

@@ -40,12 +40,16 @@ def show(ctx: click.Context, origin: bool, as_json: bool) -> None:
     if wants_json(ctx, as_json):
         print_json(values)
     elif origin:
-        echo(table(("KEY", "VALUE", "ORIGIN"), [(each.key, _toml(each.value), each.origin) for each in values]))
+        echo(
+            table(
+                ("KEY", "VALUE", "ORIGIN"), [(setting.key, _toml(setting.value), setting.origin) for setting in values]
+            )
+        )
     else:
         meanings = node_config.descriptions()
         echo(f"# To change a setting, write its line at the top of {home.config_file}")
-        for each in values:
-            echo(f"{each.key + ' = ' + escape(_toml(each.value)):<32}  # {meanings.get(each.key, '')}")
+        for setting in values:
+            echo(f"{setting.key + ' = ' + escape(_toml(setting.value)):<32}  # {meanings.get(setting.key, '')}")
 
 
 def _toml(value: object) -> str:

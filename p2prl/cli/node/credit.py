@@ -1,4 +1,7 @@
-"""`p2prl credit`: this node's share of the training data by the signed manifests, and a receipt of it."""
+"""`p2prl credit`: show this node's share of the training data, and sign or check a receipt for it.
+
+The evidence is the manifests: the learners' signed records of versions, which name the workers whose groups were used.
+"""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -61,45 +64,49 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
         all_groups = msgspec.structs.replace(ever, of_groups=versions.chain[-1].num_groups)
         echo(write_receipt(versions.ids[versions.head.step], all_groups, key, versions.recipe.swarm_id))
         echo(
-            "Any member of the swarm can check it: p2prl credit --check RECEIPT" + " --proof FILE" * bool(proof),
+            "Any member of the swarm can check it: p2prl credit --check RECEIPT" + (" --proof FILE" if proof else ""),
             err=True,
         )
         return
     try:
-        given = Daemon.find(home).read("/api/v1/status", Status).given
+        contribution = Daemon.find(home).read("/api/v1/status", Status).given
     except NoDaemon:
-        given = GivenStatus()
+        contribution = GivenStatus()
     if wants_json(ctx, as_json):
-        print_json({"schema": 1, "today": today, "ever": ever, "refused": given.refused})
+        print_json({"schema": 1, "today": today, "ever": ever, "refused": contribution.refused})
         return
-    echo(f"today  {_words(today)}\never   {_words(ever)}")
-    if any(each.group_ids and not each.makers for each in versions.chain):
+    echo(f"today  {_describe_credit(today)}\never   {_describe_credit(ever)}")
+    if any(manifest.group_ids and not manifest.makers for manifest in versions.chain):
         echo("Versions made by p2prl 0.1.0 name no workers, so your groups in them are not counted.")
-    if given.refused:
-        refused = ", ".join(f"{number} {reason.replace('_', ' ')}" for reason, number in sorted(given.refused.items()))
+    if contribution.refused:
+        refused = ", ".join(
+            f"{number} {reason.replace('_', ' ')}" for reason, number in sorted(contribution.refused.items())
+        )
         echo(f"refused since the node started: {refused}")
 
 
-def _words(found: Credit) -> str:
-    if not found.groups:
+def _describe_credit(earned: Credit) -> str:
+    if not earned.groups:
         return "the model learned from none of your rollouts"
-    share = found.groups / found.of_groups
+    share = earned.groups / earned.of_groups
     return (
-        f"the model learned from {found.groups} of your rollout groups, in {found.versions} versions: "
+        f"the model learned from {earned.groups} of your rollout groups, in {earned.versions} versions: "
         f"{share:.1%} of the swarm's work"
     )
 
 
 def _check(versions: Versions, text: str, proof: Path | None) -> None:
     try:
-        found = read_receipt(text, versions.recipe.swarm_id)
+        receipt = read_receipt(text, versions.recipe.swarm_id)
     except PeerError as error:
         raise ConfigError(f"the receipt is not valid here: {error}") from None
-    name = friendly_name(found.signer)
-    claimed = found.record
-    known = {each.version.step: (versions.ids[each.version.step], each) for each in versions.chain}
+    name = friendly_name(receipt.signer)
+    claimed = receipt.record
+    known = {entry.version.step: (versions.ids[entry.version.step], entry) for entry in versions.chain}
     if proof:
-        known = {each.record.version.step: (each.id, each.record) for each in _proven(versions, proof)} | known
+        known = {
+            entry.record.version.step: (entry.id, entry.record) for entry in _verified_manifests(versions, proof)
+        } | known
         _check_counts([known[step][1] for step in sorted(known)], versions.recipe.learner.max_groups)
     step = next((step for step, (manifest_id, _) in known.items() if manifest_id == claimed.manifest_id), None)
     if step is None:
@@ -107,8 +114,8 @@ def _check(versions: Versions, text: str, proof: Path | None) -> None:
             "the receipt is about a version that is not here. Start your node, so that it gets the newest versions, or "
             "add the --proof of an old receipt. A version that the swarm gave up counts for nobody"
         )
-    before = [manifest for each, (_, manifest) in known.items() if each <= step]
-    groups = credit_of(before, found.signer).groups
+    before = [manifest for known_step, (_, manifest) in known.items() if known_step <= step]
+    groups = credit_of(before, receipt.signer).groups
     of_groups = known[step][1].num_groups
     if groups < claimed.groups and len(before) < step:
         ask = f"Ask {name} for the others: p2prl credit --receipt --proof FILE"
@@ -124,15 +131,15 @@ def _check(versions: Versions, text: str, proof: Path | None) -> None:
         )
     echo(
         f"The receipt is true: up to version {step}, the model learned from {claimed.groups} rollout groups of "
-        f"{name} ({found.signer}), {claimed.groups / of_groups:.1%} of the swarm's work."
+        f"{name} ({receipt.signer}), {claimed.groups / of_groups:.1%} of the swarm's work."
     )
-    if added := [each for each in before if each.version.step not in versions.ids]:
-        signers = ", ".join(sorted({friendly_name(each.learner) for each in added}))
+    if added := [entry for entry in before if entry.version.step not in versions.ids]:
+        signers = ", ".join(sorted({friendly_name(entry.learner) for entry in added}))
         echo(f"This node lacks {len(added)} of these versions. For those, this is the signed word of {signers} alone.")
 
 
 def _check_counts(manifests: Sequence[Manifest], max_groups: int) -> None:
-    """Raise ConfigError unless the groups of each version fit between its neighbours."""
+    """Raise ConfigError if a version lists more groups than a step allows, or than the running total grew by."""
     for older, newer in pairwise(manifests):
         if len(newer.group_ids) > min(max_groups, newer.num_groups - older.num_groups):
             raise ConfigError(
@@ -140,7 +147,7 @@ def _check_counts(manifests: Sequence[Manifest], max_groups: int) -> None:
             )
 
 
-def _proven(versions: Versions, proof: Path) -> Iterator[codec.SignedRecord[Manifest]]:
+def _verified_manifests(versions: Versions, proof: Path) -> Iterator[codec.SignedRecord[Manifest]]:
     """Yield the manifests of a proof that are older than our head, and signed by a learner of our chain or roster."""
     if not proof.is_file():
         raise ConfigError(f"there is no file {proof}. Ask the receipt's owner for it")
@@ -149,7 +156,7 @@ def _proven(versions: Versions, proof: Path) -> Iterator[codec.SignedRecord[Mani
     for row in Journal(proof).rows():
         try:
             signed = codec.verify_record(
-                row.signed, Manifest, versions.recipe.swarm_id, owner=lambda each: each.learner
+                row.signed, Manifest, versions.recipe.swarm_id, owner=lambda entry: entry.learner
             )
         except PeerError as error:
             raise ConfigError(f"the proof is not valid here: {error}") from None

@@ -1,6 +1,7 @@
 """`p2prl doctor`: find problems on this machine and say how to fix them.
 
-It prints a line for each check, with the daemon's own where one runs. Exit code 6: one fails; 4 with --check: one warns.
+It prints one line per check, including the daemon's checks if it is running. The exit code is 6 if a check fails, and with
+--check 4 if one warns.
 """
 
 import os
@@ -54,16 +55,16 @@ def doctor(ctx: click.Context, check: bool, as_json: bool) -> None:
         _identity(home),
     ]
     try:
-        of_daemon = decode(Daemon.find(home).post("/api/v1/doctor"), DoctorReport)
-        report = DoctorReport(checks=(*checks, *_config(home, running=True), *of_daemon.checks))
+        daemon_report = decode(Daemon.find(home).post("/api/v1/doctor"), DoctorReport)
+        report = DoctorReport(checks=(*checks, *_config(home, running=True), *daemon_report.checks))
     except NoDaemon:
         report = DoctorReport(checks=(*checks, *_config(home, running=False)))
     if wants_json(ctx, as_json):
         print_json(report)
     else:
-        for each in report.checks:
-            fix = f". {each.fix}" if each.fix else ""
-            echo(escape(f"{each.level:<5} {each.name}: {each.message}{fix}"))
+        for result in report.checks:
+            fix = f". {result.fix}" if result.fix else ""
+            echo(escape(f"{result.level:<5} {result.name}: {result.message}{fix}"))
     if report.worst == "fail":
         ctx.exit(FAILED)
     if check and report.worst == "warn":
@@ -114,7 +115,7 @@ def assess_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: boo
         lister = "Windows' Task Manager" if wsl.wsl_version() else "rocm-smi" if vendor == "amd" else "nvidia-smi"
         return warn(text, f"{lister} lists the programs that use it; a node of your own may be one of them")
     text = f"{gpu.name}, {gpu.total_bytes / 1e9:.1f} GB, {' and '.join(gpu.dtypes)}, torch {report.torch}"
-    return Check(name="gpu", message=text + f"; the first of {len(report.gpus)} GPUs" * (len(report.gpus) > 1))
+    return Check(name="gpu", message=text + (f"; the first of {len(report.gpus)} GPUs" if len(report.gpus) > 1 else ""))
 
 
 def _wsl(home: Home) -> list[Check]:
@@ -142,7 +143,7 @@ def _wsl(home: Home) -> list[Check]:
 
 
 def _disk(home: Home) -> Check:
-    folder = next(each for each in (home.cache, *home.cache.parents) if each.exists())
+    folder = next(path for path in (home.cache, *home.cache.parents) if path.exists())
     free = shutil.disk_usage(folder).free
     text = f"{free / 1e9:.1f} GB free at {home.cache}"
     if free < FULL_DISK_BYTES:

@@ -28,16 +28,16 @@ def pause(ctx: click.Context, time: tuple[str, ...], as_json: bool) -> None:
     to another node first.
     """
     text = " ".join(time)
-    now = _tell(ctx, "pause", {"time": text}, lambda found: rules.paused(found, text, clock.time()))
-    _show(ctx, now, as_json, "The node is paused: {}.")
+    state = _apply(ctx, "pause", {"time": text}, lambda current: rules.paused(current, text, clock.time()))
+    _show(ctx, state, as_json, "The node is paused: {}.")
 
 
 @click.command()
 @reading
 def resume(ctx: click.Context, as_json: bool) -> None:
     """End the pause. The limits of `p2prl limits` still apply."""
-    now = _tell(ctx, "resume", {}, rules.resumed)
-    _show(ctx, now, as_json, "Your pause is over, but a limit still pauses the node: {}.", "The node works again.")
+    state = _apply(ctx, "resume", {}, rules.resumed)
+    _show(ctx, state, as_json, "Your pause is over, but a limit still pauses the node: {}.", "The node works again.")
 
 
 def _options(command: Callable[..., None]) -> Callable[..., None]:
@@ -53,23 +53,23 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
 def limits(ctx: click.Context, as_json: bool, **options: str | None) -> None:
     """Show the node's limits, or set some of them: they apply at once, and after a restart. `off` takes one away."""
     changes = {name: text for name, text in options.items() if text is not None}
-    now = _tell(ctx, "limits", changes or None, lambda found: rules.changed(found, changes))
+    state = _apply(ctx, "limits", changes or None, lambda current: rules.changed(current, changes))
     if wants_json(ctx, as_json):
-        print_json(now)
+        print_json(state)
         return
-    rows = [(each.name.replace("_", "-"), each.value or "off", each.text) for each in now.limits]
+    rows = [(row.name.replace("_", "-"), row.value or "off", row.text) for row in state.limits]
     echo(table(("LIMIT", "VALUE", "MEANING"), rows))
-    for each in now.limits:
-        if each.note and each.value:
-            echo(f"{each.name.replace('_', '-')}: {each.note}")
-    if now.rests:
-        echo(f"The node is paused: {now.rests}.")
+    for row in state.limits:
+        if row.note and row.value:
+            echo(f"{row.name.replace('_', '-')}: {row.note}")
+    if state.rests:
+        echo(f"The node is paused: {state.rests}.")
 
 
-def _tell(
+def _apply(
     ctx: click.Context, path: str, body: dict[str, str] | None, change: Callable[[Limits], Limits]
 ) -> LimitsReport:
-    """Ask the running node for the change, or make it in the home of one that does not run. Body None: only read."""
+    """Send the change to the running node, or save it in the home if none is running. With `body` None, only read."""
     try:
         daemon = daemon_of(ctx)
         path = f"/api/v1/{path}"
@@ -78,16 +78,16 @@ def _tell(
         home = home_of(ctx)
         if home.options and not home.state.is_dir():  # a mistyped --home must not seem to pause a node
             raise
-        made = change(read_limits(home.limits_file))
+        updated = change(read_limits(home.limits_file))
         if body is not None:
             home.create()
-            save_limits(home.limits_file, made)
+            save_limits(home.limits_file, updated)
             echo("No node is running now. This applies from its next start.", err=True)
-        return report(made, rest=rules.decide(made, rules.Facts(), clock.time()))
+        return report(updated, rest=rules.decide(updated, rules.Facts(), clock.time()))
 
 
-def _show(ctx: click.Context, now: LimitsReport, as_json: bool, rests: str, works: str = "") -> None:
+def _show(ctx: click.Context, state: LimitsReport, as_json: bool, paused_text: str, running_text: str = "") -> None:
     if wants_json(ctx, as_json):
-        print_json(now)
+        print_json(state)
     else:
-        echo(rests.format(now.rests) if now.rests else works)
+        echo(paused_text.format(state.rests) if state.rests else running_text)

@@ -1,7 +1,8 @@
 """`p2prl run`: the daemon in the foreground.
 
-It runs until SIGINT or SIGTERM, and finishes its work first unless a second signal comes. To move to another swarm or to a
-successor, the process ends one node and starts the next. With `--parent-pipe` it also ends when that pipe closes.
+It runs until SIGINT or SIGTERM, and finishes its work first unless a second signal arrives. To move to another swarm or to
+a successor (a changed recipe that continues the run), the process stops one node and starts the next. With `--parent-pipe`
+it also exits when that pipe closes.
 """
 
 import asyncio
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from p2prl.node.succession import Failure
 
 INTERRUPTED = 130
-CONSENT_S = 30.0  # for an answer on a successor's reward code, after which the node goes on as a worker
+CONSENT_S = 30.0  # wait for consent to a successor's reward code, then continue as a worker
 NUM_FILES = 4096  # each connection to a peer is an open file; macOS allows 256 unless a program asks for more
 ROLES = ("full", "rollout", "learner", "relay")
 EXIT_CODES = """\b
@@ -75,10 +76,10 @@ def run(
     from p2prl.node.disk import check_room
     from p2prl.trainer.parallel import cluster
 
-    team = cluster.find()
-    if team is not None and team.number:
-        echo(f"this is GPU {team.gpu} of the learner on {team.host}", err=True)
-        raise click.exceptions.Exit(cluster.join_cluster(team))
+    rank = cluster.find()
+    if rank is not None and rank.number:
+        echo(f"this is GPU {rank.gpu} of the learner on {rank.host}", err=True)
+        raise click.exceptions.Exit(cluster.join_cluster(rank))
     home = home_of(ctx)
     check_room(home)
     options = {"log.level": invocation(ctx).log_level, "node.role": role, "rollout.engine": engine}
@@ -94,23 +95,24 @@ def run(
     try:
         _Runner(home, overrides, parent_pipe).run(setup)
     finally:
-        if team is not None:
-            team.dismiss()
+        if rank is not None:
+            rank.dismiss()
 
 
 def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None) -> None:
-    from p2prl.cli.swarm.consent import has_person
+    """Decide whether this node may run the recipe's reward code, asking the owner if need be. `flag` is --trust-code."""
+    from p2prl.cli.swarm.consent import is_interactive
     from p2prl.environments.rewards.consent import may_score
 
     recipe = setup.recipe
     is_named = setup.named is not None and setup.named.reward.hash == recipe.reward.hash
     is_unattended = recipe.is_successor and not is_named
-    if is_unattended:  # the flag may stand in a script: it was not meant for code that came later
+    if is_unattended:  # --trust-code in a script doesn't cover code that a successor added later
         name = ""
         flag = None if flag else flag
     if not recipe.has_reward_code or (flag is None and setup.settings.node.role not in ("full", "learner")):
         return
-    if is_unattended and flag is None and not has_person():
+    if is_unattended and flag is None and not is_interactive():
         is_trusted = may_score(recipe, home)
     else:
         is_trusted = settle_trust(
@@ -133,7 +135,7 @@ class _Runner:
         self._overrides = overrides
         self._parent_pipe = parent_pipe
         self._failure: Failure | None = None
-        self._has_started = False  # whether the current node has
+        self._has_started = False  # the current node
         self._is_stopped = False  # by a signal
 
     def run(self, setup: "Setup") -> None:
@@ -153,13 +155,15 @@ class _Runner:
         from p2prl.node.node import known_addresses
 
         if node.is_switching:
-            web_port, peer_port = node.ports  # an open page, and members that are away, know these
+            web_port, peer_port = node.ports  # reused, so that open pages and offline members still find the node
             self._overrides += (f"web.port={web_port}", *([f"swarm.port={peer_port}"] if peer_port else ()))
             setup = self._chosen(setup)
-            known = {"join": (*setup.settings.swarm.join, *known_addresses(self._home, setup.recipe))}
-            asking = setup.settings.model_copy(update={"swarm": setup.settings.swarm.model_copy(update=known)})
+            join_addresses = {"join": (*setup.settings.swarm.join, *known_addresses(self._home, setup.recipe))}
+            fetch_settings = setup.settings.model_copy(
+                update={"swarm": setup.settings.swarm.model_copy(update=join_addresses)}
+            )
             with contextlib.suppress(ConfigError):  # its packages are missing: the start will say so
-                _settle_reward_code(self._home, setup._replace(settings=asking), "", None)
+                _settle_reward_code(self._home, setup._replace(settings=fetch_settings), "", None)
             return setup
         try:
             return set_up(self._home, node.control.next_swarm, self._overrides)
@@ -254,18 +258,20 @@ class _Runner:
 
 def _introduce(home: Home, node: "Node") -> None:
     from p2prl.cli.recipe.plan import short_text
-    from p2prl.cli.swarm.founder import describe
+    from p2prl.cli.swarm.founder import describe_learners
     from p2prl.cli.swarm.join import joined_recipe
 
     context = node.stores.context
     recipe = context.recipe
     is_guest = any(joined_recipe(home, swarm).exists() for swarm in (recipe.root_id, *context.lineage.links))
-    echo(describe(recipe, context.rosters, is_guest=is_guest), err=True)
+    echo(describe_learners(recipe, context.rosters, is_guest=is_guest), err=True)
     if node.plan is not None:
         echo(short_text(node.plan), err=True)
-    goes_on = f", which continues {recipe.parent.swarm[:8]} from version {recipe.start.step}" * recipe.is_successor
+    continuation = (
+        f", which continues {recipe.parent.swarm[:8]} from version {recipe.start.step}" if recipe.is_successor else ""
+    )
     echo(
-        f"{context.name} is running the recipe {recipe.name} (swarm {recipe.swarm_id.hex()[:8]}){goes_on}.\n"
+        f"{context.name} is running the recipe {recipe.name} (swarm {recipe.swarm_id.hex()[:8]}){continuation}.\n"
         f"  see its page:   {home.command} web\n"
         f"  invite others:  {home.command} invite\n"
         f"  stop:           Ctrl-C, or {home.command} stop",

@@ -25,7 +25,7 @@ from p2prl.runtime.wsl import keep_alive_advice, wsl_version
 PERMANENT_FAILURES = "2 5 7"  # exit codes after which a new start would fail too
 STOP_S = 90  # a node finishes its work within 60 s
 START_S = 60.0  # a slow machine loads libraries for half a minute
-# The service has no shell that sets these: folders, the choice of GPUs, the Hub's settings and the node's own.
+# Environment variables copied into the service, which has no shell: folders, GPU selection, Hub and node settings.
 KEPT = re.compile(
     r"XDG_(CONFIG|STATE|CACHE)_HOME|(CUDA|HIP|ROCR)_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|HSA_\w+|HF_\w+|P2PRL_\w+__\w+"
 )
@@ -40,7 +40,7 @@ Type=exec
 ExecStart={command}
 Restart=on-failure
 RestartSec=10
-RestartPreventExitStatus={hopeless}
+RestartPreventExitStatus={permanent_failures}
 TimeoutStopSec={stop_s}
 KillMode=mixed
 # When the kernel kills an engine or a learner for memory, the node goes on and starts it with less.
@@ -97,22 +97,22 @@ def remove(ctx: click.Context) -> None:
     if not manager.file.exists():
         raise ConfigError("no service is installed for this home")
     manager.stop()
-    left = manager.remove()
-    echo(f"Removed {manager.file}. The node no longer starts by itself.{left}")
+    remaining_advice = manager.remove()
+    echo(f"Removed {manager.file}. The node no longer starts by itself.{remaining_advice}")
 
 
 def wait_for_node(home: Home, manager: "Manager") -> bool:
-    """Return whether the node answers in time. Where it gave up, remove the service again and raise what the node said."""
+    """Return whether the node responds in time. If it exited for good, remove the service and raise with its output."""
     deadline = time.monotonic() + START_S
     while True:
         try:
             Daemon.find(home)
             return True
         except NoDaemon:
-            if (said := manager.exit_output()) is not None:
+            if (output := manager.exit_output()) is not None:
                 manager.stop()
                 manager.remove()
-                raise ConfigError(f"the node can't start, so no service was installed. It says: {said}") from None
+                raise ConfigError(f"the node can't start, so no service was installed. It says: {output}") from None
             if time.monotonic() >= deadline:
                 return False
             time.sleep(0.5)
@@ -127,7 +127,7 @@ def command_of(home: Home) -> tuple[str, ...]:
 
 
 def kept_variables() -> list[str]:
-    """An empty one counts too: CUDA_VISIBLE_DEVICES= keeps the node off all GPUs."""
+    """Return the environment variables to copy. Empty ones count: CUDA_VISIBLE_DEVICES= keeps the node off all GPUs."""
     return sorted(name for name in os.environ if KEPT.fullmatch(name) and not SECRET.fullmatch(name))
 
 
@@ -143,7 +143,7 @@ def manager_of(home: Home) -> "Manager":
 
 
 class Manager(ABC):
-    """The part of the system that starts services; `file` describes ours."""
+    """The operating system's service manager. `file` is our service's definition."""
 
     file: Path
 
@@ -164,7 +164,7 @@ class Manager(ABC):
 
 
 class Systemd(Manager):
-    """A unit of the user's own systemd, which runs without a login where the user "lingers"."""
+    """A systemd user unit. It runs without a login session if lingering is enabled for the user."""
 
     def __init__(self, name: str) -> None:
         folder = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "systemd" / "user"
@@ -182,7 +182,7 @@ class Systemd(Manager):
             ) from None
         line = " ".join(map(quote, command))
         self.file.parent.mkdir(parents=True, exist_ok=True)
-        self.file.write_text(UNIT.format(command=line, hopeless=PERMANENT_FAILURES, stop_s=STOP_S))
+        self.file.write_text(UNIT.format(command=line, permanent_failures=PERMANENT_FAILURES, stop_s=STOP_S))
         if not self._lingers():
             _run("loginctl", "enable-linger", check=False)
             self._made_linger.touch()  # also when an administrator has to do it, as the message below says
@@ -204,17 +204,19 @@ class Systemd(Manager):
         self.file.unlink()
         self._control("daemon-reload", check=False)
         self._control("reset-failed", self.name, check=False)  # there is nothing to reset where it never failed
-        left = ""
+        remaining_advice = ""
         if self._made_linger.exists() and not any(self.file.parent.glob("p2prl*.service")):
             _run("loginctl", "disable-linger", check=False)
             self._made_linger.unlink()
             if self._lingers():
                 command = f"sudo loginctl disable-linger {getpass.getuser()}"
-                left = f"\nYour other services still start without a login. An administrator can end that: {command}"
+                remaining_advice = (
+                    f"\nYour other services still start without a login. An administrator can end that: {command}"
+                )
         for folder in (self.file.parent, self.file.parent.parent):
             if folder.is_dir() and not any(folder.iterdir()):
                 folder.rmdir()
-        return left
+        return remaining_advice
 
     def exit_output(self) -> str | None:
         show = ("systemctl", "--user", "show", self.name, "--value", "-p")
@@ -262,7 +264,7 @@ class Launchd(Manager):
 
 
 def quote(word: str) -> str:
-    """Return a word as ExecStart reads it back."""
+    """Quote an argument for systemd's ExecStart."""
     return (
         '"'
         + word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$").replace("\n", "\\n")
@@ -273,9 +275,9 @@ def quote(word: str) -> str:
 def _run(*command: str, check: bool = True) -> str:
     environ = {"XDG_RUNTIME_DIR": f"/run/user/{os.getuid()}", **os.environ}  # missing after `sudo` or `su`
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=STOP_S + 30, check=False, env=environ)
+        process = subprocess.run(command, capture_output=True, text=True, timeout=STOP_S + 30, check=False, env=environ)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise P2prlError(f"`{' '.join(command)}` did not work: {error}") from None
-    if check and done.returncode:
-        raise P2prlError(f"`{' '.join(command)}` failed: {done.stderr.strip()[:500] or done.returncode}")
-    return done.stdout.strip()
+    if check and process.returncode:
+        raise P2prlError(f"`{' '.join(command)}` failed: {process.stderr.strip()[:500] or process.returncode}")
+    return process.stdout.strip()

@@ -39,8 +39,8 @@ def status(ctx: click.Context, watch: bool, check: bool, as_json: bool) -> None:
             if not as_json:
                 click.clear()
             show(reply, as_json)
-    shown = decode(reply, Status)
-    if check and (shown.health or shown.state.now == "degraded"):
+    latest = decode(reply, Status)
+    if check and (latest.health or latest.state.now == "degraded"):
         ctx.exit(UNHEALTHY)
 
 

@@ -7,7 +7,7 @@ import sys
 
 from p2prl import engines
 from p2prl.cli.render import echo, size
-from p2prl.cli.swarm.consent import REPLY_S, has_person
+from p2prl.cli.swarm.consent import REPLY_S, is_interactive
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError, HubUnreachable
 from p2prl.recipe import Recipe
@@ -17,12 +17,12 @@ from p2prl.runtime.program import install_command
 
 
 def offer_vllm(recipe: Recipe, home: Home, settings: NodeConfig, *, may_ask: bool) -> None:
-    """Name the command, and in a terminal run it if the owner agrees. Then the program starts again, on the new packages."""
+    """Print the install command, and in a terminal offer to run it. After installing, re-execute this program."""
     if home.last_recipe.exists() or not _would_use_vllm(recipe, home, settings):
         return
     disk = size(installer.EXTRAS["vllm"].size.disk_mb * 10**6)
     echo(f"vLLM generates faster on NVIDIA GPUs, and takes {disk} of disk: {install_command('vllm')}", err=True)
-    if not (may_ask and has_person() and installer.has_compiler()):
+    if not (may_ask and is_interactive() and installer.has_compiler()):
         return
     echo("Install it now? [y/N] ", err=True, nl=False)
     has_reply = select.select([sys.stdin], [], [], REPLY_S)[0]

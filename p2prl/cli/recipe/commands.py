@@ -42,11 +42,11 @@ recipe.add_command(follow)
 @reading
 def show_id(ctx: click.Context, name: str, as_json: bool) -> None:
     """Print the id of the recipe's swarm. It changes with every value but the name."""
-    found, _ = _find(ctx, name)
+    loaded, _ = _find(ctx, name)
     if wants_json(ctx, as_json):
-        print_json({"schema": 1, "recipe": found.name, "swarm": found.swarm_id.hex()})
+        print_json({"schema": 1, "recipe": loaded.name, "swarm": loaded.swarm_id.hex()})
     else:
-        echo(found.swarm_id.hex())
+        echo(loaded.swarm_id.hex())
 
 
 @recipe.command()
@@ -58,18 +58,20 @@ def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
 
     if name is None:
         known = recipes.available((home_of(ctx).recipes,))
-        titles = {each: known[each][0].partition("\n")[0].removeprefix("# ") for each in sorted(known)}
+        titles = {
+            recipe_name: known[recipe_name][0].partition("\n")[0].removeprefix("# ") for recipe_name in sorted(known)
+        }
         if wants_json(ctx, as_json):
             print_json(list(titles))
         else:
-            echo("\n".join(escape(f"{each:<18}  {title}") for each, title in titles.items()))
+            echo("\n".join(escape(f"{recipe_name:<18}  {title}") for recipe_name, title in titles.items()))
         return
-    found, _ = _find(ctx, name)
-    values = found.model_dump(mode="json", by_alias=True)
+    loaded, _ = _find(ctx, name)
+    values = loaded.model_dump(mode="json", by_alias=True)
     if wants_json(ctx, as_json):
-        print_json({"schema": 1, "swarm": found.swarm_id.hex(), "recipe": values})
+        print_json({"schema": 1, "swarm": loaded.swarm_id.hex(), "recipe": values})
         return
-    echo(f"# swarm id {found.swarm_id.hex()}\n{_explained(found, _without_none(values))}", nl=False)
+    echo(f"# swarm id {loaded.swarm_id.hex()}\n{_explained(loaded, _without_none(values))}", nl=False)
 
 
 @recipe.command()
@@ -83,22 +85,22 @@ def check(ctx: click.Context, name: str, as_json: bool) -> None:
     """
     from p2prl.node.base_model import prepare_base
 
-    found, _ = _find(ctx, name)
+    loaded, _ = _find(ctx, name)
     home = home_of(ctx)
-    check_source(found.model.source)
-    model = asyncio.run(prepare_base(found, home, learns=True))
-    checked = check_environment(ctx, found)
-    for member in found.eval.sets:  # a node would go on without one that is gone
+    check_source(loaded.model.source)
+    model = asyncio.run(prepare_base(loaded, home, learns=True))
+    checked = check_environment(ctx, loaded)
+    for member in loaded.eval.sets:  # a node would go on without one that is gone
         task_section(ctx, member.name, member.params)
-    ready, too_long = asyncio.run(check_prompts(found, home))
-    probe = _probe(found, home, model, ready)
-    warnings = [*probe.notes, *too_long, *_warnings(found, home)]
+    ready, too_long = asyncio.run(check_prompts(loaded, home))
+    probe = _probe(loaded, home, model, ready)
+    warnings = [*probe.notes, *too_long, *_warnings(loaded, home)]
     if wants_json(ctx, as_json):
         reply = {"environment": reply_of(checked), "warnings": [*checked.problems, *warnings]}
         reply["probe"] = {"engine": probe.engine, "engine_gap": probe.engine_gap, "trainer_gap": probe.trainer_gap}
-        print_json({"schema": 1, "swarm": found.swarm_id.hex(), **reply})
+        print_json({"schema": 1, "swarm": loaded.swarm_id.hex(), **reply})
         return
-    echo(f"{found.name}: swarm id {found.swarm_id.hex()}\nmodel          {found.model.source}")
+    echo(f"{loaded.name}: swarm id {loaded.swarm_id.hex()}\nmodel          {loaded.model.source}")
     for part, gap, detail in (("engine", probe.engine_gap, f" ({probe.engine})"), ("trainer", probe.trainer_gap, "")):
         if gap is not None:
             echo(f"{part:<15}log-probs within {gap:.0e} of plain transformers{escape(detail)}")
@@ -121,23 +123,23 @@ def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
     return recipes.find(name, (home_of(ctx).recipes,))
 
 
-def _warnings(found: "Recipe", home: "Home") -> list[str]:
-    """Describe what runs here and may not run on another machine, or learns badly."""
+def _warnings(loaded: "Recipe", home: "Home") -> list[str]:
+    """Return warnings about settings that may not work on other machines, or that train poorly."""
     warnings = []
-    if found.model.source.startswith("folder:") and not found.model.files:
+    if loaded.model.source.startswith("folder:") and not loaded.model.files:
         warnings.append(
             "the model is a folder of this machine, which every node needs at the same path. Members get that of a recipe "
             "from `p2prl recipe new --model folder:PATH` from their peers"
         )
-    if found.learner.training == "lora" and found.learner.committee > 1 and found.learner.part_share < 1:
+    if loaded.learner.training == "lora" and loaded.learner.committee > 1 and loaded.learner.part_share < 1:
         warnings.append("adapters learn less from sparsified gradients: write part_share = 1.0 into [learner]")
-    for member in found.environment.members:
+    for member in loaded.environment.members:
         kind, colon, rest = member.name.partition(":")
         if not colon and member.name != "addition":
             warnings.append(
                 f"{member.name} may mean another task elsewhere: write SOURCE:NAME, as `p2prl env list` does"
             )
-        if kind == "dataset" and member.params.get("revision", 1) == 1 and not found.has_reward_code:
+        if kind == "dataset" and member.params.get("revision", 1) == 1 and not loaded.has_reward_code:
             warnings.append(
                 f"{member.name} has the graders of revision 1, which misread fractions, bold text and reasoning. A recipe "
                 "from `p2prl recipe new --env FILE` has the corrected ones"
@@ -151,7 +153,7 @@ def _warnings(found: "Recipe", home: "Home") -> list[str]:
 
 
 def _explained(recipe: "Recipe", values: dict[str, Any]) -> str:
-    """Return the values as TOML, with the meaning of each key behind it."""
+    """Return the values as TOML, with each key's description as a trailing comment."""
     import tomlkit
     from tomlkit.items import AoT, Table
 

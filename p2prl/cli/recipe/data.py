@@ -1,4 +1,4 @@
-"""Turn a founder's data set into the environment of a new recipe: convert it once, and store it by its hash."""
+"""Turn the user's data set into the environment of a new recipe: convert it once, and store it by its hash."""
 
 import os
 import re

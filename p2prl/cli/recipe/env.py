@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 TIMEOUT_S = 600
 T = TypeVar("T")
 set_option = click.option(
-    "--param", "--set", "given", multiple=True, metavar="KEY=VALUE", help="Set a parameter, written as in TOML."
+    "--param", "--set", "assignments", multiple=True, metavar="KEY=VALUE", help="Set a parameter, written as in TOML."
 )
 
 
@@ -43,11 +43,11 @@ def show_all(ctx: click.Context, as_json: bool) -> None:
     """List every environment on this machine, as SOURCE:NAME."""
     from p2prl.environments import inspection
 
-    found = ask(ctx, inspection.ListQuestion(_folders(ctx)), inspection.ListReply).environments
+    environments = ask(ctx, inspection.ListQuestion(_folders(ctx)), inspection.ListReply).environments
     if wants_json(ctx, as_json):
-        print_json(found)
+        print_json(environments)
     else:
-        rows = [(entry.name, entry.version, entry.about) for entry in found]
+        rows = [(entry.name, entry.version, entry.about) for entry in environments]
         echo(table(("NAME", "FROM", ""), rows))
 
 
@@ -56,34 +56,34 @@ def show_all(ctx: click.Context, as_json: bool) -> None:
 @click.option("--count", default=3, show_default=True, type=click.IntRange(1, 100), help="Number of prompts.")
 @set_option
 @reading
-def show(ctx: click.Context, name: str, count: int, given: tuple[str, ...], as_json: bool) -> None:
+def show(ctx: click.Context, name: str, count: int, assignments: tuple[str, ...], as_json: bool) -> None:
     """Show some prompts of NAME with reference answers, its parameters, and a data file's hash."""
     from p2prl.environments import inspection
 
-    found = ask(ctx, inspection.ShowQuestion(_spec(ctx, name, given), count), inspection.ShowReply)
+    reply = ask(ctx, inspection.ShowQuestion(_spec(ctx, name, assignments), count), inspection.ShowReply)
     if wants_json(ctx, as_json):
-        print_json(reply_of(found))
+        print_json(reply_of(reply))
         return
-    prompts = "any number of prompts" if found.num_prompts is None else f"{found.num_prompts} training prompts"
-    echo(f"{found.name}  {found.version}  {prompts}")
-    if found.turns:
+    prompts = "any number of prompts" if reply.num_prompts is None else f"{reply.num_prompts} training prompts"
+    echo(f"{reply.name}  {reply.version}  {prompts}")
+    if reply.turns:
         echo("it is multi-turn: a recipe sets [environment] max_turns")
-    if found.unsafe:
-        echo(f"not the same everywhere: {found.unsafe}; a recipe needs same_python")
-    if found.data_hash:
-        echo(f'hash = "{found.data_hash}"')
-    for note in found.notes:
+    if reply.unsafe:
+        echo(f"not the same everywhere: {reply.unsafe}; a recipe needs same_python")
+    if reply.data_hash:
+        echo(f'hash = "{reply.data_hash}"')
+    for note in reply.notes:
         echo(f"! {escape(note)}")
-    for prompt in (*found.prompts, found.held_out):
-        kind = "" if prompt in found.prompts else " (held out)"
+    for prompt in (*reply.prompts, reply.held_out):
+        kind = "" if prompt in reply.prompts else " (held out)"
         echo(f"\n--- {prompt.index}{kind}\n{prompt.prompt}")
         for turn, answer in enumerate(prompt.answers):
-            worth = f", reward {prompt.reward}" if turn == len(prompt.answers) - 1 else ""
-            echo(f"--- reference answer{worth}\n{answer}")
+            reward_text = f", reward {prompt.reward}" if turn == len(prompt.answers) - 1 else ""
+            echo(f"--- reference answer{reward_text}\n{answer}")
             if turn < len(prompt.said):
                 echo(f"--- reply\n{prompt.said[turn]}")
-    if found.parameters:
-        echo("\nparameters:\n  " + "\n  ".join(map(escape, found.parameters)))
+    if reply.parameters:
+        echo("\nparameters:\n  " + "\n  ".join(map(escape, reply.parameters)))
 
 
 @env.command()
@@ -93,7 +93,7 @@ def show(ctx: click.Context, name: str, count: int, given: tuple[str, ...], as_j
 @set_option
 @reading
 def score(
-    ctx: click.Context, name: str, index: int, answer: tuple[str, ...], given: tuple[str, ...], as_json: bool
+    ctx: click.Context, name: str, index: int, answer: tuple[str, ...], assignments: tuple[str, ...], as_json: bool
 ) -> None:
     """Score ANSWER, a completion of prompt INDEX of NAME. Give one ANSWER per turn if NAME is multi-turn.
 
@@ -101,13 +101,13 @@ def score(
     """
     from p2prl.environments import inspection
 
-    found = ask(ctx, inspection.ScoreQuestion(_spec(ctx, name, given), index, answer), inspection.ScoreReply)
+    reply = ask(ctx, inspection.ScoreQuestion(_spec(ctx, name, assignments), index, answer), inspection.ScoreReply)
     if wants_json(ctx, as_json):
-        print_json(reply_of(found))
+        print_json(reply_of(reply))
         return
-    for said in found.said:
-        echo(f"--- reply\n{said}")
-    echo(f"{found.reward:g}  {escape(found.detail)}")
+    for environment_turn in reply.said:
+        echo(f"--- reply\n{environment_turn}")
+    echo(f"{reply.reward:g}  {escape(reply.detail)}")
 
 
 @env.command()
@@ -122,12 +122,12 @@ def check(ctx: click.Context, recipe: str, as_json: bool) -> None:
     """
     from p2prl import recipe as recipes
 
-    found = check_environment(ctx, recipes.find(recipe, (home_of(ctx).recipes,))[0])
+    reply = check_environment(ctx, recipes.find(recipe, (home_of(ctx).recipes,))[0])
     if wants_json(ctx, as_json):
-        print_json(reply_of(found))
+        print_json(reply_of(reply))
     else:
-        echo(check_text(found))
-    if found.problems:
+        echo(check_text(reply))
+    if reply.problems:
         ctx.exit(1)
 
 
@@ -142,24 +142,24 @@ def check_environment(ctx: click.Context, recipe: "Recipe") -> "CheckReply":
     return ask(ctx, question, inspection.CheckReply)
 
 
-def check_text(found: "CheckReply") -> str:
-    known = "none is known" if found.reference < 0 else f"{found.reference:.3f} on average"
-    known += f", in up to {found.num_turns} turns" if found.num_turns > 1 else ""
-    counts = "  ".join(f"{name} {number}" for name, number in sorted(found.members.items()))
+def check_text(reply: "CheckReply") -> str:
+    reference_text = "none is known" if reply.reference < 0 else f"{reply.reference:.3f} on average"
+    reference_text += f", in up to {reply.num_turns} turns" if reply.num_turns > 1 else ""
+    counts = "  ".join(f"{name} {number}" for name, number in sorted(reply.members.items()))
     rows = [
-        ("environment", f"{found.name}  {found.version}"),
+        ("environment", f"{reply.name}  {reply.version}"),
         ("sampled", counts),
-        ("prompts", f"{found.num_distinct} different, the longest of {found.longest_characters} characters"),
-        ("right answers", known),
-        ("wrong answers", f"{found.wrong:.3f} on average"),
-        ("baselines", ",  ".join(f"{kind} {reward:.3f}" for kind, reward in found.for_nothing.items())),
-        ("time", f"{span(found.prompt_s)} a prompt, {span(found.reward_s)} a reward, slowest {span(found.slowest_s)}"),
+        ("prompts", f"{reply.num_distinct} different, the longest of {reply.longest_characters} characters"),
+        ("right answers", reference_text),
+        ("wrong answers", f"{reply.wrong:.3f} on average"),
+        ("baselines", ",  ".join(f"{kind} {reward:.3f}" for kind, reward in reply.for_nothing.items())),
+        ("time", f"{span(reply.prompt_s)} a prompt, {span(reply.reward_s)} a reward, slowest {span(reply.slowest_s)}"),
     ]
-    if found.has_reward_code:
+    if reply.has_reward_code:
         rows[3:] = [("rewards", "come from the recipe's reward file; `p2prl generate RECIPE` runs it")]
     lines = [f"{name:<14} {escape(text)}" for name, text in rows]
     return "\n".join(
-        [*lines, *(f"! {escape(problem)}" for problem in found.problems)] if found.problems else [*lines, "ok"]
+        [*lines, *(f"! {escape(problem)}" for problem in reply.problems)] if reply.problems else [*lines, "ok"]
     )
 
 
@@ -173,7 +173,7 @@ def ask(ctx: click.Context, question: msgspec.Struct, kind: type[T]) -> T:
     except UnicodeEncodeError:
         raise ConfigError("the command line holds bytes that are no UTF-8 text; type it again") from None
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-P", "-m", "p2prl.environments.inspection"], input=encoded,
             capture_output=True, timeout=TIMEOUT_S, check=False,
             env=os.environ | environ(home_of(ctx)),
@@ -181,15 +181,15 @@ def ask(ctx: click.Context, question: msgspec.Struct, kind: type[T]) -> T:
     except subprocess.TimeoutExpired:
         raise P2prlError(f"the environment did not answer within {TIMEOUT_S} s; ask its author why") from None
     try:
-        reply = msgspec.json.decode(done.stdout, type=kind | Failed)  # pyright: ignore[reportArgumentType]
+        reply = msgspec.json.decode(process.stdout, type=kind | Failed)  # pyright: ignore[reportArgumentType]
     except msgspec.MsgspecError:
-        last = done.stderr.decode("utf-8", "replace").strip().splitlines()[-1:]
-        words = f"; its last output: {quote(last[0])}" if last else ""
+        last = process.stderr.decode("utf-8", "replace").strip().splitlines()[-1:]
+        output_hint = f"; its last output: {quote(last[0])}" if last else ""
         raise P2prlError(
-            f"the environment's process gave no reply ({describe_exit_code(done.returncode)}){words}"
+            f"the environment's process gave no reply ({describe_exit_code(process.returncode)}){output_hint}"
         ) from None
     if isinstance(reply, Failed):
-        raise ConfigError(reply.message) if done.returncode == ConfigError.exit_code else P2prlError(reply.message)
+        raise ConfigError(reply.message) if process.returncode == ConfigError.exit_code else P2prlError(reply.message)
     return reply
 
 
@@ -198,22 +198,22 @@ def reply_of(reply: msgspec.Struct) -> dict[str, Any]:
     return {"schema": 1} | {name: value for name, value in msgspec.to_builtins(reply).items() if name != "type"}
 
 
-def parse_params(given: Sequence[str]) -> dict[str, Any]:
+def parse_params(assignments: Sequence[str]) -> dict[str, Any]:
     """Read KEY=VALUE, with VALUE written as in TOML; anything else is a text."""
-    found: dict[str, Any] = {}
-    for item in given:
+    params: dict[str, Any] = {}
+    for item in assignments:
         key, equals, value = item.partition("=")
         if not equals or not key.strip():
             raise ConfigError(f"{item!r} is not KEY=VALUE; write it like digits=3")
         try:
-            read = tomllib.loads(f"value = {value}")
+            parsed = tomllib.loads(f"value = {value}")
         except tomllib.TOMLDecodeError:
-            read = {"value": value}
+            parsed = {"value": value}
         except (ValueError, RecursionError) as error:
             raise ConfigError(f"{key.strip()} has a value that can't be read: {error}; correct it") from None
-        is_text = len(read) > 1 or isinstance(read["value"], (date, time))  # environments take dates as text
-        found[key.strip()] = value if is_text else read["value"]
-    return found
+        is_text = len(parsed) > 1 or isinstance(parsed["value"], (date, time))  # environments take dates as text
+        params[key.strip()] = value if is_text else parsed["value"]
+    return params
 
 
 def checked_params(params: dict[str, Any]) -> dict[str, Any]:
@@ -226,10 +226,10 @@ def checked_params(params: dict[str, Any]) -> dict[str, Any]:
         raise ConfigError(f"a parameter is not usable: {error}; correct it") from None
 
 
-def _spec(ctx: click.Context, name: str, given: Sequence[str]) -> "Spec":
+def _spec(ctx: click.Context, name: str, assignments: Sequence[str]) -> "Spec":
     from p2prl.environments.spec import Member, Spec
 
-    params = checked_params(parse_params(given))
+    params = checked_params(parse_params(assignments))
     file = os.path.expanduser(name.removeprefix("dataset:"))
     if os.path.isfile(file) or (os.path.isdir(file) and ("/" in file or name != file)):
         name = f"dataset:{os.path.abspath(file)}"

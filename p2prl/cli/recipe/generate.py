@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from p2prl.node.local_rollouts import LocalRollouts
     from p2prl.recipe import Recipe
 
-WIDTH = 100  # where no terminal tells its own
+WIDTH = 100  # when stdout isn't a terminal
 Show = Callable[["Shown", int], None]
 
 
@@ -76,13 +76,13 @@ def generate(
         echo(f"[{time.monotonic() - started:4.0f} s] {text}", err=True)
 
     in_json = wants_json(ctx, as_json)
-    show = (lambda shown, number: say(f"prompt {number} of {count}")) if in_json else shower(ctx.color, count)
+    show = (lambda group, number: say(f"prompt {number} of {count}")) if in_json else numbered_printer(ctx.color, count)
     with open_log(home) as child_log:
         rollouts = local_rollouts(greedy(chosen) if is_greedy else chosen, home, settings, say, child_log)
-        found = asyncio.run(
-            run(rollouts, count, seed, weights, lambda shown, number: show(readable(shown, chosen), number))
+        groups = asyncio.run(
+            run(rollouts, count, seed, weights, lambda group, number: show(readable(group, chosen), number))
         )
-    report = summary(chosen, rollouts, found, seed)
+    report = summary(chosen, rollouts, groups, seed)
     if in_json:
         print_json(report)
     else:
@@ -96,25 +96,25 @@ async def run(rollouts: "LocalRollouts", count: int, seed: int, weights: Path | 
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    found: list[Shown] = []
+    groups: list[Shown] = []
     try:
         await rollouts.start(weights)
-        async for shown in rollouts.sample(count, seed):
-            found.append(shown)
-            show(shown, len(found))
+        async for group in rollouts.sample(count, seed):
+            groups.append(group)
+            show(group, len(groups))
     except asyncio.CancelledError:
         raise KeyboardInterrupt from None
     finally:
         await rollouts.stop()
-    return found
+    return groups
 
 
-def summary(recipe: "Recipe", rollouts: "LocalRollouts", found: "list[Shown]", seed: int) -> dict[str, Any]:
+def summary(recipe: "Recipe", rollouts: "LocalRollouts", groups: "list[Shown]", seed: int) -> dict[str, Any]:
     from p2prl.rollout.sampler import mean_and_error
 
     engine = rollouts.engine
-    completions = [completion for shown in found for completion in shown.answers]
-    rewards = [[completion.reward for completion in shown.answers] for shown in found if shown.answers]
+    completions = [completion for group in groups for completion in group.answers]
+    rewards = [[completion.reward for completion in group.answers] for group in groups if group.answers]
     mean, error = mean_and_error(rewards) if rewards else (None, None)
     num_tokens = sum(completion.num_tokens for completion in completions)
     return {
@@ -124,7 +124,7 @@ def summary(recipe: "Recipe", rollouts: "LocalRollouts", found: "list[Shown]", s
         "engine": engine.ready.name,
         "plan": str(engine.plan),
         "seed": seed,
-        "groups": msgspec.to_builtins(found),
+        "groups": msgspec.to_builtins(groups),
         "num_answered": len(rewards),
         "num_answers": len(completions),
         "reward_mean": mean,
@@ -146,13 +146,13 @@ def summary_text(report: dict[str, Any]) -> str:
     )
 
 
-def shower(color: bool | None, count: int) -> Show:
+def numbered_printer(color: bool | None, count: int) -> Show:
     show = printer(color)
-    return lambda shown, number: show(shown, f"prompt {shown.index} ({number} of {count})")
+    return lambda group, number: show(group, f"prompt {group.index} ({number} of {count})")
 
 
 def printer(color: bool | None) -> "Callable[[Shown, str], None]":
-    """Return what prints a group: a title, the prompt, then each completion under its reward, wrapped to the terminal."""
+    """Return a function that prints a group: a title, the prompt, then each completion under its reward."""
     from rich.console import Console  # some 50 ms
     from rich.padding import Padding
     from rich.text import Text
@@ -163,23 +163,23 @@ def printer(color: bool | None) -> "Callable[[Shown, str], None]":
     def indented(text: str, style: str = "") -> None:
         console.print(Padding(Text(escape(text, keep="\n"), style), (0, 0, 0, 8), expand=False))
 
-    def show(shown: "Shown", title: str) -> None:
-        rewards = [completion.reward for completion in shown.answers]
-        worth = f"  mean reward {sum(rewards) / len(rewards):.3f}" if rewards else ""
-        console.print(f"\n--- {escape(title)}{worth}", style="bold")
-        if shown.prompt:
-            indented(shown.prompt)
+    def show(group: "Shown", title: str) -> None:
+        rewards = [completion.reward for completion in group.answers]
+        mean_text = f"  mean reward {sum(rewards) / len(rewards):.3f}" if rewards else ""
+        console.print(f"\n--- {escape(title)}{mean_text}", style="bold")
+        if group.prompt:
+            indented(group.prompt)
             console.print()
-        if shown.error:
-            console.print(f"! {escape(shown.error)}", style="red")
-        distinct = {repr(completion): completion for completion in shown.answers}
-        for key, times in Counter(map(repr, shown.answers)).items():
+        if group.error:
+            console.print(f"! {escape(group.error)}", style="red")
+        distinct = {repr(completion): completion for completion in group.answers}
+        for key, times in Counter(map(repr, group.answers)).items():
             completion = distinct[key]
             style = "green" if completion.reward >= 1 else "red" if completion.reward <= 0 else "yellow"
-            cut = "" if completion.finish_reason == "stop" else ", truncated at the length limit"
+            note = "" if completion.finish_reason == "stop" else ", truncated at the length limit"
             if not completion.readable_text and any(turn.pieces for turn in completion.turns):
-                cut += "; [N] ends what version N wrote"
-            size = f"{completion.num_tokens} tokens{cut}" + (f", {times} times" if times > 1 else "")
+                note += "; [N] ends what version N wrote"
+            size = f"{completion.num_tokens} tokens{note}" + (f", {times} times" if times > 1 else "")
             console.print(
                 f"{completion.reward:6.3f}  {escape(completion.readable_detail or completion.detail)}  ({size})",
                 style=style,

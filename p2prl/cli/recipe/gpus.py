@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from p2prl.cli.recipe.plan import about, imagine
+from p2prl.cli.recipe.plan import about, hypothetical_hardware
 from p2prl.errors import ConfigError
 from p2prl.runtime.program import install_command
 
@@ -21,7 +21,7 @@ LONGEST_S = 3600.0  # to train one version
 NO_GPU = "cpu"
 RAM_BYTES = 16 * 10**9
 THREADS = 4  # assumed for a computer without a GPU
-GIGABYTES = {  # of well-known desktop GPUs; the smaller one where there are two, but for the usual RTX 3060
+GIGABYTES = {  # memory of common GPUs; the smaller of two variants, except for the RTX 3060
     "1660": 6, "1660 ti": 6, "1660 super": 6, "2060": 6, "2060 super": 8, "2070": 8, "2070 super": 8, "2080": 8,
     "2080 super": 8, "2080 ti": 11, "3050": 8, "3060": 12, "3060 ti": 8, "3070": 8, "3070 ti": 8, "3080": 10, "3080 ti": 12,
     "3090": 24, "3090 ti": 24, "4060": 8, "4060 ti": 8, "4070": 12, "4070 super": 12, "4070 ti": 12, "4070 ti super": 16,
@@ -36,13 +36,13 @@ COUNTED = re.compile(
     re.IGNORECASE,
 )
 SIZES = (8, 12, 16, 24, 32, 48, 80, 141)  # of GPUs, in GB
-LESS: Mapping[str, object] = {"gradient_checkpointing": True, "compute": "bfloat16"}
-TrainingMode = tuple[Mapping[str, object], bool]  # full or LoRA, and whether the model is quantised to 4 bits
+LOW_MEMORY: Mapping[str, object] = {"gradient_checkpointing": True, "compute": "bfloat16"}
+TrainingMode = tuple[Mapping[str, object], bool]  # [learner] overrides, and whether the model is quantised to 4 bits
 TRAINING_MODES: tuple[TrainingMode, ...] = (  # each needs less memory than the one before
     ({}, False),
-    (LESS, False),
-    ({**LESS, "training": "lora"}, False),
-    ({**LESS, "training": "lora"}, True),
+    (LOW_MEMORY, False),
+    ({**LOW_MEMORY, "training": "lora"}, False),
+    ({**LOW_MEMORY, "training": "lora"}, True),
 )
 
 
@@ -53,7 +53,7 @@ class GpuChoice(NamedTuple):
 
 
 class Fit(NamedTuple):
-    """`changes`: keys of the recipe's section `learner`. `is_rounded`: the model must have 4 bits."""
+    """A training mode that fits. `changes`: overrides of [learner]. `is_rounded`: the model needs 4-bit quantisation."""
 
     changes: Mapping[str, object]
     is_rounded: bool
@@ -70,29 +70,31 @@ def parse_gpus(text: str) -> list[GpuChoice]:
     from p2prl.planning.engine import Machine
     from p2prl.planning.machine import Hardware
 
-    found = []
-    for word in filter(None, (" ".join(each.split()) for each in re.split(r"[,;+&]|\band\b", text))):
-        parts = COUNTED.fullmatch(word.replace("\N{MULTIPLICATION SIGN}", "x"))
+    choices = []
+    for entry in filter(None, (" ".join(part.split()) for part in re.split(r"[,;+&]|\band\b", text))):
+        parts = COUNTED.fullmatch(entry.replace("\N{MULTIPLICATION SIGN}", "x"))
         assert parts is not None
         number = int(parts["before"] or 1) * int(parts["after"] or 1)
         name = parts["name"]
         if not 1 <= number <= MAX_NUMBER:
-            raise ConfigError(f"{word!r}: write at most {MAX_NUMBER} of a kind")
+            raise ConfigError(f"{entry!r}: write at most {MAX_NUMBER} of a kind")
         if name.lower() in (NO_GPU, "cpus", "no gpu"):
             machine = Machine("cpu", int(0.8 * RAM_BYTES), frozenset({TRANSFORMERS.name}))
-            found.append(GpuChoice("no GPU", number, Hardware(machine, int(0.9 * RAM_BYTES), THREADS)))
+            choices.append(GpuChoice("no GPU", number, Hardware(machine, int(0.9 * RAM_BYTES), THREADS)))
             continue
         memory = _memory_of(name)
         try:
-            found.append(GpuChoice(name if memory in name else f"{name} ({memory})", number, imagine(memory)))
+            choices.append(
+                GpuChoice(name if memory in name else f"{name} ({memory})", number, hypothetical_hardware(memory))
+            )
         except ConfigError:
             raise ConfigError(
                 f"{name!r} is not a known GPU. Write its memory instead, like 12GB, or {NO_GPU} for a "
                 "computer without one"
             ) from None
-    if not 1 <= len(found) <= MAX_KINDS:
+    if not 1 <= len(choices) <= MAX_KINDS:
         raise ConfigError(f"write at least one computer and at most {MAX_KINDS} kinds, like RTX 3060, 24GB, {NO_GPU}")
-    return found
+    return choices
 
 
 def _memory_of(name: str) -> str:
@@ -105,9 +107,9 @@ def _memory_of(name: str) -> str:
 
 def fit(recipe: "Recipe", shape: "Shape", gpus: list[GpuChoice]) -> Fit:
     """Choose the training mode that changes least. Raises ConfigError if these computers can't train the model."""
-    if found := _find_way(recipe, shape, gpus):
-        return found
-    enough = next((size for size in SIZES if _find_way(recipe, shape, parse_gpus(f"{size}GB"))), None)
+    if fitted := _first_fitting_mode(recipe, shape, gpus):
+        return fitted
+    enough = next((size for size in SIZES if _first_fitting_mode(recipe, shape, parse_gpus(f"{size}GB"))), None)
     needed = f"a GPU with {enough} GB can" if enough else "no single GPU could"
     raise ConfigError(
         f"these computers can't train {shape.size / 1e9:.1f}B parameters within an hour a version; {needed}. "
@@ -115,34 +117,34 @@ def fit(recipe: "Recipe", shape: "Shape", gpus: list[GpuChoice]) -> Fit:
     )
 
 
-def _find_way(recipe: "Recipe", shape: "Shape", gpus: list[GpuChoice]) -> Fit | None:
+def _first_fitting_mode(recipe: "Recipe", shape: "Shape", gpus: list[GpuChoice]) -> Fit | None:
     from p2prl.planning.machine import make_plan
 
     for changes, is_rounded in TRAINING_MODES:
-        tried = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=changes)})
+        candidate = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=changes)})
         plans = []
         for gpu in gpus:
             quantises = is_rounded and gpu.hardware.machine.device == "cuda"
             quantised = msgspec.structs.replace(shape, is_rounded=shape.is_rounded or quantises)
-            plans.append((gpu, make_plan(tried, quantised, gpu.hardware)))
-        found = Fit(changes, is_rounded, plans)
-        if found.num_learners and any(not plan.no_engine for _, plan in plans):
-            return found
+            plans.append((gpu, make_plan(candidate, quantised, gpu.hardware)))
+        fitted = Fit(changes, is_rounded, plans)
+        if fitted.num_learners and any(not plan.no_engine for _, plan in plans):
+            return fitted
     return None
 
 
-def fit_text(found: Fit) -> str:
+def fit_text(fitted: Fit) -> str:
     """Say what each computer will do."""
     lines = []
-    for gpu, plan in found.plans:
-        does = "too small for this model" if plan.no_engine else "generates rollouts"
+    for gpu, plan in fitted.plans:
+        ability = "too small for this model" if plan.no_engine else "generates rollouts"
         if learns(plan):
             time = f"alone it takes about {about(max(1.0, plan.draw_s + plan.learn_s))} for a version"
-            does = "can train the model" if plan.no_engine else f"generates rollouts and can train; {time}"
-        lines.append(f"  {gpu.number} x {gpu.name}: {does}")
-    if found.num_learners == 1:
+            ability = "can train the model" if plan.no_engine else f"generates rollouts and can train; {time}"
+        lines.append(f"  {gpu.number} x {gpu.name}: {ability}")
+    if fitted.num_learners == 1:
         lines.append("  Only one of them can train: while it is away, the others wait.")
-    if found.is_rounded:
+    if fitted.is_rounded:
         lines.append(f"  The model has 4 bits, to fit. On computers that train, run: {install_command('4bit')}")
     return "\n".join(lines)
 

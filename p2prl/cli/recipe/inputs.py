@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from p2prl.recipe import Recipe
     from p2prl.runtime.paths import Home
 
-FOR_HUB = "smollm2-chain-sum"
-FOR_BUILTIN = "addition"  # recipes to start from
+FOR_HUB = "smollm2-chain-sum"  # this and the next three are shipped recipes that new ones start from
+FOR_BUILTIN = "addition"
 LARGE = "qwen-five-tasks"
 SMALL = "school-maths"
 NUM_READ = 4  # prompts that a check encodes for the model
@@ -64,7 +64,8 @@ def make_task(
         name = os.path.abspath(file if os.path.exists(file) else find_data(file, data_folders((home.datasets,))))
     elif name.endswith(".py"):
         raise ConfigError(f"{name} is Python: name your prompts with --env, and reward functions with --reward {name}")
-    if not is_data(name) or (name.isidentifier() and _is_environment(name)):  # a folder hides no environment
+    # An environment wins over a folder of the same name.
+    if not is_data(name) or (name.isidentifier() and _is_environment(name)):
         if test or num_shots:
             raise ConfigError("--test and --shots belong to a data set. Name one with --env FILE")
         if reward is not None:
@@ -107,7 +108,8 @@ def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[
         section["version"] = shown.version
     if shown.data_hash:
         params = params | {"hash": shown.data_hash}
-    if shown.name.startswith("reasoning_gym:") and "extract" in params:  # not from a model's reasoning
+    # Revision 2 doesn't extract answers from a model's reasoning.
+    if shown.name.startswith("reasoning_gym:") and "extract" in params:
         params = {"revision": 2} | params
     if shown.unsafe:
         section["same_python"] = f"{sys.version_info[0]}.{sys.version_info[1]}"

@@ -35,23 +35,23 @@ template_option = click.option(
 
 
 def set_model(
-    document: "TOMLDocument", source: str | None, home: "Home", options: Sequence[str], given: Collection[str]
+    document: "TOMLDocument", source: str | None, home: "Home", options: Sequence[str], user_keys: Collection[str]
 ) -> None:
     """Prepare a model, write it into a recipe's document, and fit the recipe to it. Raises ConfigError.
 
-    `source`: None keeps the document's model. `options`: each --template-option. `given`: the keys that the user set.
+    `source`: None keeps the document's model. `options`: each --template-option. `user_keys`: the keys that the user set.
     """
     from p2prl.node.base_model import prepare_model
 
     section: Any = document.get("model", {})
-    if source is None and not options and "model.template_options" not in given:
+    if source is None and not options and "model.template_options" not in user_keys:
         return
     purpose = () if source is None else ("", "pins")
     prepared = asyncio.run(
         prepare_model(str(section.get("source", "")) if source is None else source, home, None, *purpose)
     )
     if source is not None:
-        keeps_options = "model.template_options" in given or prepared.source == section.get("source")
+        keeps_options = "model.template_options" in user_keys or prepared.source == section.get("source")
         kept = dict(section.get("template_options", {})) if keeps_options else {}
         files = {"files": prepared.files} if prepared.files else {}
         document["model"] = {"source": prepared.source, "hash": prepared.hash} | files
@@ -59,12 +59,12 @@ def set_model(
         if prepared.files and not prepared.source.startswith("hf:"):
             _needs_this_release(document)
     folder = None if prepared.source.startswith("builtin:") else prepared.weights.parent
-    for note in suit_model(document, folder, options, given):
+    for note in suit_model(document, folder, options, user_keys):
         echo(note, err=True)
 
 
 def suit_model(
-    document: "TOMLDocument", folder: Path | None, options: Sequence[str], given: Collection[str]
+    document: "TOMLDocument", folder: Path | None, options: Sequence[str], user_keys: Collection[str]
 ) -> list[str]:
     """Change a recipe's document to suit the prepared model in `folder`, and return what to tell the user.
 
@@ -89,7 +89,7 @@ def suit_model(
     if not template.has_system_role:
         notes.append("The chat template has no system role: a system prompt goes before the first user message.")
     if template.thinks:
-        notes.append(_fit_thinking(document, recipe, template, shape, "sampling.max_new_tokens" in given))
+        notes.append(_fit_thinking(document, recipe, template, shape, "sampling.max_new_tokens" in user_keys))
     return notes
 
 
@@ -145,17 +145,17 @@ def _choose_targets(document: "TOMLDocument", recipe: "Recipe", shape: "Shape") 
     if recipe.learner.training != "lora":
         return []
     targets = set(recipe.learner.lora.targets)
-    found = set(shape.all_linear)
+    available = set(shape.all_linear)
     if targets != set(LINEAR_LAYERS):
         if missing := sorted(targets - {ALL_LINEAR, "lm_head", *(layer.name for layer in shape.linear_layers)}):
             raise ConfigError(
                 f"the model has no linear layer named {missing[0]!r}. Choose learner.lora.targets from "
-                f'{", ".join(sorted(found))}, or write ["{ALL_LINEAR}"]'
+                f'{", ".join(sorted(available))}, or write ["{ALL_LINEAR}"]'
             )
         return []
-    if targets == found:
+    if targets == available:
         return []
     document.setdefault("learner", {}).setdefault("lora", {})
     document.setdefault("learner", {})["lora"]["targets"] = [ALL_LINEAR]
     _needs_this_release(document)
-    return [f"LoRA adapts the linear layers {', '.join(sorted(found))}."]
+    return [f"LoRA adapts the linear layers {', '.join(sorted(available))}."]

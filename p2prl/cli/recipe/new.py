@@ -42,7 +42,8 @@ if TYPE_CHECKING:
 
     from p2prl.recipe import Recipe
 
-STARTING = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)  # shipped with older objectives, to keep their swarm ids
+# The starter recipes; they keep older objectives so that their swarm ids don't change.
+STARTING = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)
 
 
 @click.command()
@@ -77,7 +78,7 @@ STARTING = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)  # shipped with older objectives
 @click.option("--cards", "gpus", metavar="LIST", help="Fit it to these computers, like 'RTX 3060, 2x 24GB, cpu'.")
 @click.option(
     "--set",
-    "given",
+    "overrides",
     multiple=True,
     metavar="SECTION.KEY=VALUE",
     help="Set any other value. objective.options are added; {} removes all.",
@@ -89,7 +90,7 @@ STARTING = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)  # shipped with older objectives
 @click.pass_context
 def new(
     ctx: click.Context, name: str | None, origin: str | None, model: str | None, environment: str | None,
-    params: tuple[str, ...], gpus: str | None, given: tuple[str, ...], tries: bool | None, out: Path | None,
+    params: tuple[str, ...], gpus: str | None, overrides: tuple[str, ...], tries: bool | None, out: Path | None,
     template_options: tuple[str, ...], test: str, reward: str | None, reward_weights: str,
     reward_models: tuple[str, ...], system: str | None, shots: int,
 ) -> None:  # fmt: skip
@@ -101,12 +102,12 @@ def new(
       p2prl recipe new sums --model hf:Qwen/Qwen3-0.6B --env train.jsonl --reward rewards.py
       p2prl recipe new letters --from smollm2-chain-sum --env letter_counting
     """
-    words = (name, origin, model, environment, gpus, test, reward, system, *params, *given, *template_options)
-    if any("\ud800" <= char <= "\udfff" for word in words for char in word or ""):
+    arguments = (name, origin, model, environment, gpus, test, reward, system, *params, *overrides, *template_options)
+    if any("\ud800" <= char <= "\udfff" for word in arguments for char in word or ""):
         raise ConfigError("an argument holds bytes that are not UTF-8 text, which no recipe can hold; type it again")
     task: Task | None = None
     names_origin = origin is not None
-    if not any(words[1:]) and sys.stdin.isatty() and sys.stderr.isatty():
+    if not any(arguments[1:]) and sys.stdin.isatty() and sys.stderr.isatty():
         from p2prl.cli.recipe.wizard import run_wizard
 
         name, origin, model, task, gpus = run_wizard(ctx, name, out)
@@ -131,17 +132,22 @@ def new(
     if (reward_weights or reward_models) and not reward:
         raise ConfigError("--reward-weights and --reward-model belong to --reward FILE. Write both")
     has_hub_model = (model or "").startswith("hf:")
-    found = _find(ctx, origin or (FOR_HUB if has_hub_model else FOR_BUILTIN))
+    recipe_and_text = _find(ctx, origin or (FOR_HUB if has_hub_model else FOR_BUILTIN))
     is_own_data = task is not None and task.is_data
     values = _task_values(ctx, task, path) | {"name": name}
     settings = [f"environment.system={json.dumps(system, ensure_ascii=False)}"] if system is not None else []
-    presets = is_own_data and not names_origin and not (model or found[0].model.source).startswith("builtin:")
-    made = _write(ctx, path, found, values, model, gpus, (*settings, *given), template_options, presets)
+    presets = is_own_data and not names_origin and not (model or recipe_and_text[0].model.source).startswith("builtin:")
+    new_recipe = _write(
+        ctx, path, recipe_and_text, values, model, gpus, (*settings, *overrides), template_options, presets
+    )
     if is_own_data and model is not None:
-        _preview(ctx, made)
-    echo(f"Wrote {path} (swarm id {made.swarm_id.hex()}).")
-    if made.swarm_id == found[0].swarm_id:
-        echo(f"It has the settings of the recipe {found[0].name}: nodes that know that one show its name.", err=True)
+        _preview(ctx, new_recipe)
+    echo(f"Wrote {path} (swarm id {new_recipe.swarm_id.hex()}).")
+    if new_recipe.swarm_id == recipe_and_text[0].swarm_id:
+        echo(
+            f"It has the settings of the recipe {recipe_and_text[0].name}: nodes that know that one show its name.",
+            err=True,
+        )
     if tries:
         _try(ctx, path)
         return
@@ -149,7 +155,7 @@ def new(
     file = shlex.quote(str(path))
     echo(f"Check that it runs here: {command} check {file}")
     echo(f"Find out whether the model can learn this, and the settings for it: {command} try {file} --write")
-    echo(f"Start the swarm: {home_of(ctx).command} run {file}{' --trust-code' * made.has_reward_code}")
+    echo(f"Start the swarm: {home_of(ctx).command} run {file}{' --trust-code' if new_recipe.has_reward_code else ''}")
 
 
 def _task_values(ctx: click.Context, task: Task | None, path: Path) -> dict[str, Any]:
@@ -170,8 +176,8 @@ def _preview(ctx: click.Context, recipe: "Recipe") -> None:
 
 
 def _write(
-    ctx: click.Context, path: Path, found: "tuple[Recipe, str]", values: dict[str, Any], model: str | None,
-    gpus: str | None, given: Sequence[str], template_options: Sequence[str] = (), is_own_data: bool = False,
+    ctx: click.Context, path: Path, recipe_and_text: "tuple[Recipe, str]", values: dict[str, Any], model: str | None,
+    gpus: str | None, overrides: Sequence[str], template_options: Sequence[str] = (), is_own_data: bool = False,
 ) -> "Recipe":  # fmt: skip
     """Make the recipe's text, check it and write it."""
     import tomlkit
@@ -181,8 +187,8 @@ def _write(
     from p2prl.node.base_model import try_objective
     from p2prl.recipe.presets import OWN_DATA_EVAL, OWN_DATA_TOKENS
 
-    before = found[0]
-    document = _starting_document(found, model, parse_params(given))
+    before = recipe_and_text[0]
+    document = _starting_document(recipe_and_text, model, parse_params(overrides))
     document.update({key: value for key, value in values.items() if value is not None})
     if not document.get("reward"):
         document.pop("reward", None)
@@ -197,7 +203,7 @@ def _write(
     if is_new_task and before.objective.step_unsolved:  # a task may be long, or never give 1
         for key, value in (("step_size", "segments"), ("solved", "best")):
             document.setdefault("objective", {}).setdefault(key, value)
-    set_values(document, given)
+    set_values(document, overrides)
     if isinstance(learner := document.get("learner"), dict) and learner.get("screening") == 1:
         del learner["screening"]  # older releases refuse a key that they don't know
     if _needs_this_release(document):
@@ -207,20 +213,20 @@ def _write(
     learner = document.get("learner")
     if isinstance(learner, dict) and learner.get("training") == "lora" and before.learner.training != "lora":
         learner.setdefault("part_share", 1.0)  # sparsified adapters learn less
-    set_model(document, model, home_of(ctx), template_options, parse_params(given))
+    set_model(document, model, home_of(ctx), template_options, parse_params(overrides))
     text = tomlkit.dumps(document)
     if model not in (None, before.model.source) or is_new_task:
-        text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # a comment at the top is on the old model and task
+        text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # the header comment describes the old model and task
         text = f"# {_title(recipes.parse(text, str(path)))}\n{text}"
-    made = recipes.parse(text, str(path))
-    if made.objective != before.objective and given:
-        asyncio.run(try_objective(made))
+    new_recipe = recipes.parse(text, str(path))
+    if new_recipe.objective != before.objective and overrides:
+        asyncio.run(try_objective(new_recipe))
     try:
         with path.open("x", encoding="utf-8") as file:
             file.write(text)
     except OSError as error:
         raise ConfigError(f"can't write {path}: {error.strerror}. Choose another file with --out") from error
-    return made
+    return new_recipe
 
 
 def _needs_this_release(document: "TOMLDocument") -> bool:
@@ -235,7 +241,9 @@ def _needs_this_release(document: "TOMLDocument") -> bool:
     return is_revised or "reward" in document or bool(environment.get("system") or environment.get("examples"))
 
 
-def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: dict[str, Any]) -> "TOMLDocument":
+def _starting_document(
+    recipe_and_text: "tuple[Recipe, str]", model: str | None, overrides: dict[str, Any]
+) -> "TOMLDocument":
     """Return the origin's text, with an optimiser and a rate that suit the model.
 
     A starting recipe gets the default objective, unless the user names another.
@@ -243,27 +251,27 @@ def _starting_document(found: "tuple[Recipe, str]", model: str | None, given: di
     from p2prl import recipe as recipes
     from p2prl.recipe.presets import COMPUTE, SCREENING, TINY_LEARNER
 
-    before = found[0]
-    is_other = given.get("objective.name") not in (None, before.objective.name)
+    before = recipe_and_text[0]
+    changes_objective = overrides.get("objective.name") not in (None, before.objective.name)
     is_shipped = any(before == recipes.find(name)[0] for name in STARTING)
-    is_starting = is_shipped and not is_other
-    document = as_new(found)[1]
+    is_starting = is_shipped and not changes_objective
+    document = as_new(recipe_and_text)[1]
     admit_late_workers(before, document)
     if is_shipped:
         document.setdefault("learner", {})["screening"] = SCREENING
     if is_starting:
         _set_default_objective(document)
-    for key in ("clip", "options") if is_other else ():  # they belong to the old objective
+    for key in ("clip", "options") if changes_objective else ():  # they belong to the old objective
         document.get("objective", {}).pop(key, None)
     was_tiny, is_tiny = (
         source.startswith("builtin:") for source in (before.model.source, model or before.model.source)
     )
     if was_tiny and not is_tiny:
-        is_lora = given.get("learner.training", before.learner.training) == "lora"
+        is_lora = overrides.get("learner.training", before.learner.training) == "lora"
         document.setdefault("learner", {}).update(optimiser="adamw", learning_rate=LORA_RATE if is_lora else SMALL_RATE)
-    elif is_tiny and is_starting and given.get("learner.optimiser") != "adamw":
+    elif is_tiny and is_starting and overrides.get("learner.optimiser") != "adamw":
         document.setdefault("learner", {}).update(TINY_LEARNER)
-    has_committee = given.get("learner.committee", before.learner.committee) != 1
+    has_committee = overrides.get("learner.committee", before.learner.committee) != 1
     if is_shipped and (model or before.model.source).startswith("hf:") and not has_committee:
         document.setdefault("learner", {}).setdefault("compute", COMPUTE)
     return document
@@ -283,8 +291,8 @@ def _set_default_objective(document: "TOMLDocument") -> None:
     for key in set(objective) - set(DEFAULT_OBJECTIVE):
         del objective[key]
     tables = [item for _, item in document.body if isinstance(item, tomlkit.items.Table)]
-    place = next(place for place, table in enumerate(tables) if table is objective)
-    above = tables[place - 1] if place else None
+    index = next(index for index, table in enumerate(tables) if table is objective)
+    above = tables[index - 1] if index else None
     while above is not None:
         body = above.value.body
         if body and isinstance(body[-1][1], tomlkit.items.Comment):
@@ -304,25 +312,25 @@ def _title(recipe: "Recipe") -> str:
 
 
 def _fit(ctx: click.Context, recipe: "Recipe", document: "TOMLDocument", model: str | None, gpus: str) -> str | None:
-    """Change how the recipe trains, as its computers need it. Returns the model's source, with 4 bits where they help."""
+    """Adapt the training settings to the listed hardware. Returns the model's source, with #nf4 if it needs 4 bits."""
     from p2prl.cli.recipe.gpus import fit, fit_text, parse_gpus
     from p2prl.models.load import ROUNDED
     from p2prl.models.shape import find_shape
 
     source = model or recipe.model.source
     shape = find_shape(source, home_of(ctx).models)
-    found = fit(recipe, shape, parse_gpus(gpus))
+    fitting = fit(recipe, shape, parse_gpus(gpus))
     section = document.setdefault("learner", {})
-    fitted = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=found.changes)})
+    fitted = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=fitting.changes)})
     rate = rate_for(fitted.model_copy(update={"model": recipe.model.model_copy(update={"source": source})}), shape.size)
     proposals = [
-        Proposal(f"learner.{key}", value, "so that these computers can learn") for key, value in found.changes.items()
+        Proposal(f"learner.{key}", value, "so that these computers can learn") for key, value in fitting.changes.items()
     ]
     for key, value, why in changes(recipe, [*proposals, rate]):
         section[key.partition(".")[2]] = value
         echo(f"{key} = {value}: {why}")
-    echo(f"What the computers will do:\n{fit_text(found)}")
-    return source + ROUNDED if found.is_rounded else model
+    echo(f"What the computers will do:\n{fit_text(fitting)}")
+    return source + ROUNDED if fitting.is_rounded else model
 
 
 def _try(ctx: click.Context, path: Path) -> None:
@@ -345,17 +353,18 @@ def _try(ctx: click.Context, path: Path) -> None:
     echo(next_steps(ctx, str(path), recipe))
 
 
-def as_new(found: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":
+def as_new(recipe_and_text: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":
     """Return the recipe with its text, to be changed: in the newest schema, with its comments, and without a parent."""
     import tomlkit
 
     from p2prl import recipe as recipes
 
-    before, text = found
+    before, text = recipe_and_text
     document = tomlkit.parse(text)
     document["schema"] = recipes.SCHEMA
     document.pop("parent", None)
-    for key, value in recipes.older_defaults(before.schema_).items():  # what the older recipe means without saying it
+    # Make the old schema's implicit defaults explicit.
+    for key, value in recipes.older_defaults(before.schema_).items():
         section, _, key = key.partition(".")
         values = getattr(before, section)
         if getattr(values, key) != type(values).model_fields[key].default:  # older releases may not know the others
@@ -364,7 +373,7 @@ def as_new(found: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":
 
 
 def admit_late_workers(before: "Recipe", document: "TOMLDocument") -> None:
-    """Raise `max_age` where it comes from a starting recipe, whose limit suits fast machines on one network only."""
+    """Raise the staleness limit `max_age` of a starter recipe, which suits only fast machines on one network."""
     from p2prl import recipe as recipes
     from p2prl.recipe.presets import MAX_AGE
 
@@ -378,14 +387,15 @@ def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
     return recipes.find(name, (home_of(ctx).recipes,))
 
 
-def set_values(document: "TOMLDocument", given: Sequence[str]) -> None:
+def set_values(document: "TOMLDocument", overrides: Sequence[str]) -> None:
     """Apply each SECTION.KEY=VALUE."""
-    for item, value in parse_params(given).items():
+    for item, value in parse_params(overrides).items():
         section, dot, key = item.partition(".")
         table: Any = document.setdefault(section, {}) if dot else document
         if not isinstance(table, dict):
             raise ConfigError(f"{section} is not a section of a recipe. Write --set {section}=VALUE")
-        if item == "objective.options" and isinstance(value, dict) and value:  # the clip suits those that are there
+        # Merge, since the clip range is tuned for the existing options.
+        if item == "objective.options" and isinstance(value, dict) and value:
             table.setdefault(key, value).update(value)
         else:
             with _above_trailing_comments(table):

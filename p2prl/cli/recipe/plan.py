@@ -1,4 +1,4 @@
-"""`p2prl plan`: what this machine, or an imagined one, can do for a recipe.
+"""`p2prl plan`: what this machine, or a hypothetical one, can do for a recipe.
 
 Only the model's config is read.
 """
@@ -51,18 +51,18 @@ def plan(
         raise ConfigError(f"{chosen.name} is a template without a model. Name one: --model hf:Qwen/Qwen3-0.6B")
     shape = find_shape(model or chosen.model.source, home.models)
     if gpu_memory is not None:
-        made = make_plan(chosen, shape, imagine(gpu_memory, gpus), Wish(splits=True))
+        machine_plan = make_plan(chosen, shape, hypothetical_hardware(gpu_memory, gpus), Wish(splits=True))
     elif gpus > 1:
         raise ConfigError("--gpus belongs to --gpu-memory SIZE. Write both")
     else:
-        made = plan_node(settings, chosen, shape)
+        machine_plan = plan_node(settings, chosen, shape)
     if wants_json(ctx, as_json):
-        print_json({"schema": 1, "role": made.role} | msgspec.to_builtins(made))
+        print_json({"schema": 1, "role": machine_plan.role} | msgspec.to_builtins(machine_plan))
     else:
-        echo(plan_text(made))
+        echo(plan_text(machine_plan))
 
 
-def imagine(gpu_memory: str, num_gpus: int = 1) -> "Hardware":
+def hypothetical_hardware(gpu_memory: str, num_gpus: int = 1) -> "Hardware":
     """Return a machine with such GPUs, vLLM, and enough RAM."""
     from p2prl.engines import BUILT_IN
     from p2prl.planning.engine import Machine
@@ -78,59 +78,59 @@ def imagine(gpu_memory: str, num_gpus: int = 1) -> "Hardware":
     return Hardware(machine, 2**53, num_gpus=num_gpus)
 
 
-def plan_text(made: "MachinePlan") -> str:
-    machine = made.hardware.machine
-    engine = made.engine
-    learner = made.learner_memory
-    place = "the CPU" if machine.device == "cpu" else "a GPU"
-    if made.hardware.num_gpus > 1:
-        place = f"{made.hardware.num_gpus} GPUs, each"
-    where = f"{place} with {size(machine.free_bytes)} free"
+def plan_text(plan: "MachinePlan") -> str:
+    machine = plan.hardware.machine
+    engine = plan.engine
+    learner = plan.learner_memory
+    device = "the CPU" if machine.device == "cpu" else "a GPU"
+    if plan.hardware.num_gpus > 1:
+        device = f"{plan.hardware.num_gpus} GPUs, each"
+    where = f"{device} with {size(machine.free_bytes)} free"
     generates = f"yes, with {engine.engine}: {engine.batch_tokens:,} tokens at once, context {engine.context:,}"
     generates += f", on {engine.num_gpus} GPUs together" if engine.num_gpus > 1 else ""
-    learns = f"yes, in micro-batches of {made.pass_tokens:,} tokens"
-    millions = made.num_parameters / 1e6
+    learns = f"yes, in micro-batches of {plan.pass_tokens:,} tokens"
+    millions = plan.num_parameters / 1e6
     lines = [
-        f"{made.recipe}: {millions:,.{0 if millions > 10 else 1}f}M parameters, {made.training} training, on {where}",
-        f"  generates  {f'no: {made.no_engine}' if made.no_engine else generates}",
-        f"  learns     {f'no: {made.no_learner}' if made.no_learner else learns}",
-        f"  role       {made.role}" + ", as a member of the committee: too small to lead" * made.only_helps,
+        f"{plan.recipe}: {millions:,.{0 if millions > 10 else 1}f}M parameters, {plan.training} training, on {where}",
+        f"  generates  {f'no: {plan.no_engine}' if plan.no_engine else generates}",
+        f"  learns     {f'no: {plan.no_learner}' if plan.no_learner else learns}",
+        f"  role       {plan.role}" + (", as a member of the committee: too small to lead" if plan.only_helps else ""),
         "",
     ]
-    names = made.engine_memory.__struct_fields__
-    columns = {"engine": made.engine_memory, "learner": learner}
-    if made.resting.total:
-        columns["learner, in RAM"] = made.resting
+    names = plan.engine_memory.__struct_fields__
+    columns = {"engine": plan.engine_memory, "learner": learner}
+    if plan.resting.total:
+        columns["learner, in RAM"] = plan.resting
     rows = [
-        (name, *(size(number) if (number := getattr(each, name)) else "" for each in columns.values()))
+        (name, *(size(number) if (number := getattr(memory, name)) else "" for memory in columns.values()))
         for name in names
     ]
-    rows.append(("together", *(size(each.total) for each in columns.values())))
+    rows.append(("together", *(size(memory.total) for memory in columns.values())))
     lines.append(table(("memory", *columns), rows, right=(1, 2, 3)))
-    if made.resting.total:
-        lines.append(f"engine and learner take turns on the GPU, which takes about {span(made.turn_s)} a version")
+    if plan.resting.total:
+        lines.append(f"engine and learner take turns on the GPU, which takes about {span(plan.turn_s)} a version")
     lines.append("")
-    if made.draw_s:
-        lines.append(f"generating the rollouts of a version alone takes at most about {span(made.draw_s)}")
-    if made.learn_s:
-        lines.append(f"learning from them takes at most about {span(made.learn_s)}")
+    if plan.draw_s:
+        lines.append(f"generating the rollouts of a version alone takes at most about {span(plan.draw_s)}")
+    if plan.learn_s:
+        lines.append(f"learning from them takes at most about {span(plan.learn_s)}")
     lines += [
-        f"a new version is a download of about {size(made.delta_bytes)}, and of {size(made.version_bytes)} after a pause",
-        f"the disk needs about {size(made.disk_bytes)}",
-        f"at a version every {span(made.version_s)}, the pace of an RTX 4090, a node downloads about "
-        f"{size(made.daily_download_bytes)} a day, and its disk writes {size(made.daily_write_bytes)} a day",
+        f"a new version is a download of about {size(plan.delta_bytes)}, and of {size(plan.version_bytes)} after a pause",
+        f"the disk needs about {size(plan.disk_bytes)}",
+        f"at a version every {span(plan.version_s)}, the pace of an RTX 4090, a node downloads about "
+        f"{size(plan.daily_download_bytes)} a day, and its disk writes {size(plan.daily_write_bytes)} a day",
     ]
     return "\n".join(lines)
 
 
-def short_text(made: "MachinePlan") -> str:
+def short_text(plan: "MachinePlan") -> str:
     """Return the plan in a line, for `p2prl run`."""
-    engine = made.no_engine or (
-        f"generates with {made.engine.engine}, {made.engine.batch_tokens:,} tokens at once ({size(made.engine_memory.total)})"
+    engine = plan.no_engine or (
+        f"generates with {plan.engine.engine}, {plan.engine.batch_tokens:,} tokens at once ({size(plan.engine_memory.total)})"
     )
-    learner = f"can learn ({size(made.learner_memory.total)})"
-    if made.no_learner:
-        learner = f"too small to learn ({made.no_learner}); to try it all the same: --role full"
+    learner = f"can learn ({size(plan.learner_memory.total)})"
+    if plan.no_learner:
+        learner = f"too small to learn ({plan.no_learner}); to try it all the same: --role full"
     return f"plan: {engine}; {learner}"
 
 
@@ -150,11 +150,11 @@ def gpus_table(recipe: "Recipe") -> str:
         for title, training, is_rounded in modes[: 3 if shape.size > SMALL else 2]:
             learner = recipe.learner.model_copy(update={"training": training})
             shape = msgspec.structs.replace(shape, is_rounded=is_rounded)
-            wanted = recipe.model_copy(update={"learner": learner})
+            variant = recipe.model_copy(update={"learner": learner})
             cells = []
             for gpu in KNOWN_GPUS:
-                made = make_plan(wanted, shape, imagine(f"{gpu.memory_bytes}"))
-                names = {"full": f"all, {about(made.draw_s + made.learn_s)}", "rollout": "rollouts", "relay": "no"}
-                cells.append(names.get(made.role, "learns"))
+                plan = make_plan(variant, shape, hypothetical_hardware(f"{gpu.memory_bytes}"))
+                names = {"full": f"all, {about(plan.draw_s + plan.learn_s)}", "rollout": "rollouts", "relay": "no"}
+                cells.append(names.get(plan.role, "learns"))
             lines.append(f"| {name}, {title} | " + " | ".join(cells) + " |")
     return "\n".join(lines)

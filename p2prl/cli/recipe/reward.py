@@ -13,7 +13,15 @@ from p2prl.environments.rewards.source import Outline, outline, read_source, sou
 from p2prl.errors import ConfigError
 from p2prl.runtime.paths import Home
 
-GIVEN = ("prompts", "completions", "completion_ids", "trainer_state", "log_extra", "log_metric", "reference")
+BUILT_IN_ARGUMENTS = (
+    "prompts",
+    "completions",
+    "completion_ids",
+    "trainer_state",
+    "log_extra",
+    "log_metric",
+    "reference",
+)
 
 
 class RewardFile:
@@ -29,14 +37,14 @@ class RewardFile:
         self.weights = _chosen(self.outline, parts[2] or "", self.path.name)
         self._models = models
         if weights:
-            given = [_weight(each) for each in re.split(r"[\s,]+", weights.strip())]
-            if len(given) != len(self.weights):
-                raise ConfigError(f"there are {len(given)} weights for the functions {', '.join(self.weights)}")
-            self.weights = dict(zip(self.weights, given, strict=True))
+            parsed = [_weight(word) for word in re.split(r"[\s,]+", weights.strip())]
+            if len(parsed) != len(self.weights):
+                raise ConfigError(f"there are {len(parsed)} weights for the functions {', '.join(self.weights)}")
+            self.weights = dict(zip(self.weights, parsed, strict=True))
 
     def check_columns(self, columns: Collection[str], what: str = "the data") -> None:
         """Raise ConfigError for a function that needs a column which the data lacks."""
-        known = {name.casefold() for name in (*GIVEN, *columns)}
+        known = {name.casefold() for name in (*BUILT_IN_ARGUMENTS, *columns)}
         for function in self.weights:
             for name in self.outline.required.get(function, ()):
                 if name.casefold() not in known:
@@ -52,7 +60,7 @@ class RewardFile:
         stored = consent.store(home, self.source)
         relative = os.path.relpath(self.path.absolute(), folder.absolute())
         section: dict[str, Any] = {
-            "file": self.path.name if relative.startswith("..") else relative,  # members need not learn our folders
+            "file": self.path.name if relative.startswith("..") else relative,  # don't reveal local paths
             "hash": source_hash(self.source),
             "functions": list(self.weights),
             "weights": list(self.weights.values()),
@@ -68,12 +76,14 @@ class RewardFile:
         return {key: value for key, value in section.items() if value}
 
 
-def _chosen(found: Outline, names: str, file_name: str) -> dict[str, float]:
-    chosen = dict.fromkeys(() if names.strip() else found.functions, 1.0)
+def _chosen(file_outline: Outline, names: str, file_name: str) -> dict[str, float]:
+    chosen = dict.fromkeys(() if names.strip() else file_outline.functions, 1.0)
     for item in filter(str.strip, names.split(",")):
         name, _, weight = (part.strip() for part in item.partition("="))
-        if name not in found.names:
-            raise ConfigError(f"{file_name} has no function {name!r}; it has {', '.join(found.functions) or 'none'}")
+        if name not in file_outline.names:
+            raise ConfigError(
+                f"{file_name} has no function {name!r}; it has {', '.join(file_outline.functions) or 'none'}"
+            )
         chosen[name] = _weight(weight or "1")
     if not chosen:
         raise ConfigError(

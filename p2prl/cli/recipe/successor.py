@@ -1,4 +1,8 @@
-"""`p2prl recipe continue` and `recipe follow`: change a run without losing its weights or its members."""
+"""`p2prl recipe continue` and `recipe follow`: change a run without losing its weights or its members.
+
+A recipe's hash is its swarm's id, so an edit makes a new swarm. `continue` signs the edited recipe as the successor of the
+old one, starting from one of its versions. `follow` moves this node to a successor.
+"""
 
 import asyncio
 import os
@@ -34,7 +38,7 @@ MAX_CURVES = 64
 @click.argument("edited", required=False, metavar="[EDITED.toml]")
 @click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="Start from this one, not the newest.")
 @click.option("--best", is_flag=True, help="Start from the version with the highest held-out reward.")
-@click.option("--set", "given", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a value of the recipe.")
+@click.option("--set", "overrides", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a value of the recipe.")
 @click.option(
     "--from", "origin", default="", metavar="ID", help="The swarm to continue. Default: the one that ran last."
 )
@@ -48,7 +52,7 @@ MAX_CURVES = 64
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @reading
 def continue_(
-    ctx: click.Context, edited: str | None, step: int | None, best: bool, given: tuple[str, ...], origin: str,
+    ctx: click.Context, edited: str | None, step: int | None, best: bool, overrides: tuple[str, ...], origin: str,
     key: Path | None, trust_code: bool | None, dry_run: bool, as_json: bool,
 ) -> None:  # fmt: skip
     """Go on training with an edited recipe, from the trained weights and with the same members.
@@ -75,26 +79,28 @@ def continue_(
     parent, parent_text = _find_run(home, origin)
     lineage = Lineage(parent, home)
     _refuse_second(home, parent, lineage.newest())
-    document = _edited_document(home, parent, parent_text, edited, given, is_dry=dry_run)
+    document = _edited_document(home, parent, parent_text, edited, overrides, is_dry=dry_run)
     draft = recipes.parse(tomlkit.dumps(document), edited or "the edited recipe")
-    listed = changes(parent, draft)
-    _check_edit(home, parent, draft, is_idle=not listed and step is None and not best)
+    differences = changes(parent, draft)
+    _check_edit(home, parent, draft, is_unchanged=not differences and step is None and not best)
     signer = _signer(home, parent, key)
     if not dry_run:
         _check_runs_here(home, parent, draft, trust_code)
 
-    versions = versions_of(home, parent, parent_text)  # only now: a running node makes new ones meanwhile
+    versions = versions_of(home, parent, parent_text)  # read late, since a running node keeps adding versions
     step = versions.best()[0] if best else versions.preferred() if step is None else step
-    holder = versions.holder(step)
+    holder = versions.holder(step)  # the versions of the swarm that has this step, which may be an ancestor
     _check_schedule(draft, step)
     if dry_run:
         versions.version(step)
-        _report(ctx, as_json, {"recipe": draft.name, "parent": parent.swarm_id.hex(), "step": step, "changes": listed})
+        _report(
+            ctx, as_json, {"recipe": draft.name, "parent": parent.swarm_id.hex(), "step": step, "changes": differences}
+        )
         return
     recipe, text = _start_from(home, versions, step, document)
     optimiser_step = carry_optimiser(holder, recipe)
     link = _sign(home, signer, versions, holder, recipe, text)
-    num_behind = _num_unable(home)
+    num_behind = _count_outdated_peers(home)
     lineage.add(link)
     lineage.choose(recipe.swarm_id, by_owner=True)
     if edited and os.path.isfile(edited) and not Path(edited).resolve().is_relative_to(home.state.resolve()):
@@ -103,7 +109,7 @@ def continue_(
         "recipe": recipe.name,
         "parent": parent.swarm_id.hex(),
         "step": step,
-        "changes": listed,
+        "changes": differences,
         "swarm": recipe.swarm_id.hex(),
         "state_hash": recipe.parent.hash,
         "optimiser_step": optimiser_step,
@@ -125,11 +131,11 @@ def _find_run(home: Home, name: str) -> "tuple[Recipe, str]":
         last = recipes.find(str(home.last_recipe))
         return Lineage(last[0], home).chosen() or last
     files = sorted(home.recipe_file.parent.glob("*.toml"))
-    fitting = [path for path in files if path.stem.startswith(name[:16].lower())]
-    if len(fitting) != 1:
+    matches = [path for path in files if path.stem.startswith(name[:16].lower())]
+    if len(matches) != 1:
         known = ", ".join(f"{path.stem[:8]} ({recipes.load(path).name})" for path in files) or "none"
         raise ConfigError(f"{name[:64]!r} is not the id of one swarm that ran in this home. There are: {known}")
-    return continued(home, *recipes.find(str(fitting[0])))
+    return continued(home, *recipes.find(str(matches[0])))
 
 
 def _refuse_second(home: Home, parent: "Recipe", newest: "list[Link]") -> None:
@@ -143,7 +149,7 @@ def _refuse_second(home: Home, parent: "Recipe", newest: "list[Link]") -> None:
 
 
 def _edited_document(
-    home: Home, parent: "Recipe", parent_text: str, edited: str | None, given: tuple[str, ...], *, is_dry: bool
+    home: Home, parent: "Recipe", parent_text: str, edited: str | None, overrides: tuple[str, ...], *, is_dry: bool
 ) -> "TOMLDocument":
     """Return the edited recipe without a parent, with the hash of its reward file as that is now."""
     from p2prl import recipe as recipes
@@ -151,8 +157,8 @@ def _edited_document(
     from p2prl.peers.lineage_exchange import FIRST_RELEASE
 
     is_file = edited is not None and os.path.isfile(edited)
-    found = _read_edited(Path(edited or "")) if is_file else recipes.find(edited, (home.recipes,)) if edited else None
-    before, document = as_new(found or (parent, parent_text))
+    loaded = _read_edited(Path(edited or "")) if is_file else recipes.find(edited, (home.recipes,)) if edited else None
+    before, document = as_new(loaded or (parent, parent_text))
     if parent.learner.founder and not before.learner.founder:  # the file as it was before `swarm create`
         document["name"] = parent.name
         document.setdefault("learner", {}).pop("learners", None)
@@ -160,7 +166,7 @@ def _edited_document(
         document.setdefault("sampling", {})["draws"] = parent.sampling.draws
     if edited and is_file and before.has_reward_code:
         _renew_reward(home, before, Path(edited).parent, document, is_dry=is_dry)
-    set_values(document, given)
+    set_values(document, overrides)
     if not before.needs or is_older(f"p2prl {before.needs}", FIRST_RELEASE):
         document["needs"] = FIRST_RELEASE
     return document
@@ -177,7 +183,7 @@ def _read_edited(path: Path) -> "tuple[Recipe, str]":
     try:
         document = tomlkit.parse(decode_toml(path.read_bytes()))
     except (OSError, ValueError, TOMLKitError):
-        return recipes.find(str(path))  # which says what is wrong
+        return recipes.find(str(path))  # raises a clear error
     reward = document.get("reward")
     if isinstance(reward, dict) and isinstance(reward.get("file"), str) and "hash" not in reward:
         if not (path.parent / reward["file"]).is_file():
@@ -209,7 +215,7 @@ def _renew_reward(home: Home, recipe: "Recipe", folder: Path, document: "TOMLDoc
             section.update({name: renewed[name]}) if renewed.get(name) else section.pop(name, None)
 
 
-def _check_edit(home: Home, parent: "Recipe", draft: "Recipe", *, is_idle: bool) -> None:
+def _check_edit(home: Home, parent: "Recipe", draft: "Recipe", *, is_unchanged: bool) -> None:
     from p2prl.core.lineage import incompatibility
 
     if why := incompatibility(parent, draft):
@@ -217,7 +223,7 @@ def _check_edit(home: Home, parent: "Recipe", draft: "Recipe", *, is_idle: bool)
             f"{draft.name} can't continue {parent.name}: {why}. To train it from these weights in a new swarm: "
             f"{home.command} export DIR, then {home.command} recipe new NAME --from RECIPE --model folder:DIR"
         )
-    if is_idle:
+    if is_unchanged:
         raise ConfigError(
             f"this is the recipe of the swarm {parent.swarm_id.hex()[:8]}, so nothing would change. Edit it, go back with "
             "--version N, or name an earlier swarm of `p2prl weights` with --from ID"
@@ -246,24 +252,24 @@ def _settings(home: Home) -> "NodeConfig":
 
 
 def _check_runs_here(home: Home, parent: "Recipe", draft: "Recipe", trust_code: bool | None) -> None:
-    """Try all that changed: a successor that does not start would stop every member."""
+    """Test every changed part locally, since a successor that fails to start would stop every member."""
     from p2prl.cli.recipe.inputs import check_prompts
     from p2prl.environments.rewards.consent import decision
     from p2prl.node.base_model import try_objective
     from p2prl.node.node import try_reward_code
 
-    tried = draft.model_copy()
-    vars(tried)["swarm_id"] = parent.swarm_id  # data files from peers are kept by swarm
+    candidate = draft.model_copy()
+    vars(candidate)["swarm_id"] = parent.swarm_id  # data files from peers are kept by swarm
     if draft.objective != parent.objective:
-        asyncio.run(try_objective(tried))
+        asyncio.run(try_objective(candidate))
     if (draft.environment, draft.eval.sets, draft.model) != (parent.environment, parent.eval.sets, parent.model):
-        asyncio.run(check_prompts(tried, home))
+        asyncio.run(check_prompts(candidate, home))
     if not draft.has_reward_code:
         return
     settings = _settings(home)
-    if settle_trust(home, tried, "", trust_code, settings):
+    if settle_trust(home, candidate, "", trust_code, settings):
         if draft.reward != parent.reward:
-            asyncio.run(try_reward_code(tried, home, settings))
+            asyncio.run(try_reward_code(candidate, home, settings))
     elif decision(home, draft.reward.hash) is None and draft.reward.hash != parent.reward.hash:
         raise ConfigError(
             f"{draft.reward.file} is new code. Add --trust-code to run it here, or --no-trust-code if only other nodes learn"
@@ -271,7 +277,7 @@ def _check_runs_here(home: Home, parent: "Recipe", draft: "Recipe", trust_code: 
 
 
 def _start_from(home: Home, versions: "Versions", step: int, document: "TOMLDocument") -> "tuple[Recipe, str]":
-    """Secure a version's weights for the successor; return that recipe, which names them, and its text."""
+    """Save a version's weights for the successor; return that recipe, which names them, and its text."""
     import tomlkit
 
     from p2prl import recipe as recipes
@@ -318,7 +324,7 @@ def _sign(
     roster = b""
     if parent.learner.founder:
         before = Rosters(parent, versions.home.roster, SystemClock()).newest
-        learners = tuple(each for each in before.learners if each.expires_at > time.time()) if before else ()
+        learners = tuple(learner for learner in before.learners if learner.expires_at > time.time()) if before else ()
         if not learners:
             raise ConfigError(f"the roster has no learner whose time lasts. First: {home.command} swarm roster --renew")
         roster = codec.sign_record(Roster(number=1, learners=learners), signer, recipe.swarm_id)
@@ -342,7 +348,7 @@ def _write_back(path: Path, text: str) -> None:
         )
 
 
-def _num_unable(home: Home) -> int | None:
+def _count_outdated_peers(home: Home) -> int | None:
     """Count the peers whose release can't follow; None without a running node."""
     from p2prl.peers.lineage_exchange import FIRST_RELEASE
 
@@ -354,7 +360,7 @@ def _num_unable(home: Home) -> int | None:
 
 
 def _consequences(
-    home: Home, holder: "Versions", recipe: "Recipe", optimiser_step: int | None, num_unable: int | None
+    home: Home, holder: "Versions", recipe: "Recipe", optimiser_step: int | None, num_outdated: int | None
 ) -> list[str]:
     from p2prl.node.inheritance import optimiser_change
 
@@ -371,9 +377,11 @@ def _consequences(
         f"optimiser:  {optimiser}",
         f"members:    {members}; invites and cards stay valid",
     ]
-    if num_unable:
-        lines.append(f"! {num_unable} of them run a release before 0.3.0, and stay in the old swarm until they update")
-    if num_unable is None:
+    if num_outdated:
+        lines.append(
+            f"! {num_outdated} of them run a release before 0.3.0, and stay in the old swarm until they update"
+        )
+    if num_outdated is None:
         lines.append(f"Start it: {home.command} run")
     else:
         lines.append("The running node switches within seconds.")
@@ -384,8 +392,8 @@ def _report(ctx: click.Context, as_json: bool, facts: dict[str, Any], lines: lis
     if wants_json(ctx, as_json):
         print_json({"schema": 1, **facts})
         return
-    does = f"(swarm {facts['swarm'][:8]}) continues" if "swarm" in facts else "would continue"
-    echo(f"{facts['recipe']} {does} the swarm {facts['parent'][:8]} from version {facts['step']}.")
+    verb = f"(swarm {facts['swarm'][:8]}) continues" if "swarm" in facts else "would continue"
+    echo(f"{facts['recipe']} {verb} the swarm {facts['parent'][:8]} from version {facts['step']}.")
     for line in (*(f"  {change}" for change in facts["changes"]), *(lines or ())):
         echo(line)
 
@@ -405,18 +413,18 @@ def follow(ctx: click.Context, swarm: str | None, trust_code: bool | None, as_js
     home = home_of(ctx)
     current, _ = _find_run(home, "")
     lineage = Lineage(current, home)
-    known = {each.swarm_id: each for link in lineage.links.values() for each in (link.parent, link.recipe)}
+    known = {related.swarm_id: related for link in lineage.links.values() for related in (link.parent, link.recipe)}
     if swarm:
-        fitting = [recipe for name, recipe in known.items() if name.hex().startswith(swarm.lower())]
+        matches = [recipe for name, recipe in known.items() if name.hex().startswith(swarm.lower())]
     else:
-        fitting = [link.recipe for link in lineage.newest()] or [current] * current.is_successor
-    if len(fitting) != 1:
+        matches = [link.recipe for link in lineage.newest()] or ([current] if current.is_successor else [])
+    if len(matches) != 1:
         names = ", ".join(f"{name.hex()[:8]} ({recipe.name})" for name, recipe in known.items())
         hint = f"Say which one of these: {names}" if names else "A running node hears of one within a minute"
-        raise ConfigError(f"{len(fitting) or 'no'} such successors of {current.name} are known here. {hint}")
-    (recipe,) = fitting
-    listed = changes(current, recipe)
-    for change in listed:
+        raise ConfigError(f"{len(matches) or 'no'} such successors of {current.name} are known here. {hint}")
+    (recipe,) = matches
+    differences = changes(current, recipe)
+    for change in differences:
         echo(f"  {change}", err=True)
     is_worker = False
     if recipe.has_reward_code:
@@ -426,7 +434,12 @@ def follow(ctx: click.Context, swarm: str | None, trust_code: bool | None, as_js
         is_worker = not settle_trust(home, recipe, "", trust_code, settings, asks_again=True)
     lineage.choose(recipe.swarm_id, by_owner=True)
     if wants_json(ctx, as_json):
-        facts = {"recipe": recipe.name, "swarm": recipe.swarm_id.hex(), "step": recipe.start.step, "changes": listed}
+        facts = {
+            "recipe": recipe.name,
+            "swarm": recipe.swarm_id.hex(),
+            "step": recipe.start.step,
+            "changes": differences,
+        }
         print_json({"schema": 1, **facts, "runs_reward_code": recipe.has_reward_code and not is_worker})
         return
     echo(

@@ -25,15 +25,15 @@ if TYPE_CHECKING:
     from p2prl.recipe import Recipe
 
 SIZES = (8, 16)  # of a group; the trial samples the larger one
-GOOD = 0.5
-WEAK = 0.1  # shares of groups with signal
-MANY_CUT = 0.05  # of the completions
+GOOD = 0.5  # a good share of groups with signal, that is, with rewards that vary
+WEAK = 0.1  # below this share, the model can't learn
+MANY_CUT = 0.05  # share of truncated completions above which the length limit is doubled
 NUM_TASKS = 64
 MIN_TASKS = 4
-SMALL = 135e6  # parameters of the largest model that shipped recipes train, with this learning rate
+SMALL = 135e6  # parameters up to which the two rates below, those of shipped recipes, apply unscaled
 SMALL_RATE = 3e-5
 LORA_RATE = 3e-4
-LOWEST_SHARE = 1 / 30
+LOWEST_SHARE = 1 / 30  # larger models scale the rate down, but not below this fraction
 
 
 class Proposal(NamedTuple):
@@ -71,32 +71,33 @@ def try_(ctx: click.Context, name: str, prompts: int, write: bool, trust_code: b
     """
     from p2prl import recipe as recipes
 
-    found, _ = recipes.find(name, (home_of(ctx).recipes,))
+    recipe, _ = recipes.find(name, (home_of(ctx).recipes,))
     if write and not Path(name).is_file():
         raise ConfigError(f"{name} is no file, so nothing can be written into it: make one with p2prl recipe new")
-    require_trust(home_of(ctx), found, name, trust_code)
-    trial = try_recipe(ctx, found, prompts)
-    new = changes(found, trial.proposals)
+    require_trust(home_of(ctx), recipe, name, trust_code)
+    trial = try_recipe(ctx, recipe, prompts)
+    new = changes(recipe, trial.proposals)
     if write:
         write_into(Path(name), new)
     if wants_json(ctx, as_json):
-        told = {
+        summary = {
             "teaching": trial.shares,
             "verdict": trial.verdict,
-            "proposals": [each._asdict() for each in trial.proposals],
+            "proposals": [proposal._asdict() for proposal in trial.proposals],
         }
-        print_json({"schema": 1, "recipe": found.name, "prompts": trial.num_tasks, **told})
+        print_json({"schema": 1, "recipe": recipe.name, "prompts": trial.num_tasks, **summary})
         return
-    echo(trial_text(found, trial))
+    echo(trial_text(recipe, trial))
     if new and not write:
         echo(f"\nWrite these into the recipe: {home_of(ctx).command} recipe try {shlex.quote(name)} --write")
-    echo(next_steps(ctx, name, found))
+    echo(next_steps(ctx, name, recipe))
 
 
 def next_steps(ctx: click.Context, name: str, recipe: "Recipe") -> str:
     command = home_of(ctx).command
+    trust_flag = " --trust-code" if recipe.has_reward_code else ""
     return (
-        f"\nStart the swarm:             {command} run {shlex.quote(name)}{' --trust-code' * recipe.has_reward_code}\n"
+        f"\nStart the swarm:             {command} run {shlex.quote(name)}{trust_flag}\n"
         f"Then, in another terminal:   {command} invite\n"
         f"and send your friends:       {command} run 'WHAT THAT PRINTED'"
     )
@@ -121,7 +122,7 @@ def try_recipe(ctx: click.Context, recipe: "Recipe", count: int) -> Trial:
 
 
 def trial_text(recipe: "Recipe", trial: Trial) -> str:
-    new = {each.key for each in changes(recipe, trial.proposals)}
+    new = {proposal.key for proposal in changes(recipe, trial.proposals)}
     lines = [f"  {key} = {value}{'' if key in new else ' (as it is)'}: {why}" for key, value, why in trial.proposals]
     if trial.cut > 0.5:
         lines.append("Most completions were truncated, so this says little. Try again with the higher limit.")
@@ -137,52 +138,58 @@ def sample_groups(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tup
     home = home_of(ctx)
     settings, _ = configs.load(home.config_file, os.environ)
     home.create()
-    found: list[Shown] = []
+    groups: list[Shown] = []
     started = time.monotonic()
 
     def show(shown: "Shown", number: int) -> None:
-        found.append(shown)
+        groups.append(shown)
         if sys.stderr.isatty():
-            left = f", about {span((time.monotonic() - started) / number * (count - number))} left" * (number < count)
-            print(f"\r{number} of {count} prompts are tried{left:<28}", end="", file=sys.stderr, flush=True)
+            eta = (
+                f", about {span((time.monotonic() - started) / number * (count - number))} left"
+                if number < count
+                else ""
+            )
+            print(f"\r{number} of {count} prompts are tried{eta:<28}", end="", file=sys.stderr, flush=True)
 
     with open_log(home) as log:
-        wide = with_sampling(recipe, group_size=SIZES[-1])
-        rollouts = local_rollouts(wide, home, settings, lambda text: echo(text, err=True), log)
+        trial_recipe = with_sampling(recipe, group_size=SIZES[-1])
+        rollouts = local_rollouts(trial_recipe, home, settings, lambda text: echo(text, err=True), log)
         try:
             asyncio.run(run(rollouts, count, 0, None, show))
         except KeyboardInterrupt:
-            if len(found) < MIN_TASKS:
+            if len(groups) < MIN_TASKS:
                 raise
-    return [each.answers for each in found]
+    return [group.answers for group in groups]
 
 
 def signal_share(groups: "Sequence[Sequence[ShownCompletion]]", size: int) -> float:
     """Return the expected share of groups of this size whose rewards vary, over all subsets of the sampled groups."""
 
-    def equal(completions: "Sequence[ShownCompletion]") -> float:
+    def probability_all_equal(completions: "Sequence[ShownCompletion]") -> float:
         counts = Counter(completion.reward for completion in completions).values()
         return sum(math.comb(count, size) for count in counts) / math.comb(len(completions), size)
 
-    whole = [completions for completions in groups if len(completions) >= size]
-    return sum(1.0 - equal(completions) for completions in whole) / len(whole) if whole else 0.0
+    large_enough = [completions for completions in groups if len(completions) >= size]
+    return (
+        sum(1.0 - probability_all_equal(completions) for completions in large_enough) / len(large_enough)
+        if large_enough
+        else 0.0
+    )
 
 
 def verdict_on(groups: "Sequence[Sequence[ShownCompletion]]", shares: dict[int, float]) -> str:
     rewards = [completion.reward for completions in groups for completion in completions]
     mean = sum(rewards) / len(rewards)
     best = max(shares.values())
-    told = f"The model gets {mean:.2f} of the reward. In groups of {SIZES[-1]} completions, rewards differed for "
-    told += f"{best:.0%} of {len(groups)} prompts."
+    summary = f"The model gets {mean:.2f} of the reward. In groups of {SIZES[-1]} completions, rewards differed for "
+    summary += f"{best:.0%} of {len(groups)} prompts."
     if best >= GOOD:
-        return f"{told} It can learn from them."
+        return f"{summary} It can learn from them."
     if best >= WEAK:
-        return (
-            f"{told} It can learn, but slowly: most groups would have zero advantage. Other tasks may suit it better."
-        )
+        return f"{summary} It can learn, but slowly: most groups would have zero advantage. Other tasks may suit it better."
     if mean > 0.5:
-        return f"{told} There is nothing left to learn: take harder tasks."
-    return f"{told} It can't learn from them: take easier tasks, a stronger model, or a reward for partial success."
+        return f"{summary} There is nothing left to learn: take harder tasks."
+    return f"{summary} It can't learn from them: take easier tasks, a stronger model, or a reward for partial success."
 
 
 def cut_share(groups: "Sequence[Sequence[ShownCompletion]]") -> float:
@@ -196,23 +203,23 @@ def propose(
     """Return the settings that the trial supports, including those that the recipe has already."""
     size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])
     why = f"only groups whose rewards differ give a gradient. With {size} completions, {shares[size]:.0%} of them do"
-    why += f"; with 8, {shares[8]:.0%}" * (size > 8)
-    found = [Proposal("sampling.group_size", size, why)]
+    why += f"; with 8, {shares[8]:.0%}" if size > 8 else ""
+    proposals = [Proposal("sampling.group_size", size, why)]
     longest = recipe.sampling.max_new_tokens
-    cut = cut_share(groups)
+    truncated_share = cut_share(groups)
     lengths = sorted(completion.num_tokens for group in groups for completion in group)
-    usual = lengths[int(0.99 * (len(lengths) - 1))]
+    p99_length = lengths[int(0.99 * (len(lengths) - 1))]
     if recipe.environment.max_turns == 1:
         length = longest
-        why = f"99 % of the completions have at most {usual} tokens"
-        if cut > MANY_CUT:
+        why = f"99 % of the completions have at most {p99_length} tokens"
+        if truncated_share > MANY_CUT:
             length = 2 * longest
-            why = f"{cut:.0%} of the completions were truncated at {longest} tokens"
-        elif 4 * usual <= longest:
-            length = 2 * usual
+            why = f"{truncated_share:.0%} of the completions were truncated at {longest} tokens"
+        elif 4 * p99_length <= longest:
+            length = 2 * p99_length
             why = f"{why}, and room for more costs memory"
-        found.append(Proposal("sampling.max_new_tokens", length, why))
-    return [*found, rate_for(recipe, num_parameters)]
+        proposals.append(Proposal("sampling.max_new_tokens", length, why))
+    return [*proposals, rate_for(recipe, num_parameters)]
 
 
 def rate_for(recipe: "Recipe", num_parameters: int) -> Proposal:
@@ -222,17 +229,20 @@ def rate_for(recipe: "Recipe", num_parameters: int) -> Proposal:
     if recipe.model.source.startswith("builtin:"):
         return Proposal(key, rate, "measured with this model")
     is_lora = recipe.learner.training == "lora"
-    usual = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
-    why = (
-        f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{' with LoRA' * is_lora}; larger models want less"
-    )
-    return Proposal(key, rate if usual / 4 <= rate <= usual * 4 else float(f"{usual:.1g}"), why)
+    suggested = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
+    with_lora = " with LoRA" if is_lora else ""
+    why = f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{with_lora}; larger models want less"
+    return Proposal(key, rate if suggested / 4 <= rate <= suggested * 4 else float(f"{suggested:.1g}"), why)
 
 
 def changes(recipe: "Recipe", proposals: Sequence[Proposal]) -> list[Proposal]:
-    """Return those that the recipe doesn't have yet."""
-    now = recipe.model_dump()
-    return [each for each in proposals if now[each.key.partition(".")[0]][each.key.partition(".")[2]] != each.value]
+    """Return the proposals that differ from the recipe's current values."""
+    current = recipe.model_dump()
+    return [
+        proposal
+        for proposal in proposals
+        if current[proposal.key.partition(".")[0]][proposal.key.partition(".")[2]] != proposal.value
+    ]
 
 
 def write_into(file: Path, proposals: Sequence[Proposal]) -> None:

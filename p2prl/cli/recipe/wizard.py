@@ -23,8 +23,8 @@ MODELS = (
     ("Qwen/Qwen3-1.7B", "wants a GPU with 16 GB"),
     ("builtin:addition", "the tiny model of the demo, which only adds: to try all this in a minute"),
 )
-FEW = 3e8  # parameters, up to which SMALL suits a model better
-TASKS = (  # what they teach, the recipe that has it, its place there
+FEW = 3e8  # parameter count below which the recipe SMALL suits a model better
+TASKS = (  # description, the recipe that has the task, and its index in that recipe's mixture
     ("to add two one-digit numbers: the smallest models can learn this", FOR_HUB, 0),
     ("school mathematics", SMALL, 0),
     ("longer sums", LARGE, 0),
@@ -33,7 +33,7 @@ TASKS = (  # what they teach, the recipe that has it, its place there
     ("to sort words", LARGE, 3),
     ("to reach a number with given ones", LARGE, 4),
 )
-TAGGED = {  # how a model says which part of its text is the answer, where the user sets nothing else
+TAGGED = {  # the default way for the model to mark its final answer
     "extract": "tag",
     "template": "\n{question}\n\nThink step by step, then write the result alone as <answer>...</answer>.",
 }
@@ -62,8 +62,8 @@ def run_wizard(ctx: click.Context, name: str | None, out: Path | None) -> Choice
         if origin == LARGE and find_shape(model, home_of(ctx).models).size < FEW:
             origin = SMALL
         gpus = _ask_gpus(ctx, model, origin)
-        usual = _usual_name(task) if task else origin
-        name = name or _ask("Name of the swarm", usual.lower(), lambda typed: _check_name(typed, out))
+        default = _usual_name(task) if task else origin
+        name = name or _ask("Name of the swarm", default.lower(), lambda typed: _check_name(typed, out))
     except click.Abort:
         echo("\nStopped. Nothing was written.", err=True)
         raise
@@ -75,19 +75,19 @@ def _usual_name(task: Task) -> str:
     return re.sub(r"-[0-9a-f]{8}$", "", stem).replace("_", "-")
 
 
-def _ask(text: str, usual: str, check: Callable[[str], T]) -> T:
+def _ask(text: str, default: str, check: Callable[[str], T]) -> T:
     def checked(typed: str) -> T:
         try:
             return check(typed.strip())
         except P2prlError as error:
             raise click.UsageError(f"{error}.") from None
 
-    return click.prompt(text, default=usual, value_proc=checked, err=True)
+    return click.prompt(text, default=default, value_proc=checked, err=True)
 
 
 def _list(rows: "tuple[tuple[str, ...], ...]") -> None:
-    for number, (text, *more) in enumerate(rows, 1):
-        echo(f"  {number}  {text}{''.join(f'  ({each})' for each in more)}", err=True)
+    for number, (text, *notes) in enumerate(rows, 1):
+        echo(f"  {number}  {text}{''.join(f'  ({item})' for item in notes)}", err=True)
 
 
 def _ask_model(ctx: click.Context) -> str:
@@ -117,22 +117,22 @@ def _ask_task(ctx: click.Context) -> tuple[str, Task]:
 
     def check(typed: str) -> tuple[str, Task]:
         if typed in map(str, range(1, len(TASKS) + 1)):
-            _, origin, place = TASKS[int(typed) - 1]
-            member = recipes.find(origin)[0].environment.members[place]
+            _, origin, index = TASKS[int(typed) - 1]
+            member = recipes.find(origin)[0].environment.members[index]
             return origin, Task(member.model_dump(include={"name", "version", "params"}))
         try:
-            name, *given = shlex.split(typed)
+            name, *assignments = shlex.split(typed)
         except ValueError as error:
             raise ConfigError(f"{typed!r} can't be read: {error}") from None
-        if any("=" not in each for each in given):
+        if any("=" not in item for item in assignments):
             raise ConfigError(f"there is no task {typed!r}. Write its name, and then what it takes, like digits=3")
-        params = checked_params(parse_params(given))
+        params = checked_params(parse_params(assignments))
         task = make_task(ctx, name, params)
         is_plain = task.environment["name"].partition(":")[0] in ("reasoning_gym", "dataset") and not task.is_chat
         if is_plain and not params.keys() & {"template", "extract", "score"}:
-            made = task.environment.get("params", {})
-            template = TAGGED["template"].replace("{question}", made.get("template", "{question}"))
-            task.environment["params"] = made | TAGGED | {"template": template, "revision": 2}
+            task_params = task.environment.get("params", {})
+            template = TAGGED["template"].replace("{question}", task_params.get("template", "{question}"))
+            task.environment["params"] = task_params | TAGGED | {"template": template, "revision": 2}
         return (FOR_HUB if "score" in params else LARGE), task
 
     echo(

@@ -1,6 +1,7 @@
-"""`p2prl swarm`: found a swarm, and say who may change its model.
+"""`p2prl swarm`: create a public swarm, and manage which peers may train its model.
 
-A roster is signed into the home, where a running node finds it, or written as text, so that the key can stay offline.
+The founder (the swarm's administrator) signs the roster, which lists those learners. A new roster is saved in the home,
+where a running node finds it. It can also be exported as text, so that the founder's key can stay offline.
 """
 
 import re
@@ -18,7 +19,16 @@ from p2prl import recipe as recipes
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.recipe.new import admit_late_workers, as_new
 from p2prl.cli.render import echo
-from p2prl.cli.swarm.founder import DAY_S, days_option, describe, founded, founder_key, key_option, recipe_option, table
+from p2prl.cli.swarm.founder import (
+    DAY_S,
+    days_option,
+    describe_learners,
+    find_public_recipe,
+    founder_key,
+    key_option,
+    recipe_option,
+    roster_table,
+)
 from p2prl.cli.swarm.join import check_reach, create_home, peers_outside
 from p2prl.cli.swarm.publish import card, page
 from p2prl.core.roster import RosterOutcome, Rosters
@@ -84,27 +94,27 @@ def create(
         create_home(home)
     founder = Identity.load(key) if key.exists() else Identity.create(key)
     document["name"] = name = name or f"{before.name[:32]}-{founder.name}"
-    learning = document.setdefault("learner", {})
-    learning.pop("learners", None)
-    learning["founder"] = founder.peer_id
-    document.setdefault("sampling", {})["draws"] = "dictated"  # strangers will generate
-    made = recipes.parse(text := tomlkit.dumps(document), "the new recipe")
+    learner_section = document.setdefault("learner", {})
+    learner_section.pop("learners", None)
+    learner_section["founder"] = founder.peer_id
+    document.setdefault("sampling", {})["draws"] = "dictated"  # verifiable sampling, since workers are untrusted
+    new_recipe = recipes.parse(text := tomlkit.dumps(document), "the new recipe")
     path = home.recipes / f"{name}.toml"
     if path.exists():
         raise ConfigError(f"there is a recipe {name!r} already ({path}). Choose another one with --name")
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text, "utf-8")
-    learners = learners or before.learner.learners or (open_identity(home, made)[0].peer_id,)
-    rosters = _rosters(home, made)
+    learners = learners or before.learner.learners or (open_identity(home, new_recipe)[0].peer_id,)
+    rosters = _rosters(home, new_recipe)
     _sign(rosters, founder, out, until=time.time() + days * DAY_S, add=learners)
     echo(
-        f"Founded {name} (swarm {made.swarm_id.hex()[:8]}).\n"
+        f"Founded {name} (swarm {new_recipe.swarm_id.hex()[:8]}).\n"
         f"  start it:       {home.command} run {name}\n"
         f"  invite others:  {home.command} invite    (when it runs; they type: p2prl run 'ADDRESS')\n"
         f"  its recipe:     {shlex.quote(str(path))}\n"
         f"  your key:       {shlex.quote(str(key))}\n"
         "Back the key up: whoever has it says who may change the model, and nobody can restore it.\n"
-        f"{describe(made, rosters)}\n"
+        f"{describe_learners(new_recipe, rosters)}\n"
         "Keep one node running at an address that all can reach: strangers find the swarm by it, and members behind two "
         f"routers reach each other through it.\n{check_reach(home, outside)}"
     )
@@ -131,16 +141,16 @@ def roster(
     ROSTER is one that was signed on another machine: its text, or a file that holds it.
     """
     home = home_of(ctx)
-    recipe, _ = founded(home, name)
+    recipe, _ = find_public_recipe(home, name)
     rosters = _rosters(home, recipe)
     if text is not None:
         try:
-            taken = rosters.take(from_text(Path(text).read_text() if Path(text[:255]).is_file() else text))
+            outcome = rosters.take(from_text(Path(text).read_text() if Path(text[:255]).is_file() else text))
         except PeerError as error:
             raise ConfigError(f"this roster is not of the founder of {recipe.name}: {error}") from None
-        text = "Took" if taken in (RosterOutcome.NEW, RosterOutcome.TWIN) else "This roster is not newer than"
+        text = "Took" if outcome in (RosterOutcome.NEW, RosterOutcome.TWIN) else "This roster is not newer than"
         echo(f"{text} roster {rosters.number}.", err=True)
-        if taken is RosterOutcome.TWIN:
+        if outcome is RosterOutcome.TWIN:
             echo(
                 "The founder signed two different rosters with that number. All nodes merge them as shown here; to be "
                 f"sure what counts, sign another: {home.command} swarm roster --renew",
@@ -156,8 +166,8 @@ def roster(
     if wants_json(ctx, as_json):
         print_json({"schema": 1, **_facts(home, recipe, rosters)})
     else:
-        echo(describe(recipe, rosters))
-        echo(table(rosters))
+        echo(describe_learners(recipe, rosters))
+        echo(roster_table(rosters))
 
 
 @swarm.command()
@@ -175,7 +185,7 @@ def revoke(
     Their versions stay, unless you say --go-on-from: then all nodes return to that version, and train on from there.
     """
     home = home_of(ctx)
-    recipe, _ = founded(home, name)
+    recipe, _ = find_public_recipe(home, name)
     rosters = _rosters(home, recipe)
     listed = [learner.peer_id for learner in _newest(rosters).learners]
     chosen = [peer for peer in listed if peer in peers or friendly_name(peer) in peers]
@@ -184,7 +194,7 @@ def revoke(
         raise ConfigError(f"{sorted(missing)[0]!r} is in no roster. There are: {known}")
     start = None if step is None else _manifest_id(home, recipe, step)
     _sign(rosters, founder_key(home, recipe, key), out, revoke=chosen, go_on_from=start)
-    echo(describe(recipe, rosters))
+    echo(describe_learners(recipe, rosters))
     if step is None:
         echo("Its versions stay. If they are bad, go back to a good one: --go-on-from STEP")
 
@@ -201,11 +211,13 @@ def _newest(rosters: Rosters) -> Roster:
 
 def _sign(rosters: Rosters, founder: Identity, out: Path | None, **changes: Any) -> None:
     """Sign the next roster into the home, and write it to `out`."""
-    made = make_roster(rosters.newest, time.time(), **changes)
-    rosters.take(codec.sign_record(made, founder, rosters.swarm))
+    next_roster = make_roster(rosters.newest, time.time(), **changes)
+    rosters.take(codec.sign_record(next_roster, founder, rosters.swarm))
     if out is not None:
         _write(rosters, out)
-    echo(f"Signed roster {made.number}. This home's node takes it within seconds and tells the others.", err=True)
+    echo(
+        f"Signed roster {next_roster.number}. This home's node takes it within seconds and tells the others.", err=True
+    )
 
 
 def _write(rosters: Rosters, out: Path) -> None:
@@ -215,7 +227,7 @@ def _write(rosters: Rosters, out: Path) -> None:
 
 
 def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
-    """Return the id of the version of a step, or of one that is written out, as `p2prl swarm roster --json` does."""
+    """Return the manifest id for `step`: a step number, or a hex id as `p2prl swarm roster --json` prints it."""
     if re.fullmatch(r"[0-9a-f]{64}", step):
         return bytes.fromhex(step)
     versions = read_versions(home)
@@ -239,14 +251,14 @@ def _facts(home: Home, recipe: Recipe, rosters: Rosters) -> dict[str, object]:
     """Return the roster and the newest versions for JSON."""
     newest = rosters.newest
     versions = []
-    if home.last_recipe.is_file() and (found := read_versions(home)).recipe == recipe:
-        newest_ids = list(found.ids.items())[-NUM_VERSIONS:]
+    if home.last_recipe.is_file() and (stored := read_versions(home)).recipe == recipe:
+        newest_ids = list(stored.ids.items())[-NUM_VERSIONS:]
         versions = [{"step": step, "id": name.hex()} for step, name in newest_ids]
     return {
         "recipe": recipe.name,
         "founder": recipe.learner.founder,
         "number": rosters.number,
-        "learners": [msgspec.structs.asdict(each) for each in newest.learners] if newest else [],
+        "learners": [msgspec.structs.asdict(learner) for learner in newest.learners] if newest else [],
         "go_on_from": newest.go_on_from.hex() if newest else "",
         "versions": versions,
     }

@@ -16,7 +16,7 @@ from p2prl.runtime import wsl
 from p2prl.runtime.accelerator import first_gpu
 from p2prl.runtime.paths import Home
 
-REPLY_S = 120.0  # a script that was started in a terminal goes on after this
+REPLY_S = 120.0  # prompt timeout, so that a script started in a terminal doesn't hang
 CHOICES = {  # key -> words, limits
     "i": ("only when this machine is idle", {"idle": "10m"}),
     "n": ("only at night, 22:00-07:00", {"hours": "22:00-07:00"}),
@@ -29,7 +29,7 @@ def inform(recipe: Recipe, home: Home, settings: NodeConfig, *, may_ask: bool) -
     """Say what the node will use. Raises click.Abort where the user declines."""
     current = read_limits(home.limits_file)
     echo(describe_use(recipe, home, settings, current), err=True)
-    if may_ask and has_person():
+    if may_ask and is_interactive():
         chosen = ask(current)
         if chosen != current:
             save_limits(home.limits_file, chosen)
@@ -71,7 +71,7 @@ def describe_limits(current: Limits) -> str:
     return f"within your limits: {listed}" if rows else "around the clock, until you pause or stop it"
 
 
-def has_person() -> bool:
+def is_interactive() -> bool:
     """Whether this process is in the foreground of a terminal. One in the background is stopped when it reads."""
     try:
         return sys.stdin.isatty() and sys.stderr.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()

@@ -1,4 +1,8 @@
-"""Shared by a founder's commands: options, recipe, key, and the description of who may change the model."""
+"""Options and helpers shared by the commands that administer a public swarm.
+
+A swarm's founder is the key that created it. The founder signs the roster: the list of learners (the peers allowed to train
+the model), each with an expiry date. Without a founder, every member may train unless the recipe lists the learners.
+"""
 
 import time
 from pathlib import Path
@@ -16,15 +20,15 @@ from p2prl.runtime.paths import Home
 
 DAY_S = 86400
 DAYS = 90
-KEY_HELP = "The founder's key. Default: in this node's home. On a stick, it can stay offline."
+KEY_HELP = "The founder's key. Default: in this node's home. On a USB drive, it can stay offline."
 DAYS_HELP = "Days until the learners' permission to train expires (or the swarm card does)."
 key_option = click.option("--key", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help=KEY_HELP)
 days_option = click.option("--days", type=click.IntRange(1, 3650), default=DAYS, show_default=True, help=DAYS_HELP)
 recipe_option = click.option("--recipe", "name", metavar="NAME", help="The swarm's recipe. Default: the last one run.")
 
 
-def founded(home: Home, name: str | None) -> tuple[Recipe, str]:
-    """Return the swarm's recipe, which must name a founder, and its text."""
+def find_public_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:
+    """Return the current recipe of the swarm `name` (default: the last one run), and its text. It must have a founder."""
     if name is None and not home.last_recipe.is_file():
         raise ConfigError("which swarm? Name its recipe with --recipe; `p2prl recipe show` lists them")
     recipe, text = continued(home, *recipes.find(name or str(home.last_recipe), (home.recipes,)))
@@ -37,7 +41,7 @@ def founded(home: Home, name: str | None) -> tuple[Recipe, str]:
 
 
 def founder_key(home: Home, recipe: Recipe, key: Path | None) -> Identity:
-    """Return the key that founded the swarm. Raises ConfigError where it is not here."""
+    """Load the founder's private key from `key` or the home. Raises ConfigError if it is missing or is another key."""
     path = key or home.founder
     if not path.exists():
         raise ConfigError(f"the founder's key is not at {path}. Say where it is with --key FILE")
@@ -47,53 +51,56 @@ def founder_key(home: Home, recipe: Recipe, key: Path | None) -> Identity:
     return founder
 
 
-def helpers(recipe: Recipe) -> str:
-    """Return the words for those who change the model beside its learners, or ""."""
+def open_committee_clause(recipe: Recipe) -> str:
+    """Return a clause for "only learners can change the model" if any member may contribute gradients too, else ""."""
     is_open = recipe.learner.committee > 1 and recipe.learner.members == "any"
-    return ", and any member that computes gradients for them" * is_open
+    return ", and any member that computes gradients for them" if is_open else ""
 
 
-def describe(recipe: Recipe, rosters: Rosters, *, is_guest: bool = False) -> str:
-    """Say who may change the model of this swarm. A guest, who came by an invite, gets no advice for founders."""
+def describe_learners(recipe: Recipe, rosters: Rosters, *, is_guest: bool = False) -> str:
+    """Explain to the user who may train this swarm's model. `is_guest`: they joined by invite, so omit admin advice."""
     if not recipe.learner.founder:
         if recipe.learner.learners:
-            num = len(recipe.learner.learners)
-            return f"Only the {num} learners that the recipe names can change the model{helpers(recipe)}."
+            num_learners = len(recipe.learner.learners)
+            others = open_committee_clause(recipe)
+            return f"Only the {num_learners} learners that the recipe names can change the model{others}."
         text = "This swarm is among friends: every member can change the model."
         advice = " Before strangers join, found one where only learners of your choice can: p2prl swarm create RECIPE"
-        return text + advice * (not is_guest)
-    text = f"In this swarm only learners that the founder names can change the model{helpers(recipe)}."
+        return text if is_guest else text + advice
+    text = f"In this swarm only learners that the founder names can change the model{open_committee_clause(recipe)}."
     if rosters.newest is None:
         return f"{text} Their list comes from the first peer that answers."
     learners = rosters.learners()
-    last = day(rosters.until())
+    expiry = day(rosters.until())
     if not learners:
         return (
             f"{text} Nobody is one now, so the model stays as it is.\n"
             "The founder gives them more time with: p2prl swarm roster --renew"
         )
     if len(learners) > 2:
-        return f"{text} There are {len(learners)}, the last one until {last}."
+        return f"{text} There are {len(learners)}, the last one until {expiry}."
     if len(learners) == 2:
         return (
-            f"{text} There are 2, until {last}. Each checks the other's versions and warns of bad ones; with a third one, "
+            f"{text} There are 2, until {expiry}. Each checks the other's versions and warns of bad ones; with a third one, "
             "two can stop one that publishes them."
         )
-    return (
-        f"{text} There is one, until {last}, with no successor: while that machine is off, nobody trains. "
+    text += (
+        f" There is one, until {expiry}, with no successor: while that machine is off, nobody trains. "
         "And nobody cross-checks its versions."
-        + " The founder names another one with: p2prl swarm roster --add PEER"
-        * (not is_guest)
+    )
+    return text if is_guest else f"{text} The founder names another one with: p2prl swarm roster --add PEER"
+
+
+def roster_table(rosters: Rosters) -> str:
+    """Return one line per learner in the roster, with its peer id, name and expiry."""
+    learners = () if rosters.newest is None else rosters.newest.learners
+    return "\n".join(
+        f"  {learner.peer_id}  {friendly_name(learner.peer_id)}, {_describe_expiry(learner.expires_at)}"
+        for learner in learners
     )
 
 
-def table(rosters: Rosters) -> str:
-    """List the learners, one a line."""
-    learners = () if rosters.newest is None else rosters.newest.learners
-    return "\n".join(f"  {each.peer_id}  {friendly_name(each.peer_id)}, {_time(each.expires_at)}" for each in learners)
-
-
-def _time(expires_at: int) -> str:
+def _describe_expiry(expires_at: int) -> str:
     if not expires_at:
         return "revoked"
     return f"{'until' if expires_at > time.time() else 'no longer since'} {day(expires_at)}"

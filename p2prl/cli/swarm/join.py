@@ -1,4 +1,8 @@
-"""Finds the swarm that `p2prl run` joins: by an invite, by its name, or chosen from those that live."""
+"""Finds the swarm that `p2prl run` joins: by an invite, by its name, or from a list of those online.
+
+Public swarms are known by their cards, which are listings signed by the swarm's founder. If the run has moved on to a
+successor (a changed recipe that continues it), the node joins that.
+"""
 
 import asyncio
 import os
@@ -15,8 +19,8 @@ from p2prl import config as configs
 from p2prl import recipe as recipes
 from p2prl.cli.options import choose_recipe
 from p2prl.cli.render import echo
-from p2prl.cli.swarm.consent import has_person, inform
-from p2prl.cli.swarm.founder import helpers
+from p2prl.cli.swarm.consent import inform, is_interactive
+from p2prl.cli.swarm.founder import open_committee_clause
 from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage, Link, changes, continued, incompatibility
 from p2prl.errors import ConfigError, P2prlError, PeerError, StoreError, WrongSwarm
@@ -37,7 +41,7 @@ from p2prl.telemetry.status import SwarmRow
 
 
 class JoinTarget(msgspec.Struct, frozen=True):
-    """A way into a swarm. `founder` is the key that the recipe must name, "" where only an invite is known."""
+    """A swarm and its peers' addresses. `founder` is the key that its recipe must name; "" if only an invite is known."""
 
     invite: Invite
     founder: str = ""
@@ -63,13 +67,13 @@ def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool =
     """
     settings, origins = configs.load(home.config_file, os.environ, overrides)
     name = name or settings.node.recipe
-    if way := find_way(home, name):
-        name = join_swarm(home, way, settings, may_ask=may_ask)
-        overrides += (f"swarm.join={[*settings.swarm.join, *way.invite.peers]}",)
+    if target := find_join_target(home, name):
+        name = join_swarm(home, target, settings, may_ask=may_ask)
+        overrides += (f"swarm.join={[*settings.swarm.join, *target.invite.peers]}",)
         settings, origins = configs.load(home.config_file, os.environ, overrides)
     recipe, text = choose_recipe(home, name)
     named = recipe if name else None
-    if name and not way:
+    if name and not target:
         recipe, text = _same_successor(home, recipe) or (recipe, text)
         warn_of_restart(home, name, recipe, may_ask=may_ask)
     lineage = Lineage(recipe, home)
@@ -95,7 +99,7 @@ def last_run(home: Home) -> tuple[Recipe, str] | None:
 
 
 def _same_successor(home: Home, recipe: Recipe) -> tuple[Recipe, str] | None:
-    """Return this home's successor if `recipe` is its text without [parent], as a script writes that anew each time."""
+    """Return this home's current successor if `recipe` equals it apart from [parent], as when a script rewrites the file."""
     before = last_run(home)
     current = before and continued(home, *before)
     is_same = current and current[0].is_successor and current[0].name == recipe.name and not changes(current[0], recipe)
@@ -108,7 +112,7 @@ def remember_run(home: Home, recipe: Recipe, text: str) -> None:
 
 
 def warn_of_restart(home: Home, name: str, recipe: Recipe, *, may_ask: bool) -> None:
-    """Say so if the recipe looks like an edit of the last one, whose training it would not go on with."""
+    """Warn if the recipe looks like an edit of the last one, since running it would restart from the base model."""
     from p2prl.node.stored_versions import versions_of
 
     lineage = Lineage(recipe, home)
@@ -131,17 +135,17 @@ def warn_of_restart(home: Home, name: str, recipe: Recipe, *, may_ask: bool) -> 
     except StoreError:  # the node repairs its store when it starts
         return
     old = before[0].swarm_id.hex()[:8]
-    way_on = f"To go on from version {step} with this recipe instead: {command} --from {old}"
+    advice = f"To go on from version {step} with this recipe instead: {command} --from {old}"
     if incompatibility(before[0], recipe):
-        way_on = (
+        advice = (
             f"To begin with them, export them (see {home.command} weights) and write a recipe with --model folder:DIR"
         )
     echo(
         f"! {name} is not the recipe that ran here last ({before[0].name}, swarm {old}, at version {step}). It would start "
-        f"a new swarm from the base model, without that one's members. The trained weights stay on this disk.\n  {way_on}",
+        f"a new swarm from the base model, without that one's members. The trained weights stay on this disk.\n  {advice}",
         err=True,
     )
-    if may_ask and has_person() and not click.confirm("Start from the base model?", default=False, err=True):
+    if may_ask and is_interactive() and not click.confirm("Start from the base model?", default=False, err=True):
         raise click.Abort
 
 
@@ -149,17 +153,17 @@ def list_swarms(home: Home) -> list[SwarmRow]:
     """Return the public swarms that are known here."""
     from p2prl.cli.swarm.swarms import known_cards
 
-    return [SwarmRow(name=each.name, task=each.card.task) for each in known_cards(home)]
+    return [SwarmRow(name=listing.name, task=listing.card.task) for listing in known_cards(home)]
 
 
 def check_swarm(home: Home, name: str) -> None:
     """Raise ConfigError where `name` is no invite, swarm or recipe."""
-    if find_way(home, name) is None:
+    if find_join_target(home, name) is None:
         choose_recipe(home, name)
 
 
-def find_way(home: Home, name: str) -> JoinTarget | None:
-    """Return the way into the swarm that the user means; None for a recipe of this machine."""
+def find_join_target(home: Home, name: str) -> JoinTarget | None:
+    """Resolve `name` to a remote swarm; None if it means a local recipe."""
     if is_invite(name):
         return JoinTarget(parse_invite(name))
     if "@" in name and not Path(name).is_file():
@@ -175,24 +179,24 @@ def find_way(home: Home, name: str) -> JoinTarget | None:
 
 
 def _ask_user(home: Home):
-    """Show the swarms that live, and return the card of the chosen one; None where there is none."""
-    from p2prl.cli.swarm.swarms import founders_known, look
+    """Show the swarms that are online, and return the card of the chosen one; None where there is none."""
+    from p2prl.cli.swarm.swarms import founders_known, query_swarms
 
     echo("Looking for public swarms ...", err=True)
-    living = [found for found in look(home) if found.lives and found.num_learners]
+    online = [swarm for swarm in query_swarms(home) if swarm.lives and swarm.num_learners]
     known = founders_known(home)
-    if not living:
+    if not online:
         return None
-    for number, found in enumerate(living, 1):
-        card = found.listed.card
-        founder = found.listed.founder
-        nodes = f"{found.num_nodes} node{'s' * (found.num_nodes != 1)}"
+    for number, swarm in enumerate(online, 1):
+        card = swarm.listed.card
+        founder = swarm.listed.founder
+        nodes = "1 node" if swarm.num_nodes == 1 else f"{swarm.num_nodes} nodes"
         echo(
-            f"{number}  {card.name} by {unique_name(founder)}{' (ok)' * (founder in known)}, {nodes}: {card.task}",
+            f"{number}  {card.name} by {unique_name(founder)}{' (ok)' if founder in known else ''}, {nodes}: {card.task}",
             err=True,
         )
-    number = click.prompt("Which one do you want to join?", type=click.IntRange(1, len(living)), default=1, err=True)
-    return living[number - 1].listed
+    number = click.prompt("Which one do you want to join?", type=click.IntRange(1, len(online)), default=1, err=True)
+    return online[number - 1].listed
 
 
 def create_home(home: Home) -> None:
@@ -210,19 +214,19 @@ def create_home(home: Home) -> None:
         )
 
 
-def join_swarm(home: Home, way: JoinTarget, settings: NodeConfig, *, may_ask: bool = False) -> str:
-    """Return the file of the swarm's recipe. Before the first join, say what the user gets into."""
-    invite = way.invite
+def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask: bool = False) -> str:
+    """Fetch the swarm's recipe if needed, and return its path. Before the first join, tell the user what joining involves."""
+    invite = target.invite
     reach = "not known yet"
     path = joined_recipe(home, invite.swarm_id)
-    found = recipe_exchange.known_recipe(invite, home)
+    recipe_text = recipe_exchange.known_recipe(invite, home)
     successor = None
     links: list[Link] = []
-    if found is None:
+    if recipe_text is None:
         with OwnedFolder() as folder:  # a mistyped invite must leave no key behind
-            found, reach, successor, links = asyncio.run(_fetch(Path(folder) / "identity", way, settings))
-    recipe = recipes.parse(found, "its recipe")
-    if way.founder and recipe.learner.founder != way.founder:
+            recipe_text, reach, successor, links = asyncio.run(_fetch(Path(folder) / "identity", target, settings))
+    recipe = recipes.parse(recipe_text, "its recipe")
+    if target.founder and recipe.learner.founder != target.founder:
         raise ConfigError("this card is not by the founder of its swarm. Ask for another one, or for an invite")
     if not path.exists():
         echo(introduce(successor or recipe, home, settings, reach), err=True)
@@ -235,7 +239,7 @@ def join_swarm(home: Home, way: JoinTarget, settings: NodeConfig, *, may_ask: bo
         lineage.add(link)
     if successor is not None and successor.swarm_id != recipe.swarm_id:
         lineage.choose(successor.swarm_id, by_owner=True)
-    path.write_text(found, "utf-8")
+    path.write_text(recipe_text, "utf-8")
     return str(path)
 
 
@@ -245,14 +249,14 @@ def joined_recipe(home: Home, swarm: bytes) -> Path:
 
 
 def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> str:
-    """Say in five lines who rules a swarm, and what it gets from this machine."""
+    """Describe who controls a swarm, and what joining exposes and stores on this machine."""
     founder = recipe.learner.founder
     learners = recipe.learner.learners
     by = "only learners that the founder names" if founder else f"only {len(learners)} learners that the recipe names"
     return (
         f"Joining the swarm {recipe.name}.\n"
         f"  founder:             {unique_name(founder) if founder else 'none, it is a swarm among friends'}\n"
-        f"  changes the model:   {by + helpers(recipe) if founder or learners else 'every member'}\n"
+        f"  changes the model:   {by + open_committee_clause(recipe) if founder or learners else 'every member'}\n"
         "  other peers see:     this machine's network address, the node's name, the rollouts that it generates\n"
         f"  stored here:         rollouts in {home.state}, versions of the model in {home.cache} (at most "
         f"{settings.storage.cache / 1e9:.3g} GB)\n"
@@ -260,11 +264,11 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> s
     )
 
 
-async def _fetch(file: Path, way: JoinTarget, settings: NodeConfig) -> tuple[str, str, Recipe | None, list[Link]]:
+async def _fetch(file: Path, target: JoinTarget, settings: NodeConfig) -> tuple[str, str, Recipe | None, list[Link]]:
     """Return the recipe's text, whether its sender can reach this machine, the recipe that it runs, and its successors."""
     from p2prl.node.node import make_transport
 
-    transport = make_transport(Identity.create(file), file, settings, way.invite.swarm_id)
+    transport = make_transport(Identity.create(file), file, settings, target.invite.swarm_id)
     reach = "not known yet"
 
     current = None
@@ -272,16 +276,18 @@ async def _fetch(file: Path, way: JoinTarget, settings: NodeConfig) -> tuple[str
 
     async def ask(peer: str) -> None:
         nonlocal reach, current, links
-        sent = await transport.call(peer, recipe_exchange.METHOD, way.invite.swarm_id)
+        sent = await transport.call(peer, recipe_exchange.METHOD, target.invite.swarm_id)
         recipe = recipes.parse(sent.decode("utf-8", "replace"), "its recipe")
-        if recipe.swarm_id != way.invite.swarm_id:
+        if recipe.swarm_id != target.invite.swarm_id:
             raise WrongSwarm("changed its recipe", peer=peer)
         current, links = await fetch_lineage(transport, peer, recipe)
-        if way.founder:
-            await check_learners(transport, peer, JoinTarget(Invite(current.swarm_id, way.invite.peers), way.founder))
+        if target.founder:
+            await check_learners(
+                transport, peer, JoinTarget(Invite(current.swarm_id, target.invite.peers), target.founder)
+            )
         reach = await describe_reach(transport, peer)
 
-    text = await recipe_exchange.fetch_recipe(transport, way.invite, lambda text: echo(text, err=True), then=ask)
+    text = await recipe_exchange.fetch_recipe(transport, target.invite, lambda text: echo(text, err=True), then=ask)
     return text, reach, current, links
 
 
@@ -291,7 +297,7 @@ def peers_outside(home: Home, through: str | None) -> tuple[str, ...]:
 
     if through:
         return parse_invite(through).peers if is_invite(through) else (check(through),)
-    return tuple(filter(is_public, (each.card.addresses[0] for each in known_cards(home))))[:MAX_ASKED]
+    return tuple(filter(is_public, (listing.card.addresses[0] for listing in known_cards(home))))[:MAX_ASKED]
 
 
 def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
@@ -306,8 +312,8 @@ def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
         try:
             for report in await asyncio.gather(*map(transport.dial, addresses)):
                 if report.peer:
-                    said = await describe_reach(transport, report.peer)
-                    return f"The peer at {tcp_endpoint(report.address)[0]} can reach this machine: {said}."
+                    reachability = await describe_reach(transport, report.peer)
+                    return f"The peer at {tcp_endpoint(report.address)[0]} can reach this machine: {reachability}."
             return f"No peer outside answers, so this machine's port was not tried. {later}"
         finally:
             await transport.stop()
@@ -319,11 +325,11 @@ def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
         return f"This machine's port was not tried: {error}. {later}"
 
 
-async def check_learners(transport: Transport, peer: str, way: JoinTarget) -> None:
+async def check_learners(transport: Transport, peer: str, target: JoinTarget) -> None:
     """Raise ConfigError where nobody may train the swarm's model any more."""
     from p2prl.node.swarm_news import METHOD, News
 
-    swarm = way.invite.swarm_id
+    swarm = target.invite.swarm_id
     try:
         roster = codec.verify_record(
             codec.decode(await transport.call(peer, METHOD, swarm), News).roster, Roster, swarm
@@ -331,7 +337,7 @@ async def check_learners(transport: Transport, peer: str, way: JoinTarget) -> No
     except PeerError:
         return  # the node asks other peers too
     until = max((learner.expires_at for learner in roster.record.learners), default=0)
-    if roster.signer == way.founder and until <= time.time():
+    if roster.signer == target.founder and until <= time.time():
         raise ConfigError(
             f"nobody may train the model of this swarm since {day(until)}, when its learners' time ended. Its founder "
             "can renew it: p2prl swarm roster --renew"

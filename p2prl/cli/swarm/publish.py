@@ -1,4 +1,4 @@
-"""`p2prl swarm card` and `swarm page`: the signed card and the web page by which strangers find a swarm."""
+"""`p2prl swarm card` and `swarm page`: advertise a public swarm, by a signed listing (its card) or by a web page."""
 
 import re
 import subprocess
@@ -12,7 +12,7 @@ from p2prl.api.client import Daemon
 from p2prl.api.node import attach
 from p2prl.cli.options import home_of, print_json, reading, wants_json
 from p2prl.cli.render import echo
-from p2prl.cli.swarm.founder import DAY_S, days_option, founded, founder_key, key_option, recipe_option
+from p2prl.cli.swarm.founder import DAY_S, days_option, find_public_recipe, founder_key, key_option, recipe_option
 from p2prl.errors import ConfigError, NoDaemon, PeerError
 from p2prl.network.addresses import check, is_public
 from p2prl.node.public_page import WRITE_S, Site, nodes_of, site_file, write_page
@@ -25,7 +25,7 @@ from p2prl.telemetry.status import PeerRow, Status, SwarmStatus
 MAX_ADDRESSES = 8
 CHECKOUT = Path(__file__).parents[3]
 REPOSITORY = re.compile(r"https://[\w.-]+(:\d+)?/[\w./~%+-]+")  # no user, password or query: it is published
-MEND = "Let the node's TCP port in at your router or firewall, and name the address there in swarm.address."
+PORT_ADVICE = "Let the node's TCP port in at your router or firewall, and name the address there in swarm.address."
 
 
 @click.command()
@@ -46,13 +46,13 @@ def card(
     the model learns and some addresses, and must be renewed when these change.
     """
     home = home_of(ctx)
-    recipe, text = founded(home, name)
+    recipe, text = find_public_recipe(home, name)
     founder = founder_key(home, recipe, key)
-    found = SwarmStatus() if addresses else _node(home, recipe)
-    addresses = tuple(map(check, addresses)) or tuple(filter(is_public, found.addresses)) or found.addresses
+    status = SwarmStatus() if addresses else _swarm_status(home, recipe)
+    addresses = tuple(map(check, addresses)) or tuple(filter(is_public, status.addresses)) or status.addresses
     task = (title_of(text) or f"Learns {recipe.environment.name}.") if task is None else task
     now = time.time()
-    made = Card(
+    record = Card(
         name=recipe.name,
         task=task[:200],
         model=_model(recipe.model.source),
@@ -63,24 +63,24 @@ def card(
         expires_at=int(now + days * DAY_S),
     )
     try:
-        listed = read_card(codec.sign_record(made, founder, recipe.root_id), now)
+        listed = read_card(codec.sign_record(record, founder, recipe.root_id), now)
     except PeerError as error:
         raise ConfigError(f"no such card can be made: {error}") from None
     Cards(home.passed_cards).add(listed)
     if wants_json(ctx, as_json):
-        print_json({"schema": 1, "card": listed.text, "name": listed.name, "addresses": made.addresses})
+        print_json({"schema": 1, "card": listed.text, "name": listed.name, "addresses": record.addresses})
         return
     echo(listed.text)
     echo(f"Who has this card types: p2prl swarms add CARD, then: p2prl run {listed.name}", err=True)
-    if not any(map(is_public, made.addresses)):
+    if not any(map(is_public, record.addresses)):
         echo("All its addresses are in your own network, so nobody outside can join by it.", err=True)
-    elif found.reachability == "no":
-        echo(f"A peer outside tried these addresses in vain, so strangers can't join by them. {MEND}", err=True)
-    elif found.reachability == "unknown":
+    elif status.reachability == "no":
+        echo(f"A peer outside tried these addresses in vain, so strangers can't join by them. {PORT_ADVICE}", err=True)
+    elif status.reachability == "unknown":
         echo("No peer outside has tried these addresses yet. `p2prl status` says when one has.", err=True)
 
 
-def _node(home: Home, recipe: Recipe) -> SwarmStatus:
+def _swarm_status(home: Home, recipe: Recipe) -> SwarmStatus:
     """Return what the running node says of the swarm."""
     try:
         swarm = Daemon.find(home).read("/api/v1/status", Status).swarm
@@ -125,7 +125,7 @@ def page(ctx: click.Context, folder: Path, source: str | None, keep: bool | None
     if source and not REPOSITORY.fullmatch(source):
         raise ConfigError("--source must be like https://HOST/PATH, without a user or token, since the page shows it")
     home = home_of(ctx)
-    recipe, _ = founded(home, name)
+    recipe, _ = find_public_recipe(home, name)
     if keep is False:
         site_file(home, recipe).unlink(missing_ok=True)
         echo("The node no longer updates the page.")
@@ -154,7 +154,7 @@ def _origin() -> str:
 
 
 def _nodes(home: Home, recipe: Recipe) -> list[PeerRow]:
-    """Return no nodes unless one of this swarm runs here."""
+    """Return this node and its peers, or [] if no node of this swarm runs here."""
     try:
         node = attach(home)
         status = node.status()

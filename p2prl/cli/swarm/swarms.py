@@ -1,4 +1,4 @@
-"""`p2prl swarms`: list public swarms, ask each whether it lives, and take new cards."""
+"""`p2prl swarms`: list public swarms, check which are online, and add swarm cards (listings signed by a founder)."""
 
 import asyncio
 import http.client
@@ -36,15 +36,15 @@ def swarms(ctx: click.Context, as_json: bool) -> None:
     if ctx.invoked_subcommand is not None:
         return
     home = home_of(ctx)
-    found = look(home)
+    results = query_swarms(home)
     if wants_json(ctx, as_json):
-        print_json([_facts(each) for each in found])
-    elif not found:
+        print_json([_facts(swarm) for swarm in results])
+    elif not results:
         echo(f"No public swarm is known here yet. {HINT.format(home.command)}")
     else:
-        echo(swarms_text(found, founders_known(home), time.time()))
-        if living := [each for each in found if each.lives]:
-            echo(f"\nTo join: {home.command} run {living[0].listed.name}")
+        echo(swarms_text(results, founders_known(home), time.time()))
+        if online := [swarm for swarm in results if swarm.lives]:
+            echo(f"\nTo join: {home.command} run {online[0].listed.name}")
 
 
 @swarms.command()
@@ -80,8 +80,10 @@ def known_cards(home: Home) -> list[Listed]:
     """Return the cards that are not out of date: the user's, the release's, then those from peers."""
     now = time.time()
     cards = [*Cards(home.cards).all(now), *released(now), *Cards(home.passed_cards).all(now)]
-    newest = {(each.swarm, each.founder): each for each in sorted(cards, key=lambda each: each.card.made_at)}
-    return [newest[key] for key in dict.fromkeys((each.swarm, each.founder) for each in cards)]
+    newest = {
+        (listing.swarm, listing.founder): listing for listing in sorted(cards, key=lambda listing: listing.card.made_at)
+    }
+    return [newest[key] for key in dict.fromkeys((listing.swarm, listing.founder) for listing in cards)]
 
 
 def founders_known(home: Home) -> frozenset[str]:
@@ -95,17 +97,17 @@ def founders_known(home: Home) -> frozenset[str]:
     return frozenset(founders - {""})
 
 
-def look(home: Home) -> list[Found]:
-    """Ask the known swarms whether they live; the living ones come first."""
+def query_swarms(home: Home) -> list[Found]:
+    """Query the known swarms; those online come first."""
     cards = known_cards(home)[:MAX_ASKED]
-    found = asyncio.run(_ask(cards)) if cards else []
-    return sorted(found, key=lambda each: not each.lives)
+    results = asyncio.run(_ask(cards)) if cards else []
+    return sorted(results, key=lambda swarm: not swarm.lives)
 
 
 async def _ask(cards: list[Listed]) -> list[Found]:
     from p2prl.network.libp2p.transport import Libp2pTransport  # imports hivemind
 
-    with OwnedFolder() as folder:  # for a throwaway key: looking around leaves no trace of ours
+    with OwnedFolder() as folder:  # a throwaway key, so that browsing doesn't reveal this node's identity
         file = Path(folder) / "identity.key"
         transport = Libp2pTransport(Identity.create(file), file, host="127.0.0.1", prefix="", relay=False)
         await transport.start()
@@ -115,48 +117,48 @@ async def _ask(cards: list[Listed]) -> list[Found]:
             await transport.stop()
 
 
-def swarms_text(found: list[Found], known: frozenset[str], now: float) -> str:
-    """Return a table, and below it why a swarm does not answer. No card can hold our mark: names have no parentheses."""
+def swarms_text(results: list[Found], known: frozenset[str], now: float) -> str:
+    """Return a table, followed by each swarm's problem. A card can't fake "(ok)", since names have no parentheses."""
     rows = []
-    for each in found:
-        card = each.listed.card
-        founder = each.listed.founder
-        last = span(now - each.published_at) + " ago" if each.published_at else "-"
+    for swarm in results:
+        card = swarm.listed.card
+        founder = swarm.listed.founder
+        last = span(now - swarm.published_at) + " ago" if swarm.published_at else "-"
         rows.append((
-            card.name, "(ok) " * (founder in known) + unique_name(founder), card.model or "-",
-            each.num_nodes if each.lives else "-", reward(each.reward), last if each.lives else "no reply",
+            card.name, ("(ok) " if founder in known else "") + unique_name(founder), card.model or "-",
+            swarm.num_nodes if swarm.lives else "-", reward(swarm.reward), last if swarm.lives else "no reply",
             size(card.memory_bytes) if card.memory_bytes else "-",
         ))  # fmt: skip
     text = table(("NAME", "FOUNDER", "MODEL", "NODES", "REWARD", "LAST VERSION", "YOU NEED"), rows, right=(3, 4))
-    notes = [f"{each.listed.card.name}: {state(each)}" for each in found if state(each)]
+    notes = [f"{swarm.listed.card.name}: {state(swarm)}" for swarm in results if state(swarm)]
     return "\n".join([text, *([""] if notes else []), *notes])
 
 
-def state(found: Found) -> str:
+def state(swarm: Found) -> str:
     """Say what is wrong with a swarm, "" where nothing is."""
-    if found.why:
-        return found.why
-    if not found.num_learners:
+    if swarm.why:
+        return swarm.why
+    if not swarm.num_learners:
         return "nobody may train its model now: the time of its learners is over"
-    return "" if found.is_led else "nobody trains the model now: its learners are away, or only starting"
+    return "" if swarm.is_led else "nobody trains the model now: its learners are away, or only starting"
 
 
-def _facts(found: Found) -> dict[str, object]:
-    card = found.listed.card
+def _facts(swarm: Found) -> dict[str, object]:
+    card = swarm.listed.card
     return {
-        "name": found.listed.name,
-        "swarm": found.listed.swarm.hex(),
-        "founder": found.listed.founder,
+        "name": swarm.listed.name,
+        "swarm": swarm.listed.swarm.hex(),
+        "founder": swarm.listed.founder,
         "task": card.task,
         "model": card.model,
         "memory_bytes": card.memory_bytes,
         "page": card.page,
         "expires_at": card.expires_at,
-        "lives": found.lives,
-        "state": state(found),
-        "nodes": found.num_nodes,
-        "learners": found.num_learners,
-        "step": found.step,
-        "reward": found.reward,
-        "published_at": found.published_at,
+        "lives": swarm.lives,
+        "state": state(swarm),
+        "nodes": swarm.num_nodes,
+        "learners": swarm.num_learners,
+        "step": swarm.step,
+        "reward": swarm.reward,
+        "published_at": swarm.published_at,
     }

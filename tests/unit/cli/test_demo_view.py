@@ -5,7 +5,7 @@ import io
 from rich.console import Console
 
 from p2prl.cli.demo.nodes import SILENT
-from p2prl.cli.demo.view import Lines, Seen, table_of
+from p2prl.cli.demo.view import Lines, Snapshot, table_of
 from p2prl.telemetry.status import GivenStatus, NodeStatus, Status, SwarmStatus, TrainingStatus
 
 LEADER = Status(
@@ -16,8 +16,8 @@ LEADER = Status(
 )
 
 
-def seen(elapsed_s: float = 1.0, notes: tuple[str, ...] = ()) -> Seen:
-    return Seen(elapsed_s, 0.9, "http://127.0.0.1:1/login#code", (LEADER, SILENT), notes)
+def seen(elapsed_s: float = 1.0, notes: tuple[str, ...] = ()) -> Snapshot:
+    return Snapshot(elapsed_s, 0.9, "http://127.0.0.1:1/login#code", (LEADER, SILENT), notes)
 
 
 def test_the_table_shows_every_node_the_reward_and_the_page() -> None:

@@ -5,7 +5,7 @@ from typing import Any, cast
 
 import pytest
 
-from p2prl.cli.recipe.generate import WIDTH, shower, summary, summary_text
+from p2prl.cli.recipe.generate import WIDTH, numbered_printer, summary, summary_text
 from p2prl.environments.display import Shown, ShownCompletion, Turn
 from p2prl.node.local_rollouts import LocalRollouts
 from p2prl.recipe import find
@@ -18,7 +18,7 @@ def report(*found: Shown) -> dict[str, Any]:
 
 
 def said(capsys: pytest.CaptureFixture[str], *shown: Shown) -> str:
-    show = shower(color=False, count=len(shown))
+    show = numbered_printer(color=False, count=len(shown))
     for number, one in enumerate(shown, 1):
         show(one, number)
     return capsys.readouterr().out

@@ -30,7 +30,7 @@ def test_the_offer(tmp_path, monkeypatch, capsys, cards, is_first, typed, is_nam
     pretend_cards(monkeypatch, *cards)
     monkeypatch.setattr("p2prl.models.shape.find_shape", lambda *_: SMOLLM2)
     monkeypatch.setattr("p2prl.engines.installed", lambda: frozenset({"transformers"}))
-    monkeypatch.setattr(vllm_offer, "has_person", lambda: typed is not None)
+    monkeypatch.setattr(vllm_offer, "is_interactive", lambda: typed is not None)
     monkeypatch.setattr("subprocess.call", lambda command: done.append(command[-1]))
     monkeypatch.setattr("os.execv", lambda *_: done.append("restart"))
     (tmp_path / "keys").write_text(typed or "y\n")
