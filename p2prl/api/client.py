@@ -57,10 +57,10 @@ class Daemon:
             raise Refused(f"can't read {file}: {error.strerror}. Run this as the user who started the node") from None
 
     def get(self, path: str, **query: object) -> bytes:
-        return self._ask("GET", path, query, None)
+        return self._request("GET", path, query, None)
 
     def post(self, path: str, body: dict[str, Any] | None = None) -> bytes:
-        return self._ask("POST", path, {}, json.dumps(body or {}).encode())
+        return self._request("POST", path, {}, json.dumps(body or {}).encode())
 
     def read(self, path: str, kind: type[Decoded], **query: object) -> Decoded:
         return decode(self.get(path, **query), kind)
@@ -84,7 +84,7 @@ class Daemon:
             except (OSError, http.client.HTTPException):
                 return
 
-    def _ask(self, method: str, path: str, query: dict[str, object], body: bytes | None) -> bytes:
+    def _request(self, method: str, path: str, query: dict[str, object], body: bytes | None) -> bytes:
         with self._open(method, path, query, body, TIMEOUT_S) as reply:
             try:
                 data = reply.read(MAX_REPLY_BYTES)

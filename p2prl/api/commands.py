@@ -22,19 +22,19 @@ _ERRORS: dict[int, type[P2prlError]] = {
         errors.SwarmUnreachable,
     )
 }
-_ERROR_MARKS = ("error: ", "Error: ")  # ours, and click's
+_ERROR_PREFIXES = ("error: ", "Error: ")  # ours, and click's
 
 
-def command_line(home: Home, *words: object) -> list[str]:
-    return [sys.executable, "-P", "-m", "p2prl", *home.options, *map(str, words)]
+def command_line(home: Home, *args: object) -> list[str]:
+    return [sys.executable, "-P", "-m", "p2prl", *home.options, *map(str, args)]
 
 
-def run_command(home: Home, *words: object) -> str:
+def run_command(home: Home, *args: object) -> str:
     """Return the command's stdout. Its progress goes to our stderr, which in a notebook is the cell."""
-    said: list[str] = []
+    stderr_tail: list[str] = []
     with tempfile.TemporaryFile("w+", encoding="utf-8") as output:
         with subprocess.Popen(
-            command_line(home, *words),
+            command_line(home, *args),
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.PIPE,
@@ -46,28 +46,28 @@ def run_command(home: Home, *words: object) -> str:
             is_error = False
             try:
                 for line in process.stderr:
-                    said = [*said[-99:], line]
-                    is_error = is_error or line.startswith((*_ERROR_MARKS, "Usage: "))
+                    stderr_tail = [*stderr_tail[-99:], line]
+                    is_error = is_error or line.startswith((*_ERROR_PREFIXES, "Usage: "))
                     if not is_error:
                         sys.stderr.write(line)
             except BaseException:  # an interrupted cell must not leave it running
                 process.terminate()
                 raise
         if process.returncode:
-            raise error_of(process.returncode, "".join(said))
+            raise error_of(process.returncode, "".join(stderr_tail))
         output.seek(0)
         return output.read()
 
 
 def environment() -> dict[str, str]:
-    """Return ours without the variables that would override the arguments of a call."""
+    """Return this process's environment without the variables that would override a call's arguments."""
     return {name: value for name, value in os.environ.items() if name not in ("P2PRL_HOME", "P2PRL_INVITE")}
 
 
 def error_of(exit_code: int, stderr: str) -> P2prlError:
     """Return the exception for a command that ended with this code and output."""
     lines = stderr.strip().splitlines()
-    first = max((number for number, line in enumerate(lines) if line.startswith(_ERROR_MARKS)), default=None)
+    first = max((number for number, line in enumerate(lines) if line.startswith(_ERROR_PREFIXES)), default=None)
     if first is None:
         return P2prlError(f"p2prl ended with code {exit_code}: " + "\n".join(lines[-20:]))
     return _ERRORS.get(exit_code, P2prlError)("\n".join(lines[first:]).partition(": ")[2])
@@ -80,10 +80,10 @@ def assignments(option: str, values: Mapping[str, object] | None) -> list[str]:
 
 def options(**values: object) -> list[str]:
     """Return an option for each value that is neither None nor False."""
-    given = {
+    present = {
         name.replace("_", "-"): value for name, value in values.items() if value is not None and value is not False
     }
-    return [f"--{name}" if value is True else f"--{name}={value}" for name, value in given.items()]
+    return [f"--{name}" if value is True else f"--{name}={value}" for name, value in present.items()]
 
 
 def trust_option(trust_code: bool | None) -> list[str]:

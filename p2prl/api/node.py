@@ -147,8 +147,8 @@ class Node:
         from p2prl.node.stored_versions import read_versions
 
         step = read_versions(self.home).preferred() if version is None else version
-        given = options(version=step, against=against, greedy=greedy, samples=samples, limit=limit)
-        return self._command(Evaluation, "eval", self.home.last_recipe, *given)
+        flags = options(version=step, against=against, greedy=greedy, samples=samples, limit=limit)
+        return self._command(Evaluation, "eval", self.home.last_recipe, *flags)
 
     def export(
         self, folder: str | PathLike[str], *, version: int | None = None, best: bool = False, adapter: bool = False
@@ -168,20 +168,20 @@ class Node:
         trust_code: bool | None = None,
     ) -> Successor:
         """Go on with another recipe or other `settings`, as `p2prl recipe continue` does. Waits for a running node."""
-        given = (*options(version=version, best=best), *assignments("--set", settings), *trust_option(trust_code))
-        named = ["--", fspath(recipe)] if recipe else []
+        flags = (*options(version=version, best=best), *assignments("--set", settings), *trust_option(trust_code))
+        positional = ["--", fspath(recipe)] if recipe else []
         is_running = self._is_running()
-        made = self._command(Successor, "recipe", "continue", *given, *named)
+        successor = self._command(Successor, "recipe", "continue", *flags, *positional)
 
         def has_switched(status: Status) -> bool:
             for item in status.health:
-                if status.swarm.id != made.swarm and item.code == "successor" and "can't start" in item.message:
+                if status.swarm.id != successor.swarm and item.code == "successor" and "can't start" in item.message:
                     raise P2prlError(item.message)
-            return status.swarm.id == made.swarm and "status" in status.state.loops
+            return status.swarm.id == successor.swarm and "status" in status.state.loops
 
         if is_running:
             self._wait(has_switched, "the successor", None)
-        return made
+        return successor
 
     def stop(self, timeout_s: float = 60.0) -> None:
         """Let the node finish its work for up to `timeout_s`, and wait until its process is gone."""
@@ -244,15 +244,15 @@ class Node:
                 raise TimeoutError(f"no {what} within {timeout_s:g} s. See: {self.home.command} status")
             time.sleep(POLL_S)
 
-    def _command(self, kind: type[T], *words: object) -> T:
-        reply = run_command(self.home, "--json", *words)
+    def _command(self, kind: type[T], *args: object) -> T:
+        reply = run_command(self.home, "--json", *args)
         return msgspec.json.decode(reply, type=kind, dec_hook=lambda wanted, value: wanted(value))
 
-    def _launch(self, *words: object) -> None:
+    def _launch(self, *args: object) -> None:
         self.home.create()
         with self.home.run_log.open("wb") as log:
             self._process = subprocess.Popen(
-                command_line(self.home, *words),
+                command_line(self.home, *args),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -285,8 +285,8 @@ def start(
         raise HomeLocked(
             f"a node (pid {node.pid}) runs in {node.home.state} already. Use p2prl.attach(), or another home"
         )
-    named = ["--", fspath(recipe)] if recipe else []
-    node._launch("run", "--yes", *trust_option(trust_code), *assignments("--set", config), *named)
+    positional = ["--", fspath(recipe)] if recipe else []
+    node._launch("run", "--yes", *trust_option(trust_code), *assignments("--set", config), *positional)
     try:
         node._wait(lambda status: "status" in status.state.loops, "start", timeout_s)
     except BaseException:  # a timeout or an interrupt: the caller has no object to stop it with
@@ -296,7 +296,8 @@ def start(
     lines = node._output().splitlines()
     for line, following in zip(lines, [*lines[1:], ""], strict=True):
         if line.startswith("! "):
-            warnings.warn(line[2:] + following * following.startswith("  "), stacklevel=2)
+            continuation = following if following.startswith("  ") else ""
+            warnings.warn(line[2:] + continuation, stacklevel=2)
     return node
 
 

@@ -54,7 +54,7 @@ def make_recipe(
         staged = Path(scratch)
         reward_file = staged / f"{name.replace('-', '_')}_rewards.py"
         reward = _reward_option(rewards, reward_file)
-        given = options(
+        flags = options(
             model=_model_source(model),
             env=_data_file(train, staged / f"{name}.jsonl"),
             test=None if test is None else _data_file(test, staged / "test.jsonl"),
@@ -63,8 +63,8 @@ def make_recipe(
             system=system,
             out=staged / path.name,
         )
-        words = ("recipe", "new", name, *given, *assignments("--param", params), *assignments("--set", settings))
-        run_command(Home.locate(home), *words)
+        args = ("recipe", "new", name, *flags, *assignments("--param", params), *assignments("--set", settings))
+        run_command(Home.locate(home), *args)
         if reward_file.exists():
             reward_file.replace(target / reward_file.name)
         (staged / path.name).replace(path)

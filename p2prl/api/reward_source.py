@@ -53,7 +53,7 @@ class _Module:
         if isinstance(value, ModuleType):
             self._import_module(name, value, scope)
         elif is_definition and (origin := _installed_name(value)):
-            self._imports.add(f"from {origin[0]} import {origin[1]}" + f" as {name}" * (name != origin[1]))
+            self._imports.add(f"from {origin[0]} import {origin[1]}" + (f" as {name}" if name != origin[1] else ""))
         elif is_definition and getattr(value, "__name__", "").isidentifier():
             self._define(name, value)
         elif (literal := _literal(value)) is not None:
@@ -72,7 +72,7 @@ class _Module:
                 f"the reward functions use the module {module.__name__} beside your script, which learners don't have. "
                 f"Import the functions themselves: from {module.__name__} import ..."
             )
-        self._imports.add(f"import {module.__name__}" + f" as {name}" * (name != module.__name__))
+        self._imports.add(f"import {module.__name__}" + (f" as {name}" if name != module.__name__ else ""))
 
     def _define(self, name: str, value: Any) -> None:
         inner = inspect.unwrap(value)
@@ -141,16 +141,16 @@ def _assignment(name: str, value: object, scope: Mapping[str, Any]) -> str:
     """Return the one top-level statement of a script or notebook that makes an object, such as a reward model."""
     file = scope.get("__file__")
     texts = [Path(file).read_text("utf-8")] if file and Path(file).is_file() else scope.get("In", ())
-    found: list[str] = []
+    statements: list[str] = []
     for text in texts:
         with contextlib.suppress(SyntaxError):
             in_text = [ast.unparse(node) for node in ast.parse(text).body if _assigns(node, name)]
-            found = in_text or found  # a notebook's cell that ran last counts
-    if len(found) != 1:
+            statements = in_text or statements  # a notebook's cell that ran last counts
+    if len(statements) != 1:
         raise ConfigError(
             f"the reward functions use {name}, a {type(value).__name__} that no single top-level assignment makes. {REMEDY}"
         )
-    return found[0]
+    return statements[0]
 
 
 def _assigns(node: ast.stmt, name: str) -> bool:

@@ -40,8 +40,8 @@ def parse_rate(value: object) -> object:
 
 def parse_size(value: object) -> object:
     """Return the bytes in a text like "100GB"."""
-    found = parse_amount(value, "100GB")
-    return int(found) if isinstance(value, str) and isinstance(found, float) and found <= 2**53 else found
+    amount = parse_amount(value, "100GB")
+    return int(amount) if isinstance(value, str) and isinstance(amount, float) and amount <= 2**53 else amount
 
 
 def check_address(value: str) -> str:

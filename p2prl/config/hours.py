@@ -38,9 +38,9 @@ class Span(NamedTuple):
 def parse_hours(text: str, strict: bool = False) -> tuple[Span, ...]:
     """Read spans like "mon,wed 22:00-07:00, sat-sun"; a span belongs to the day on which it starts. Raises ConfigError.
 
-    A time counts for the list of days before it; a semicolon ends such a list. Two forms have a second reading: a range
-    of days before other days with a time ("mon-wed, fri 22-7"), and a time without days after one with days ("mon 1-2,
-    5-6"). `strict`, for what is being typed, refuses them. A saved limit means whole days there, and every day.
+    A time range applies to the list of days before it, and a semicolon ends the list. Two forms are ambiguous, and `strict`
+    (for new input) rejects them. In saved limits, "mon-wed, fri 22-7" means all day from Monday to Wednesday, and in "mon
+    1-2, 5-6" the second range applies every day.
     """
     words = " ".join(text.lower().split())
     for pattern, meaning in PHRASES:
@@ -50,36 +50,36 @@ def parse_hours(text: str, strict: bool = False) -> tuple[Span, ...]:
 
 def _spans(text: str, strict: bool) -> list[Span]:
     spans: list[Span] = []
-    listed = frozenset[int]()  # days that have no time yet
+    pending_days = frozenset[int]()  # days that have no time yet
     names: list[str] = []
     for item in text.split(","):
-        found = ITEM.fullmatch(item.strip())
-        if found is None or not item.strip():
+        match = ITEM.fullmatch(item.strip())
+        if match is None or not item.strip():
             raise _no_time_of_week(item.strip())
-        days = _days(found["first"], found["last"]) if found["first"] else WEEK
-        if found["start"] is None:
-            listed |= days
+        days = _days(match["first"], match["last"]) if match["first"] else WEEK
+        if match["start"] is None:
+            pending_days |= days
             names.append(item.strip())
             continue
-        if strict and not found["first"] and not listed and any(span.days != WEEK for span in spans):
+        if strict and not match["first"] and not pending_days and any(span.days != WEEK for span in spans):
             raise ConfigError(f"on which days is {item.strip()}? Write them before it, or 'daily'")
-        has_range = "-" in "".join(names) or bool(found["last"])
-        if listed and not found["first"] and not (has_range and item.startswith(" ")):
-            days = listed
-        is_weekend_apart = listed == WEEKEND and days == WEEK - WEEKEND
+        has_range = "-" in "".join(names) or bool(match["last"])
+        if pending_days and not match["first"] and not (has_range and item.startswith(" ")):
+            days = pending_days
+        is_weekend_apart = pending_days == WEEKEND and days == WEEK - WEEKEND
         shares_time = not is_weekend_apart and (not has_range or not item.startswith(" "))
-        if listed and not shares_time:
+        if pending_days and not shares_time:
             if strict and not is_weekend_apart:
                 before = ",".join(names)
                 raise ConfigError(
                     f"does the time of {item.strip()!r} count for {before} too? If so, write '{before},{item.strip()}'. "
                     f"If not, write '{before} all day, {item.strip()}'"
                 )
-            spans.append(Span(listed, 0, 1440))
-        spans.append(Span(days | listed if shares_time else days, *_times(found["start"], found["end"])))
-        listed = frozenset()
+            spans.append(Span(pending_days, 0, 1440))
+        spans.append(Span(days | pending_days if shares_time else days, *_times(match["start"], match["end"])))
+        pending_days = frozenset()
         names = []
-    return [*spans, Span(listed, 0, 1440)] if listed else spans
+    return [*spans, Span(pending_days, 0, 1440)] if pending_days else spans
 
 
 def _days(first: str, last: str | None) -> frozenset[int]:
@@ -113,7 +113,7 @@ def _times(first: str, last: str) -> tuple[int, int]:
 
 
 def describe_hours(spans: Sequence[Span]) -> str:
-    """Say it in words that have one reading: "Mon, Wed from 22:00 to 07:00 of the next day; Sat all day"."""
+    """Describe the spans unambiguously: "Mon, Wed from 22:00 to 07:00 of the next day; Sat all day"."""
 
     def clock(minute: int) -> str:
         return f"{minute // 60 % 24:02}:{minute % 60:02}"
@@ -121,13 +121,13 @@ def describe_hours(spans: Sequence[Span]) -> str:
     parts = []
     for span in spans:
         days = "every day" if span.days == WEEK else ", ".join(DAYS[day].title() for day in sorted(span.days))
-        times = f"from {clock(span.start)} to {clock(span.end)}" + " of the next day" * (span.end >= 1440)
+        times = f"from {clock(span.start)} to {clock(span.end)}" + (" of the next day" if span.end >= 1440 else "")
         parts.append(f"{days} {'all day' if (span.start, span.end) == (0, 1440) else times}")
     return "; ".join(parts)
 
 
 def is_open(spans: Sequence[Span], now: float, zone: tzinfo | None = None) -> bool:
-    """Whether the clock on the wall is within a span."""
+    """Whether the local time is within a span."""
     wall = datetime.fromtimestamp(now, zone)
     minute = 60 * wall.hour + wall.minute
     today = wall.weekday()
@@ -141,7 +141,7 @@ def is_open(spans: Sequence[Span], now: float, zone: tzinfo | None = None) -> bo
 
 @lru_cache(maxsize=4)
 def opens_at(spans: tuple[Span, ...], minute: int, zone: tzinfo | None) -> float | None:
-    """Return when the next span begins. Tried minute by minute, which is right on days when the clock changes too."""
+    """Return when the next span begins. Searching minute by minute handles daylight saving changes."""
     return next(
         (60.0 * later for later in range(minute + 1, minute + 8 * 1440) if is_open(spans, 60.0 * later, zone)), None
     )

@@ -54,7 +54,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rest(msgspec.Struct, frozen=True):
-    """A reason not to work: a code for programs, words for people, and the end in unix seconds where it is known."""
+    """A pause: its reason as a code and as text, and its end in Unix seconds if known."""
 
     code: str
     why: str
@@ -90,26 +90,26 @@ def decide(limits: Limits, facts: Facts, now: float, zone: tzinfo | None = None)
 
 
 def changed(limits: Limits, changes: dict[str, str]) -> Limits:
-    """Return the limits with some of them set anew; "off" takes one away. Raises ConfigError, with what to do."""
+    """Return the limits with `changes` applied; "off" removes a limit. Raises ConfigError."""
     if unknown := changes.keys() - HELP.keys():
         raise ConfigError(f"there is no limit {sorted(unknown)[0]!r}. There are: {', '.join(HELP)}")
     texts = {name: " ".join(text.split()) for name, text in changes.items()}
-    made = msgspec.structs.replace(
+    updated = msgspec.structs.replace(
         limits, **{name: "" if text.lower() in OFF else text for name, text in texts.items()}
     )
-    made = msgspec.structs.replace(
-        made,
-        hours=made.hours.lower(),
-        battery=made.battery.lower() or "work",
-        temperature=re.sub(r"(?<=\d) ?(?:[°º]|degrees)? ?(?:c|celsius)?$", "", made.temperature.lower()),
+    updated = msgspec.structs.replace(
+        updated,
+        hours=updated.hours.lower(),
+        battery=updated.battery.lower() or "work",
+        temperature=re.sub(r"(?<=\d) ?(?:[°º]|degrees)? ?(?:c|celsius)?$", "", updated.temperature.lower()),
     )
     if "hours" in changes:
-        parse_hours(made.hours, strict=True)
-    check(made)
+        parse_hours(updated.hours, strict=True)
+    check(updated)
     for name in sorted(changes.keys() & {"daily_traffic", "monthly_traffic"}):
-        if (text := getattr(made, name)) and not parse_bytes(text):
+        if (text := getattr(updated, name)) and not parse_bytes(text):
             raise ConfigError(f"with a traffic of {text} the node would never work. For no limit, write off")
-    return made
+    return updated
 
 
 def paused(limits: Limits, time: str, now: float, zone: tzinfo | None = None) -> Limits:
@@ -156,10 +156,10 @@ def parse_share(text: str) -> float:
     """Return 0.5 for 50%, and 1.0 for "". Raises ConfigError."""
     if not text:
         return 1.0
-    found = re.fullmatch(r"(\d{1,3}) ?%?", text)
-    if found is None or not 10 <= int(found[1]) <= 100:
+    match = re.fullmatch(r"(\d{1,3}) ?%?", text)
+    if match is None or not 10 <= int(match[1]) <= 100:
         raise ConfigError(f"a share is from 10% to 100%, not {text!r}")
-    return int(found[1]) / 100
+    return int(match[1]) / 100
 
 
 def _day_end(now: float, zone: tzinfo | None) -> float:

@@ -1,4 +1,4 @@
-"""Read durations, times of day and sizes as people type them. What could mean two things raises ConfigError."""
+"""Parses durations, times of day and sizes as people type them. Ambiguous input raises ConfigError."""
 
 import re
 
@@ -20,7 +20,7 @@ AMOUNT = re.compile(
     re.IGNORECASE,
 )
 UNITS = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12, "ki": 2.0**10, "mi": 2.0**20, "gi": 2.0**30, "ti": 2.0**40}
-MIN_PLAIN_BYTES = 1000  # fewer without a unit are a unit forgotten
+MIN_PLAIN_BYTES = 1000  # a smaller bare number probably lacks its unit
 
 
 def parse_duration(text: str) -> float:
@@ -29,8 +29,8 @@ def parse_duration(text: str) -> float:
         return 0.0
     words = re.sub(r"^(?:an?|one) ", "1 ", " ".join(text.lower().split()))
     parts = DURATION_PART.findall(words)
-    is_whole = not DURATION_PART.sub("", words) and all(unit in SECONDS for _, unit in parts)
-    seconds = sum(_number(number) * SECONDS[unit] for number, unit in parts) if is_whole else 0.0
+    is_valid = not DURATION_PART.sub("", words) and all(unit in SECONDS for _, unit in parts)
+    seconds = sum(_number(number) * SECONDS[unit] for number, unit in parts) if is_valid else 0.0
     if not seconds:
         raise ConfigError(f"{text!r} is no duration. Write it like 30m, 2h or 1d")
     return seconds
@@ -40,30 +40,30 @@ def parse_clock(text: str) -> int:
     """Return the minutes since midnight of 22:00, 22, 10pm or noon."""
     if text.lower() in NAMED_TIMES:
         return NAMED_TIMES[text.lower()]
-    if found := CLOCK.fullmatch(text.lower()):
-        hour = int(found["hour"])
-        minute = int(found["minute"] or 0)
-        if not found["half"] and 60 * hour + minute <= 1440:
+    if match := CLOCK.fullmatch(text.lower()):
+        hour = int(match["hour"])
+        minute = int(match["minute"] or 0)
+        if not match["half"] and 60 * hour + minute <= 1440:
             return 60 * hour + minute
-        if found["half"] and 1 <= hour <= 12:
-            return 60 * (hour % 12 + 12 * (found["half"] == "p")) + minute
+        if match["half"] and 1 <= hour <= 12:
+            return 60 * (hour % 12 + 12 * (match["half"] == "p")) + minute
     raise ConfigError(f"{text!r} is no time of day. Write it like 22:00 or 10pm")
 
 
 def parse_bytes(text: str, example: str = "20GB") -> float:
     """Return the bytes in a text like `example`. Where that is a rate, Mbit/s and Mbps count in bits."""
-    found = AMOUNT.fullmatch(text)
+    match = AMOUNT.fullmatch(text)
     is_rate = "/s" in example
-    if found is None or (found["rate"] and not is_rate):
+    if match is None or (match["rate"] and not is_rate):
         raise ConfigError(f"{text!r} is not understood. Write it like {example}")
-    number = _number(found["number"])
-    unit = found["unit"] or ""
-    if not found["prefix"] and 0 < number < MIN_PLAIN_BYTES:
+    number = _number(match["number"])
+    unit = match["unit"] or ""
+    if not match["prefix"] and 0 < number < MIN_PLAIN_BYTES:
         raise ConfigError(f"{text!r} has no unit. Write it like {example}")
-    is_bits = unit.lower().startswith("bit") or (unit == "b" and found["rate"] == "ps")
+    is_bits = unit.lower().startswith("bit") or (unit == "b" and match["rate"] == "ps")
     if is_rate and unit == "b" and not is_bits:
         raise ConfigError(f"{text!r} could be bits or bytes. Write it like {example}, or like 40Mbit/s")
-    return number * UNITS[(found["prefix"] or "").lower()] / (8 if is_bits else 1)
+    return number * UNITS[(match["prefix"] or "").lower()] / (8 if is_bits else 1)
 
 
 def _number(text: str) -> float:

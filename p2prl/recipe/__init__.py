@@ -1,4 +1,4 @@
-"""Recipes: what all nodes of a swarm agree on, and the swarm id that follows from it.
+"""Recipes: the model, task and hyperparameters that all nodes of a swarm share, and the swarm id derived from them.
 
 The `swarm_id` is a hash of every key but the name (`values.canonical`), and is part of every topic, key and protocol name.
 So a recipe never changes: a run goes on in a successor (`core/lineage.py`). No node can override a key.
@@ -69,7 +69,7 @@ __all__ = [
     "with_schema",
 ]
 
-UNSAID = 4  # stays when SCHEMA rises: otherwise an update would move such a recipe into another swarm
+UNSAID = 4  # the schema of a recipe that names none; raising it would move such recipes to another swarm
 MAX_RECIPE_BYTES = 32 * 2**10
 NAME = r"^[a-z0-9][a-z0-9-]{0,63}$"
 MAX_ANSWER_TOKENS = 2**17  # as in `records.Tokens`
@@ -101,9 +101,9 @@ class Recipe(Section):
         if isinstance(schema, int):
             for path, value in older_defaults(schema).items():
                 section, key = path.split(".")
-                given = data.get(section, {})
-                if isinstance(given, dict):
-                    data = data | {section: {key: value} | given}
+                explicit = data.get(section, {})
+                if isinstance(explicit, dict):
+                    data = data | {section: {key: value} | explicit}
         return data
 
     @model_validator(mode="after")
@@ -155,7 +155,7 @@ class Recipe(Section):
 
     @property
     def max_completion_tokens(self) -> int:
-        """The most tokens of one completion, with those that the environment says."""
+        """The maximum length of one completion, including the environment's replies."""
         return self.max_sampled_tokens + (self.environment.max_given_tokens if self.environment.max_turns > 1 else 0)
 
     longest_answer = max_completion_tokens  # its released name
@@ -231,8 +231,8 @@ def find(name: str, folders: tuple[Path, ...] = ()) -> tuple[Recipe, str]:
         text = known[name][0]
         recipe = parse(text, f"recipe {name}")
         return recipe, with_schema(recipe, text)
-    near = difflib.get_close_matches(name, known, 1)
-    hint = f"; did you mean {near[0]!r}?" if near else "."
+    suggestions = difflib.get_close_matches(name, known, 1)
+    hint = f"; did you mean {suggestions[0]!r}?" if suggestions else "."
     if os.path.isfile(f"{name}.toml"):
         hint = f"; for the file in this folder, write {name}.toml."
     raise ConfigError(f"there is no recipe {name!r}{hint} There are: {', '.join(sorted(known))}")
@@ -240,21 +240,21 @@ def find(name: str, folders: tuple[Path, ...] = ()) -> tuple[Recipe, str]:
 
 def with_schema(recipe: Recipe, text: str) -> str:
     """Write the schema into the text, so that later releases know what it meant. The swarm id stays the same."""
-    with_it = f"schema = {recipe.schema_}\n{text}"
-    keep = "schema" in tomllib.loads(text) or len(with_it.encode()) > MAX_RECIPE_BYTES
-    return text if keep else with_it
+    prefixed = f"schema = {recipe.schema_}\n{text}"
+    keep = "schema" in tomllib.loads(text) or len(prefixed.encode()) > MAX_RECIPE_BYTES
+    return text if keep else prefixed
 
 
 def available(folders: tuple[Path, ...] = ()) -> dict[str, tuple[str, ...]]:
     """Return the texts of each recipe name, those in `folders` before p2prl's own."""
-    found: dict[str, tuple[str, ...]] = {}
+    texts: dict[str, tuple[str, ...]] = {}
     for folder in (*folders, shipped("recipes")):
         for path in sorted(folder.glob("*.toml")):
             try:
-                found[path.stem] = (*found.get(path.stem, ()), decode_toml(path.read_bytes()))
+                texts[path.stem] = (*texts.get(path.stem, ()), decode_toml(path.read_bytes()))
             except (OSError, UnicodeDecodeError):
                 continue  # a broken file must not hide the others
-    return found
+    return texts
 
 
 def data_folders(folders: tuple[Path, ...] = ()) -> tuple[Path, ...]:

@@ -11,10 +11,10 @@ DEFAULT_OBJECTIVE: dict[str, Any] = {
     "solved": "best",
     "options": DEFAULT_OPTIONS,
 }
-MAX_AGE = 256  # versions: 30 minutes at 10 s a version, and time to wait for a step
-SCREENING = 4  # most of the gain comes with the first factor of 4
+MAX_AGE = 256  # maximum staleness: 30 minutes at 10 s a version, plus time queued for a step
+SCREENING = 4  # groups generated per group trained on; most of the gain comes by 4
 COMPUTE = "auto"  # for a model of the Hub with one learner; a committee checks float32 gradients more strictly
 TINY_LEARNER: dict[str, Any] = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # for the built-in model
-# A founder's data needs room for a worked answer. Evaluations of such completions are dear, so they are smaller and rarer.
+# A user's own data needs room for worked answers. Evaluating those is expensive, so evaluations are smaller and rarer.
 OWN_DATA_TOKENS = 256
 OWN_DATA_EVAL = {"prompts": 32, "every": 20, "average": 1}

@@ -1,4 +1,4 @@
-"""The sections of a recipe and their keys. The text below a key is its documentation.
+"""The sections of a recipe and their keys. A field's docstring is its user documentation.
 
 A new key needs a default that changes nothing, since recipes of schema 5 leave out keys at their default. A key that
 is meant to improve learning says "Experimental." until docs/benchmarks.md shows a gain.
@@ -14,8 +14,8 @@ from p2prl.runtime.identity import is_peer_id
 from p2prl.runtime.toml_model import Section
 
 MIXTURE = "mixture"
-MAX_FILLED = 8  # times as many groups as `groups_per_step`
-CONSOLATION = 0.25  # the most that tasks are taken to pay for a wrong completion
+MAX_FILLED = 8  # with `fill_step`, a step has at most this many times `groups_per_step` groups
+CONSOLATION = 0.25  # rewards up to this count as partial credit for a wrong completion
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 ALL_LINEAR = "all-linear"  # as in peft
 MAX_GENERATIONS = 1000
@@ -131,7 +131,7 @@ class RewardSection(Section):
     """The Hub models that the file loads, as OWNER/NAME@COMMIT. Learners fetch them before the file is imported."""
 
     @model_validator(mode="after")
-    def _is_whole(self) -> "RewardSection":
+    def _is_complete(self) -> "RewardSection":
         if len({bool(self.file), bool(self.hash), bool(self.functions)}) > 1:
             raise ValueError("it needs file, hash and functions; `p2prl recipe new --reward FILE` writes them")
         if len(set(self.functions)) < len(self.functions):
@@ -321,7 +321,7 @@ class LearnerSection(Section):
         return min(MAX_FILLED * self.groups_per_step, 1024) if self.fill_step else self.groups_per_step
 
     @model_validator(mode="after")
-    def _one_says_who_learns(self) -> "LearnerSection":
+    def _founder_or_learners(self) -> "LearnerSection":
         if self.founder and not is_peer_id(self.founder):
             raise ValueError(f"founder = {self.founder!r} is no peer id; `p2prl swarm create` fills it in")
         if self.founder and self.learners:
@@ -367,8 +367,8 @@ class ParentSection(Section):
     """The swarm that trained that version: `swarm`, or an earlier one."""
 
     @model_validator(mode="after")
-    def _is_whole(self) -> "ParentSection":
-        given = {bool(value) for value in (self.swarm, self.root, self.generation, self.hash, self.origin)}
-        if len(given) > 1 or bool(self.step) != bool(self.files) or (self.step and not self.swarm):
+    def _is_complete(self) -> "ParentSection":
+        are_set = {bool(value) for value in (self.swarm, self.root, self.generation, self.hash, self.origin)}
+        if len(are_set) > 1 or bool(self.step) != bool(self.files) or (self.step and not self.swarm):
             raise ValueError("it is incomplete; remove it, and let `p2prl recipe continue` write it")
         return self

@@ -25,7 +25,7 @@ NEWER_KEYS = {  # by the schema that added them; `_needs` has two newer values o
     3: ("environment.mix", "environment.same_python"),
     2: ("objective.prox", "objective.options", "learner.gradient_checkpointing", "learner.lora"),
 }
-OLDER_DEFAULTS: dict[int, dict[str, Any]] = {  # by the schema that ended them
+OLDER_DEFAULTS: dict[int, dict[str, Any]] = {  # by the schema that replaced them
     4: {"objective.step_power": 0.5},
     5: {
         "objective.step_unsolved": False,
@@ -82,16 +82,16 @@ Params = Annotated[dict[str, Any], BeforeValidator(checked_param), Field(max_len
 
 
 def older_defaults(schema: int) -> dict[str, Any]:
-    """Return the defaults by "section.key" that are other ones in a recipe of this schema than in one of SCHEMA."""
+    """Return the defaults, by "section.key", that a recipe of this older schema has in place of the current ones."""
     return {path: value for ended, paths in OLDER_DEFAULTS.items() if schema < ended for path, value in paths.items()}
 
 
 def canonical(recipe: "Recipe") -> bytes:
-    brief = recipe.schema_ >= 5
-    value = recipe.model_dump(mode="json", by_alias=True, exclude={"name"}, exclude_defaults=brief)
+    omits_defaults = recipe.schema_ >= 5
+    value = recipe.model_dump(mode="json", by_alias=True, exclude={"name"}, exclude_defaults=omits_defaults)
     options = value.get("objective", {}).get("options", {})
     options |= {key: float(option) for key, option in options.items() if type(option) is int}  # 5 and 5.0 are the same
-    if brief:
+    if omits_defaults:
         return msgspec.msgpack.Encoder(order="sorted").encode(_unsigned_zero(value))
     if not recipe.has_reward_code:
         del value["reward"]
@@ -111,7 +111,7 @@ def canonical(recipe: "Recipe") -> bytes:
 
 
 def _needs(recipe: "Recipe", schema: int) -> bool:
-    """Whether the recipe says anything that the schema before `schema` could not say."""
+    """Whether the recipe uses a key or value that `schema` introduced."""
     if schema == 3 and any(isinstance(param, (list, dict)) for param in recipe.environment.params.values()):
         return True
     if schema == 2 and recipe.learner.training != "full":

@@ -52,8 +52,8 @@ class Ring:
         """Return the newest events of these kinds, oldest first."""
         wanted = frozenset(kinds)
         with self._lock:
-            found = [event for event in self._events if event.type in wanted]
-        return found[-limit:] if limit else []
+            matching = [event for event in self._events if event.type in wanted]
+        return matching[-limit:] if limit else []
 
     def close(self) -> None:
         """End each subscription after the last event in the ring."""

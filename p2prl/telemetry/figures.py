@@ -1,4 +1,4 @@
-"""The table of figures that change over time. Prometheus, /api/v1/series and the page's plots are made from it.
+"""The table of plotted metrics. Prometheus gauges, /api/v1/series and the web page's plots are generated from it.
 
 A new curve takes two steps: put its value into the metrics of a training step, and add a row here. Dashboards rely on
 `name` and `metric`: don't rename them.
@@ -15,9 +15,9 @@ from p2prl.network.transport import KIND_OF
 from p2prl.step_records import FUNCTION_REWARD
 from p2prl.telemetry.status import Status, finite
 
-OVERVIEW = "overview"
+OVERVIEW = "overview"  # this and the next two name tabs of the web page
 TRAINING = "training"
-WEIGHTS = "weights"  # pages
+WEIGHTS = "weights"
 
 
 class Figure(msgspec.Struct, frozen=True):
@@ -32,7 +32,7 @@ class Figure(msgspec.Struct, frozen=True):
     source: str = ""  # path in the Status; by default, the last step's metric of this name
     pages: tuple[str, ...] = (TRAINING,)
     error: str = ""  # the curve with its standard error
-    line: str = "noisy"  # which the page smooths; or "exact", "points", "reference"
+    line: str = "noisy"  # "noisy" is smoothed by the page; or "exact", "points", "reference"
 
 
 FIGURES: tuple[Figure, ...] = (
@@ -95,15 +95,17 @@ FIGURES: tuple[Figure, ...] = (
            metric="train_equal_reward_groups"),
 )  # fmt: skip
 
-STEP_METRICS = {each.name: each.name for each in FIGURES if not each.source} | {  # figure -> metric of a manifest
+STEP_METRICS = {
+    figure.name: figure.name for figure in FIGURES if not figure.source
+} | {  # figure -> metric of a manifest
     "staleness_p50": "age_p50",
     "staleness_p95": "age_p95",
 }
-NUM_FIRST = 4  # that belong to the reward; plots of the recipe's own sets come after them
+NUM_FIRST = 4  # the reward figures; recipe-specific plots are inserted after them
 
 IN_STATUS = 0
 IN_METRICS = 1
-KINDS = {  # kind of traffic -> its names in the status and in Prometheus, which are older than the kinds and stay
+KINDS = {  # traffic kind -> its frozen names in the status and in Prometheus
     "announce": ("announce", "control"),
     "group": ("group", "group"),
     "manifests": ("weights", "manifest"),
@@ -135,17 +137,19 @@ def _function_metrics(status: Status) -> list[str]:
 def values(status: Status) -> dict[str, float]:
     """Return the figures that have a value now."""
     last = status.training.last
-    found = {each.name: attrgetter(each.source)(status) if each.source else last.get(each.name) for each in FIGURES}
-    found |= {name: last.get(name) for name in _function_metrics(status)}
+    current = {
+        figure.name: attrgetter(figure.source)(status) if figure.source else last.get(figure.name) for figure in FIGURES
+    }
+    current |= {name: last.get(name) for name in _function_metrics(status)}
     if not (status.policy.version or status.policy.step):  # no engine runs here
-        found["held_version"] = None
+        current["held_version"] = None
     for number, (now, before) in enumerate(status.training.eval_sets.values(), 1):
-        found |= {f"eval_set_{number}": now, f"eval_set_{number}_base": before}
-    return {name: float(value) for name, value in found.items() if value is not None}
+        current |= {f"eval_set_{number}": now, f"eval_set_{number}_base": before}
+    return {name: float(value) for name, value in current.items() if value is not None}
 
 
 class Series:
-    """Values over time, in memory. Beyond `max_rows` rows, every second one of the older half goes."""
+    """An in-memory time series. Beyond `max_rows` rows, the older half is downsampled by two."""
 
     def __init__(self, max_rows: int = 8192) -> None:
         self._max_rows = max_rows
@@ -172,9 +176,9 @@ def _mean(values: list[float]) -> float | None:
     return math.fsum(values) / len(values) if values else None
 
 
-def bytes_by_kind(place: int, counts: Mapping[str, int]) -> dict[str, int]:
-    """Sum up bytes by topic or method under the kinds' names in `place`: IN_STATUS or IN_METRICS."""
+def bytes_by_kind(naming: int, counts: Mapping[str, int]) -> dict[str, int]:
+    """Aggregate byte counts per topic or method into traffic kinds. `naming` is IN_STATUS or IN_METRICS."""
     totals = Counter[str]()
     for method, num_bytes in counts.items():
-        totals[KINDS[KIND_OF.get(method, "control")][place]] += num_bytes
+        totals[KINDS[KIND_OF.get(method, "control")][naming]] += num_bytes
     return dict(totals)

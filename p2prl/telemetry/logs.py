@@ -3,7 +3,8 @@
 The process that runs the loops opens one `Logs`, which takes our structlog loggers and libraries' stdlib loggers. Control
 characters are escaped everywhere, since any value may hold a peer's text.
 
-Repeated lines about peers (with a `peer` value) are folded. The console shows tracebacks at level debug only.
+Repeated lines about peers (with a `peer` value) are folded into one line with a count. The console shows tracebacks only at
+level debug.
 """
 
 import contextlib
@@ -101,26 +102,26 @@ class Folds:
     """Shows the first of many similar lines at once, and a count of the others after FOLD_S."""
 
     def __init__(self) -> None:
-        self._held: dict[tuple[str, str, str], Fold] = {}
+        self._active: dict[tuple[str, str, str], Fold] = {}
 
     def add(self, line: LogLine, now_s: float) -> list[LogLine]:
         """Return the lines to show now."""
         shown = self.expire(now_s)
         key = (line.component, line.level, line.event)
-        if key in self._held:
-            fold = self._held[key]
+        if key in self._active:
+            fold = self._active[key]
             fold.line = line
             fold.num_repeats += 1
             return shown
-        if len(self._held) < MAX_FOLDS:
-            self._held[key] = Fold(line, now_s)
+        if len(self._active) < MAX_FOLDS:
+            self._active[key] = Fold(line, now_s)
         return [*shown, line]
 
     def expire(self, now_s: float, age_s: float = FOLD_S) -> list[LogLine]:
         """End the folds of this age. Returns a line for each that had repeats, with the newest line's values."""
-        ended = {key: fold for key, fold in self._held.items() if now_s - fold.since_s >= age_s}
+        ended = {key: fold for key, fold in self._active.items() if now_s - fold.since_s >= age_s}
         for key in ended:
-            del self._held[key]
+            del self._active[key]
         return [
             msgspec.structs.replace(
                 fold.line,
@@ -169,7 +170,9 @@ class Logs:
         self._folds = Folds()
         self._lock = threading.RLock()
         root, own, *libraries = (logging.getLogger(name) for name in ("", ROOT, *LIBRARIES))
-        self._before = [(each, each.level, each.handlers[:], each.propagate) for each in (root, own, *libraries)]
+        self._before = [
+            (logger, logger.level, logger.handlers[:], logger.propagate) for logger in (root, own, *libraries)
+        ]
         _configure(root, logging.WARNING, [_Handler(self)])
         _configure(own, getattr(logging, level.upper()), [])
         for library in libraries:  # by default they print everything themselves
@@ -178,8 +181,8 @@ class Logs:
     def take(self, line: LogLine) -> None:
         with self._lock:
             now_s = time.monotonic()
-            for each in self._folds.add(line, now_s) if "peer" in line.values else [line]:
-                self._show(each)
+            for visible in self._folds.add(line, now_s) if "peer" in line.values else [line]:
+                self._show(visible)
 
     def flush(self, age_s: float = FOLD_S) -> None:
         """Show the counts of repeated lines that were held back for `age_s`. Call it now and then."""
@@ -193,15 +196,15 @@ class Logs:
         earliest = rfc3339(time.time() - since_s) if since_s else ""
         with self._lock:
             lines = list(self._lines)
-        found = [
+        matching = [
             line for line in lines if line.level in wanted and line.t >= earliest and component in ("", line.component)
         ]
-        return found[-limit:] if limit > 0 else []
+        return matching[-limit:] if limit > 0 else []
 
     def close(self) -> None:
         self.flush(0.0)
-        for each in self._before:
-            _configure(*each)
+        for saved in self._before:
+            _configure(*saved)
         if self._file is not None:
             self._file.close()
 
@@ -233,8 +236,8 @@ class _Handler(logging.Handler):
 def _is_journal(stream: TextIO) -> bool:
     """Whether systemd reads the stream. A terminal may inherit systemd's variable, so the stream is compared."""
     with contextlib.suppress(OSError):  # a stream without a file
-        found = os.fstat(stream.fileno())
-        return os.environ.get("JOURNAL_STREAM") == f"{found.st_dev}:{found.st_ino}"
+        stat = os.fstat(stream.fileno())
+        return os.environ.get("JOURNAL_STREAM") == f"{stat.st_dev}:{stat.st_ino}"
     return False
 
 

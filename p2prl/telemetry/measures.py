@@ -1,6 +1,6 @@
 """Updates the Prometheus metrics: once a second from the status, and at once for events that the status does not show.
 
-Invariants: no peer's text becomes a label; a counter never falls.
+Text from peers never becomes a label, and counters never decrease.
 """
 
 from collections.abc import Sequence
@@ -72,7 +72,7 @@ class Measures:
                     metrics.rollout_reward.observe(trajectory.reward)
 
     def record_verdict(self, admitted: bool, reason: str, lag_s: float) -> None:
-        """Count admission's verdict on a group that was made `lag_s` seconds ago."""
+        """Count a validated group, accepted or refused, that was generated `lag_s` seconds ago."""
         if admitted:
             self.metrics.admission_groups.labels("admitted", "").inc()
             self.metrics.gossip_lag.observe(max(0.0, lag_s))
@@ -92,7 +92,10 @@ class Measures:
             metrics.buffer_age.observe(age)
 
     def learned(self, num_tokens: int, took_s: float) -> None:
-        """Record this node's training speed. Only a doubling or halving counts, so that the ranks of peers seldom change."""
+        """Record this node's training speed.
+
+        Changes within a factor of 2 are ignored, to keep the ranking of learners stable.
+        """
         speed = int(num_tokens / max(took_s, 1e-3))
         if not self.learn_speed / 2 <= speed <= self.learn_speed * 2:
             self.learn_speed = speed
@@ -109,9 +112,9 @@ class Measures:
 def sizes_on_disk(home: Home) -> dict[str, int]:
     """Return the bytes of the database, versions' states, deltas and checkpoints of all recipes. Run it in a thread."""
     home = home.of(b"")
-    places = {"db": home.database.parent.glob(f"{home.database.name}*"), "blobs": home.blobs.rglob("*")}
-    places |= {"states": home.states.rglob("*"), "checkpoints": home.checkpoints.rglob("*")}
-    return {kind: sum(map(_size, paths)) for kind, paths in places.items()}
+    files = {"db": home.database.parent.glob(f"{home.database.name}*"), "blobs": home.blobs.rglob("*")}
+    files |= {"states": home.states.rglob("*"), "checkpoints": home.checkpoints.rglob("*")}
+    return {kind: sum(map(_size, paths)) for kind, paths in files.items()}
 
 
 def _size(path: Path) -> int:

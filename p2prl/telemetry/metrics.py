@@ -119,7 +119,7 @@ class Metrics:
         )
         self.disk_bytes = add(Gauge, "disk_bytes", "Bytes on disk", kind=("db", "states", "blobs", "checkpoints"))
         self.http_requests = add(Counter, "http_requests", "Requests to this API", route=("/healthz",), code=("200",))
-        # Dashboards were promised these names; no part of the node feeds them yet.
+        # These names are published for dashboards, but nothing updates them yet.
         add(Gauge, "rollouts_running", "Groups being made now")
         add(Counter, "gossip_messages", "Messages exchanged with peers", direction=DIRECTIONS, kind=kinds)
         add(Histogram, "peer_rtt_seconds", "Round trip to a peer", MILLISECONDS)

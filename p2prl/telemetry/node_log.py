@@ -70,7 +70,7 @@ class NodeLog:
         self.notices[code] = Notice(level, message, fix, known.since if known else self._clock.unix())
 
     def found(self, code: str, message: str, fix: str) -> None:
-        """Keep a notice that comes before the log file is open; `log_found` logs it later."""
+        """Record a notice that arises before the log file is open; `log_found` logs it later."""
         self.notices[code] = Notice("warning", as_typed(message), as_typed(fix), self._clock.unix())
 
     def log_found(self) -> None:

@@ -28,7 +28,7 @@ class NodeStatus(Record, frozen=True, kw_only=True):
 
 
 class Change(Record, frozen=True, kw_only=True):
-    """A successor recipe that the run went on with."""
+    """A recipe change during the run."""
 
     step: int = 0  # of the version that it starts from
     recipe: str = ""
@@ -40,7 +40,7 @@ class SwarmStatus(Record, frozen=True, kw_only=True):
     id: str = ""
     recipe: str = ""
     policy_version: str = ""  # the newest, TERM.STEP.HASH8
-    term: int = 0
+    term: int = 0  # the election term
     leader: str = ""
     role: str = "follower"  # of this node in this term; or "leader"
     peers_alive: int = 0
@@ -62,7 +62,7 @@ class LoopStatus(Record, frozen=True, kw_only=True):
 class StateStatus(Record, frozen=True, kw_only=True):
     now: str = "starting"  # or one of `metrics.STATES`
     reasons: tuple[str, ...] = ()  # codes
-    why: str = ""  # the node does no new work now, in words
+    why: str = ""  # why the node starts no new work, for display
     until: str | None = None
     loops: dict[str, LoopStatus] = {}
     is_idle: bool = False  # "working", but the swarm needs nothing of it at the moment
@@ -92,25 +92,27 @@ class LagStatus(Record, frozen=True, kw_only=True):
 
 
 class GivenStatus(Record, frozen=True, kw_only=True):
-    groups: int = 0  # made
+    """This node's contribution, counted in rollout groups."""
+
+    groups: int = 0  # generated
     admitted: int = 0  # by learners
     trained: int = 0  # in a version
     refused: dict[str, int] = {}  # by reason
     waiting: int = 0  # neither trained on nor too old yet
-    too_old: int = 0  # given up here: no step used them in time
+    too_old: int = 0  # dropped as too stale before any step used them
     tokens: int = 0
     sent_bytes: int = 0
     share: float | None = None  # of the groups that the last steps trained on
-    screened_out: int = 0  # competed for a place in a batch, and lost to a more informative group
+    screened_out: int = 0  # left out of a batch in favour of more informative groups
     use: str = ""  # of its work: "used", "unused" (`health` says why) or "pending"; "": it generates nothing now
 
 
 class TrainingStatus(Record, frozen=True, kw_only=True):
     step: int = 0
-    next_s: float | None = None  # since when this node computes the next step
+    next_s: float | None = None  # time that this node has spent on the step in progress
     reward_mean: float | None = None  # of the last step
     reward_first: float | None = None  # of the oldest completions
-    reward_last: float | None = None  # of as many of the newest
+    reward_last: float | None = None  # of equally many of the newest completions
     eval_reward: float | None = None
     eval_error: float | None = None  # standard error of eval_reward
     eval_version: str = ""
@@ -198,13 +200,13 @@ class PeerRow(Record, frozen=True, kw_only=True):
     sent_bytes: int = 0
     received_bytes: int = 0
     software: str = ""
-    seen_s: float = 0.0  # since its last sign of life
+    seen_s: float = 0.0  # since it was last heard from
     behind: int | None = None  # steps by which its version trailed the newest, when it last reported
     share: float | None = None  # of the groups that the last steps trained on
 
 
 class GpuUsage(Record, frozen=True, kw_only=True):
-    """The use of one card by all programs together."""
+    """The use of one GPU by all programs together."""
 
     name: str = ""
     busy_share: float | None = None
@@ -236,6 +238,8 @@ class StepRow(Record, frozen=True, kw_only=True):
 
 
 class WayRow(Record, frozen=True, kw_only=True):
+    """One downloadable form of a version."""
+
     kind: str = ""  # "anchor", a whole model, or "delta" from the version of step `base_step`
     base_step: int | None = None
     num_bytes: int = 0
@@ -247,15 +251,15 @@ class VersionRow(Record, frozen=True, kw_only=True):
     version: str = ""
     published_at: float = 0.0  # unix seconds by the learner's clock
     ways: tuple[WayRow, ...] = ()
-    state_bytes: int = 0  # 0: its state is not here
-    held_bytes: int = 0
-    kept: str = ""  # why something of it is here
-    reward: float | None = None  # on held-out prompts, if it was tried
+    state_bytes: int = 0  # size of its full weights here; 0 if they are absent
+    held_bytes: int = 0  # on this disk
+    kept: str = ""  # why its files are retained
+    reward: float | None = None  # on held-out prompts, if it was evaluated
     holders: tuple[str, ...] = ()  # peers whose newest version it is
 
 
 class AwaitedRow(Record, frozen=True, kw_only=True):
-    """A better version than the head, and the files of the cheapest way to get it."""
+    """A version that will replace this node's current one, and the progress of its cheapest download."""
 
     version: str = ""
     num_files: int = 0
@@ -307,13 +311,13 @@ class LimitRow(Record, frozen=True, kw_only=True):
     value: str = ""
     text: str = ""
     example: str = ""
-    note: str = ""  # how it was understood, or that this machine does not tell enough for it
+    note: str = ""  # how the value was parsed, or which sensor this machine lacks
 
 
 class LimitsReport(Record, frozen=True, kw_only=True):
     schema: int = SCHEMA
     limits: tuple[LimitRow, ...] = ()
-    rests: str = ""  # why they pause the node; "": it works
+    rests: str = ""  # why the limits pause the node; "" if they don't
     until: str | None = None
 
 

@@ -57,7 +57,7 @@ from p2prl.web.requests import (
 STATIC = Path(__file__).parent / "static"
 MAX_BODY_BYTES = 16 * 2**10
 MAX_STREAMS = 8
-SEND_TIMEOUT_S = 10.0  # a reader of events that takes nothing for so long is dropped
+SEND_TIMEOUT_S = 10.0  # an event subscriber that stalls this long is dropped
 Handler = Callable[[Request], Awaitable[Response]]
 Fields = TypeVar("Fields", bound=msgspec.Struct)
 Body = TypeVar("Body")
@@ -144,7 +144,7 @@ def make_app(
     paths = frozenset(route.path for route in routes)
     open_paths = frozenset(path for path in paths if not path.startswith("/api/"))
     rules = Rules(allowed_hosts(access.port, access.hosts), open_paths, access.cookie)
-    app = Starlette(routes=routes, exception_handlers={HTTPException: _error, P2prlError: _mistake})
+    app = Starlette(routes=routes, exception_handlers={HTTPException: _error, P2prlError: _invalid_request})
     return Counted(Guard(app, rules, logins), metrics, paths)
 
 
@@ -181,7 +181,7 @@ class Streams:
 
     async def events(self, since: int | None, types: tuple[str, ...]) -> AsyncIterator[ServerSentEvent]:
         if self.num_open >= MAX_STREAMS:
-            return  # several were let in at one moment, before the first of them began
+            return  # concurrent requests all passed the check in `respond`
         self.num_open += 1
         try:
             yield ServerSentEvent(comment="p2prl", retry=3000)
@@ -287,13 +287,13 @@ def _query(texts: Mapping[str, str], kind: type[Fields]) -> Fields:
 
 async def _body(request: Request, kind: type[Body]) -> Body:
     """Decode the JSON body. An empty one counts as {}."""
-    taken = bytearray()
+    data = bytearray()
     async for chunk in request.stream():
-        taken += chunk
-        if len(taken) > MAX_BODY_BYTES:
+        data += chunk
+        if len(data) > MAX_BODY_BYTES:
             raise ApiError(413, "too_large", f"the body is over {MAX_BODY_BYTES} bytes")
     try:
-        return msgspec.json.decode(bytes(taken) or b"{}", type=kind)
+        return msgspec.json.decode(bytes(data) or b"{}", type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ApiError(422, "bad_body", f"wrong body: {error}") from None
 
@@ -302,7 +302,7 @@ def _json(value: object, status: int = 200) -> Response:
     return Response(encode(value), status, media_type="application/json")
 
 
-async def _mistake(request: Request, error: Exception) -> Response:
+async def _invalid_request(request: Request, error: Exception) -> Response:
     return error_response(ApiError(422, "bad_value", str(error)))
 
 

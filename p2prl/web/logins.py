@@ -27,7 +27,7 @@ class Logins:
             )
         self._token = token.encode()
         self._key = hashlib.blake2b(self._token, person=b"p2prl-session").digest()
-        self._codes: dict[str, float] = {}  # code -> end
+        self._codes: dict[str, float] = {}  # expiry time, by code
 
     def is_token(self, text: str) -> bool:
         return hmac.compare_digest(text.encode(), self._token)
@@ -43,8 +43,8 @@ class Logins:
 
     def redeem(self, code: str, now: float) -> bool:
         """Use up a code; False when it is wrong or too old."""
-        found = [known for known in self._codes if hmac.compare_digest(known.encode(), code.encode())]
-        return bool(found) and self._codes.pop(found[0]) > now
+        matches = [known for known in self._codes if hmac.compare_digest(known.encode(), code.encode())]
+        return bool(matches) and self._codes.pop(matches[0]) > now
 
     def session(self, now: float) -> str:
         """Return the cookie of a new session."""

@@ -19,9 +19,9 @@ def ticks(low: float, high: float, min_gap: float = 0.0) -> list[float]:
         margin = max(abs(low) / 10, 0.1)
         low -= margin
         high += margin
-    least = max((high - low) / 5, min_gap)
-    power = 10.0 ** math.floor(math.log10(least))
-    gap = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= least)
+    smallest_gap = max((high - low) / 5, min_gap)
+    power = 10.0 ** math.floor(math.log10(smallest_gap))
+    gap = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= smallest_gap)
     return [number * gap for number in range(math.floor(low / gap), math.ceil(high / gap) + 1)]
 
 
@@ -29,7 +29,7 @@ class Chart:
     """`training` must not be empty. `marks` are the steps at which the recipe changed."""
 
     def __init__(self, training: Sequence[Point], held_out: Sequence[Point], marks: Sequence[int] = ()) -> None:
-        self._lines = {"steps": _thinned(training), "held-out": _thinned(held_out)}
+        self._lines = {"steps": _downsampled(training), "held-out": _downsampled(held_out)}
         self._marks = marks
         self._last = max(1, training[-1][0], *marks)
         values = [value for points in self._lines.values() for _, value in points]
@@ -57,8 +57,10 @@ class Chart:
         for x in map(self._x, self._marks):
             shapes.append(f'<line class="mark" x1="{x:.1f}" x2="{x:.1f}" y2="100"/>')
         for name, points in self._lines.items():
-            places = " ".join(f"{self._x(step):.1f},{self._y(value):.1f}" for step, value in (*points[:1], *points))
-            shapes.append(f'<polyline class="{name}" points="{places}"/>')
+            coordinates = " ".join(
+                f"{self._x(step):.1f},{self._y(value):.1f}" for step, value in (*points[:1], *points)
+            )
+            shapes.append(f'<polyline class="{name}" points="{coordinates}"/>')
         return (
             f'<div class="chart" role="img" aria-label="Reward over {self._last} steps">{"".join(labels)}'
             f'<svg viewBox="0 0 100 100" preserveAspectRatio="none">{"".join(shapes)}</svg></div>'
@@ -76,9 +78,9 @@ class Chart:
         def stroke(points: Sequence[Point], colour: int, thickness: int) -> None:
             for begin, end in pairwise(map(pixel, points)):
                 length = int(abs(end - begin)) + 1
-                for place in (begin + (end - begin) * each / length for each in range(length)):
-                    left = int(place.real) - thickness // 2
-                    top = int(place.imag) - thickness // 2
+                for position in (begin + (end - begin) * offset / length for offset in range(length)):
+                    left = int(position.real) - thickness // 2
+                    top = int(position.imag) - thickness // 2
                     for row in rows[top : top + thickness]:
                         row[left : left + thickness] = [colour] * thickness
 
@@ -96,7 +98,7 @@ class Chart:
         return b"\x89PNG\r\n\x1a\n" + b"".join(framed)
 
 
-def _thinned(points: Sequence[Point]) -> list[Point]:
+def _downsampled(points: Sequence[Point]) -> list[Point]:
     """Return at most MAX_POINTS means of neighbours, evenly spread over the steps."""
     width = max((step for step, _ in points), default=0) // MAX_POINTS + 1
     parts: dict[int, list[Point]] = {}

@@ -1,4 +1,4 @@
-"""The static page of a public swarm: one HTML file without scripts, in which all words of founder and peers stay text."""
+"""The static page of a public swarm: one HTML file without scripts. All text from the founder and peers is escaped."""
 
 import html
 import shlex
@@ -17,7 +17,7 @@ PREVIEW = "preview.png"
 
 
 class Swarm(msgspec.Struct, frozen=True, kw_only=True):
-    """The words and numbers of a page."""
+    """The content of the page."""
 
     name: str
     task: str
@@ -39,7 +39,7 @@ class Swarm(msgspec.Struct, frozen=True, kw_only=True):
 
 def make_page(swarm: Swarm, now: float) -> str:
     folder = Path(__file__).parent
-    programs = "The model writes programs, and your node runs them in a sandbox. " * swarm.runs_completions
+    programs = "The model writes programs, and your node runs them in a sandbox. " if swarm.runs_completions else ""
     return Template((folder / "swarm_page.html").read_text("utf-8")).substitute(
         style=(folder / "static" / "style.css").read_text("utf-8"),
         preview=_preview_tags(swarm),
