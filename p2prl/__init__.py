@@ -8,7 +8,7 @@ Each kind of state has one owner, which alone writes it, in memory and on disk. 
     core/lineage.py      Lineage     the successor recipes of the run, and which one this home follows
     peers/store.py       Peers       live nodes, their directory records and reputations
     versions/store.py    Versions    manifests, the head, weights on disk
-    leadership/state.py  Leadership  the leader, the standby, this node's votes
+    leadership/store.py  Leadership  the leader, the standby, this node's votes
     groups/store.py      Groups      the state of every rollout group
 
 `core/context.py` has what all parts share (identity, clock, transport, log, config, recipe). `node/stores.py` creates the
@@ -27,7 +27,7 @@ From a prompt to a new version:
 
 From a version to an engine:
 
-    leadership/state.py         on_lease    a lease names a head
+    leadership/store.py         on_lease    a lease names a head
     versions/store.py           heard_of    the head becomes a candidate for the follower
     versions/sync/follower.py   _follow     a better head is fetched and adopted
     versions/sync/manifests.py  fetch       manifests, back to a known one

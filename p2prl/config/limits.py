@@ -40,7 +40,7 @@ HELP = {  # limit -> what it does, an example
 }
 
 
-class Facts(msgspec.Struct, frozen=True, kw_only=True):
+class SensorReadings(msgspec.Struct, frozen=True, kw_only=True):
     """Sensor readings. None: the system does not report it, so its limit has no effect."""
 
     unused_s: float | None = None  # since it was last used
@@ -53,7 +53,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     free_disk_bytes: int | None = None
 
 
-class Rest(msgspec.Struct, frozen=True):
+class PauseReason(msgspec.Struct, frozen=True):
     """A pause: its reason as a code and as text, and its end in Unix seconds if known."""
 
     code: str
@@ -64,28 +64,34 @@ class Rest(msgspec.Struct, frozen=True):
 CODES = ("user", "hours", "on_battery", "in_use", "hot", "traffic", "disk", "successor")
 
 
-def decide(limits: Limits, facts: Facts, now: float, zone: tzinfo | None = None) -> Rest | None:
+def decide(limits: Limits, facts: SensorReadings, now: float, zone: tzinfo | None = None) -> PauseReason | None:
     """Return the first reason to pause, or None. `zone` defaults to the system's."""
     if now < limits.paused_until:
         until = limits.paused_until if limits.paused_until < FOREVER else None
-        return Rest("user", f"your pause lasts{_until(until, now, zone) or ' until you resume it'}", until)
+        return PauseReason("user", f"your pause lasts{_until(until, now, zone) or ' until you resume it'}", until)
     if limits.hours and not is_open(spans := parse_hours(limits.hours), now, zone):
         until = opens_at(spans, int(now // 60), zone)
-        return Rest("hours", f"outside of its working hours{_until(until, now, zone)}", until)
+        return PauseReason("hours", f"outside of its working hours{_until(until, now, zone)}", until)
     if facts.on_battery and limits.battery != "work":
-        return Rest("on_battery", "this machine runs on battery")
+        return PauseReason("on_battery", "this machine runs on battery")
     idle_s = parse_duration(limits.idle)
     if idle_s and facts.unused_s is not None and facts.unused_s < idle_s:
-        return Rest("in_use", f"{facts.used_by}; this node goes on when the machine was left alone for {limits.idle}")
+        return PauseReason(
+            "in_use", f"{facts.used_by}; this node goes on when the machine was left alone for {limits.idle}"
+        )
     if limits.temperature and facts.celsius is not None and facts.celsius > float(limits.temperature):
-        return Rest("hot", f"a part of this machine had {facts.celsius:.0f} °C; your limit is {limits.temperature} °C")
+        return PauseReason(
+            "hot", f"a part of this machine had {facts.celsius:.0f} °C; your limit is {limits.temperature} °C"
+        )
     if limits.monthly_traffic and facts.month_bytes >= parse_bytes(limits.monthly_traffic):
-        return Rest("traffic", f"it sent and received {limits.monthly_traffic} this month", _month_end(now, zone))
+        return PauseReason(
+            "traffic", f"it sent and received {limits.monthly_traffic} this month", _month_end(now, zone)
+        )
     if limits.daily_traffic and facts.day_bytes >= parse_bytes(limits.daily_traffic):
-        return Rest("traffic", f"it sent and received {limits.daily_traffic} today", _day_end(now, zone))
+        return PauseReason("traffic", f"it sent and received {limits.daily_traffic} today", _day_end(now, zone))
     free_bytes = facts.free_disk_bytes
     if limits.free_disk and free_bytes is not None and free_bytes < parse_bytes(limits.free_disk):
-        return Rest("disk", f"less than {limits.free_disk} of disk space is free")
+        return PauseReason("disk", f"less than {limits.free_disk} of disk space is free")
     return None
 
 

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2prl import recipe as recipes
-from p2prl.core.roster import write_roster
 from p2prl.errors import BadRecord, BadSignature, ConfigError, PeerError, TooLarge
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import MAX_GENERATIONS
@@ -129,9 +128,9 @@ class Lineage:
         self._folder = home.of(recipe.root_id).lineage
         self._seen_files: set[Path] = set()
         self.links: dict[bytes, Link] = {}
-        self.look()
+        self.reload()
 
-    def look(self) -> None:
+    def reload(self) -> None:
         """Load the files that another process has added. A corrupt one is skipped, and later fetched from peers again."""
         for path in sorted(set(self._folder.glob(f"*{SUFFIX}")) - self._seen_files):
             self._seen_files.add(path)
@@ -198,7 +197,7 @@ class Lineage:
         link = self.links.get(swarm)
         roster = self._home.of(swarm).roster
         if link and link.record.roster and not roster.exists():  # it decides which key the node has there
-            write_roster(roster, link.record.roster)
+            replace_file(roster, link.record.roster)
         if by_owner or not (self._folder / "agreed").exists():
             replace_file(self._folder / "agreed", (swarm if by_owner else self.recipe.swarm_id).hex().encode())
         replace_file(self._folder / "chosen", swarm.hex().encode())
@@ -209,7 +208,7 @@ class Lineage:
             swarm = bytes.fromhex((self._folder / name).read_text())
         except (OSError, ValueError):
             return None
-        self.look()
+        self.reload()
         return self.recipe_of(swarm)
 
 

@@ -10,7 +10,7 @@ import msgspec
 
 from p2prl.config import limits
 from p2prl.config.hours import describe_hours, parse_hours
-from p2prl.config.limits import Facts, Limits, Rest
+from p2prl.config.limits import Limits, PauseReason, SensorReadings
 from p2prl.errors import ConfigError, StoreError
 from p2prl.runtime import wsl
 from p2prl.runtime.clock import Clock
@@ -20,7 +20,7 @@ from p2prl.telemetry.status import LimitRow, LimitsReport, rfc3339
 
 END_S = 0.5  # grace period before a paused node kills a child process; short, to free its memory quickly
 HAND_OVER_S = 30.0  # a paused node keeps uploading this long, since it may have the only copy of the newest version
-WHY = {  # status text by reason code; a pause caused by the limits has its own, in `Rest.why`
+WHY = {  # status text by reason code; a pause caused by the limits has its own, in `PauseReason.why`
     "draining": "it finishes its work before it stops",
     "disk_full": "the disk is full",
     "waiting_for_learner": "enough rollouts are queued for the learner",
@@ -40,9 +40,9 @@ class Pause:
         self.draining = False
         self.disk_full = False
         self.limits = read_limits(file)
-        self.facts = Facts()  # the latest readings of the machine
-        self.rest: Rest | None = None  # the current pause, caused by the limits or by `hold`
-        self._successor_pause: Rest | None = None
+        self.facts = SensorReadings()  # the latest readings of the machine
+        self.current: PauseReason | None = None  # the current pause, caused by the limits or by `hold`
+        self._successor_pause: PauseReason | None = None
         self._paused_since = 0.0
         self._changed = asyncio.Event()
         self._update()
@@ -52,17 +52,17 @@ class Pause:
         """Return "draining", "disk_full", a code of `limits.CODES`, or "" when the node works."""
         if self.draining:
             return "draining"
-        return "disk_full" if self.disk_full else self.rest.code if self.rest else ""
+        return "disk_full" if self.disk_full else self.current.code if self.current else ""
 
     @property
     def saves_traffic(self) -> bool:
         """Whether to stop downloading new versions."""
-        return self.disk_full or self.rest is not None
+        return self.disk_full or self.current is not None
 
     @property
     def uploads(self) -> bool:
         """Whether peers get files from this node."""
-        return self.rest is None or self._clock.monotonic() - self._paused_since < HAND_OVER_S
+        return self.current is None or self._clock.monotonic() - self._paused_since < HAND_OVER_S
 
     def drain(self) -> None:
         """Start no new work from now on."""
@@ -78,7 +78,7 @@ class Pause:
 
     def hold(self, why: str) -> None:
         """Pause because the swarm moved to a successor recipe that this node can't run. "" lifts the pause."""
-        self._successor_pause = Rest("successor", why) if why else None
+        self._successor_pause = PauseReason("successor", why) if why else None
         self._update()
 
     # -- the user's limits ------------------------------------------------------------------------------------------
@@ -95,17 +95,17 @@ class Pause:
         """End the user's pause. Other limits stay."""
         self._save_and_apply(limits.resumed(self.limits))
 
-    def learn(self, facts: Facts) -> None:
+    def update_readings(self, facts: SensorReadings) -> None:
         """Re-evaluate the limits against new readings of the machine."""
         self.facts = facts
         self._update()
 
     def report(self) -> LimitsReport:
-        return report(self.limits, self.facts, self.rest)
+        return report(self.limits, self.facts, self.current)
 
     async def until(self, is_paused: bool) -> None:
         """Wait until the node is paused or, if `is_paused` is false, until the pause ends."""
-        while (self.rest is not None) != is_paused:
+        while (self.current is not None) != is_paused:
             await self._changed.wait()
 
     def _save_and_apply(self, new_limits: Limits) -> None:
@@ -114,13 +114,13 @@ class Pause:
         self._update()
 
     def _update(self) -> None:
-        before = self.rest
-        self.rest = limits.decide(self.limits, self.facts, self._clock.unix()) or self._successor_pause
-        if (before is None) == (self.rest is None):
+        before = self.current
+        self.current = limits.decide(self.limits, self.facts, self._clock.unix()) or self._successor_pause
+        if (before is None) == (self.current is None):
             return
-        if self.rest is not None:
+        if self.current is not None:
             self._paused_since = self._clock.monotonic()
-            self._log.info("the node is paused", why=self.rest.why)
+            self._log.info("the node is paused", why=self.current.why)
         else:
             self._log.info("the node works again")
         changed = self._changed
@@ -128,7 +128,9 @@ class Pause:
         changed.set()
 
 
-def report(user_limits: Limits, facts: Facts = Facts(), rest: Rest | None = None) -> LimitsReport:
+def report(
+    user_limits: Limits, facts: SensorReadings = SensorReadings(), rest: PauseReason | None = None
+) -> LimitsReport:
     """Describe the limits for the page and the command line."""
     notes = {"hours": f"the node works {describe_hours(parse_hours(user_limits.hours))}"} if user_limits.hours else {}
     if user_limits.idle and wsl.wsl_version():

@@ -12,18 +12,18 @@ number of the roster that ordered it.
 """
 
 import contextlib
-import os
 from collections.abc import Callable, Sequence, Set
 from enum import StrEnum
 from pathlib import Path
 
 import msgspec
 
-from p2prl.errors import BadRecord, BadSignature, PeerError, Stale, StoreError
+from p2prl.errors import BadRecord, BadSignature, PeerError, Stale
 from p2prl.recipe import Recipe
 from p2prl.records import Hash, Manifest, Roster, RosterLearner
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock
+from p2prl.runtime.paths import replace_file
 
 MAX_TWINS = 4  # those with the greatest hashes are kept; this many fit in one RPC
 
@@ -59,7 +59,7 @@ class Rosters:
         self._founder_resume_id = b""  # kept even while `_stopped` overrides it
         self._file_mtime_ns = 0  # when the file was last read
         self.on_change: Callable[[], None] = lambda: None
-        self.look()
+        self.reload()
         self._read_twins()
 
     # -- queries ----------------------------------------------------------------------------------------------------
@@ -100,12 +100,12 @@ class Rosters:
         if newest is not None and manifest.roster < newest.since:
             raise Stale(f"version {manifest.version} is of a branch that the founder gave up", peer=learner)
 
-    def goes_on_from(self, manifest_id: bytes) -> bool:
+    def resumes_from(self, manifest_id: bytes) -> bool:
         return self.newest is not None and self.newest.go_on_from == manifest_id
 
     def needs(self, manifest_id: bytes) -> bool:
         """Whether this manifest is a resume point. Every node must keep it, since no version is valid without it."""
-        return self.goes_on_from(manifest_id) or manifest_id == self._founder_resume_id
+        return self.resumes_from(manifest_id) or manifest_id == self._founder_resume_id
 
     @property
     def number(self) -> int:
@@ -173,8 +173,8 @@ class Rosters:
         twins = dict(sorted(candidates.items(), reverse=True)[:MAX_TWINS])
         greatest = next(iter(twins))
         if is_twin:
-            write_roster(self._twins_path, msgspec.msgpack.encode([twin for _, twin in twins.values()]))
-        write_roster(self._path, twins[greatest][1])
+            replace_file(self._twins_path, msgspec.msgpack.encode([twin for _, twin in twins.values()]))
+        replace_file(self._path, twins[greatest][1])
         roster = merged([twin for twin, _ in twins.values()])
         if self.newest is not None and self.newest.since != roster.since:  # the founder chose a version
             self._stopped = frozenset(), b""
@@ -193,7 +193,7 @@ class Rosters:
             for data in msgspec.msgpack.decode(self._twins_path.read_bytes(), type=list[bytes]) if self.founder else ():
                 self.take(data)
 
-    def look(self) -> RosterOutcome | None:
+    def reload(self) -> RosterOutcome | None:
         """Reload the roster file if it has changed; None if there is nothing new to read.
 
         A corrupt, invalid or older file is overwritten with the newest known roster, which peers have too.
@@ -205,7 +205,7 @@ class Rosters:
         except (OSError, PeerError):
             outcome = None
         if self.signed and (outcome is not RosterOutcome.KNOWN or len(self._twins) > 1):
-            write_roster(self._path, self.signed)
+            replace_file(self._path, self.signed)
         self._file_mtime_ns = _mtime_ns(self._path)
         return outcome
 
@@ -243,17 +243,3 @@ def _mtime_ns(path: Path) -> int:
 def mark_of(roster: Roster, roster_id: bytes) -> bytes:
     """Return a roster's sort key: its number, then its hash. A peer with a greater key has a roster that we lack."""
     return roster.number.to_bytes(8) + roster_id
-
-
-def write_roster(path: Path, data: bytes) -> None:
-    """Replace the file atomically, after an fsync. Raises StoreError."""
-    staged = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with staged.open("wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        staged.replace(path)
-    except OSError as error:
-        raise StoreError(f"can't write the roster {path}: {error.strerror}; free some disk space") from error

@@ -75,7 +75,7 @@ class BestKeeper:
 
     def _is_revoked(self, version: Version) -> bool:
         manifest_id = self._versions.tree.find(version)
-        return manifest_id is not None and not self._versions.tree.counts(manifest_id)
+        return manifest_id is not None and not self._versions.tree.is_valid(manifest_id)
 
 
 def find_best(states: Path) -> Best | None:

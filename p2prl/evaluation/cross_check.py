@@ -18,7 +18,7 @@ from p2prl.errors import BadRecord, PeerError
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.records import Count, Hash, PeerId, Wire
 from p2prl.runtime import codec
-from p2prl.runtime.database import Database, mark
+from p2prl.runtime.database import Database, swarm_key
 from p2prl.runtime.identity import friendly_name
 from p2prl.versions.chain.table import GOOD_STEP
 from p2prl.versions.store import Versions
@@ -189,7 +189,9 @@ class CrossCheck:
     # -- the database -----------------------------------------------------------------------------------------------
 
     def _saved(self) -> list[bytes]:
-        rows = self._database.run("SELECT value FROM marks WHERE name = ?", (mark("opinions", self._context.swarm),))
+        rows = self._database.run(
+            "SELECT value FROM marks WHERE name = ?", (swarm_key("opinions", self._context.swarm),)
+        )
         return msgspec.msgpack.decode(rows[0][0], type=list[bytes]) if rows else []
 
     def _save(self) -> None:
@@ -203,4 +205,4 @@ class CrossCheck:
             self._save_value(GOOD_STEP, step)
 
     def _save_value(self, name: str, value: object) -> None:
-        self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (mark(name, self._context.swarm), value))
+        self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (swarm_key(name, self._context.swarm), value))

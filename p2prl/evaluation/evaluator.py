@@ -20,7 +20,7 @@ from p2prl.evaluation.results import Score
 from p2prl.evaluation.scores import Head, Measurement
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.prompt_assignment import prompt_index
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.models.average import write_average
 from p2prl.peers.store import Peers
 from p2prl.records import Version, Wire
@@ -44,7 +44,7 @@ class ScoreReport(Wire, frozen=True):
     sets: tuple[float | None, ...] = ()
 
 
-class Trial(NamedTuple):
+class EvaluationJob(NamedTuple):
     """An evaluation that this node must run.
 
     `is_cross_check`: the score only serves this node's check of the learner, and is not reported. `averaged`: versions
@@ -69,7 +69,7 @@ class Evaluator:
         store.scores.on_move = self._best.moved
         context.transport.serve(METHOD, self._on_score)
 
-    def due(self) -> Trial | None:
+    def due(self) -> EvaluationJob | None:
         """Pop the evaluation that this node must run now, if any."""
         scores = self._store.scores
         leadership = self._leadership
@@ -87,10 +87,10 @@ class Evaluator:
             return None
         averaged = tuple(filter(self._versions.has_state, scores.to_average(due.version.step)))
         has_average = leadership.leads and len(averaged) > 1 and averaged[-1] == due.version
-        return Trial(due, not is_ours, averaged if has_average else ())
+        return EvaluationJob(due, not is_ours, averaged if has_average else ())
 
     @asynccontextmanager
-    async def average(self, trial: Trial) -> AsyncIterator[tuple[Path, Version]]:
+    async def average(self, trial: EvaluationJob) -> AsyncIterator[tuple[Path, Version]]:
         """Give a file with the mean weights of the trial's versions, and a name for an engine to load it under."""
         path = self._versions.files.staged_state()
         last = trial.head.version
@@ -140,8 +140,8 @@ class Evaluator:
         numbers = range(context.recipe.eval.prompts)
         return [prompt_index(secret, self._versions.base, number, num_prompts) for number in numbers]
 
-    async def tried(
-        self, trial: Trial, score: Score, seen: tuple[float, float] = UNIT_RANGE, private: Score | None = None
+    async def record_score(
+        self, trial: EvaluationJob, score: Score, seen: tuple[float, float] = UNIT_RANGE, private: Score | None = None
     ) -> None:
         """Record the score of a finished evaluation, and report it to the leader.
 
@@ -149,9 +149,9 @@ class Evaluator:
         """
         (manifest_id, version, _) = trial.head
         scores = self._store.scores
-        if self._is_validator and self._versions.tree.counts(manifest_id):
+        if self._is_validator and self._versions.tree.is_valid(manifest_id):
             if self._context.recipe.has_reward_code:
-                scores.saw(*seen)
+                scores.observe_range(*seen)
             on_private = private and Measurement(private.reward, private.error, version.step)
             scores.measured(trial.head, Measurement(score.reward, score.error, version.step), on_private)
         if trial.is_cross_check:

@@ -115,7 +115,7 @@ class Scores:
         _put(self._published, evaluation.step, (evaluation, learner))
         self._compare(evaluation.step)
 
-    def saw(self, low: float, high: float) -> None:
+    def observe_range(self, low: float, high: float) -> None:
         """Widen the range that rewards are normalised by.
 
         It is measured here: a leader could claim one that hides anything.

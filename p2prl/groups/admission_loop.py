@@ -168,7 +168,7 @@ class AdmissionLoop:
             elif reason:
                 self._refuse(arrived, admission.refusal(signed.id, reason))
             else:
-                self._verdicts.took(signed.signer, signed.record.counter, signed.record.versions[0].step)
+                self._verdicts.record_counter(signed.signer, signed.record.counter, signed.record.versions[0].step)
                 examined.append(arrived)
         if not examined:
             return

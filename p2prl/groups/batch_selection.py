@@ -69,7 +69,7 @@ def rules_of(recipe: Recipe) -> SelectionRules:
     return SelectionRules(learner.groups_per_step, learner.longest_wait_s, learner.max_age, max_zero_advantage)
 
 
-def num_places(has_advantage: Sequence[bool], recipe: Recipe) -> int:
+def num_slots(has_advantage: Sequence[bool], recipe: Recipe) -> int:
     """Return how many batch slots some groups fill, given which of them have non-zero advantages."""
     learner = recipe.learner
     if not learner.fill_step:

@@ -28,7 +28,7 @@ from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.reward_queue import RewardExchange
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.peers.store import Peers
 from p2prl.records import Announcement, Count, GroupHeader, Hash, PeerId, Version, Wire

@@ -24,7 +24,7 @@ from p2prl.errors import BadRecord, P2prlError, PeerError, StoreError
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
 from p2prl.groups.verdicts import Verdicts
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.records import Hash, Rewards, Wire
 from p2prl.runtime import codec
 

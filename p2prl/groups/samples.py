@@ -23,7 +23,7 @@ from p2prl.groups.eval_samples import MAX_BYTES, Evaluated, read_evaluated, show
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.table import ORDERS, SAMPLE, StoredGroup
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.peers.store import Peers
 from p2prl.records import Count, Group, Hash, Name, Wire
 from p2prl.runtime import codec

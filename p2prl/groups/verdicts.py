@@ -16,7 +16,7 @@ from p2prl.groups.audits import Audits
 from p2prl.groups.counter_check import CounterCheck
 from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.groups.store import Groups
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.network.limits import Bucket
 from p2prl.peers.store import Peers
 from p2prl.records import Group, Hash, Verdict, Version, Wire
@@ -59,7 +59,7 @@ class Verdicts:
         is_suspect = self.audits.is_flagged(worker) or self._counters.is_cherry_picking(worker)
         return self._peers.is_new(worker) or (self._peers.is_stranger(worker) and is_suspect)
 
-    def took(self, worker: str, counter: int, step: int) -> None:
+    def record_counter(self, worker: str, counter: int, step: int) -> None:
         """Feed a valid group's counter and first version to the test for cherry-picking."""
         self._counters.add(worker, counter, step)
 

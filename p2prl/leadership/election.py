@@ -1,6 +1,6 @@
 """Elect the leader: one lease a term, won by a majority of a small electorate and renewed by gossip.
 
-`decide` is pure: it takes a state, an event and monotonic seconds, and returns the next state and the actions that `state.py`
+`decide` is pure: it takes a state, an event and monotonic seconds, and returns the next state and the actions that `store.py`
 carries out in order. Records arrive verified: their signatures are good, the signer is the leader, candidate or voter that
 the record names, and the recipe lets it learn.
 

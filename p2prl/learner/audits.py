@@ -18,7 +18,7 @@ from p2prl.groups.audits import LOG_SUSPECT_LIMIT, log_likelihood_ratio
 from p2prl.groups.logprob_check import LOG_LIMIT, MAX_WORKERS, LogprobCheck, after
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Hash, PartReceipt, Wire

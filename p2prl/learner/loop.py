@@ -24,7 +24,7 @@ from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.quota import Demand
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.learner.archive import Archive
 from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.audits import DelegatedAudits
@@ -138,7 +138,7 @@ class LearnerLoop:
         leadership.stand(False)
         self._versions.settle()
         self._loaded_id = None  # after a failure the state of the learner is unknown
-        while context.pause.rest is None or leadership.leads:
+        while context.pause.current is None or leadership.leads:
             helps = context.offers_to_help and leadership.is_in_committee(context.me)
             if not (helps or leadership.stands_by()):
                 # Every candidate must be able to lead: it starts its learner when it wins.

@@ -20,7 +20,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError, Unreachable
 from p2prl.groups import rewards
 from p2prl.groups.store import Groups
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.exchange import KEPT_STEPS, download, receive, send, serve_partial
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.records import Hash, Manifest, Version

@@ -37,7 +37,7 @@ _METADATA = "__metadata__"
 _Size = Annotated[int, Meta(ge=0, le=2**62)]
 
 
-class TensorPlace(msgspec.Struct, frozen=True):
+class TensorLocation(msgspec.Struct, frozen=True):
     """A tensor in a file: `begin` and `end` are byte offsets from the start of the file."""
 
     name: str
@@ -60,7 +60,7 @@ class Payload(msgspec.Struct, frozen=True):
         return _DTYPE_BYTES[self.dtype] * prod(self.shape)
 
 
-def copy_of(location: TensorPlace, data: mmap.mmap) -> Payload:
+def copy_of(location: TensorLocation, data: mmap.mmap) -> Payload:
     """Return a tensor of an open state file, to write it unchanged."""
     return Payload(
         location.name, location.shape, lambda: memoryview(data[location.begin : location.end]), location.dtype
@@ -85,16 +85,16 @@ def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return result
 
 
-def _locate(name: str, entry: _Entry, data_begin: int) -> TensorPlace:
+def _locate(name: str, entry: _Entry, data_begin: int) -> TensorLocation:
     begin, end = entry.data_offsets
     if not name or len(name.encode()) > MAX_NAME_BYTES:
         raise ValueError(f"a tensor name is empty or over {MAX_NAME_BYTES} bytes")
     if entry.dtype not in _DTYPE_BYTES or end - begin != prod(entry.shape) * _DTYPE_BYTES[entry.dtype]:
         raise ValueError(f"tensor {name[:64]!r} has an unknown type, or offsets that don't fit its shape")
-    return TensorPlace(name, entry.dtype, entry.shape, data_begin + begin, data_begin + end)
+    return TensorLocation(name, entry.dtype, entry.shape, data_begin + begin, data_begin + end)
 
 
-def parse_header(header: bytes, file_bytes: int) -> list[TensorPlace]:
+def parse_header(header: bytes, file_bytes: int) -> list[TensorLocation]:
     """Return the tensors of a file of `file_bytes` bytes with this JSON header, sorted by name. Raises BadRecord."""
     data_begin = 8 + len(header)
     try:
@@ -112,7 +112,7 @@ def parse_header(header: bytes, file_bytes: int) -> list[TensorPlace]:
 
 
 @contextmanager
-def open_state(path: Path) -> Iterator[tuple[list[TensorPlace], mmap.mmap]]:
+def open_state(path: Path) -> Iterator[tuple[list[TensorLocation], mmap.mmap]]:
     """Yield the validated tensor locations, sorted by name, and the memory-mapped file."""
     try:
         with path.open("rb") as file:
@@ -135,7 +135,7 @@ def open_state(path: Path) -> Iterator[tuple[list[TensorPlace], mmap.mmap]]:
 
 
 def require_tensors(
-    locations: Sequence[TensorPlace], wanted: Mapping[str, Sequence[int]], what: str, dtypes: Mapping[str, str] = {}
+    locations: Sequence[TensorLocation], wanted: Mapping[str, Sequence[int]], what: str, dtypes: Mapping[str, str] = {}
 ) -> None:
     """Raise BadRecord unless the file has exactly the wanted shapes, in `dtypes` or else bf16. `what` begins the message."""
     present = {location.name for location in locations}
@@ -155,7 +155,7 @@ def require_tensors(
             )
 
 
-def require_like(locations: Sequence[TensorPlace], model: Sequence[TensorPlace], what: str) -> None:
+def require_like(locations: Sequence[TensorLocation], model: Sequence[TensorLocation], what: str) -> None:
     """Raise BadRecord unless the file has the names, shapes and types of `model`."""
     shapes = {location.name: location.shape for location in model}
     require_tensors(locations, shapes, what, {location.name: location.dtype for location in model})

@@ -14,7 +14,7 @@ import torch
 
 from p2prl.errors import BadRecord
 from p2prl.models.architecture import stored_buffers
-from p2prl.models.state import BF16, Payload, TensorPlace, copy_of, open_state, require_tensors, write_payloads
+from p2prl.models.state import BF16, Payload, TensorLocation, copy_of, open_state, require_tensors, write_payloads
 
 DTYPES = {  # by their names in safetensors
     BF16: torch.bfloat16, "F16": torch.float16, "F32": torch.float32, "F64": torch.float64, "BOOL": torch.bool,
@@ -90,7 +90,7 @@ def map_state(path: Path) -> dict[str, torch.Tensor]:
     return tensors
 
 
-def _tensors(entries: list[TensorPlace], data: mmap) -> Iterator[tuple[str, torch.Tensor]]:
+def _tensors(entries: list[TensorLocation], data: mmap) -> Iterator[tuple[str, torch.Tensor]]:
     return ((entry.name, tensor_of(copy_of(entry, data))) for entry in entries)
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from p2prl.core.context import NodeContext
 from p2prl.groups.admission import REASONS
 from p2prl.groups.outcomes import PASSED_OVER, SCREENED_OUT, TRAINED
-from p2prl.leadership.state import NO_LEARNER, NONE_IS_ABLE
+from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node.stores import Stores
 from p2prl.records import Hash
 from p2prl.runtime.text import quote

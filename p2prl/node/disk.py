@@ -17,7 +17,7 @@ from p2prl.runtime.paths import Home
 SLACK = 1.25
 
 
-class Room(msgspec.Struct, frozen=True):
+class DiskSpace(msgspec.Struct, frozen=True):
     """`floor_bytes` must stay free."""
 
     free_bytes: int
@@ -29,9 +29,9 @@ class Room(msgspec.Struct, frozen=True):
         return f"the disk is full: {_mb(self.free_bytes)} are free, this node needs {_mb(self.floor_bytes)}"
 
 
-def assess(free_bytes: int, version_bytes: int, was_full: bool = False) -> Room:
+def assess(free_bytes: int, version_bytes: int, was_full: bool = False) -> DiskSpace:
     floor = floor_bytes(version_bytes)
-    return Room(free_bytes, floor, free_bytes < (SLACK * floor if was_full else floor))
+    return DiskSpace(free_bytes, floor, free_bytes < (SLACK * floor if was_full else floor))
 
 
 def free_bytes(home: Home) -> int:

@@ -27,7 +27,7 @@ from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Prompt, Version
 from p2prl.rollout.engine_client import EngineClient, engine_child, was_killed
-from p2prl.rollout.sampler import Batch, PromptChoice, SampledGroup, Sampler, batch_limits, call_seed, next_batch
+from p2prl.rollout.group_sampler import Batch, PromptChoice, SampledGroup, Sampler, batch_limits, call_seed, next_batch
 from p2prl.runtime.paths import Home
 
 EVAL_BATCH = 64  # completions

@@ -47,7 +47,7 @@ from p2prl.node.throttle import Throttle
 from p2prl.peers.loop import HELLO
 from p2prl.peers.store import saved_addresses
 from p2prl.planning.demands import excess
-from p2prl.planning.machine import MachinePlan, keep_to, plan_node
+from p2prl.planning.machine import MachinePlan, apply_plan, plan_node
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import WIRE_SCHEMAS, Hello
@@ -247,7 +247,7 @@ class Node:
         self._server = Server(app, self._web_socket)
         await self._server.start()
         write_node_file(context.home, self.url)
-        context.log.log_found()
+        context.log.log_deferred()
         self.loops.supervisor.start("limits", self._sensors.run)
         self.loops.supervisor.start("share", self._throttle.run)
         await self.loops.start()
@@ -293,7 +293,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         disk.check_room(home, model.weights.stat().st_size)
         await asyncio.to_thread(hide_unusable_gpus)  # the probe is slow, and its result is kept
         plan = await asyncio.to_thread(_plan, config, recipe, home)
-        config = config if plan is None else keep_to(plan, config)
+        config = config if plan is None else apply_plan(plan, config)
         metrics = Metrics(__version__, environment=recipe.environment.name, refusals=tuple(REASONS))
         metrics.start_timestamp.set(clock.unix())
 
@@ -312,7 +312,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
             home, config, recipe, identity, clock, connect, events=events, metrics=metrics, cpu=thread_time
         )
         if unused := trouble(probe(), hinted_vendor()):
-            context.log.found("gpu_unused", *unused)
+            context.log.defer_notice("gpu_unused", *unused)
         start = context.home.start if recipe.start.step else model.weights
         stores = open_stores(context, database, start)
         web_socket = listen(config.web.host, config.web.port)

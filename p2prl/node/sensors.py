@@ -19,7 +19,7 @@ from typing import NamedTuple
 import msgspec
 import psutil
 
-from p2prl.config.limits import Facts, Limits
+from p2prl.config.limits import Limits, SensorReadings
 from p2prl.core.context import NodeContext
 from p2prl.node import disk
 from p2prl.runtime.accelerator import nvidia_smi
@@ -61,18 +61,18 @@ class Sensors:
         try:
             while True:
                 next_at = context.now() + POLL_S  # nvidia-smi itself watches for a second
-                context.pause.learn(await asyncio.to_thread(self.read, context.pause.limits))
+                context.pause.update_readings(await asyncio.to_thread(self.read, context.pause.limits))
                 await asyncio.sleep(max(0.0, next_at - context.now()))
         finally:
             self.save()
 
-    def read(self, limits: Limits) -> Facts:
+    def read(self, limits: Limits) -> SensorReadings:
         """Read what these limits need. May take a second."""
         now = self._context.now()
         sees_input = self._detect_use(now) if limits.idle else None
         battery = psutil.sensors_battery()
         day, month_bytes = self._count_traffic()
-        return Facts(
+        return SensorReadings(
             unused_s=now - self._used_at if limits.idle else None,
             used_by=self._used_by,
             sees_input=sees_input,

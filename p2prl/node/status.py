@@ -13,7 +13,7 @@ from p2prl.core.pause import WHY
 from p2prl.core.supervisor import Supervisor
 from p2prl.evaluation.best import Best
 from p2prl.evaluation.results import scores_by_step
-from p2prl.leadership.state import NO_LEARNER, NONE_IS_ABLE
+from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node import contribution
 from p2prl.node.credit import Shares
 from p2prl.node.loops import Loops
@@ -27,14 +27,14 @@ from p2prl.telemetry import figures, status
 from p2prl.telemetry.status import finite, rfc3339
 from p2prl.versions.chain.credit import learner_rows
 from p2prl.versions.chain.routes import Needs
-from p2prl.versions.disk_report import Awaited, Holding, holdings
+from p2prl.versions.disk_report import Awaited, VersionFiles, holdings
 
 
 def why_waiting(stores: Stores, code: str) -> str:
     """Say why a node generates no rollouts, and what it does instead; "" while it generates."""
     pause = stores.context.pause
-    if pause.rest and code == pause.rest.code:
-        return pause.rest.why
+    if pause.current and code == pause.current.code:
+        return pause.current.why
     if pause.reason or code not in WHY:
         return WHY.get(code, "")
     instead = _other_activity(stores, code)
@@ -74,7 +74,7 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
     learner = loops.learner
     waiting = rollout.waiting if rollout is not None else ""
     loaded = rollout.version if rollout is not None else None
-    rest = context.pause.rest
+    pause = context.pause.current
     waiting = context.pause.reason or waiting
     last_step = learner.last if learner is not None else {}
     traffic = context.transport.traffic()
@@ -97,7 +97,7 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
             is_idle=state_name == "working" and waiting in WHY and not _other_activity(stores, waiting),
             reasons=tuple(sorted({waiting, *(item.code for item in health)} - {""})),
             why=why_waiting(stores, waiting),
-            until=rfc3339(rest.until) if rest and rest.until else None,
+            until=rfc3339(pause.until) if pause and pause.until else None,
             loops=msgspec.convert(supervisor.health, dict[str, status.LoopStatus], from_attributes=True),
         ),
         policy=status.PolicyStatus(
@@ -144,7 +144,7 @@ def _swarm(stores: Stores) -> status.SwarmStatus:
 def _rates(stores: Stores, rates: Rates) -> status.RateStatus:
     up_cap, down_cap = stores.context.transport.rates
     return status.RateStatus(
-        rollout_tokens_per_s=0.0 if stores.context.pause.rest else rates.tokens_per_s,
+        rollout_tokens_per_s=0.0 if stores.context.pause.current else rates.tokens_per_s,
         up_bytes_per_s=rates.up_bytes_per_s,
         down_bytes_per_s=rates.down_bytes_per_s,
         up_cap_bytes_per_s=up_cap,
@@ -241,7 +241,7 @@ def _state_name(stores: Stores, health: tuple[status.HealthItem, ...], is_loaded
         return "draining"
     if any(item.level == "error" for item in health):
         return "degraded"
-    if stores.context.pause.rest is not None:
+    if stores.context.pause.current is not None:
         return "paused"
     if stores.context.generates and not is_loaded:
         return "starting" if stores.peers.joined else "joining"
@@ -334,7 +334,7 @@ def weights_report(stores: Stores) -> status.WeightsReport:
     base_path = versions.state_path(versions.base)
     arriving = dict(held.parts) | {name: progress.num_bytes for name, progress in versions.transfers.items()}
     files = msgspec.structs.replace(held, parts=arriving)
-    on_disk = holdings(manifests, files, needs, versions.base, versions.beside())
+    on_disk = holdings(manifests, files, needs, versions.base, versions.side_manifests(), context.rosters.newest)
     peers = {peer: info.held for peer, info in stores.peers.infos().items()}
     scores = scores_by_step(reversed(manifests))  # later versions know the scores of more nodes
     if newest := stores.evaluation.results.newest:
@@ -377,7 +377,7 @@ def _awaited_row(awaited: Awaited | None) -> status.AwaitedRow | None:
     )
 
 
-def _version_row(holding: Holding, peers: dict[str, Version], reward: float | None) -> status.VersionRow:
+def _version_row(holding: VersionFiles, peers: dict[str, Version], reward: float | None) -> status.VersionRow:
     return status.VersionRow(
         step=holding.version.step,
         version=str(holding.version),

@@ -3,7 +3,7 @@
 import asyncio
 import math
 
-from p2prl.leadership.state import NONE_IS_ABLE
+from p2prl.leadership.store import NONE_IS_ABLE
 from p2prl.node import disk
 from p2prl.node.control import Control
 from p2prl.node.loops import Loops

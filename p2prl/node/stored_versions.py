@@ -25,7 +25,7 @@ from p2prl.evaluation.results import Evaluations, scores_by_step
 from p2prl.recipe import Recipe, find, parse
 from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime import codec
-from p2prl.runtime.database import mark
+from p2prl.runtime.database import swarm_key
 from p2prl.runtime.paths import Home
 from p2prl.versions.chain.credit import Credit, credit_of, kept_in
 from p2prl.versions.chain.routes import WeightSource, cheapest, sources_of
@@ -110,7 +110,7 @@ class Versions:
             raise ConfigError(f"version {step} is older than what this node keeps. See what is here: p2prl weights")
         return by_step[step]
 
-    def beside(self) -> tuple[Manifest, ...]:
+    def side_manifests(self) -> tuple[Manifest, ...]:
         """Return recent manifests that are not on the chain, as the node may follow one next."""
         if not self.home.database.is_file():
             return ()
@@ -234,7 +234,9 @@ class Versions:
         if not self.chain:
             return self.base.step
         with _reading(self.home.database) as connection:
-            row = connection.execute("SELECT value FROM marks WHERE name = ?", (mark(GOOD_STEP, self.recipe.swarm_id),))
+            row = connection.execute(
+                "SELECT value FROM marks WHERE name = ?", (swarm_key(GOOD_STEP, self.recipe.swarm_id),)
+            )
             (good,) = row.fetchone() or (-1,)
         here = self.steps_here() if 0 <= good < self.head.step else []
         return max((step for step in here if 0 < step <= good), default=self.head.step)
@@ -331,7 +333,7 @@ def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.SignedRecord[Man
     try:
         with _reading(database) as connection:
             connection.execute("BEGIN")  # one snapshot of the chain, which a running node prunes
-            head_row = connection.execute(HEAD, (mark("head", swarm),)).fetchone()
+            head_row = connection.execute(HEAD, (swarm_key("head", swarm),)).fetchone()
             manifest_id = bytes(head_row[0]) if head_row else codec.ZERO_HASH
             while manifest_id != codec.ZERO_HASH:
                 row = connection.execute("SELECT sealed, parent FROM manifests WHERE id = ?", (manifest_id,)).fetchone()

@@ -8,7 +8,7 @@ from p2prl.core.context import NodeContext
 from p2prl.evaluation.cross_check import CrossCheck
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.store import Groups
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.peers.store import Peers
 from p2prl.runtime.database import Database
 from p2prl.versions.restore import restore
@@ -38,7 +38,7 @@ def open_stores(context: NodeContext, database: Database, base_path: Path, boot_
     evaluation = EvaluationStore(context, versions)
     versions.subscribe(lambda move: peers.trained(move.workers, move.is_reset))
     if database.notice:
-        context.log.found("store_corrupt", database.notice, "check the disk")
+        context.log.defer_notice("store_corrupt", database.notice, "check the disk")
     return Stores(
         context=context,
         peers=peers,

@@ -108,7 +108,7 @@ class Succession:
 
     async def _poll_peers(self) -> None:
         now = self._context.now()
-        self._context.lineage.look()
+        self._context.lineage.reload()
         await self.exchange.ask_those_ahead()
         leader = self._stores.leadership.leader
         has_other_leader = leader != self._context.me and leader in self._stores.peers.live()

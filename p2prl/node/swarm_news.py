@@ -16,7 +16,7 @@ from msgspec import Meta
 from p2prl import recipe as recipes
 from p2prl.errors import BadSignature, ConfigError, PeerError, Unreachable
 from p2prl.network.transport import Transport
-from p2prl.peers.cards import Listed
+from p2prl.peers.cards import VerifiedCard
 from p2prl.peers.lineage_exchange import fetch_lineage
 from p2prl.peers.recipe_exchange import METHOD as RECIPE
 from p2prl.records import Count, Lease, Manifest, Roster, Wire
@@ -45,10 +45,10 @@ class News(Wire, frozen=True):
     num_nodes: Count
 
 
-class Found(msgspec.Struct, frozen=True):
+class SwarmReply(msgspec.Struct, frozen=True):
     """The reply of a swarm. `why` says why there is none, "" if the swarm is online."""
 
-    listed: Listed
+    listed: VerifiedCard
     why: str = ""
     num_nodes: int = 0
     num_learners: int = 0
@@ -58,7 +58,7 @@ class Found(msgspec.Struct, frozen=True):
     published_at: float = 0.0
 
     @property
-    def lives(self) -> bool:
+    def is_online(self) -> bool:
         return not self.why
 
 
@@ -98,7 +98,7 @@ async def _ask_for_head(stores: "Stores", peer: str) -> None:
         context.log.debug("a peer does not name the swarm's head", peer=peer, why=str(error)[:200])
 
 
-async def ask_swarms(transport: Transport, cards: Sequence[Listed], now: float) -> list[Found]:
+async def ask_swarms(transport: Transport, cards: Sequence[VerifiedCard], now: float) -> list[SwarmReply]:
     """Ask all swarms at once, each at two addresses, and return within seconds what they answered."""
     tasks = {
         asyncio.create_task(_ask(transport, listed, address, now)): listed
@@ -110,18 +110,18 @@ async def ask_swarms(transport: Transport, cards: Sequence[Listed], now: float) 
         for task in late:
             task.cancel()
         await asyncio.wait(tasks)
-    replies = {listed: Found(listed, f"no reply within {TIMEOUT_S:g} s") for listed in cards}
+    replies = {listed: SwarmReply(listed, f"no reply within {TIMEOUT_S:g} s") for listed in cards}
     for task, listed in tasks.items():
         if not task.cancelled() and _rank(reply := task.result()) >= _rank(replies[listed]):
             replies[listed] = reply
     return list(replies.values())
 
 
-def _rank(reply: Found) -> tuple[bool, float]:
-    return reply.lives, reply.published_at
+def _rank(reply: SwarmReply) -> tuple[bool, float]:
+    return reply.is_online, reply.published_at
 
 
-async def _ask(transport: Transport, listed: Listed, address: str, now: float) -> Found:
+async def _ask(transport: Transport, listed: VerifiedCard, address: str, now: float) -> SwarmReply:
     """Ask the node at an address."""
     try:
         report = await transport.dial(address)
@@ -140,10 +140,10 @@ async def _ask(transport: Transport, listed: Listed, address: str, now: float) -
             raise Unreachable("the node there is in another swarm now")
         return assess(listed, recipe_text, codec.decode(body, News), now, current.swarm_id if current else b"")
     except (PeerError, ConfigError) as error:
-        return Found(listed, str(error))
+        return SwarmReply(listed, str(error))
 
 
-def assess(listed: Listed, text: str, news: News, now: float, successor: bytes = b"") -> Found:
+def assess(listed: VerifiedCard, text: str, news: News, now: float, successor: bytes = b"") -> SwarmReply:
     """Check the reply of a node, which may be in a `successor` of the card's swarm. Raises ConfigError or PeerError."""
     recipe = recipes.parse(text, "its recipe")
     if recipe.swarm_id != listed.swarm:
@@ -155,7 +155,7 @@ def assess(listed: Listed, text: str, news: News, now: float, successor: bytes =
     if signed.signer != listed.founder:
         raise BadSignature("the node there has a roster that is not by the founder")
     expiries = {each.peer_id: each.expires_at for each in signed.record.learners}
-    reply = Found(listed, num_nodes=news.num_nodes, num_learners=sum(each > now for each in expiries.values()))
+    reply = SwarmReply(listed, num_nodes=news.num_nodes, num_learners=sum(each > now for each in expiries.values()))
     if news.lease:
         lease = codec.verify_record(news.lease, Lease, swarm, owner=lambda lease: lease.leader).record
         is_led = expiries.get(lease.leader, 0) > now

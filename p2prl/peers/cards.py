@@ -46,7 +46,7 @@ class Card(Wire, frozen=True):
     expires_at: Count
 
 
-class Listed(msgspec.Struct, frozen=True):
+class VerifiedCard(msgspec.Struct, frozen=True):
     """A verified card. `founder` is the peer id of the key that signed it."""
 
     card: Card
@@ -64,7 +64,7 @@ class Listed(msgspec.Struct, frozen=True):
         return HEAD + base64.urlsafe_b64encode(self.signed).decode()
 
 
-def read_card(signed: bytes, now: float) -> Listed:
+def read_card(signed: bytes, now: float) -> VerifiedCard:
     """Verify a card. Raises PeerError, whose text says what is wrong with the card."""
     swarm = codec.decode(signed, codec.Envelope, limit=MAX_CARD_BYTES).swarm
     verified = codec.verify_record(signed, Card, swarm)
@@ -78,10 +78,10 @@ def read_card(signed: bytes, now: float) -> Listed:
             check(address)
     except ConfigError as error:
         raise BadRecord(str(error), peer=verified.signer) from None
-    return Listed(card, verified.signer, swarm, signed)
+    return VerifiedCard(card, verified.signer, swarm, signed)
 
 
-def cards_in(text: str, now: float) -> list[Listed]:
+def cards_in(text: str, now: float) -> list[VerifiedCard]:
     """Return the cards in a text, which may be a web page. Raises ConfigError for a wrong one, and where there is none."""
     cards = []
     for code in dict.fromkeys(_TEXT.findall(text)):
@@ -94,7 +94,7 @@ def cards_in(text: str, now: float) -> list[Listed]:
     return cards
 
 
-def released(now: float) -> list[Listed]:
+def released(now: float) -> list[VerifiedCard]:
     """Return the unexpired cards that ship with this release. Raises ConfigError for an invalid signature."""
     text = RELEASED.read_text("utf-8")
     return [each for each in cards_in(text, 0.0) if each.card.expires_at > now] if HEAD in text else []
@@ -107,7 +107,7 @@ class Cards:
         self._folder = folder
         self._own = own
 
-    def add(self, listed: Listed) -> None:
+    def add(self, listed: VerifiedCard) -> None:
         """Store a card unless a newer one is here. Beyond MAX_CARDS, the oldest file is evicted."""
         path = self._path(listed.swarm, listed.founder)
         with contextlib.suppress(OSError, PeerError):
@@ -120,7 +120,7 @@ class Cards:
         for old in self._files()[:-MAX_CARDS]:
             old.unlink(missing_ok=True)
 
-    def all(self, now: float) -> list[Listed]:
+    def all(self, now: float) -> list[VerifiedCard]:
         """Return the cards that are not out of date: our own, then the newest files."""
         cards = []
         for path in reversed(self._files()):
@@ -140,12 +140,12 @@ class Cards:
         return sorted(files, key=lambda path: (path == own, path.stat().st_mtime_ns, path.name))
 
 
-def has_only_public_addresses(listed: Listed) -> bool:
+def has_only_public_addresses(listed: VerifiedCard) -> bool:
     """Whether all addresses are on the internet: a stranger's card must not make us call machines in our own network."""
     return all(map(is_public, listed.card.addresses))
 
 
-def choose(cards: list[Listed], name: str) -> Listed:
+def choose(cards: list[VerifiedCard], name: str) -> VerifiedCard:
     """Return the card that NAME@FOUNDER means. Raises ConfigError when there is none, or more than one."""
     title, _, founder = name.partition("@")
     matches = {

@@ -70,7 +70,7 @@ class RecordExchange:
             self.sequence += 1
         if context.now() - self._read_at >= self._pause_s():
             await self._read()
-        is_urgent = context.can_learn and self._was_working != (context.pause.rest is None)
+        is_urgent = context.can_learn and self._was_working != (context.pause.current is None)
         if self._is_listed() and is_due(context.now(), self._published_at, is_urgent):
             await self.publish()
 
@@ -96,7 +96,7 @@ class RecordExchange:
 
     async def publish(self) -> None:
         """Renew our directory record; if no peer stored it, it is published again in the next round."""
-        is_working = self._context.pause.rest is None
+        is_working = self._context.pause.current is None
         signed = self._signed()
         transport = self._context.transport
         try:

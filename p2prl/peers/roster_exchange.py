@@ -63,7 +63,7 @@ class RosterExchange:
     def refresh(self) -> None:
         """Load a roster that this node's owner signed or imported, and update the warnings."""
         if self._rosters.founder:
-            self._report(self._rosters.look())
+            self._report(self._rosters.reload())
             self._warn_of_expiry()
 
     def _report(self, outcome: RosterOutcome | None) -> None:

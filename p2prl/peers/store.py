@@ -13,7 +13,7 @@ from p2prl.peers.membership import Member, Membership, RecordOutcome
 from p2prl.peers.reputation import Reputations, Standing, TrainedKeys, VerdictCounts
 from p2prl.records import WIRE_SCHEMAS, Hello, PeerInfo, Verdict, Version
 from p2prl.runtime.accelerator import accelerator_bytes
-from p2prl.runtime.database import Database, mark
+from p2prl.runtime.database import Database, swarm_key
 from p2prl.runtime.releases import Outdated
 
 MAX_ADDRESSES = 256
@@ -38,7 +38,7 @@ class Peers:
         self._members = Membership(context.me, boot_id, is_new=self.is_new, network_of=network_of, votes=votes)
         context.transport.limit_key = self.limit_key
         context.transport.is_new = self.is_new
-        self._trained_key = mark("trained_keys", context.recipe.root_id)
+        self._trained_key = swarm_key("trained_keys", context.recipe.root_id)
         saved = database.run("SELECT value FROM marks WHERE name = ?", (self._trained_key,))
         self._trained = TrainedKeys(NEW_GROUPS, saved[0][0] if saved else b"")
         rows = database.run("SELECT peer, good, bad, at FROM standings")
@@ -134,16 +134,16 @@ class Peers:
             boot_id=self.boot_id,
             sequence=sequence,
             name=context.name,
-            role=context.config.node.role if context.pause.rest is None else "resting",
+            role=context.config.node.role if context.pause.current is None else "resting",
             addresses=to_publish(context.transport.addresses(), map(context.transport.network, self.others()))[:16],
             held=held,
-            can_learn=context.offers_to_learn and context.pause.rest is None,
+            can_learn=context.offers_to_learn and context.pause.current is None,
             accelerator_bytes=accelerator_bytes(),
             software=f"p2prl {__version__}",
             wire_schemas=WIRE_SCHEMAS,
             learn_speed=context.measures.learn_speed,
             uplink=context.transport.uplink,
-            can_help=context.offers_to_help and context.pause.rest is None,
+            can_help=context.offers_to_help and context.pause.current is None,
         )
 
     def hello(self) -> Hello:

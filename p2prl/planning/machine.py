@@ -23,9 +23,9 @@ from p2prl.planning.trainer import (
     WEIGHT_BYTES,
     MemoryUse,
     learner_memory_use,
-    long_enough,
     needs_norms,
     num_trained,
+    saturating_tokens,
 )
 from p2prl.recipe import Recipe
 from p2prl.runtime.accelerator import cpu_dtypes, first_gpu, gpus
@@ -156,7 +156,7 @@ def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
     )
 
 
-def keep_to(plan: MachinePlan, config: NodeConfig) -> NodeConfig:
+def apply_plan(plan: MachinePlan, config: NodeConfig) -> NodeConfig:
     """Return the config with the plan's role and memory limits applied. A role that the user set is kept.
 
     Where it can't do anything now, it tries to generate: other programs may free the memory.
@@ -290,7 +290,7 @@ def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan,
 
 def _best_micro_batch(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
     """Return the micro-batch size, in tokens, if memory were unlimited."""
-    enough = long_enough(hardware.machine.device, shape.size, needs_norms(recipe.objective))
+    enough = saturating_tokens(hardware.machine.device, shape.size, needs_norms(recipe.objective))
     return max(_min_micro_batch(recipe, shape), min(recipe.learner.micro_batch_tokens, enough, _num_tokens(recipe)))
 
 

@@ -165,7 +165,7 @@ MIN_TOKENS = 64
 FLOPS = {"cpu": 380 * 10**9, "cuda": 2**46}  # per micro-batch, enough to saturate the device
 
 
-def long_enough(device: str, num_parameters: int, needs_norms: bool = False) -> int:
+def saturating_tokens(device: str, num_parameters: int, needs_norms: bool = False) -> int:
     """Return the micro-batch size, in tokens, beyond which throughput stops improving.
 
     It doubles with score norms, because all but one of the micro-batches of a split group then run twice.
@@ -174,7 +174,7 @@ def long_enough(device: str, num_parameters: int, needs_norms: bool = False) -> 
 
 
 def long_enough_for(module: Any, device: str, needs_norms: bool = False) -> int:
-    return long_enough(device, sum(parameter.numel() for parameter in module.parameters()), needs_norms)
+    return saturating_tokens(device, sum(parameter.numel() for parameter in module.parameters()), needs_norms)
 
 
 class MicroBatchSize:

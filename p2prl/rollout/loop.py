@@ -19,19 +19,19 @@ from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.errors import P2prlError
-from p2prl.evaluation.evaluator import Evaluator, Trial
+from p2prl.evaluation.evaluator import EvaluationJob, Evaluator
 from p2prl.evaluation.results import Score
 from p2prl.groups.audits import MAX_AUDITED_VERSIONS
-from p2prl.groups.batch_selection import num_places
+from p2prl.groups.batch_selection import num_slots
 from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.store import Groups
 from p2prl.leadership.quota import InFlightSlots
-from p2prl.leadership.state import REPEAT_S, Leadership
+from p2prl.leadership.store import REPEAT_S, Leadership
 from p2prl.records import Group, Prompt, Version
-from p2prl.rollout import sampler
+from p2prl.rollout import group_sampler
 from p2prl.rollout.engine_client import EngineClient
-from p2prl.rollout.sampler import Batch, PromptChoice, Sampler
+from p2prl.rollout.group_sampler import Batch, PromptChoice, Sampler
 from p2prl.runtime.text import quote
 from p2prl.versions.store import Versions
 
@@ -97,7 +97,7 @@ class RolloutLoop:
                 if self._gpu_lock.shared and not self._engine.on_gpu:
                     self._gpu_lock.release_engine()
                 self._background_tasks = [asyncio.create_task(loop()) for loop in (self._follow_head, self._yield_gpu)]
-                while self._context.pause.rest is None or self._generating:  # `rest`: the current pause
+                while self._context.pause.current is None or self._generating:
                     await self._step()
             except P2prlError as error:
                 self._engine.failed(error)
@@ -107,14 +107,14 @@ class RolloutLoop:
                 self._background_tasks = []
                 self._generating = {}
                 if self._gpu_lock.shared:  # the trainer needs its GPU memory
-                    await self._engine.stop(END_S if self._context.pause.rest else None)
+                    await self._engine.stop(END_S if self._context.pause.current else None)
 
     async def _step(self) -> None:
         """Start a batch, or wait a moment when none may start."""
         pause = self._context.pause
         recipe = self._context.recipe
         group_size = recipe.sampling.group_size
-        size, max_batches = sampler.batch_limits(self._engine.ready, group_size, self._batch_s)
+        size, max_batches = group_sampler.batch_limits(self._engine.ready, group_size, self._batch_s)
         await self._wait_for_batches_below(max_batches)
         if pause.reason:
             await self._wait_for_batches_below(1)
@@ -126,7 +126,7 @@ class RolloutLoop:
             await self._wait_for_batches_below(len(self._generating))
             return
         waiting = [row.has_advantage for row in self._groups.waiting()]
-        num_waiting = num_places(waiting, recipe) + sum(self._generating.values())
+        num_waiting = num_slots(waiting, recipe) + sum(self._generating.values())
         num_groups = min(size, self._num_allowed(num_waiting) - num_waiting)
         if num_groups > 0:
             self.waiting = ""
@@ -234,12 +234,12 @@ class RolloutLoop:
         assert ready is not None
         counters = self._groups.next_counters(num_groups)
         group_size = context.recipe.sampling.group_size
-        seed = sampler.call_seed(context.me, counters[0])
+        seed = group_sampler.call_seed(context.me, counters[0])
         swarm = context.swarm if context.recipe.sampling.is_verifiable else b""
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
             difficulty = self._groups.difficulty(version)
-            return sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, difficulty)
+            return group_sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, difficulty)
 
         async for batch in self._sampler.sample(counters, choose, group_size, seed):
             self._num_skipped = 0
@@ -267,7 +267,7 @@ class RolloutLoop:
         context = self._context
         ready = self._environment.ready
         assert ready is not None
-        origin = sampler.Origin(
+        origin = group_sampler.Origin(
             maker=context.me,
             environment=context.recipe.environment.name,
             environment_version=ready.environment_version,
@@ -282,7 +282,7 @@ class RolloutLoop:
                 context.log.warning("a group was left out", why=result.details[0])
                 continue
             parts = (sampled.choice, sampled.prompt, sampled.completions, sampled.versions)
-            groups.append(sampler.make_group(origin, *parts, result, made_at))
+            groups.append(group_sampler.make_group(origin, *parts, result, made_at))
         return groups
 
     async def _publish(self, groups: Sequence[Group]) -> None:
@@ -304,7 +304,7 @@ class RolloutLoop:
         with self._versions.reading(trial.head.version, *trial.averaged):
             await self._evaluate(trial)
 
-    async def _evaluate(self, trial: Trial) -> None:
+    async def _evaluate(self, trial: EvaluationJob) -> None:
         log = self._context.log
         (head, is_cross_check, averaged) = trial
         num_completions, num_sets = (
@@ -324,7 +324,9 @@ class RolloutLoop:
             log.warning("evaluation failed", why=str(error)[:200])
             return
         rewards = [reward for prompt_rewards in _rewards(batches) for reward in prompt_rewards]
-        await self._evaluator.tried(trial, Score(reward, error, tuple(sets)), (min(rewards), max(rewards)), private)
+        await self._evaluator.record_score(
+            trial, Score(reward, error, tuple(sets)), (min(rewards), max(rewards)), private
+        )
         log.info("evaluated", version=str(head.version), reward=round(reward, 4), standard_error=round(error, 4))
         try:
             groups = [group for batch in batches for group in self._make_groups(batch)]
@@ -334,7 +336,7 @@ class RolloutLoop:
         except (P2prlError, OSError) as error:
             log.warning("evaluation is incomplete", why=str(error)[:200])
 
-    async def _evaluate_average(self, trial: Trial) -> None:
+    async def _evaluate_average(self, trial: EvaluationJob) -> None:
         """Score the mean weights of the last versions. The next `_step` loads the head again before it samples."""
         await self._wait_for_batches_below(1)  # no completion goes on with averaged weights
         async with self._evaluator.average(trial) as (path, name), self._loading:
@@ -371,14 +373,14 @@ class RolloutLoop:
         def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
             return [PromptChoice(counter, indices[counter]) for counter in counters]
 
-        seed = sampler.call_seed(self._context.me, 0)  # the same for each version, another on each node
+        seed = group_sampler.call_seed(self._context.me, 0)  # the same for each version, another on each node
         sampled = self._sampler.sample(range(len(indices)), choose, num_completions, seed)
         return [await self._sampler.scored(batch) async for batch in sampled]
 
 
 def _score(batches: Sequence[Batch]) -> tuple[float, float]:
     """Return the mean reward and its standard error."""
-    return sampler.mean_and_error(_rewards(batches))
+    return group_sampler.mean_and_error(_rewards(batches))
 
 
 def _rewards(batches: Sequence[Batch]) -> list[tuple[float, ...]]:

@@ -72,7 +72,7 @@ MIGRATIONS: tuple[str, ...] = (
 )
 
 
-def mark(name: str, swarm: bytes) -> str:
+def swarm_key(name: str, swarm: bytes) -> str:
     """Return the key of a per-swarm value in the key-value table `marks`."""
     return f"{name} {swarm.hex()}" if swarm else name
 

@@ -44,6 +44,11 @@ def too_old_for(needed: object) -> bool:
     return _release(f"p2prl {needed}") > _release(f"p2prl {__version__}")
 
 
+def later_of(*releases: str) -> str:
+    """Return the latest of these releases, each written like 0.3.0."""
+    return max(releases, key=lambda release: _release(f"p2prl {release}"))
+
+
 def is_older(software: str, release: str) -> bool:
     """Whether a peer's `software` string names a release before `release`, written like 0.3.0."""
     return () < _release(software) < _release(f"p2prl {release}")

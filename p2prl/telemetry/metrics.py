@@ -18,6 +18,7 @@ PAUSE_REASONS = (
     "waiting_for_learner",
     "resting_until_more_groups_are_needed",
     "evaluating",
+    "catching_up",
     "engine_failed",
     "no_peers",
     "disk_full",

@@ -69,11 +69,11 @@ class NodeLog:
             self._write(level, message, {"code": code, "fix": fix})
         self.notices[code] = Notice(level, message, fix, known.since if known else self._clock.unix())
 
-    def found(self, code: str, message: str, fix: str) -> None:
-        """Record a notice that arises before the log file is open; `log_found` logs it later."""
+    def defer_notice(self, code: str, message: str, fix: str) -> None:
+        """Record a notice that arises before the log file is open; `log_deferred` logs it later."""
         self.notices[code] = Notice("warning", as_typed(message), as_typed(fix), self._clock.unix())
 
-    def log_found(self) -> None:
+    def log_deferred(self) -> None:
         for code, notice in self.notices.items():
             self._write(notice.level, notice.message, {"code": code, "fix": notice.fix})
 

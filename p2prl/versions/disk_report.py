@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from p2prl.records import Hash, Manifest, Version
-from p2prl.versions.chain.routes import ANCHOR, Garbage, Held, Needs, cheapest, has_anchor, sources_of, to_collect
+from p2prl.records import Hash, Manifest, Roster, Version
+from p2prl.versions.chain.routes import ANCHOR, DiskUsage, Garbage, Needs, cheapest, has_anchor, sources_of, to_collect
 
-# These, and ANCHOR, are the values of `Holding.kept`.
+# These, and ANCHOR, are the values of `VersionFiles.kept`.
 NEWEST = "newest"
 OLDER = "within max age"
 CHAIN = "leads to the newest"
@@ -27,7 +27,7 @@ class ContentFile(msgspec.Struct, frozen=True):
     is_held: bool
 
 
-class Holding(msgspec.Struct, frozen=True):
+class VersionFiles(msgspec.Struct, frozen=True):
     """A version's files on disk. `state_bytes` is 0 without its state. `kept` says why they are kept; "" without files."""
 
     version: Version
@@ -58,7 +58,7 @@ class Awaited(msgspec.Struct, frozen=True):
 class Holdings(msgspec.Struct, frozen=True):
     """`versions` are the newest first; `ahead` may belong to the next head; `others` belong to no known version."""
 
-    versions: tuple[Holding, ...]
+    versions: tuple[VersionFiles, ...]
     awaited: Awaited | None
     ahead: Files
     others: Files
@@ -70,9 +70,14 @@ class Holdings(msgspec.Struct, frozen=True):
 
 
 def holdings(
-    chain: Sequence[Manifest], held: Held, needs: Needs, base: Version, beside: Sequence[Manifest] = ()
+    chain: Sequence[Manifest],
+    held: DiskUsage,
+    needs: Needs,
+    base: Version,
+    beside: Sequence[Manifest] = (),
+    roster: Roster | None = None,
 ) -> Holdings:
-    """Make the report. `chain` and `beside` are as in `to_collect`, `base` is version 0."""
+    """Make the report. `chain` and `beside` are as in `to_collect`, `base` is the recipe's first version."""
     garbage = to_collect(chain, held, needs, beside)
     versions = tuple(_holding(manifest, chain[0].version, held, garbage, needs) for manifest in chain)
     on_chain = _names(chain)
@@ -81,7 +86,7 @@ def holdings(
     others = [size for name, size in files if name not in on_chain | ahead]
     return Holdings(
         versions=versions,
-        awaited=_awaited(chain, beside, held, base),
+        awaited=_awaited(chain, beside, held, base, roster),
         ahead=_sum(size for name, size in files if name in ahead),
         others=_sum(others),
         garbage=garbage,
@@ -102,12 +107,17 @@ def _sum(sizes: Iterable[int]) -> Files:
     return Files(len(sizes), sum(sizes))
 
 
-def _awaited(chain: Sequence[Manifest], beside: Sequence[Manifest], held: Held, base: Version) -> Awaited | None:
-    best = max((*chain[:1], *beside), key=_order, default=None)
+def _awaited(
+    chain: Sequence[Manifest], beside: Sequence[Manifest], held: DiskUsage, base: Version, roster: Roster | None
+) -> Awaited | None:
+    candidates = [manifest for manifest in beside if roster is None or not _is_revoked(manifest, roster)]
+    best = max((*chain[:1], *candidates), key=_order, default=None)
     if best is None or best in chain[:1]:
         return None
     states = {*held.states, base.hash}
-    path = cheapest(best.version, sources_of((*chain, *beside)), states, held.contents.keys(), parts=held.parts)
+    path = cheapest(
+        best.version, sources_of((*chain, *beside)), states, held.contents.keys(), parts=held.parts, start=base.step
+    )
     if path is None:
         return None
     sizes = {source.content.content_hash: source.content.content_bytes for source in path.sources}
@@ -116,12 +126,17 @@ def _awaited(chain: Sequence[Manifest], beside: Sequence[Manifest], held: Held, 
     return Awaited(best.version, _sum(sizes.values()), whole, whole.num_bytes + part_bytes)
 
 
+def _is_revoked(manifest: Manifest, roster: Roster) -> bool:
+    """Whether the founder's roster has removed this version's learner, or rolled its branch back."""
+    return manifest.roster < roster.since or all(learner.peer_id != manifest.learner for learner in roster.learners)
+
+
 def _order(manifest: Manifest) -> tuple[int, int, int]:
     """Order heads by groups, term and step, like `tree.order_key`."""
     return manifest.num_groups, manifest.version.term, manifest.version.step
 
 
-def _holding(manifest: Manifest, head: Version, held: Held, garbage: Garbage, needs: Needs) -> Holding:
+def _holding(manifest: Manifest, head: Version, held: DiskUsage, garbage: Garbage, needs: Needs) -> VersionFiles:
     version = manifest.version
     state_bytes = held.states.get(manifest.version.hash, 0)
     parts = tuple(
@@ -133,10 +148,12 @@ def _holding(manifest: Manifest, head: Version, held: Held, garbage: Garbage, ne
         )
         for content in manifest.contents
     )
-    return Holding(version, manifest.published_at, state_bytes, parts, _reason(manifest, head, held, garbage, needs))
+    return VersionFiles(
+        version, manifest.published_at, state_bytes, parts, _reason(manifest, head, held, garbage, needs)
+    )
 
 
-def _reason(manifest: Manifest, head: Version, held: Held, garbage: Garbage, needs: Needs) -> str:
+def _reason(manifest: Manifest, head: Version, held: DiskUsage, garbage: Garbage, needs: Needs) -> str:
     version = manifest.version
     names = {content.content_hash for content in manifest.contents}
     if version.hash not in held.states and names.isdisjoint(held.contents):

@@ -76,7 +76,7 @@ def _keep_files_of_unreadable_versions(context: NodeContext, versions: Versions,
         "to go on with them, run the release that made them; to give them up, stop the node and run: "
         f"{context.home.command} weights gc --unread"
     )
-    context.log.found("weights_unread", text, fix)
+    context.log.defer_notice("weights_unread", text, fix)
 
 
 def _migrate_legacy_files(context: NodeContext, versions: Versions) -> None:
@@ -119,7 +119,7 @@ def _best_intact_head(context: NodeContext, versions: Versions, usable: list[byt
             return head
         text = f"the weights of version {version} were corrupt ({problem[:120]}) and were deleted"
         fix = "check the disk; the node rebuilds them or downloads them again"
-        context.log.found("weights_corrupt", text, fix)
+        context.log.defer_notice("weights_corrupt", text, fix)
         versions.files.drop_state(version.hash)
         usable = [other for other in usable if versions.tree.link(other).version.hash != version.hash]
     return head

@@ -183,9 +183,9 @@ class Versions:
         return self.tree.link(self.head_id).version
 
     @property
-    def head_counts(self) -> bool:
+    def is_head_valid(self) -> bool:
         """Whether the head is valid under the founder's roster; always true in a swarm without a founder."""
-        return self.tree.counts(self.head_id)
+        return self.tree.is_valid(self.head_id)
 
     @property
     def num_groups(self) -> int:
@@ -205,7 +205,7 @@ class Versions:
             yield manifest_id, known.manifest
             manifest_id = known.manifest.parent_id
 
-    def beside(self) -> list[Manifest]:
+    def side_manifests(self) -> list[Manifest]:
         """Return the manifests in memory that are not on the head's chain."""
         return [known.manifest for name, known in self.known.items() if not self.tree.is_on_chain(self.head_id, name)]
 
@@ -225,13 +225,13 @@ class Versions:
         if roster is None:
             return
         self.tree.obey(roster)
-        if not self.head_counts:
+        if not self.is_head_valid:
             text = "this node is getting the older version from which the training goes on"
             self._context.log.notice(
                 "going_back", text, "wait; if it lasts, no peer has that version: tell the founder"
             )
             valid = filter(
-                self.tree.counts, () if self._context.rosters.has_stopped else self.tree.ancestors(self.head_id)
+                self.tree.is_valid, () if self._context.rosters.has_stopped else self.tree.ancestors(self.head_id)
             )
             self.candidates.announced(next(valid, roster.go_on_from), "", self.leader)
             self.news.set()
@@ -258,7 +258,7 @@ class Versions:
         returned = self.tree.rollback(before, manifest_id)
         branch = self.tree.branch(self.tree.common_ancestor(before, manifest_id), manifest_id)
         manifests = [*filter(None, map(self.manifest, branch))]
-        is_reset = not self.tree.counts(before)
+        is_reset = not self.tree.is_valid(before)
         counted = [manifest for _, manifest in self.history()] if is_reset else manifests
         move = HeadMove(
             trained=[group for link in branch for group in self.tree.link(link).group_ids],
@@ -271,7 +271,7 @@ class Versions:
         )
         self._notify(move)
         self.table.save_head(manifest_id)
-        if self.head_counts:
+        if self.is_head_valid:
             self._context.log.clear("going_back")
         for manifest in manifests[-16:]:
             self._context.log.events.publish("step", step_row(manifest))

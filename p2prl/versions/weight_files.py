@@ -18,7 +18,7 @@ from p2prl.errors import PeerError, StoreError
 from p2prl.models.state import state_hash
 from p2prl.records import Hash
 from p2prl.versions.chain.contents import name_of_file
-from p2prl.versions.chain.routes import Garbage, Held
+from p2prl.versions.chain.routes import DiskUsage, Garbage
 from p2prl.versions.transfer.partial import commit, left_over, part_bytes, part_paths
 from p2prl.versions.transfer.partial import content_path as path_of
 
@@ -45,9 +45,9 @@ class WeightStore:
     def open(self) -> None:
         """Delete half-written files, then list the others."""
         self.sweep()
-        self.look()
+        self.scan()
 
-    def look(self) -> None:
+    def scan(self) -> None:
         """List the files without changing any, as another process may be writing here."""
         with self._as_store_error("read"):
             self._state_bytes = dict(_hashed_files(self._states))
@@ -71,8 +71,8 @@ class WeightStore:
                     table.setdefault(name, num_bytes)
 
     @property
-    def held(self) -> Held:
-        return Held(dict(self._state_bytes), dict(self._content_bytes), dict(self._part_bytes))
+    def held(self) -> DiskUsage:
+        return DiskUsage(dict(self._state_bytes), dict(self._content_bytes), dict(self._part_bytes))
 
     def has_state(self, name: Hash) -> bool:
         return name in self._state_bytes

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import async_solipsism
 
-from p2prl.core.roster import write_roster
 from p2prl.leadership.make_roster import make_roster
-from p2prl.leadership.state import EVERYBODY, VOTERS, compressed
+from p2prl.leadership.store import EVERYBODY, VOTERS, compressed
 from p2prl.peers.loop import HELLO
 from p2prl.recipe.sections import EvalSection
 from p2prl.records import WIRE_SCHEMAS, Hash, Hello, Lease, Roster, Version, Vote, VoteReply
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import replace_file
 from p2prl.step_records import StepReport
 from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.chain.manifest import Trained
@@ -124,7 +124,7 @@ class Siege:
         """Sign the next roster as the founder, and give it to one node, as `p2prl swarm` does."""
         self.newest = make_roster(self.newest, self.clock.unix(), **changes)
         self.rosters.append(codec.sign_record(self.newest, self.founder, self.recipe.swarm_id))
-        write_roster(self.places[give_to].home.of(self.recipe.swarm_id).roster, self.rosters[-1])
+        replace_file(self.places[give_to].home.of(self.recipe.swarm_id).roster, self.rosters[-1])
         return self.rosters[-1]
 
     # -- its attackers ----------------------------------------------------------------------------------------------

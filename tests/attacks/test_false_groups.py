@@ -17,7 +17,7 @@ from p2prl.groups.prompt_assignment import Numbers
 from p2prl.learner import audits
 from p2prl.peers import store
 from p2prl.records import Completion, Group, Hash, Sampling, Segment, Verdict
-from p2prl.rollout import sampler
+from p2prl.rollout import group_sampler
 from p2prl.rollout.engine import Between, Drawn, nothing_between
 from p2prl.versions.chain.manifest import short_id
 from tests.attacks.siege import Siege, besieged, run, trains_on
@@ -162,14 +162,14 @@ def change_place(group: Group) -> Group:
 def test_27_who_forges_rewards_or_prompts_is_out_within_a_few_groups(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    honest = sampler.make_group
+    honest = group_sampler.make_group
     forgers: dict[str, Callable[[Group], Group]] = {}
 
     def make_group(*given) -> Group:
         group = honest(*given)
         return forgers.get(group.maker, lambda same: same)(group)
 
-    monkeypatch.setattr(sampler, "make_group", make_group)
+    monkeypatch.setattr(group_sampler, "make_group", make_group)
 
     async def attack() -> None:
         siege = Siege(memory_path, num_nodes=6)

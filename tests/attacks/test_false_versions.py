@@ -11,7 +11,7 @@ import pytest
 
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError
-from p2prl.leadership.state import STALLED_S
+from p2prl.leadership.store import STALLED_S
 from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import PIECES, PieceHead, PieceRequest
 from tests.attacks.siege import Siege, besieged, trains_on

@@ -134,7 +134,7 @@ def test_48_no_false_version_hides_among_many_true_old_ones(
 
         monkeypatch.setattr(newcomer.context.transport, "stream", manifests)
         newcomer.context.rosters.may_learn = lambda peer: peer == learner.context.me
-        newcomer.context.rosters.goes_on_from = lambda manifest_id: manifest_id == codec.signed_id(true[11] or b"")
+        newcomer.context.rosters.resumes_from = lambda manifest_id: manifest_id == codec.signed_id(true[11] or b"")
         with pytest.raises(BadRecord if steps else Stale, match="not older" if steps else "0 of 1 learners"):
             await newcomer.follower.manifests.fetch(learner.versions.head_id, (learner.context.me,))
         assert codec.signed_id(false) not in newcomer.versions.tree

@@ -12,9 +12,9 @@ from p2prl.environments.data import rows
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.errors import ConfigError, PeerError
 from p2prl.models.load import prepare
-from p2prl.node.swarm_news import Found
+from p2prl.node.swarm_news import SwarmReply
 from p2prl.peers import card_exchange
-from p2prl.peers.cards import Cards, Listed, read_card
+from p2prl.peers.cards import Cards, VerifiedCard, read_card
 from p2prl.runtime import codec
 from p2prl.runtime.identity import unique_name
 from tests import factories
@@ -33,13 +33,13 @@ version = "{version}"
 """
 
 
-def card(founder: int, **words: str) -> Listed:
+def card(founder: int, **words: str) -> VerifiedCard:
     return read_card(factories.signed(factories.card(**words), founder)[1], NOW)
 
 
 def test_29_no_word_of_a_card_makes_its_founder_one_that_the_user_knows() -> None:
     false = card(THIEF, model=f"(ok) {unique_name(factories.identity(ADA).peer_id)}", task="<script>alert(1)</script>")
-    found = [Found(each, num_learners=1, is_led=True) for each in (card(ADA), false)]
+    found = [SwarmReply(each, num_learners=1, is_led=True) for each in (card(ADA), false)]
     _, ada, thief = swarms_text(found, frozenset({found[0].listed.founder}), NOW).splitlines()
     assert ada.split()[:3] == ["sums", "(ok)", unique_name(found[0].listed.founder)]
     assert thief.split()[:2] == ["sums", unique_name(false.founder)]

@@ -19,7 +19,7 @@ from p2prl.groups.exchange import ANNOUNCE
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import header_of
 from p2prl.leadership.make_roster import make_roster
-from p2prl.leadership.state import EVERYBODY, OLD_LEASE_S
+from p2prl.leadership.store import EVERYBODY, OLD_LEASE_S
 from p2prl.learner.committee.leader import BARRED_AT, REPEAT_WINDOW, CommitteeMembers
 from p2prl.records import Announcement, Completion, Group, Segment, Trajectory, Version
 from p2prl.runtime import codec

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from p2prl.core.roster import mark_of
-from p2prl.leadership.state import compressed
+from p2prl.leadership.store import compressed
 from p2prl.records import Lease, Version
 from p2prl.runtime import codec
 from p2prl.versions.sync.candidates import REPEAT_S

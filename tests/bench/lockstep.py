@@ -17,7 +17,7 @@ from p2prl.node.base_model import prepare_base
 from p2prl.node.local_rollouts import LocalRollouts
 from p2prl.records import Version
 from p2prl.rollout.engine_client import child_environ, engine_child
-from p2prl.rollout.sampler import Origin, Sampler, make_group, next_batch
+from p2prl.rollout.group_sampler import Origin, Sampler, make_group, next_batch
 from p2prl.runtime.children import Child, open_log
 from p2prl.runtime.identity import Identity
 from p2prl.step_records import DeltaBase, StepInput

@@ -18,7 +18,6 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl.core.roster import write_roster
 from p2prl.groups import admission
 from p2prl.groups.exchange import MAX_OFFERS, MAX_PREFIXES
 from p2prl.groups.store import KNOWN_S
@@ -32,6 +31,7 @@ from p2prl.peers.store import NEW_GROUPS
 from p2prl.recipe import Recipe, find
 from p2prl.records import Announcement, Group, GroupHeader, Trajectory, Verdict
 from p2prl.runtime import codec
+from p2prl.runtime.paths import replace_file
 from p2prl.versions.sync.follower import upstream
 from tests import factories
 from tests.bench.report import median
@@ -77,8 +77,8 @@ def founded() -> Recipe:
 def name_as_learner(stores: Stores, *others: str) -> None:
     context = stores.context
     roster = make_roster(None, context.unix(), until=context.unix() + 3600, add=[context.me, *others])
-    write_roster(context.home.of(context.swarm).roster, codec.sign_record(roster, FOUNDER, context.swarm))
-    context.rosters.look()
+    replace_file(context.home.of(context.swarm).roster, codec.sign_record(roster, FOUNDER, context.swarm))
+    context.rosters.reload()
     assert context.rosters.may_learn(context.me)
 
 

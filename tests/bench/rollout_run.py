@@ -23,7 +23,7 @@ from p2prl.environments.spec import open_environment, spec_of
 from p2prl.models.load import ModelFiles, load_tokenizer, prepare
 from p2prl.recipe import Recipe, data_folders, find
 from p2prl.records import Completion, Prompt, Sampling, Version
-from p2prl.rollout import messages, sampler
+from p2prl.rollout import group_sampler, messages
 from p2prl.runtime.children import Child
 from tests.bench import bare_engine
 from tests.bench.measuring import read_plan, run, say
@@ -74,9 +74,9 @@ class Prompts:
         for batch in range(number * num_batches, (number + 1) * num_batches):
             first = batch * num_groups
             counters = range(first, first + num_groups)
-            draws = sampler.next_batch(MAKER, version, counters, self._environment.num_prompts)
+            draws = group_sampler.next_batch(MAKER, version, counters, self._environment.num_prompts)
             prompts = [self._prompt(draw.prompt_index) for draw in draws]
-            made.append((prompts, sampler.call_seed(MAKER, first)))
+            made.append((prompts, group_sampler.call_seed(MAKER, first)))
         return made
 
     def _prompt(self, index: int) -> Prompt:
@@ -162,7 +162,7 @@ class Bench:
                 num_tokens += sum(len(answer) for item in items for answer in item.completions)
 
         started, cpu_s = time.monotonic(), self._cpu_s()
-        await asyncio.gather(*(draw() for _ in range(sampler.requests_at_once(batch_s=0.0))))
+        await asyncio.gather(*(draw() for _ in range(group_sampler.requests_at_once(batch_s=0.0))))
         wall_s = time.monotonic() - started
         return num_tokens / wall_s, num_tokens / (self._cpu_s() - cpu_s), busy_s / wall_s
 

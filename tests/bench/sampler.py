@@ -23,8 +23,8 @@ from p2prl.models.lora_rule import lora_of
 from p2prl.models.stop_strings import StopStrings
 from p2prl.recipe import Recipe, data_folders
 from p2prl.records import Group, Version
+from p2prl.rollout.group_sampler import Origin, make_group, next_batch
 from p2prl.rollout.module_weights import ModuleWeights
-from p2prl.rollout.sampler import Origin, make_group, next_batch
 from p2prl.rollout.transformers_engine import TransformersEngine
 from p2prl.runtime.identity import Identity
 from tests.bench.staleness import TASKS

@@ -13,9 +13,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 LIE = """
 import msgspec, numpy
 from p2prl.cli.main import main
-from p2prl.rollout import sampler
+from p2prl.rollout import group_sampler
 
-honest = sampler.make_group
+honest = group_sampler.make_group
 
 def lower(trajectory):
     claimed = numpy.frombuffer(trajectory.completion.logprobs, "<f4") - 4.0
@@ -26,7 +26,7 @@ def lie(*args):
     group = honest(*args)
     return msgspec.structs.replace(group, trajectories=tuple(map(lower, group.trajectories)))
 
-sampler.make_group = lie
+group_sampler.make_group = lie
 main()
 """
 

@@ -98,7 +98,7 @@ def test_a_head_counts_only_by_the_rosters_learners_since_its_start_and_then_bea
         chain = [by_name[each] for each in after or ()]
         if after is not None and all(each.learner in named and each.roster >= roster.since for each in chain):
             counting.add(name)
-    assert counting == {name for name in (BASE_ID, *by_name) if node.counts(name)}
+    assert counting == {name for name in (BASE_ID, *by_name) if node.is_valid(name)}
     assert node.best((BASE_ID, *by_name)) in counting
 
 
@@ -106,4 +106,4 @@ def test_without_a_roster_every_version_counts() -> None:
     node = VersionTree(BASE)
     for name, manifest in manifests([Plan(1, 0, 0, 2, False), Plan(1, 1, 0, 1, True)]):
         node.add(name, manifest)
-        assert node.counts(name)
+        assert node.is_valid(name)

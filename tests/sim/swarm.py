@@ -19,7 +19,6 @@ from typing import Any, TypeVar
 from unittest import mock
 
 from p2prl.core.lineage import read_link
-from p2prl.core.roster import write_roster
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.rewards import consent
 from p2prl.leadership.make_roster import make_roster
@@ -38,6 +37,7 @@ from p2prl.records import Manifest
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import replace_file
 from p2prl.versions.chain.credit import groups_by_learner
 from p2prl.versions.chain.manifest import short_id
 from p2prl.versions.chain.tree import OrderKey
@@ -62,7 +62,7 @@ RARE_POLLS = {
     "p2prl.learner.loop.POLL_S": 1.0,
     "p2prl.rollout.loop.IDLE_S": 1.0,
     "p2prl.groups.exchange.TICK_S": 1.0,
-    "p2prl.leadership.state.TICK_S": 1.0,
+    "p2prl.leadership.store.TICK_S": 1.0,
 }
 T = TypeVar("T")
 Watch = Callable[[float, Sequence[Place]], None]  # called with the time and all nodes, every SAMPLE_S
@@ -242,7 +242,7 @@ class Swarm:
         world, now = self.world, self.world.clock.unix()
         roster = make_roster(None, now, until=now + LEARNERS_S, add=[place.peer for place in learners])
         signed = codec.sign_record(roster, founder_of(world.seed), world.recipe.swarm_id)
-        write_roster(self.places[0].home.of(world.recipe.swarm_id).roster, signed)
+        replace_file(self.places[0].home.of(world.recipe.swarm_id).roster, signed)
         for place in learners if self.scenario.knows_workers else ():
             rows = [(other.peer, float(NEW_GROUPS), 0.0, now) for other in self.places]
             place.database.run_each("INSERT INTO standings (peer, good, bad, at) VALUES (?, ?, ?, ?)", rows)

@@ -12,6 +12,7 @@ from p2prl.cli.recipe.data import store_data
 from p2prl.cli.recipe.new import as_new
 from p2prl.cli.recipe.reward import RewardFile
 from p2prl.errors import ConfigError
+from p2prl.runtime.releases import later_of
 
 
 def with_test_set(
@@ -38,7 +39,7 @@ def with_test_set(
     values = document.unwrap()
     kept = {key: value for key, value in values["environment"].items() if key in ("system", "examples")}
     values["environment"] = {"name": stored.name, "params": stored.params, **kept}
-    values["needs"] = max(values.get("needs", ""), "0.3.0")
+    values["needs"] = later_of(values.get("needs", ""), "0.3.0")
     values.pop("eval", None)
     if file is not None:
         file.check_columns(stored.converted.columns)

@@ -25,7 +25,7 @@ from p2prl.runtime.paths import Home
 
 if TYPE_CHECKING:
     from p2prl.node.stored_versions import Versions
-    from p2prl.versions.disk_report import Holding, Holdings
+    from p2prl.versions.disk_report import Holdings, VersionFiles
     from p2prl.versions.weight_files import WeightStore
 
 CORRUPT = ".corrupt"  # suffix of a file that was set aside
@@ -199,7 +199,7 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
         if not dry_run:
             store.sweep()
             store.collect(garbage)
-            named = {content.content_hash for manifest in versions.beside() for content in manifest.contents}
+            named = {content.content_hash for manifest in versions.side_manifests() for content in manifest.contents}
             store.drop_parts(named - garbage.parts)
             for path in aside:
                 path.unlink(missing_ok=True)
@@ -223,7 +223,7 @@ def _store(home: Home) -> "WeightStore":
     from p2prl.versions.weight_files import WeightStore
 
     store = WeightStore(home.states, home.blobs)
-    store.look()
+    store.scan()
     return store
 
 
@@ -247,12 +247,17 @@ def _other_swarm_sizes(home: Home) -> dict[Path, int]:
 
 def _holdings(versions: "Versions", store: "WeightStore") -> "Holdings":
     from p2prl import config
+    from p2prl.core.roster import Rosters
+    from p2prl.runtime.clock import SystemClock
     from p2prl.versions.chain.routes import Needs
     from p2prl.versions.disk_report import holdings
 
     settings, _ = config.load(versions.home.config_file, os.environ)
     needs = Needs(versions.recipe.learner.max_age, settings.storage.cache)
-    return holdings(tuple(reversed(versions.chain)), store.held, needs, versions.base, versions.beside())
+    roster = Rosters(versions.recipe, versions.home.roster, SystemClock()).newest
+    return holdings(
+        tuple(reversed(versions.chain)), store.held, needs, versions.base, versions.side_manifests(), roster
+    )
 
 
 def _daemon_runs(home: Home) -> bool:
@@ -285,7 +290,7 @@ def _count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def _row(stored: "Holding") -> dict[str, object]:
+def _row(stored: "VersionFiles") -> dict[str, object]:
     contents = [
         {"kind": part.kind, "base_step": part.base_step, "bytes": part.num_bytes, "held": part.is_held}
         for part in stored.parts

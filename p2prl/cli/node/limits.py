@@ -83,7 +83,7 @@ def _apply(
             home.create()
             save_limits(home.limits_file, updated)
             echo("No node is running now. This applies from its next start.", err=True)
-        return report(updated, rest=rules.decide(updated, rules.Facts(), clock.time()))
+        return report(updated, rest=rules.decide(updated, rules.SensorReadings(), clock.time()))
 
 
 def _show(ctx: click.Context, state: LimitsReport, as_json: bool, paused_text: str, running_text: str = "") -> None:

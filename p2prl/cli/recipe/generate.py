@@ -110,7 +110,7 @@ async def run(rollouts: "LocalRollouts", count: int, seed: int, weights: Path | 
 
 
 def summary(recipe: "Recipe", rollouts: "LocalRollouts", groups: "list[Shown]", seed: int) -> dict[str, Any]:
-    from p2prl.rollout.sampler import mean_and_error
+    from p2prl.rollout.group_sampler import mean_and_error
 
     engine = rollouts.engine
     completions = [completion for group in groups for completion in group.answers]

@@ -35,6 +35,7 @@ from p2prl.cli.recipe.trial import (
 from p2prl.cli.render import echo
 from p2prl.cli.trust import require_trust
 from p2prl.errors import ConfigError, P2prlError
+from p2prl.runtime.releases import later_of
 from p2prl.runtime.text import escape
 
 if TYPE_CHECKING:
@@ -207,7 +208,7 @@ def _write(
     if isinstance(learner := document.get("learner"), dict) and learner.get("screening") == 1:
         del learner["screening"]  # older releases refuse a key that they don't know
     if _needs_this_release(document):
-        document["needs"] = max(str(document.get("needs", "")), "0.3.0")
+        document["needs"] = later_of(str(document.get("needs", "")), "0.3.0")
     if gpus is not None:
         model = _fit(ctx, recipes.parse(tomlkit.dumps(document), str(path)), document, model, gpus)
     learner = document.get("learner")

@@ -39,7 +39,7 @@ def inform(recipe: Recipe, home: Home, settings: NodeConfig, *, may_ask: bool) -
 
 def describe_use(recipe: Recipe, home: Home, settings: NodeConfig, current: Limits) -> str:
     from p2prl.models.shape import find_shape
-    from p2prl.planning.machine import keep_to, plan_node
+    from p2prl.planning.machine import apply_plan, plan_node
     from p2prl.planning.resources import child_threads
 
     gpu = first_gpu()
@@ -51,7 +51,7 @@ def describe_use(recipe: Recipe, home: Home, settings: NodeConfig, current: Limi
     except (ConfigError, HubUnreachable) as error:
         rows["memory, disk, traffic"] = f"not known yet: {error}"
     else:
-        role = keep_to(plan, settings).node.role
+        role = apply_plan(plan, settings).node.role
         memory = size(plan.engine_memory.total if role in ("full", "rollout") else 0)
         rows["memory"] = f"about {memory} of {'GPU memory' if gpu.total_bytes else 'RAM'} to generate"
         if role in ("full", "learner") and not plan.no_learner:

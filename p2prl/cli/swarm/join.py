@@ -183,7 +183,7 @@ def _ask_user(home: Home):
     from p2prl.cli.swarm.swarms import founders_known, query_swarms
 
     echo("Looking for public swarms ...", err=True)
-    online = [swarm for swarm in query_swarms(home) if swarm.lives and swarm.num_learners]
+    online = [swarm for swarm in query_swarms(home) if swarm.is_online and swarm.num_learners]
     known = founders_known(home)
     if not online:
         return None

@@ -13,8 +13,8 @@ from p2prl import recipe as recipes
 from p2prl.cli.options import home_of, json_option, print_json, wants_json
 from p2prl.cli.render import echo, reward, size, span, table
 from p2prl.errors import ConfigError
-from p2prl.node.swarm_news import Found, ask_swarms
-from p2prl.peers.cards import HEAD, MAX_TEXT_BYTES, Cards, Listed, cards_in, released
+from p2prl.node.swarm_news import SwarmReply, ask_swarms
+from p2prl.peers.cards import HEAD, MAX_TEXT_BYTES, Cards, VerifiedCard, cards_in, released
 from p2prl.runtime.identity import Identity, unique_name
 from p2prl.runtime.paths import Home
 from p2prl.runtime.tempdir import OwnedFolder
@@ -43,7 +43,7 @@ def swarms(ctx: click.Context, as_json: bool) -> None:
         echo(f"No public swarm is known here yet. {HINT.format(home.command)}")
     else:
         echo(swarms_text(results, founders_known(home), time.time()))
-        if online := [swarm for swarm in results if swarm.lives]:
+        if online := [swarm for swarm in results if swarm.is_online]:
             echo(f"\nTo join: {home.command} run {online[0].listed.name}")
 
 
@@ -76,7 +76,7 @@ def read_source(source: str) -> str:
         ) from None
 
 
-def known_cards(home: Home) -> list[Listed]:
+def known_cards(home: Home) -> list[VerifiedCard]:
     """Return the cards that are not out of date: the user's, the release's, then those from peers."""
     now = time.time()
     cards = [*Cards(home.cards).all(now), *released(now), *Cards(home.passed_cards).all(now)]
@@ -97,14 +97,14 @@ def founders_known(home: Home) -> frozenset[str]:
     return frozenset(founders - {""})
 
 
-def query_swarms(home: Home) -> list[Found]:
+def query_swarms(home: Home) -> list[SwarmReply]:
     """Query the known swarms; those online come first."""
     cards = known_cards(home)[:MAX_ASKED]
     results = asyncio.run(_ask(cards)) if cards else []
-    return sorted(results, key=lambda swarm: not swarm.lives)
+    return sorted(results, key=lambda swarm: not swarm.is_online)
 
 
-async def _ask(cards: list[Listed]) -> list[Found]:
+async def _ask(cards: list[VerifiedCard]) -> list[SwarmReply]:
     from p2prl.network.libp2p.transport import Libp2pTransport  # imports hivemind
 
     with OwnedFolder() as folder:  # a throwaway key, so that browsing doesn't reveal this node's identity
@@ -117,7 +117,7 @@ async def _ask(cards: list[Listed]) -> list[Found]:
             await transport.stop()
 
 
-def swarms_text(results: list[Found], known: frozenset[str], now: float) -> str:
+def swarms_text(results: list[SwarmReply], known: frozenset[str], now: float) -> str:
     """Return a table, followed by each swarm's problem. A card can't fake "(ok)", since names have no parentheses."""
     rows = []
     for swarm in results:
@@ -126,7 +126,7 @@ def swarms_text(results: list[Found], known: frozenset[str], now: float) -> str:
         last = span(now - swarm.published_at) + " ago" if swarm.published_at else "-"
         rows.append((
             card.name, ("(ok) " if founder in known else "") + unique_name(founder), card.model or "-",
-            swarm.num_nodes if swarm.lives else "-", reward(swarm.reward), last if swarm.lives else "no reply",
+            swarm.num_nodes if swarm.is_online else "-", reward(swarm.reward), last if swarm.is_online else "no reply",
             size(card.memory_bytes) if card.memory_bytes else "-",
         ))  # fmt: skip
     text = table(("NAME", "FOUNDER", "MODEL", "NODES", "REWARD", "LAST VERSION", "YOU NEED"), rows, right=(3, 4))
@@ -134,7 +134,7 @@ def swarms_text(results: list[Found], known: frozenset[str], now: float) -> str:
     return "\n".join([text, *([""] if notes else []), *notes])
 
 
-def state(swarm: Found) -> str:
+def state(swarm: SwarmReply) -> str:
     """Say what is wrong with a swarm, "" where nothing is."""
     if swarm.why:
         return swarm.why
@@ -143,7 +143,7 @@ def state(swarm: Found) -> str:
     return "" if swarm.is_led else "nobody trains the model now: its learners are away, or only starting"
 
 
-def _facts(swarm: Found) -> dict[str, object]:
+def _facts(swarm: SwarmReply) -> dict[str, object]:
     card = swarm.listed.card
     return {
         "name": swarm.listed.name,
@@ -154,7 +154,7 @@ def _facts(swarm: Found) -> dict[str, object]:
         "memory_bytes": card.memory_bytes,
         "page": card.page,
         "expires_at": card.expires_at,
-        "lives": swarm.lives,
+        "lives": swarm.is_online,
         "state": state(swarm),
         "nodes": swarm.num_nodes,
         "learners": swarm.num_learners,

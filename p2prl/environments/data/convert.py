@@ -12,7 +12,7 @@ from p2prl.environments.data import canonical
 from p2prl.environments.data.canonical import REFERENCE, SPLIT, SYSTEM
 from p2prl.environments.data.files import TEST, TRAIN, VALIDATION, DataFile, split_of
 from p2prl.environments.data.layout import known_columns, recognise, references, with_derived, worked_answer
-from p2prl.environments.data.prompts import Message, as_text, fields, is_chat, is_empty, lookup, render
+from p2prl.environments.data.prompt_template import Message, as_text, fields, is_chat, is_empty, lookup, render
 from p2prl.environments.data.readers import Row, read_rows
 from p2prl.environments.graders.numbers import is_number, only_number
 from p2prl.environments.split import held_out

@@ -10,7 +10,16 @@ from dataclasses import dataclass
 from string import ascii_uppercase
 from typing import Any
 
-from p2prl.environments.data.prompts import MISSING, as_text, fields, is_chat, is_empty, lookup, messages_of, options_of
+from p2prl.environments.data.prompt_template import (
+    MISSING,
+    as_text,
+    fields,
+    is_chat,
+    is_empty,
+    lookup,
+    messages_of,
+    options_of,
+)
 from p2prl.environments.graders.extract import extract
 from p2prl.errors import ConfigError
 

@@ -4,7 +4,7 @@ from functools import lru_cache
 from typing import Any
 
 from p2prl.environments.data.canonical import OWN_COLUMNS, REFERENCE, SYSTEM, CanonicalFile
-from p2prl.environments.data.prompts import Message, render, transcript
+from p2prl.environments.data.prompt_template import Message, render, transcript
 from p2prl.environments.graders.extract import MISSING, extract, wrap
 from p2prl.environments.graders.revisions import UNFINISHED, after_reasoning
 from p2prl.environments.graders.text import Grader

@@ -20,7 +20,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, LearnerError, PeerError
 from p2prl.leadership.rank import rank
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.learner.audits import WorkerSuspicion
 from p2prl.learner.committee.exchange import download, reported_ratios
 from p2prl.learner.committee.member import CommitteeMember, Compute

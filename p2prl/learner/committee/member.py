@@ -15,7 +15,7 @@ from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.rewards import usable
 from p2prl.groups.store import Groups
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.exchange import folder_for
 from p2prl.records import Group, Hash, Version
 from p2prl.runtime import codec

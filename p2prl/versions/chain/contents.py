@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from p2prl.errors import BadRecord
 from p2prl.models.lora_rule import Lora
-from p2prl.models.state import TensorPlace, open_state
+from p2prl.models.state import TensorLocation, open_state
 from p2prl.records import PIECE_BYTES, Content, Hash, Version
 from p2prl.versions.transfer.messages import MAX_PIECES
 
@@ -76,7 +76,7 @@ def max_content_bytes(base: Path, lora: Lora | None) -> int:
     return SLACK_BYTES + header + (whole_bytes if lora is None else adapter_bytes)
 
 
-def _adapters(tensors: Sequence[TensorPlace], lora: Lora) -> Iterable[tuple[str, tuple[int, ...]]]:
+def _adapters(tensors: Sequence[TensorLocation], lora: Lora) -> Iterable[tuple[str, tuple[int, ...]]]:
     """Yield both halves of each target's adapter; of all matrices when a target is no tensor's name."""
     matrices = [tensor for tensor in tensors if len(tensor.shape) == 2]
     layers = {tensor.name: tensor.name.removesuffix(".weight").rpartition(".")[2] for tensor in matrices}

@@ -65,7 +65,7 @@ class NextContents(msgspec.Struct, frozen=True):
     anchor: bool
 
 
-class Held(msgspec.Struct, frozen=True):
+class DiskUsage(msgspec.Struct, frozen=True):
     """Bytes on the disk by name: states, contents, and `parts` of contents whose download has not ended."""
 
     states: Mapping[Hash, int]
@@ -231,7 +231,7 @@ AUDITED, OLD, ROOT, PULLED, PART, ALWAYS = range(6)
 NUM_RECENT = 4  # versions under which most audited groups were sampled
 
 
-def to_collect(chain: Iterable[Manifest], held: Held, needs: Needs, beside: Sequence[Manifest] = ()) -> Garbage:
+def to_collect(chain: Iterable[Manifest], held: DiskUsage, needs: Needs, beside: Sequence[Manifest] = ()) -> Garbage:
     """Return the files to delete. `chain` is the head's, the newest first; `beside` are other manifests.
 
     These are kept, the most important first:
@@ -283,7 +283,7 @@ def _beside(manifests: Iterable[Manifest]) -> Iterator[tuple[str, Hash, Rank]]:
             yield "state", manifest.version.hash, (OLD, step)
 
 
-def _on_chain(chain: Sequence[Manifest], held: Held, needs: Needs) -> Iterator[tuple[str, Hash, Rank]]:
+def _on_chain(chain: Sequence[Manifest], held: DiskUsage, needs: Needs) -> Iterator[tuple[str, Hash, Rank]]:
     if not chain:
         return
     yield "state", chain[0].version.hash, (ALWAYS, 0)
@@ -319,7 +319,7 @@ def _on_chain(chain: Sequence[Manifest], held: Held, needs: Needs) -> Iterator[t
             yield "content", content.content_hash, rank
 
 
-def _for_audits(chain: Sequence[Manifest], held: Held, max_age: int) -> Iterator[tuple[str, Hash, Rank]]:
+def _for_audits(chain: Sequence[Manifest], held: DiskUsage, max_age: int) -> Iterator[tuple[str, Hash, Rank]]:
     head_step = chain[0].version.step
     for age, manifest in enumerate(chain[: max_age + 1]):
         step = manifest.version.step
@@ -335,7 +335,7 @@ def _for_audits(chain: Sequence[Manifest], held: Held, max_age: int) -> Iterator
         yield "content", manifest.contents[0].content_hash, (ROOT, manifest.version.step)
 
 
-def rebuildable(manifests: Iterable[Manifest], held: Held, base: Version) -> set[Hash]:
+def rebuildable(manifests: Iterable[Manifest], held: DiskUsage, base: Version) -> set[Hash]:
     """Return the states that are on the disk, or follow from those by deltas on the disk."""
     states = {base.hash, *held.states}
     for manifest in sorted(manifests, key=lambda manifest: manifest.version.step):

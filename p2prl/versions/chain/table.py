@@ -17,7 +17,7 @@ from typing import BinaryIO
 import msgspec
 
 from p2prl.errors import StoreError
-from p2prl.runtime.database import MEMORY, Database, mark
+from p2prl.runtime.database import MEMORY, Database, swarm_key
 
 MAX_ROW_BYTES = 2 * 2**20
 _HEADER = struct.Struct("<II")  # length, crc32
@@ -206,13 +206,13 @@ class ManifestTable:
 
     def save_head(self, manifest_id: bytes) -> None:
         self._flush()
-        self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (mark("head", self._swarm), manifest_id))
+        self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (swarm_key("head", self._swarm), manifest_id))
 
     def checkpoints(self) -> dict[str, bytes]:
         """Return the signed checkpoints of the chain, by signer."""
-        rows = self._database.run("SELECT value FROM marks WHERE name = ?", (mark("signed_chain", self._swarm),))
+        rows = self._database.run("SELECT value FROM marks WHERE name = ?", (swarm_key("signed_chain", self._swarm),))
         return msgspec.msgpack.decode(rows[0][0], type=dict[str, bytes]) if rows else {}
 
     def save_checkpoints(self, signed: Mapping[str, bytes]) -> None:
-        row = mark("signed_chain", self._swarm), msgspec.msgpack.encode(signed)
+        row = swarm_key("signed_chain", self._swarm), msgspec.msgpack.encode(signed)
         self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", row)

@@ -39,14 +39,14 @@ class Link(msgspec.Struct, frozen=True):
 OrderKey = tuple[bool, int, int, int, int]
 
 
-def order_key(num_groups: int, version: Version, counts: bool = True) -> OrderKey:
+def order_key(num_groups: int, version: Version, is_valid: bool = True) -> OrderKey:
     """Return the sort key of a chain. Nodes follow the greatest.
 
-    It compares validity under the roster (`counts`), then more groups, higher term, higher step, lower hash. The order is
+    It compares validity under the roster, then more groups, higher term, higher step, lower hash. The order is
     total, and the same on all nodes that have the same roster and know the same versions. A valid head beats every invalid
     one, however long that chain is, so one new roster undoes what a stolen key did.
     """
-    return counts, num_groups, version.term, version.step, -int.from_bytes(version.hash, "big")
+    return is_valid, num_groups, version.term, version.step, -int.from_bytes(version.hash, "big")
 
 
 class ValidVersions:
@@ -202,14 +202,14 @@ class VersionTree:
         """Revalidate all versions under this roster, and use it from now on."""
         self._valid.obey(roster, sorted(self._links.values(), key=lambda link: link.version.step))
 
-    def counts(self, manifest_id: bytes) -> bool:
+    def is_valid(self, manifest_id: bytes) -> bool:
         """Whether this known version is valid under the founder's roster; always true without a roster."""
         return manifest_id in self._valid
 
     def key(self, manifest_id: bytes) -> OrderKey:
         """Return the `order_key` of a known version."""
         link = self._links[manifest_id]
-        return order_key(link.num_groups, link.version, self.counts(manifest_id))
+        return order_key(link.num_groups, link.version, self.is_valid(manifest_id))
 
     def best(self, candidates: Iterable[bytes]) -> bytes:
         """Return the best of these known heads (of equal ones the lower id); BASE_ID when there are none."""

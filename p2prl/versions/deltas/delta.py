@@ -30,7 +30,7 @@ import msgspec
 import numpy as np
 
 from p2prl.errors import BadRecord, DeltaError, StoreError
-from p2prl.models.state import TensorPlace, open_state, state_hash
+from p2prl.models.state import TensorLocation, open_state, state_hash
 from p2prl.versions.deltas.delta_chunk import Changes, difference, patch
 from p2prl.versions.deltas.delta_format import CHUNK_WORDS, Header, Writer, read_changes, read_header, verified_bytes
 from p2prl.versions.deltas.delta_positions import Scratch
@@ -139,7 +139,7 @@ def apply(
 # -- checks ---------------------------------------------------------------------------------------------------------
 
 
-def _require_same(old: Sequence[TensorPlace], new: Sequence[TensorPlace]) -> None:
+def _require_same(old: Sequence[TensorLocation], new: Sequence[TensorLocation]) -> None:
     before, after = ({tensor.name: (tensor.dtype, tensor.shape) for tensor in tensors} for tensors in (old, new))
     added = sorted(after.keys() - before.keys())
     removed = sorted(before.keys() - after.keys())
@@ -174,7 +174,7 @@ def _wrong_result(parent: Path, header: Header) -> str:
 # -- states ---------------------------------------------------------------------------------------------------------
 
 
-def _chunks(tensors: Sequence[TensorPlace]) -> Iterator[_Chunk]:
+def _chunks(tensors: Sequence[TensorLocation]) -> Iterator[_Chunk]:
     """Cut the tensors into full chunks, across their borders; only the last one of a type is shorter."""
     offset = 0
     for is_fp16, group in groupby(tensors, lambda tensor: tensor.dtype == "F16"):
@@ -208,7 +208,7 @@ def _words(chunk: _Chunk, data: mmap, scratch: Scratch, name: str) -> np.ndarray
     return content.view("<u2")
 
 
-def _state_header(tensors: Sequence[TensorPlace]) -> bytes:
+def _state_header(tensors: Sequence[TensorLocation]) -> bytes:
     """Return the header of a state file, as `models.state.write_payloads` writes it."""
     tree: dict[str, object] = {}
     begin = 0

@@ -68,7 +68,7 @@ class History:
         mean_bytes = fmean([len(known.signed) for known in versions.known.values()] or [1])
         num_whole = max(min(MAX_WHOLE, WHOLE_BYTES / mean_bytes), self._context.recipe.learner.max_age + SETTLED + 1)
         pinned_id = versions.pins().manifest_id  # learners may go back to this one
-        for link in versions.tree.chain(versions.head_id) if versions.head_counts else ():
+        for link in versions.tree.chain(versions.head_id) if versions.is_head_valid else ():
             if link.version.step >= versions.head.step - num_whole or link.id in versions.known:
                 return
             if (

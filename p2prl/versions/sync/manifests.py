@@ -151,7 +151,7 @@ class ManifestExchange:
 
     def _is_permanent(self, manifest_id: bytes) -> bool:
         """Whether every node keeps this manifest."""
-        return is_milestone(self._step(manifest_id), self._versions.base.step) or self._context.rosters.goes_on_from(
+        return is_milestone(self._step(manifest_id), self._versions.base.step) or self._context.rosters.resumes_from(
             manifest_id
         )
 
@@ -186,7 +186,7 @@ class ManifestExchange:
         return any(
             theirs.get(link.version.step, link.id) != link.id
             and link.learner != self._context.me
-            and tree.counts(link.id)
+            and tree.is_valid(link.id)
             for link in tree.chain(self._versions.head_id)
         )
 
@@ -246,9 +246,9 @@ class ManifestExchange:
                 )
                 signed = self._verified(item)
                 version = signed.record.version
-                is_past = is_past or rosters.goes_on_from(signed.id)
+                is_past = is_past or rosters.resumes_from(signed.id)
                 if manifests and parent_id != signed.id:
-                    is_permanent = is_milestone(version.step, self._versions.base.step) or rosters.goes_on_from(
+                    is_permanent = is_milestone(version.step, self._versions.base.step) or rosters.resumes_from(
                         signed.id
                     )
                     if not (request.may_skip and is_permanent and milestone_before(step) <= version.step < step):

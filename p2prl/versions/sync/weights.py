@@ -396,7 +396,7 @@ class WeightsFetcher:
         versions = self._versions
         history = [manifest for _, manifest in versions.history()]
         floor = versions.head.step - context.recipe.learner.max_age
-        beside = [m for m in versions.beside() if m.version.step >= floor]  # one may be the next head
+        beside = [m for m in versions.side_manifests() if m.version.step >= floor]  # one may be the next head
         pins = versions.pins()
         if (preferred := pins.preferred) and not versions.has_state(preferred) and (path := self.plan(preferred)):
             wanted = {source.version for source in path.sources}  # its download goes on between new heads

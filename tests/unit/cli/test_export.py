@@ -23,7 +23,7 @@ from p2prl.models.state import state_hash
 from p2prl.models.tensors import read_state
 from p2prl.node.stored_versions import read_versions
 from p2prl.runtime import codec
-from p2prl.runtime.database import mark, open_database
+from p2prl.runtime.database import open_database, swarm_key
 from p2prl.runtime.paths import Home
 from p2prl.versions.chain.table import GOOD_STEP
 from p2prl.versions.deltas import delta
@@ -101,7 +101,7 @@ def test_the_best_version_is_kept_when_its_other_files_are_gone(home: Home, tmp_
 def test_versions_that_learners_doubt_are_not_the_default(home: Home, tmp_path: Path) -> None:
     chain = add_versions(home, 5, (2, 5))
     database = open_database(home.database, factories.NOW)
-    database.run("INSERT INTO marks VALUES (?, 3)", (mark(GOOD_STEP, RECIPE.swarm_id),))
+    database.run("INSERT INTO marks VALUES (?, 3)", (swarm_key(GOOD_STEP, RECIPE.swarm_id),))
     database.close()
     result = p2prl(home, "export", str(tmp_path / "out"))
     assert result.exit_code == 0 and "learners doubt the versions after 2" in result.stderr, result.output

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.config.hours import DAYS
-from p2prl.config.limits import FOREVER, Facts, Limits, changed, decide, paused, resumed
+from p2prl.config.limits import FOREVER, Limits, SensorReadings, changed, decide, paused, resumed
 from p2prl.errors import ConfigError
 
 BERLIN = ZoneInfo("Europe/Berlin")  # the clock goes forward on 2026-03-29 at 2:00, and back on 2026-10-25 at 3:00
@@ -42,11 +42,11 @@ def test_a_node_works_in_its_hours_and_says_when_they_begin(first: int, last: in
             return today in days and start <= time < end
         return (today in days and time >= start) or ((today - 1) % 7 in days and time < end)
 
-    rest = decide(limits, Facts(), now, BERLIN)
+    rest = decide(limits, SensorReadings(), now, BERLIN)
     assert (rest is None) == is_open(now)
     if rest is not None:
         assert rest.code == "hours" and rest.until is not None and rest.until > now
-        assert decide(limits, Facts(), rest.until, BERLIN) is None
+        assert decide(limits, SensorReadings(), rest.until, BERLIN) is None
         between = [now + (rest.until - now) * part / 50 for part in range(50)]
         assert not any(map(is_open, [*between, rest.until - 1]))
 
@@ -54,11 +54,11 @@ def test_a_node_works_in_its_hours_and_says_when_they_begin(first: int, last: in
 @given(moments, st.integers(1, 365 * 24 * 60), st.integers(-(10**7), 10**7))
 def test_a_pause_ends_at_its_time_however_the_clock_jumps(now: float, length: int, jump: int):
     limits = paused(Limits(), f"{length}m", now)
-    rest = decide(limits, Facts(), now + jump, BERLIN)
+    rest = decide(limits, SensorReadings(), now + jump, BERLIN)
     assert (rest is None) == (jump >= 60 * length)
     assert rest is None or (rest.code, rest.until) == ("user", now + 60 * length)
-    assert decide(resumed(limits), Facts(), now + jump, BERLIN) is None
-    assert decide(paused(limits, "", now), Facts(), now + 10**9, BERLIN) is not None
+    assert decide(resumed(limits), SensorReadings(), now + jump, BERLIN) is None
+    assert decide(paused(limits, "", now), SensorReadings(), now + 10**9, BERLIN) is not None
 
 
 @pytest.mark.parametrize(
@@ -78,22 +78,22 @@ def test_each_limit_has_its_reason():
     typed = {"idle": "10m", "temperature": "80", "daily_traffic": "2GB", "monthly_traffic": "50GB", "free_disk": "20GB"}
     limits, now = changed(Limits(), typed), at("2026-12-18T20:00")
     reasons = {
-        "on_battery": Facts(on_battery=True),
-        "in_use": Facts(unused_s=599.0, used_by="doom uses the GPU"),
-        "hot": Facts(celsius=81.0),
-        "traffic": Facts(day_bytes=2 * 10**9),
-        "disk": Facts(free_disk_bytes=10**10),
+        "on_battery": SensorReadings(on_battery=True),
+        "in_use": SensorReadings(unused_s=599.0, used_by="doom uses the GPU"),
+        "hot": SensorReadings(celsius=81.0),
+        "traffic": SensorReadings(day_bytes=2 * 10**9),
+        "disk": SensorReadings(free_disk_bytes=10**10),
     }
     for code, facts in reasons.items():
         rest = decide(limits, facts, now, BERLIN)
         assert rest is not None and rest.code == code and rest.why
     day = decide(limits, reasons["traffic"], now, BERLIN)
-    month = decide(limits, Facts(month_bytes=50 * 10**9), now, BERLIN)
+    month = decide(limits, SensorReadings(month_bytes=50 * 10**9), now, BERLIN)
     assert day and month and (day.until, month.until) == (at("2026-12-19T00:00"), at("2027-01-01T00:00"))
-    enough = Facts(unused_s=600.0, celsius=80.0, day_bytes=10**9, free_disk_bytes=20 * 10**9, on_battery=False)
+    enough = SensorReadings(unused_s=600.0, celsius=80.0, day_bytes=10**9, free_disk_bytes=20 * 10**9, on_battery=False)
     assert decide(limits, enough, now, BERLIN) is None
-    assert decide(limits, Facts(), now, BERLIN) is None, "what the machine doesn't tell holds nobody back"
-    assert decide(changed(limits, {"battery": "work"}), Facts(on_battery=True), now, BERLIN) is None
+    assert decide(limits, SensorReadings(), now, BERLIN) is None, "what the machine doesn't tell holds nobody back"
+    assert decide(changed(limits, {"battery": "work"}), SensorReadings(on_battery=True), now, BERLIN) is None
 
 
 @pytest.mark.parametrize(

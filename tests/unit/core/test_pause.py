@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2prl.config.limits import Facts
+from p2prl.config.limits import SensorReadings
 from p2prl.core.pause import Pause, read_limits
 from p2prl.errors import ConfigError
 from p2prl.node import disk
@@ -39,7 +39,7 @@ def test_a_pause_and_limits_are_kept_over_a_restart_and_damaged_ones_stop_it(sto
         again.limit({"idle": "soon"})
     again.resume()
     assert again.reason == "" and read_limits(file).idle == "10m"
-    again.learn(Facts(unused_s=3.0, used_by="doom uses the GPU"))
+    again.update_readings(SensorReadings(unused_s=3.0, used_by="doom uses the GPU"))
     assert again.reason == "in_use" and "doom" in again.report().rests
     file.write_text('{"idle": "so')
     with pytest.raises(ConfigError, match="Delete the file"):

@@ -76,7 +76,7 @@ def test_a_restart_keeps_the_newest_roster_and_a_damaged_file_is_none(rosters: R
     assert Rosters(RECIPE, path, clock).mark == rosters.mark
     path.write_bytes(b"damaged")
     assert Rosters(RECIPE, path, clock).newest is None
-    assert rosters.look() is None and Rosters(RECIPE, path, clock).mark == rosters.mark, "it was mended"
+    assert rosters.reload() is None and Rosters(RECIPE, path, clock).mark == rosters.mark, "it was mended"
 
 
 def test_an_older_roster_is_refused_also_in_the_file(rosters: Rosters, clock: HandClock) -> None:
@@ -87,7 +87,7 @@ def test_an_older_roster_is_refused_also_in_the_file(rosters: Rosters, clock: Ha
         RosterOutcome.OLDER,
     )
     rosters._path.write_bytes(old)
-    assert rosters.look() is RosterOutcome.OLDER and rosters.may_learn(BOB.peer_id)
+    assert rosters.reload() is RosterOutcome.OLDER and rosters.may_learn(BOB.peer_id)
     assert Rosters(RECIPE, rosters._path, clock).number == 2
 
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl import recipe
-from p2prl.groups.batch_selection import Entry, SelectionRules, age_quantiles, choose, num_places, rules_of
+from p2prl.groups.batch_selection import Entry, SelectionRules, age_quantiles, choose, num_slots, rules_of
 from p2prl.records import Segment, Trajectory
 from tests.factories import completion, group, version
 
@@ -103,8 +103,8 @@ def test_a_maker_goes_on_while_its_waiting_groups_leave_places_free() -> None:
     addition, _ = recipe.find("addition")
     filled = addition.model_copy(update={"learner": addition.learner.model_copy(update={"fill_step": True})})
     waiting = [False, False, False, True, True]
-    assert (num_places(waiting, addition), num_places(waiting, filled)) == (5, 2)
-    assert num_places([False] * 80, filled) == 10  # it ends even when all answers are right
+    assert (num_slots(waiting, addition), num_slots(waiting, filled)) == (5, 2)
+    assert num_slots([False] * 80, filled) == 10  # it ends even when all answers are right
 
 
 def test_the_order_is_secret() -> None:

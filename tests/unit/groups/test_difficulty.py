@@ -15,7 +15,7 @@ from p2prl.groups.difficulty import HARD, SOLVED, USUAL, Difficulty
 from p2prl.recipe import find
 from p2prl.recipe.sections import EnvironmentSection, MixMember, SamplingSection
 from p2prl.records import MAX_DIFFICULTY_BYTES
-from p2prl.rollout.sampler import PromptChoice, next_batch
+from p2prl.rollout.group_sampler import PromptChoice, next_batch
 from p2prl.trainer.step_size import unsolved_share
 from tests import factories
 from tests.sim.life import Life, Place

@@ -7,7 +7,7 @@ import async_solipsism
 import pytest
 
 from p2prl.groups.verdicts import BURST_S, CALLS_PER_S, VerdictBatch, Verdicts
-from p2prl.leadership.state import Leadership
+from p2prl.leadership.store import Leadership
 from p2prl.records import Verdict
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock

@@ -1,7 +1,7 @@
 import msgspec
 import pytest
 
-from p2prl.leadership.state import PAUSE_S, REPEAT_S, is_news
+from p2prl.leadership.store import PAUSE_S, REPEAT_S, is_news
 from p2prl.records import Lease, Version
 
 NUM_NOTIFIED = Lease(3, "leader", 7, Version(3, 1, bytes(32)), bytes(32), 900, 8, standby="standby")

@@ -1,6 +1,6 @@
 """A leader is barred only while nothing of its versions arrives, here or elsewhere."""
 
-from p2prl.leadership.state import BARRED_S, STALLED_S, Seen, WithholdingDetector
+from p2prl.leadership.store import BARRED_S, STALLED_S, Seen, WithholdingDetector
 
 
 def test_a_leader_is_barred_for_a_while_when_nothing_arrives() -> None:

@@ -1,4 +1,4 @@
-"""Room on the disk."""
+"""DiskSpace on the disk."""
 
 import os
 import shutil

@@ -70,7 +70,7 @@ async def test_a_strangers_own_content_is_tried_and_bars_itself_alone(swarm: Swa
     path = path_of(stranger.context.home.blobs, lie.content_hash)
     path.parent.mkdir(parents=True)
     (tmp_path / "lie").rename(path)
-    stranger.versions.files.look()
+    stranger.versions.files.scan()
     await node.follower.manifests.fetch(say(swarm, stranger, 1, [lie]), (stranger.context.me,))
     await obtain(swarm, node, 2, stranger)
     assert holds(swarm, node, 2)
@@ -89,7 +89,7 @@ async def test_what_came_of_an_honest_content_outlives_false_names_of_it(swarm: 
     honest = swarm.content(1)
     partial = Partial.open(node.context.home.blobs, honest)
     assert partial.put(0, swarm.file(honest).read_bytes())
-    node.versions.files.look()
+    node.versions.files.scan()
     false = say(swarm, stranger, 1, [msgspec.structs.replace(honest, content_bytes=1)])
     with pytest.raises(BadRecord):
         await node.follower.manifests.fetch(false, (stranger.context.me,))

@@ -43,7 +43,7 @@ def test_use_by_a_person_holds_until_the_machine_was_left_alone(
     sensors, limits = Sensors(stores.context), Limits(idle="10m")
     said.write_text("IdleHint=no\nIdleSinceHint=0\n")
     stores.context.pause.limit({"idle": "10m"})
-    stores.context.pause.learn(sensors.read(limits))
+    stores.context.pause.update_readings(sensors.read(limits))
     assert stores.context.pause.reason == "in_use" and "somebody uses" in stores.context.pause.report().rests
     said.write_text(f"IdleHint=yes\nIdleSinceHint={int((stores.context.unix() - 700) * 1e6)}\n")
     facts = Sensors(stores.context).read(limits)

@@ -34,7 +34,7 @@ def follow(stores: Stores, num: int, held: tuple[int, ...]) -> None:
             path = versions.files.state_path(version.hash)
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(bytes(1000))
-    versions.files.look()
+    versions.files.scan()
 
 
 def meet(stores: Stores, number: int, held: Version) -> str:

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from p2prl.config import NodeConfig
-from p2prl.leadership.state import NONE_IS_ABLE
+from p2prl.leadership.store import NONE_IS_ABLE
 from p2prl.models.shape import BUILTIN
 from p2prl.node.status_loop import DISCOVERY_S, StatusLoop
 from p2prl.planning.engine import Machine

@@ -130,7 +130,7 @@ def test_a_false_successor_is_refused_and_its_sender_blamed(tmp_path, signed, er
 
     async def check(member, peer):
         await asyncio.sleep(10)
-        assert not member.has_switched and not member.context.lineage.links and not member.context.pause.rest
+        assert not member.has_switched and not member.context.lineage.links and not member.context.pause.current
         assert member.context.log.faults.of(peer.context.me)
 
     meet(tmp_path, PUBLIC, [signed], check)
@@ -156,7 +156,7 @@ def test_among_friends_and_where_following_is_off_the_owner_is_shown_the_command
 
     async def check(member, peer):
         await asyncio.sleep(60)
-        assert not member.has_switched and not member.context.pause.rest
+        assert not member.has_switched and not member.context.pause.current
         assert f"recipe follow {offered.swarm_id.hex()[:8]}" in member.notice() and "0.0001" in member.notice()
         Lineage(recipe, member.context.home).choose(offered.swarm_id, by_owner=True)
         await asyncio.sleep(5)
@@ -181,7 +181,7 @@ def test_a_successor_that_did_not_start_is_tried_again_later(tmp_path):
     async def check(member, peer):
         member.succession.failure = Failure(SLOWER.swarm_id, "no peer has version 5")
         await asyncio.sleep(succession.RETRY_S / 2)
-        assert not member.has_switched and member.context.pause.rest and "no peer has version 5" in member.notice()
+        assert not member.has_switched and member.context.pause.current and "no peer has version 5" in member.notice()
         await asyncio.sleep(succession.RETRY_S)
         assert member.has_switched
 
@@ -191,7 +191,7 @@ def test_a_successor_that_did_not_start_is_tried_again_later(tmp_path):
 def test_a_successor_for_a_newer_release_pauses_the_node(tmp_path):
     async def check(member, peer):
         await asyncio.sleep(10)
-        assert member.context.pause.rest and "needs p2prl 9.0.0" in member.notice()
+        assert member.context.pause.current and "needs p2prl 9.0.0" in member.notice()
         assert not member.context.log.faults.of(peer.context.me)
 
     meet(tmp_path, PUBLIC, [sign(PUBLIC, text_of(SLOWER).replace('"0.3.0"', '"9.0.0"'), FOUNDER)], check)

@@ -3,12 +3,11 @@
 from pathlib import Path
 
 from p2prl import recipe
-from p2prl.core.roster import write_roster
 from p2prl.node.node import open_identity
 from p2prl.records import Roster, RosterLearner
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
-from p2prl.runtime.paths import Home
+from p2prl.runtime.paths import Home, replace_file
 from tests.factories import identity
 
 FOUNDER = identity(0)
@@ -33,5 +32,5 @@ def test_swarms_of_strangers_see_different_peers(tmp_path: Path) -> None:
     assert open_identity(home, sums)[0].peer_id == key.peer_id
 
     roster = Roster(1, (RosterLearner(own, 2**40),))
-    write_roster(home.of(sums.swarm_id).roster, codec.sign_record(roster, FOUNDER, sums.swarm_id))
+    replace_file(home.of(sums.swarm_id).roster, codec.sign_record(roster, FOUNDER, sums.swarm_id))
     assert open_identity(home, sums)[0].peer_id == own

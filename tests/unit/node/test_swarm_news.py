@@ -9,8 +9,8 @@ import pytest
 from p2prl import recipe
 from p2prl.errors import PeerError
 from p2prl.node import swarm_news
-from p2prl.node.swarm_news import Found, News, ask_swarms, assess
-from p2prl.peers.cards import Listed, read_card
+from p2prl.node.swarm_news import News, SwarmReply, ask_swarms, assess
+from p2prl.peers.cards import VerifiedCard, read_card
 from p2prl.records import Lease, Roster, RosterLearner
 from p2prl.runtime import codec
 from tests import factories
@@ -22,10 +22,10 @@ TEXT = recipe.find("addition")[1].replace("[learner]", f'[learner]\nfounder = "{
 SWARM = recipe.parse(TEXT, "x").swarm_id
 
 
-def listed(founder: int = 0, peer: str = "host") -> Listed:
+def listed(founder: int = 0, peer: str = "host") -> VerifiedCard:
     """A card, whose address is one of the simulated network."""
     found = read_card(codec.sign_record(factories.card(), identity(founder), SWARM), NOW)
-    return Listed(factories.card(addresses=(f"/memory/p2p/{peer}",)), found.founder, SWARM, found.signed)
+    return VerifiedCard(factories.card(addresses=(f"/memory/p2p/{peer}",)), found.founder, SWARM, found.signed)
 
 
 def news(roster_by: int = 0, learner: int = 1, expires_at: float = NOW + 9, **manifest: Any) -> News:
@@ -43,9 +43,9 @@ def news(roster_by: int = 0, learner: int = 1, expires_at: float = NOW + 9, **ma
 
 def test_the_facts_are_those_that_founder_and_learners_signed() -> None:
     found = assess(listed(), TEXT, news(), NOW)
-    assert found == Found(listed(), "", 4, 1, True, 7, 0.5, NOW - 3)
+    assert found == SwarmReply(listed(), "", 4, 1, True, 7, 0.5, NOW - 3)
     retired = assess(listed(), TEXT, news(expires_at=NOW - 9), NOW)
-    assert (retired.num_learners, retired.is_led, retired.lives) == (0, False, True)
+    assert (retired.num_learners, retired.is_led, retired.is_online) == (0, False, True)
 
 
 @pytest.mark.parametrize(
@@ -57,13 +57,13 @@ def test_the_facts_are_those_that_founder_and_learners_signed() -> None:
         (listed(), TEXT, news(learner=4), "not by a learner of the roster"),
     ],
 )
-def test_a_false_answer_is_no_sign_of_life(card: Listed, text: str, sent: News, why: str) -> None:
+def test_a_false_answer_is_no_sign_of_life(card: VerifiedCard, text: str, sent: News, why: str) -> None:
     with pytest.raises(PeerError, match=why):
         assess(card, text, sent, NOW)
 
 
 def test_all_are_asked_at_once_and_a_silent_one_delays_nobody() -> None:
-    async def program() -> tuple[list[Found], float]:
+    async def program() -> tuple[list[SwarmReply], float]:
         network, loop = MemoryNetwork(1), asyncio.get_running_loop()
         begun = loop.time()
         for name in ("host", "silent"):
@@ -86,6 +86,6 @@ def test_all_are_asked_at_once_and_a_silent_one_delays_nobody() -> None:
 
     with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
         (silent, gone, host), took_s = runner.run(program())
-    assert host.lives and host.step == 7
+    assert host.is_online and host.step == 7
     assert "no reply" in silent.why and "no answer from this address" in gone.why
     assert took_s < 2.0

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from p2prl.errors import ConfigError, PeerError
 from p2prl.peers import cards
-from p2prl.peers.cards import Cards, Listed, cards_in, choose, has_only_public_addresses, read_card
+from p2prl.peers.cards import Cards, VerifiedCard, cards_in, choose, has_only_public_addresses, read_card
 from p2prl.runtime import codec
 from p2prl.runtime.identity import unique_name
 from tests import factories
@@ -21,7 +21,7 @@ def signed(founder: int = 0, swarm: bytes = SWARM, **over: Any) -> bytes:
     return codec.sign_record(factories.card(**over), factories.identity(founder), swarm)
 
 
-def listed(founder: int = 0, swarm: bytes = SWARM, **over: Any) -> Listed:
+def listed(founder: int = 0, swarm: bytes = SWARM, **over: Any) -> VerifiedCard:
     return read_card(signed(founder, swarm, **over), NOW)
 
 
@@ -108,6 +108,6 @@ def test_the_releases_entry_points_are_signed_cards(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(cards, "RELEASED", tmp_path / "list")
     cards.RELEASED.write_text(f"# swarms\n{listed().text}\n")
     assert cards.released(NOW) == [listed()] and cards.released(NOW + 1e6) == []
-    cards.RELEASED.write_text(Listed(listed().card, "", SWARM, forged()).text)
+    cards.RELEASED.write_text(VerifiedCard(listed().card, "", SWARM, forged()).text)
     with pytest.raises(ConfigError):
         cards.released(NOW)

@@ -9,7 +9,7 @@ from p2prl.config import NodeConfig
 from p2prl.engines import BUILT_IN
 from p2prl.models.shape import BUILTIN, MODELS, Shape
 from p2prl.planning.engine import MIN_PROMPT, Machine, Wish
-from p2prl.planning.machine import KNOWN_GPUS, Hardware, MachinePlan, keep_to, make_plan
+from p2prl.planning.machine import KNOWN_GPUS, Hardware, MachinePlan, apply_plan, make_plan
 from p2prl.recipe import Recipe, find
 
 QWEN = find("qwen-five-tasks")[0]
@@ -69,7 +69,7 @@ def test_an_engine_in_ram_leaves_the_learner_its_memory(free_bytes: int) -> None
     assert made.role == "full" or free_bytes < 5 * 10**9
     if made.role == "full":
         assert made.engine_memory.total + made.learner_memory.total <= made.hardware.ram_bytes
-    limit = keep_to(made, NodeConfig()).rollout.memory
+    limit = apply_plan(made, NodeConfig()).rollout.memory
     assert limit == (made.engine_limit if made.role == "full" else 0)
     if limit:  # the engine's own plan is the node's
         wish = Wish(max_bytes=limit, max_new_tokens=recipe.max_completion_tokens)
@@ -78,10 +78,10 @@ def test_an_engine_in_ram_leaves_the_learner_its_memory(free_bytes: int) -> None
 
 def test_a_learner_begins_with_the_passes_that_fit() -> None:
     small, large = (planned(free_bytes, "Qwen3 0.6B", "full") for free_bytes in (7 * 10**9, 80 * 10**9))
-    assert keep_to(small, NodeConfig()).learner.pass_tokens == small.pass_tokens < large.pass_tokens
-    assert keep_to(large, NodeConfig()).learner.pass_tokens == 0
+    assert apply_plan(small, NodeConfig()).learner.pass_tokens == small.pass_tokens < large.pass_tokens
+    assert apply_plan(large, NodeConfig()).learner.pass_tokens == 0
     asked = NodeConfig.model_validate({"learner": {"pass_tokens": 100}})
-    assert keep_to(small, asked).learner.pass_tokens == 100
+    assert apply_plan(small, asked).learner.pass_tokens == 100
 
 
 @pytest.mark.parametrize(("model", "enough"), [("Qwen3 4B", 2), ("Qwen3 8B", 4)])
@@ -97,7 +97,7 @@ def test_score_norms_get_smaller_passes_where_they_need_more_memory() -> None:
     objective = QWEN.objective.model_copy(update={"baseline": "min_variance"})
     recipe = recipe_of("full").model_copy(update={"objective": objective})
     made = make_plan(recipe, MODELS["Qwen3 0.6B"], plain.hardware)
-    assert made.role == "full" and keep_to(made, NodeConfig()).learner.pass_tokens < plain.pass_tokens / 2
+    assert made.role == "full" and apply_plan(made, NodeConfig()).learner.pass_tokens < plain.pass_tokens / 2
 
 
 def test_cards_are_in_order_of_their_memory() -> None:
@@ -107,14 +107,14 @@ def test_cards_are_in_order_of_their_memory() -> None:
 def test_a_node_gives_up_what_it_cant_do_unless_it_is_told_to() -> None:
     weak = planned(8 * 10**9, "Qwen3 1.7B", "full")
     assert weak.role == "rollout"
-    assert keep_to(weak, NodeConfig()).node.role == "rollout"
+    assert apply_plan(weak, NodeConfig()).node.role == "rollout"
     asked = NodeConfig.model_validate({"node": {"role": "full"}})
-    assert keep_to(weak, asked).node == asked.node
+    assert apply_plan(weak, asked).node == asked.node
     full_card = planned(10**9, "Qwen3 1.7B", "full")  # by another program, or another node
     assert full_card.role == "relay"
-    assert keep_to(full_card, NodeConfig()).node.role == "rollout", "it must not lead"
+    assert apply_plan(full_card, NodeConfig()).node.role == "rollout", "it must not lead"
     strong = planned(80 * 10**9, "Qwen3 1.7B", "full")
-    assert keep_to(strong, NodeConfig()).node.role == "full"
+    assert apply_plan(strong, NodeConfig()).node.role == "full"
 
 
 @pytest.mark.parametrize("training", ["full", "lora"])
@@ -154,5 +154,5 @@ def test_a_machine_without_memory_for_the_optimiser_helps_a_committee() -> None:
     shared = alone.model_copy(update={"learner": alone.learner.model_copy(update={"committee": 4})})
     hardware = msgspec.structs.replace(on_gpu(24 * 10**9), ram_bytes=8 * 10**9)
     assert make_plan(alone, model, hardware).role == "rollout"
-    config = keep_to(make_plan(shared, model, hardware), NodeConfig())
+    config = apply_plan(make_plan(shared, model, hardware), NodeConfig())
     assert (config.node.role, config.learner.lead) == ("full", False)

@@ -23,7 +23,7 @@ from p2prl.records import Completion, Group, Trajectory, Version
 from p2prl.rollout import messages
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.engine_process import Server, make_engine, prepare_plan
-from p2prl.rollout.sampler import Batch, Origin, PromptChoice, Sampler, make_group, next_batch
+from p2prl.rollout.group_sampler import Batch, Origin, PromptChoice, Sampler, make_group, next_batch
 from p2prl.runtime.paths import Home
 from tests import factories
 from tests.plugins import install

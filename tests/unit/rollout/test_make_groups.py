@@ -7,32 +7,32 @@ from p2prl.errors import EngineError
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import header_of
 from p2prl.records import Completion, Prompt, Segment
-from p2prl.rollout import sampler
+from p2prl.rollout import group_sampler
 from p2prl.runtime import codec
 from tests import factories
 from tests.factories import version
 
 MAKER = factories.identity(0).peer_id
-ORIGIN = sampler.Origin(MAKER, "addition", "p2prl==0.1.0", bytes(32), factories.SAMPLING, "scripted 1")
+ORIGIN = group_sampler.Origin(MAKER, "addition", "p2prl==0.1.0", bytes(32), factories.SAMPLING, "scripted 1")
 ANSWERS = (factories.completion(), factories.completion(5, 1))
 JUDGED = ScoringResult(True, (1.0, 0.25), ("right", "nearly"))
 SEGMENTS = st.lists(st.builds(Segment, st.integers(0, 4), st.integers(1, 9), st.booleans()), max_size=20)
 
 
-def draw_and_prompt() -> tuple[sampler.PromptChoice, Prompt]:
-    (draw,) = sampler.next_batch(MAKER, version(3), [7], None)
+def draw_and_prompt() -> tuple[group_sampler.PromptChoice, Prompt]:
+    (draw,) = group_sampler.next_batch(MAKER, version(3), [7], None)
     return draw, Prompt(draw.prompt_index, "1+2=", (3, 12, 4, 14))
 
 
 def test_draws_follow_the_lottery() -> None:
-    draws = sampler.next_batch(MAKER, version(3), [4, 5, 9], 100)
+    draws = group_sampler.next_batch(MAKER, version(3), [4, 5, 9], 100)
     assert [draw.counter for draw in draws] == [4, 5, 9]
     assert [draw.prompt_index for draw in draws] == [prompt_index(MAKER, version(3), each, 100) for each in (4, 5, 9)]
 
 
 def test_a_group_says_what_was_drawn() -> None:
     draw, prompt = draw_and_prompt()
-    group = sampler.make_group(ORIGIN, draw, prompt, ANSWERS, (version(3),), JUDGED, 12.0)
+    group = group_sampler.make_group(ORIGIN, draw, prompt, ANSWERS, (version(3),), JUDGED, 12.0)
     assert (group.maker, group.counter, group.prompt_index) == (MAKER, 7, draw.prompt_index)
     assert group.versions == (version(3),)
     assert [(t.completion, t.reward, t.detail) for t in group.trajectories] == [
@@ -48,7 +48,7 @@ def test_a_group_says_what_was_drawn() -> None:
 def test_a_group_names_the_versions_that_drew_it_and_no_other(later: tuple[list[Segment], ...]) -> None:
     versions, begun = [version(step) for step in range(5)], Segment(0, 1)
     completions = [Completion((), b"", (begun, *segments), "stop") for segments in later]
-    group = sampler.make_group(ORIGIN, *draw_and_prompt(), completions, versions, JUDGED, 12.0)
+    group = group_sampler.make_group(ORIGIN, *draw_and_prompt(), completions, versions, JUDGED, 12.0)
     stamped = [trajectory.completion.segments for trajectory in group.trajectories]
     assert {part.version for segments in stamped for part in segments} == set(range(len(group.versions)))
     for segments, completion in zip(stamped, completions, strict=True):
@@ -64,23 +64,23 @@ def test_a_group_names_the_versions_that_drew_it_and_no_other(later: tuple[list[
 )
 def test_parts_that_do_not_fit_make_no_group(result: ScoringResult) -> None:
     with pytest.raises(EngineError, match="restart"):
-        sampler.make_group(ORIGIN, *draw_and_prompt(), ANSWERS, (version(3),), result, 12.0)
+        group_sampler.make_group(ORIGIN, *draw_and_prompt(), ANSWERS, (version(3),), result, 12.0)
 
 
 def test_seeds_differ_between_makers_and_calls() -> None:
-    seeds = {sampler.call_seed(maker, counter) for maker in (MAKER, "another") for counter in range(50)}
+    seeds = {group_sampler.call_seed(maker, counter) for maker in (MAKER, "another") for counter in range(50)}
     assert len(seeds) == 100
     assert all(0 <= seed < 2**63 for seed in seeds)
 
 
 def test_the_error_of_an_evaluation_is_that_of_its_prompts() -> None:
-    mean, error = sampler.mean_and_error([(1.0, 1.0), (0.0, 0.0), (1.0, 0.0)])
+    mean, error = group_sampler.mean_and_error([(1.0, 1.0), (0.0, 0.0), (1.0, 0.0)])
     assert mean == pytest.approx(0.5)
     assert error == pytest.approx(0.5 / 3**0.5)
-    assert sampler.mean_and_error([(1.0, 0.0)]) == (0.5, 0.0)
-    assert sampler.mean_and_error([(1.0,)] * 3) == (1.0, 0.0)
+    assert group_sampler.mean_and_error([(1.0, 0.0)]) == (0.5, 0.0)
+    assert group_sampler.mean_and_error([(1.0,)] * 3) == (1.0, 0.0)
 
 
 @pytest.mark.parametrize(("batch_s", "at_once"), [(0.0, 2), (0.49, 2), (0.5, 1), (30.0, 1), (float("inf"), 1)])
 def test_only_short_batches_are_in_work_two_at_once(batch_s: float, at_once: int) -> None:
-    assert sampler.requests_at_once(batch_s) == at_once
+    assert group_sampler.requests_at_once(batch_s) == at_once

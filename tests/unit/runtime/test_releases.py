@@ -38,3 +38,8 @@ def test_the_newer_release_that_most_peers_run_is_named(monkeypatch: pytest.Monk
 )
 def test_text_that_is_no_release_is_ignored(text: str) -> None:
     assert newer([text]) == ("", 0)
+
+
+def test_releases_are_ordered_by_number() -> None:
+    assert releases.later_of("0.10.0", "0.3.0") == "0.10.0"
+    assert releases.later_of("", "0.3.0") == "0.3.0"

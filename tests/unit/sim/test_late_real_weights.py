@@ -10,7 +10,6 @@ from click.testing import CliRunner
 from p2prl import recipe as recipes
 from p2prl.cli.main import group
 from p2prl.config import StorageSection
-from p2prl.core.roster import write_roster
 from p2prl.leadership.make_roster import make_roster
 from p2prl.models import builtin
 from p2prl.recipe import Recipe
@@ -18,7 +17,7 @@ from p2prl.rollout import messages
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.identity import Identity
-from p2prl.runtime.paths import Home
+from p2prl.runtime.paths import Home, replace_file
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Learner
@@ -114,7 +113,7 @@ def test_its_groups_pass_their_audits_under_rebuilt_weights_and_are_trained_on(m
         world = World(recipe, builtin.WEIGHTS, Pace(), 1, *shared, cache_bytes=cache_bytes)
         places = [Place(world, number) for number in range(2)]
         roster = make_roster(None, world.clock.unix(), until=world.clock.unix() + 1e7, add=[places[0].peer])
-        write_roster(places[0].home.of(recipe.swarm_id).roster, codec.sign_record(roster, founder, recipe.swarm_id))
+        replace_file(places[0].home.of(recipe.swarm_id).roster, codec.sign_record(roster, founder, recipe.swarm_id))
         leader = start(world, places[0], places[0], Pace(generate_s=1.0))
         await asyncio.sleep(135)  # so that the worker begins under a version that is not kept whole
         worker = start(world, places[1], places[0], Pace(generate_s=LATE_S))

@@ -4,7 +4,8 @@ import json
 import re
 from pathlib import Path
 
-from p2prl.telemetry.metrics import Metrics
+from p2prl.core.pause import WHY
+from p2prl.telemetry.metrics import PAUSE_REASONS, STATES, Metrics
 
 DASHBOARD = Path(__file__).parents[3] / "configs" / "grafana.json"
 
@@ -39,6 +40,10 @@ def test_one_state_is_one() -> None:
     metrics.set_state("paused", ("no_peers",))
     ones = re.findall(r'^p2prl_(?:node_state|pause_reason)\{.*"(\w+)"\} 1.0$', metrics.text().decode(), re.MULTILINE)
     assert ones == ["paused", "no_peers"]
+
+
+def test_every_reason_to_wait_has_a_series() -> None:
+    assert {*WHY} <= {*PAUSE_REASONS, *STATES}
 
 
 def test_a_refusal_reason_from_a_peer_adds_no_series() -> None:

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.records import Content, Manifest
-from p2prl.versions.chain.routes import ANCHOR, Held, Needs
+from p2prl.records import Content, Manifest, Roster, RosterLearner
+from p2prl.versions.chain.routes import ANCHOR, DiskUsage, Needs
 from p2prl.versions.disk_report import CHAIN, GARBAGE, NEWEST, OLDER, PULLED, Files, holdings
 from tests import factories
 
@@ -26,12 +26,12 @@ def chain(length: int, anchors: frozenset[int]) -> list[Manifest]:
     return made
 
 
-def held(manifests: list[Manifest], states: tuple[int, ...]) -> Held:
+def held(manifests: list[Manifest], states: tuple[int, ...]) -> DiskUsage:
     """All deltas, and the states of these steps."""
     deltas = {
         each.content_hash: each.content_bytes for one in manifests for each in one.contents if each.kind == "delta"
     }
-    return Held({factories.version(step).hash: STATE for step in states}, deltas)
+    return DiskUsage({factories.version(step).hash: STATE for step in states}, deltas)
 
 
 def test_each_version_has_a_reason() -> None:
@@ -48,12 +48,24 @@ def test_each_version_has_a_reason() -> None:
     assert [part.is_held for part in anchor.parts] == [True, True]
 
 
+def test_a_branch_that_the_founder_revoked_is_not_waited_for() -> None:
+    branch = chain(3, frozenset({1}))
+    learners = (RosterLearner(peer_id=branch[0].learner, expires_at=2**40),)
+
+    def awaited(roster):
+        return holdings([], DiskUsage({}, {}), Needs(4, 10**9), BASE, branch, roster).awaited
+
+    assert awaited(Roster(number=1, learners=learners)).version == branch[0].version
+    assert awaited(Roster(number=2, learners=())) is None
+    assert awaited(Roster(number=2, learners=learners, since=2)) is None
+
+
 def test_unknown_files_are_counted() -> None:
     manifests = chain(2, frozenset({1}))
-    found = holdings(manifests, Held({bytes(32): 7}, {bytes(32): 5}), Needs(4, 10**9), BASE)
+    found = holdings(manifests, DiskUsage({bytes(32): 7}, {bytes(32): 5}), Needs(4, 10**9), BASE)
     assert found.others == Files(2, 12) and found.awaited is None and found.num_bytes == 12
     assert [each.kept for each in found.versions] == ["", ""]
-    assert holdings([], Held({}, {}), Needs(4, 10**9), BASE).versions == ()
+    assert holdings([], DiskUsage({}, {}), Needs(4, 10**9), BASE).versions == ()
 
 
 def test_the_version_that_a_newcomer_waits_for_is_reported() -> None:
@@ -61,7 +73,7 @@ def test_the_version_that_a_newcomer_waits_for_is_reported() -> None:
     ahead = chain(30, frozenset({10, 20}))[:-1]  # nothing leads to the first
     deltas = {delta(step).content_hash: 10 for step in (21, 22, 3)}
     anchor = next(content for content in ahead[10].contents if content.kind == "anchor")
-    here = Held({}, deltas | {bytes(32): 7}, {anchor.content_hash: anchor.content_bytes // 2})
+    here = DiskUsage({}, deltas | {bytes(32): 7}, {anchor.content_hash: anchor.content_bytes // 2})
     found = holdings([], here, Needs(4, 10**9), BASE, ahead)
     assert found.versions == () and found.others == Files(1, 7)
     assert found.ahead == Files(4, 30 + anchor.content_bytes // 2), "they belong to known versions"

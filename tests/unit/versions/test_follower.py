@@ -13,7 +13,7 @@ from p2prl.errors import Unreachable
 from p2prl.records import Content, Version
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
-from p2prl.runtime.database import mark
+from p2prl.runtime.database import swarm_key
 from p2prl.versions.chain.table import HEAD
 from p2prl.versions.sync import follower as follow_room
 from p2prl.versions.sync.follower import FAN_OUT, upstream
@@ -25,7 +25,7 @@ from tests.unit.versions.transfer.transfers import content_of, data_of, virtual
 
 
 def saved_head(swarm: Swarm, node: Node) -> bytes:
-    rows = swarm._databases[-1].run(HEAD, (mark("head", node.context.swarm),))
+    rows = swarm._databases[-1].run(HEAD, (swarm_key("head", node.context.swarm),))
     return rows[0][0]
 
 

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from p2prl.leadership.state import SILENT_S
+from p2prl.leadership.store import SILENT_S
 from p2prl.recipe import Recipe
 from p2prl.runtime import codec
 from p2prl.runtime.paths import Home

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from p2prl.records import Content, Manifest, Version
 from p2prl.runtime.codec import content_hash
 from p2prl.versions.chain import routes
-from p2prl.versions.chain.routes import Garbage, Held, Needs, NextContents, Path, WeightSource
+from p2prl.versions.chain.routes import DiskUsage, Garbage, Needs, NextContents, Path, WeightSource
 from tests import factories
 from tests.factories import BASE, version
 
@@ -168,7 +168,7 @@ def test_a_newcomer_takes_no_deltas_that_others_have_deleted() -> None:
         manifests.insert(0, factories.manifest(step, contents=(*deltas, *([anchor(step)] if due.anchor else []))))
         states[version(step).hash] = STATE_BYTES
         contents |= {each.content_hash: each.content_bytes for each in deltas}
-        garbage = routes.to_collect(manifests, Held(states, contents), Needs(max_age=16, budget=2**60))
+        garbage = routes.to_collect(manifests, DiskUsage(states, contents), Needs(max_age=16, budget=2**60))
         states = {name: size for name, size in states.items() if name not in garbage.states}
         contents = {name: size for name, size in contents.items() if name not in garbage.contents}
         path = routes.cheapest(version(step), routes.sources_of(manifests), {BASE.hash})
@@ -221,8 +221,8 @@ def test_the_first_version_is_a_delta_from_the_base() -> None:
 # -- what to collect ------------------------------------------------------------------------------------------------
 
 
-def held_of(states: dict[int, int], contents: list[Content]) -> Held:
-    return Held(
+def held_of(states: dict[int, int], contents: list[Content]) -> DiskUsage:
+    return DiskUsage(
         {version(step).hash: size for step, size in states.items()},
         {content.content_hash: content.content_bytes for content in contents},
     )
@@ -263,7 +263,7 @@ def test_versions_beside_the_chain_are_kept() -> None:
 
 
 @st.composite
-def homes(draw: st.DrawFn) -> tuple[list[Manifest], Held, Needs]:
+def homes(draw: st.DrawFn) -> tuple[list[Manifest], DiskUsage, Needs]:
     num = draw(st.integers(1, 20))
     ways = []
     for step in range(1, num + 1):
@@ -282,7 +282,7 @@ def homes(draw: st.DrawFn) -> tuple[list[Manifest], Held, Needs]:
         contents=frozenset(draw(names)),
         pulled=frozenset(pulled),
     )
-    return chain_of(*ways), Held(states | strange, contents | strange, dict.fromkeys(parts, 5)), needs
+    return chain_of(*ways), DiskUsage(states | strange, contents | strange, dict.fromkeys(parts, 5)), needs
 
 
 @given(homes())
@@ -299,7 +299,7 @@ def test_what_is_kept_fits_the_budget_and_what_is_in_use_is_kept(home) -> None:
     kept = sum(held.states[name] for name in states) + sum(held.contents[name] for name in contents)
     least = sum(held.states[n] for n in fixed_states) + sum(held.contents[n] for n in fixed_contents)
     assert kept <= max(needs.budget, least)
-    again = Held({n: held.states[n] for n in states}, {n: held.contents[n] for n in contents})
+    again = DiskUsage({n: held.states[n] for n in states}, {n: held.contents[n] for n in contents})
     assert routes.to_collect(manifests, again, needs) == Garbage(frozenset(), frozenset())
     assert garbage.parts == held.parts.keys() - needs.contents, "what is on our chain is not on its way"
 
@@ -356,7 +356,7 @@ def test_a_peer_that_downloads_old_anchors_for_ever_leaves_one_to_newcomers(
         names |= {version(step).hash: ways[1].content_hash} if len(ways) > 1 else {}
         taken = [1] if oldest == 1 else range(max(1, step + oldest), step)
         pulled = frozenset(anchor(each).content_hash for each in taken)
-        garbage = routes.to_collect(manifests, Held(states, contents), Needs(2, budget, pulled=pulled))
+        garbage = routes.to_collect(manifests, DiskUsage(states, contents), Needs(2, budget, pulled=pulled))
         states = {name: size for name, size in states.items() if name not in garbage.states}
         contents = {name: size for name, size in contents.items() if name not in garbage.contents}
         here = {*contents, *(names[name] for name in states if name in names)}
@@ -378,7 +378,7 @@ def test_a_partial_download_of_a_better_version_outlives_old_ones() -> None:
     beside = [factories.manifest(3, contents=(anchor(3),))]
     states = held_of({1: STATE_BYTES, 2: STATE_BYTES}, [])
     parts = {anchor(3).content_hash: 600, anchor(9).content_hash: 500}
-    held = Held(states.states, {}, parts)
+    held = DiskUsage(states.states, {}, parts)
     wide = routes.to_collect(manifests, held, EVERYTHING, beside)
     assert wide == Garbage(frozenset(), frozenset(), frozenset({anchor(9).content_hash}))
     tight = routes.to_collect(manifests, held, Needs(0, STATE_BYTES + 700), beside)
@@ -388,7 +388,7 @@ def test_a_partial_download_of_a_better_version_outlives_old_ones() -> None:
 def test_states_rebuilt_for_an_audit_do_not_displace_the_deltas_that_later_audits_need() -> None:
     chain = chain_of(*((delta(step, 10),) for step in range(1, 9)))
     states = {version(step).hash: STATE_BYTES for step in (3, 4, 5, 7, 8)}
-    held = Held(states, {manifest.contents[0].content_hash: 10 for manifest in chain}, {})
+    held = DiskUsage(states, {manifest.contents[0].content_hash: 10 for manifest in chain}, {})
     rebuilt = frozenset(version(step).hash for step in (3, 4, 5))
     garbage = routes.to_collect(chain, held, Needs(64, 3 * STATE_BYTES, states=rebuilt, audits=True))
     assert garbage.states == {version(7).hash} and not garbage.contents

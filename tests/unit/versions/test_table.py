@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from p2prl.runtime.database import mark, open_database
+from p2prl.runtime.database import open_database, swarm_key
 from p2prl.versions.chain.table import HEAD, ManifestTable
 
 FILLED = """
@@ -69,4 +69,4 @@ def test_each_swarm_of_a_home_has_a_head_of_its_own(tmp_path: Path) -> None:
     database = open_database(tmp_path / "node.db", 1.0)
     for swarm in (b"1" * 32, b"2" * 32):
         ManifestTable(database, swarm).save_head(swarm)
-    assert database.run(HEAD, (mark("head", b"1" * 32),)) == [(b"1" * 32,)]
+    assert database.run(HEAD, (swarm_key("head", b"1" * 32),)) == [(b"1" * 32,)]

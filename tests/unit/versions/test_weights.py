@@ -343,7 +343,7 @@ async def test_any_order_of_arrival_ends_in_the_same_store(swarm: Swarm) -> None
             path = node.versions.files.content_path(swarm.content(step).content_hash)
             path.parent.mkdir(exist_ok=True)
             path.write_bytes(swarm.file(swarm.content(step)).read_bytes())
-        node.versions.files.look()
+        node.versions.files.scan()
         for step in [*source.choices(range(1, 7), k=source.randint(0, 6)), 6]:
             await obtain(swarm, node, step)
             assert holds(swarm, node, step)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterator
 from datetime import UTC
 from pathlib import Path
 
-from p2prl.config.limits import Facts, Limits, changed, decide, paused, resumed
+from p2prl.config.limits import Limits, SensorReadings, changed, decide, paused, resumed
 from p2prl.core.pause import report
 from p2prl.environments.display import Piece, Reading, Shown, ShownCompletion, TrainedSample, Turn
 from p2prl.errors import ConfigError
@@ -219,7 +219,7 @@ class Node:
         return {"today": Credit(8, 32, 3), "ever": Credit(1157, 9000, 210)}
 
     def limits(self) -> s.LimitsReport:
-        return report(self.set, Facts(), decide(self.set, Facts(), STARTED_AT, UTC))
+        return report(self.set, SensorReadings(), decide(self.set, SensorReadings(), STARTED_AT, UTC))
 
     def limit(self, changes: dict[str, str]) -> None:
         self.set = changed(self.set, changes)

@@ -24,7 +24,7 @@ from p2prl.peers.store import Peers
 from p2prl.planning.resources import DELTA_SHARE
 from p2prl.records import Lease, Manifest, Version, Vote, VoteReply, VoteRequest
 from p2prl.runtime import codec
-from p2prl.runtime.database import Database, mark
+from p2prl.runtime.database import Database, swarm_key
 from p2prl.versions.chain.credit import tag_of
 from p2prl.versions.chain.manifest import is_quick
 from p2prl.versions.store import Versions
@@ -163,7 +163,7 @@ class Leadership:
         self._versions = versions
         # When the database was lost, the votes of the earlier run are unknown.
         silent_until = context.now() + SILENT_S if database.notice else 0.0
-        self._voted_term_key = mark("voted_term", context.swarm)
+        self._voted_term_key = swarm_key("voted_term", context.swarm)
         voted = database.run("SELECT MAX(value) FROM marks WHERE name IN (?, 'voted_term')", (self._voted_term_key,))[
             0
         ][0]
@@ -222,7 +222,7 @@ class Leadership:
         """Return the live peers that may lead, by rank."""
         live = self._peers.live()
         rosters = self._context.rosters
-        state = self._peers.num_changes, rosters.learners(), self._context.pause.rest is None
+        state = self._peers.num_changes, rosters.learners(), self._context.pause.current is None
         if self._ranked[0] != state:  # asked many times a second, changes every few seconds
             infos = self._peers.infos() | {self._context.me: self._peers.describe(self._versions.head)}
             allowed = {peer: info for peer, info in infos.items() if rosters.may_learn(peer)}
@@ -231,7 +231,7 @@ class Leadership:
 
     def stands_by(self) -> bool:
         """Whether this node keeps a warm learner and pulls groups: it leads, or is the next in rank."""
-        if not self._context.can_learn or self._context.pause.rest is not None:
+        if not self._context.can_learn or self._context.pause.current is not None:
             return False
         return self.leads or election.standby(self._election, self.candidates()) == self._context.me
 
@@ -355,8 +355,8 @@ class Leadership:
             live=frozenset(peer for peer in live if context.rosters.may_learn(peer)),
             eligible=self.candidates(),
             head=versions.head,
-            num_groups=versions.num_groups if versions.head_counts else -1,
-            can_lead=context.can_learn and versions.head_counts and self._can_start and not context.pause.reason,
+            num_groups=versions.num_groups if versions.is_head_valid else -1,
+            can_lead=context.can_learn and versions.is_head_valid and self._can_start and not context.pause.reason,
             manifest_id=versions.head_id,
             lag_s=self.lag_s,
             proven=versions.is_of(versions.head_id, self.term, self.leader),

@@ -18,7 +18,7 @@ from p2prl.models.char_tokenizer import END_ID
 from p2prl.recipe import Recipe, find
 from p2prl.records import Completion, Prompt, Segment, Version
 from p2prl.rollout import messages
-from p2prl.rollout.sampler import Batch, Origin, PromptChoice, SampledGroup, Sampler, make_group
+from p2prl.rollout.group_sampler import Batch, Origin, PromptChoice, SampledGroup, Sampler, make_group
 from tests import factories
 from tests.factories import completion, version
 
