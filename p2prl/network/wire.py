@@ -9,7 +9,7 @@ import re
 from collections.abc import AsyncGenerator
 
 from p2prl import errors
-from p2prl.errors import BadRecord, PeerError, TooLarge
+from p2prl.errors import BadRecord, PeerError, StoreError, TooLarge, Unreachable
 from p2prl.network.transport import MAX_CALL_BYTES, MAX_ITEM_BYTES, CallHandler, StreamHandler, closing
 
 MAX_METHOD_BYTES = 128
@@ -115,6 +115,9 @@ def check_item(num_bytes: int, total: int, max_bytes: int, peer: str) -> None:
 
 def _handler_failed(method: str, error: Exception) -> PeerError:
     """Log a bug, and return an error for the caller with its type only."""
+    if isinstance(error, StoreError):  # a full or failing disk is an outage, for which callers must not blame this node
+        _log.warning("a request of %s can't be served: %s", method, error)
+        return Unreachable(f"the peer can't serve {method} now, since its disk fails")
     _log.error("the handler of %s failed", method, exc_info=error)
     failure = PeerError(f"the peer's handler failed: {type(error).__name__}")
     failure.code = "handler_failed"
