@@ -310,7 +310,9 @@ class GroupExchange:
     def _accept(self, record: Announcement) -> None:
         self._peers.heard(record.maker)
         if not self._peers.is_quarantined(record.maker):
-            self._context.measures.metrics.gossip_duplicates.inc(self._groups.heard(record))
+            if num_known := self._groups.heard(record):
+                self._context.measures.metrics.gossip_duplicates.inc(num_known)
+                self._verdicts.repeat_refusals(record.maker, (header.id for header in record.headers))
             self._wake.set()
 
     # -- bodies -----------------------------------------------------------------------------------------------------

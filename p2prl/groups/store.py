@@ -35,6 +35,7 @@ LARGE_BYTES = 2**17  # larger groups are verified in a thread
 LARGE_TOKENS = 2**14  # larger groups are signed in a thread
 LOG_BYTES = 2**21  # checkpoint SQLite's write-ahead log at this size, half of its own threshold
 ROW_BYTES = 2**15  # estimated growth of that log for a group's row, without the body
+MAX_REFUSALS = 4096  # remembered, for workers that missed their verdict
 T = TypeVar("T")
 
 
@@ -60,6 +61,7 @@ class Groups:
         self.outcomes = Outcomes(context.now())
         self._in_time: set[Hash] = set()  # our waiting groups that reached the leader with half of `max_age` to spare
         self._newest: dict[Hash, Version] = {}  # newest version of each waiting group whose first is too stale
+        self._refusals: dict[Hash, str] = {}  # reasons, the oldest first: a group refused at admission has no row
         self._database = database
         self._logged_bytes = 0
         self.period: int | None = None  # after how many indices the prompts repeat; set when the environment starts
@@ -230,6 +232,17 @@ class Groups:
         """Never train on this group."""
         self.count_refused(reason)
         self._give_up((group_id,), "refused", reason)
+        self._refusals[group_id] = reason
+        if len(self._refusals) > MAX_REFUSALS:
+            del self._refusals[next(iter(self._refusals))]
+
+    def why_given_up(self, group_id: Hash) -> str:
+        """Return the reason for which this node refused or dropped a group, or "" if it did neither."""
+        if self._table.unused([group_id]):
+            return ""
+        if (row := self._table.get(group_id)) is None:
+            return self._refusals.get(group_id, "")
+        return row.reason if row.state in ("refused", "dropped") else ""
 
     def count_refused(self, reason: str) -> None:
         """Count a refusal, also of data that can't be decoded as a group."""
@@ -346,8 +359,11 @@ class Groups:
         """Count a refusal by the leader, and give the group up unless the reason says nothing against it."""
         refused = self.counts.refused
         row = self._table.get(group_id)
-        if reason == "duplicate" or (reason == "too_old" and row is not None and row.reason == reason):
+        if reason == "duplicate" or (row is not None and row.state == "dropped" and row.reason == reason):
             return  # the latter was counted when this node dropped it
+        if reason == SCREENED_OUT:  # by a version that this node has not seen
+            self.drop(self.still_waiting([group_id]), reason)
+            return
         if len(refused) >= MAX_REASONS and reason not in refused:
             raise BadRecord("too many kinds of refusal")
         refused[reason] = refused.get(reason, 0) + 1

@@ -6,7 +6,7 @@ more than the verdicts in it.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
@@ -27,6 +27,7 @@ BATCH = 160  # verdicts in one call: they fit, however long their reasons are
 CALLS_PER_S = 8.0  # to workers whose groups were all admitted
 BURST_S = 2.0
 MAX_WAITING = 16_384  # workers; further ones are called at once
+NOT_REPEATED = ("too_old", "quarantined")  # a worker finds out the first itself, and keeps its groups after the second
 
 
 class VerdictBatch(Wire, frozen=True):
@@ -72,6 +73,19 @@ class Verdicts:
                 batch.append(verdict)
             if not verdict.admitted or len(batch) >= BATCH // 2 or len(self._waiting) > MAX_WAITING:
                 self._urgent[worker] = None
+
+    def repeat_refusals(self, worker: str, group_ids: Iterable[Hash]) -> None:
+        """Tell a worker which of the groups that it announces again were given up here.
+
+        It misses a verdict while it is offline, or if this node did not lead yet. Those groups would then fill its in-flight
+        quota for `max_age` versions.
+        """
+        if not self._leadership.leads or len(self._waiting) > MAX_WAITING:
+            return
+        for group_id in group_ids:
+            reason = self._groups.why_given_up(group_id)
+            if reason and reason not in NOT_REPEATED and len(self._waiting.get(worker, ())) < BATCH:
+                self._waiting.setdefault(worker, []).append(Verdict(group_id, admitted=False, reason=reason))
 
     def refuse(self, worker: str, group_id: Hash, reason: str, detail: str = "") -> None:
         """Refuse a group that was admitted before."""

@@ -50,6 +50,7 @@ class NextBatch:
         # Waits use the monotonic clock, so that a correction of the clock by NTP does not stop the steps.
         self.last_step_at = -math.inf
         self._num_since_new = 0  # groups in the batches since the last one with a new key's
+        self._num_new_turns = 0  # batches that had a new key's group
         self.may_choose: Callable[[Hash], bool] = lambda group_id: True
         self.screener = Screener(context.recipe.learner)
         self._entries: list[batch_selection.Entry] = []  # of the last choice
@@ -109,6 +110,7 @@ class NextBatch:
         for group in batch.values():
             self._queue.pop(group.maker, None)
         has_new = any(self._verdicts.is_new(group.maker) for group in batch.values())
+        self._num_new_turns += has_new
         self._num_since_new = 0 if has_new else self._num_since_new + len(batch)
         return batch
 
@@ -180,8 +182,10 @@ class NextBatch:
             del queue[worker]
         self._queue = queue
         order = [worker for worker in queue if worker in waiting.new]
-        if (step := self._versions.head.step) % 2:  # shuffle on odd steps: a group may expire before its turn comes
-            order.sort(key=lambda worker: codec.content_hash(self._secret + f"{step} {worker}".encode()))
+        # Every other turn is random, as a group may expire before its turn comes. This counts turns and not steps: with
+        # small batches, new keys get a turn every second or fourth step, which could all be random ones.
+        if self._num_new_turns % 2:
+            order.sort(key=lambda worker: codec.content_hash(self._secret + f"{head_step} {worker}".encode()))
         positions = {worker: position for position, worker in enumerate(order)}
         return [
             batch_selection.Entry(

@@ -86,7 +86,7 @@ async def test_43_invented_cards_neither_displace_nor_hide_the_swarms_own(siege:
     invented = [codec.sign_record(card, identity_of(78, number), swarm) for number in range(2 * MAX_CARDS)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(life.context.transport, "serve", lambda *served: None)
-        card_exchange.CardExchange(life.context, life.stores.peers)._keep("a proven member", invented)
+        card_exchange.CardExchange(life.context, life.stores.peers)._store("a proven member", invented)
     assert msgspec.msgpack.decode(await transport.call(life.context.me, card_exchange.METHOD, b""))[0] == true
     assert len(Cards(life.context.home.passed_cards).all(now)) == MAX_CARDS
 

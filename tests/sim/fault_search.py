@@ -57,6 +57,7 @@ HISTORY = {  # tables that grow with the run, and their limits
     "VersionTree._trained": 65536,
     "ValidVersions._ids": 4096,
     "Supervisor.lags": 300,
+    "Groups._refusals": 4096,
     "Groups._trained_unscored": 1024,
     "GroupExchange._delivered": 512,
     "Demand._announced": 257,

@@ -106,7 +106,7 @@ def test_a_version_that_the_founder_took_back_is_not_the_best(
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         context, versions = lives[0].context, lives[0].stores.versions
         assert find_best(context.home.states) is not None
-        monkeypatch.setattr(versions.tree, "counts", lambda manifest_id: False)
+        monkeypatch.setattr(versions.tree, "is_valid", lambda manifest_id: False)
         BestKeeper(context, versions, EvaluationStore(context, versions)).moved(versions.head)
         assert find_best(context.home.states) is None and versions.state_path(versions.head).exists()
 

@@ -173,3 +173,20 @@ def test_a_new_leader_knows_all_that_waits(memory_path: Path) -> None:
         assert waiting <= known
 
     three_nodes_that_wait(memory_path, check)
+
+
+def test_a_worker_that_missed_a_verdict_gets_it_when_it_announces_the_group_again(memory_path: Path) -> None:
+    async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
+        leader = next(life.stores for life in lives if life.stores.leadership.leads)
+        worker = next(life.stores for life in lives if not life.stores.leadership.leads)
+        refused, screened = (row.id for row in worker.groups.waiting())
+        leader.groups.refuse(refused, "weights_gone")
+        leader.groups.drop([screened], "screened_out")
+        worker.groups.announce_at = 0.0
+        await asyncio.sleep(3)
+        assert worker.groups.still_waiting([refused, screened]) == []
+        worker.groups.leader_refused(refused, "weights_gone")  # the first verdict comes after all
+        assert worker.groups.counts.refused == {"weights_gone": 1}
+        assert worker.groups.outcomes.num_screened_out == 1
+
+    three_nodes_that_wait(memory_path, check)

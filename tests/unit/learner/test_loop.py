@@ -88,6 +88,20 @@ async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(stores: Stores)
     assert (turns("distant"), turns(), turns("near", "distant")) == ([0], [], [1, 0])
 
 
+async def test_every_other_turn_of_new_keys_is_in_order_whatever_its_step(stores: Stores) -> None:
+    group_id = made(stores, 0, stores.versions.base)
+    chooses = next_batch_of(stores)
+    chooses._verdicts.is_new = lambda worker: True
+    waiting = await chooses.waiting()
+    workers = [f"worker {number}" for number in range(8)]
+    waiting = waiting._replace(rows=[replace(waiting.rows[0], maker=each) for each in workers], new=frozenset(workers))
+    in_order = []
+    for _ in range(4):
+        in_order.append([entry.queued for entry in chooses.candidates(waiting)] == list(range(8)))
+        await chooses.load([group_id])
+    assert in_order == [True, False, True, False]
+
+
 def test_fresh_samples_are_the_fresh_groups_that_the_step_does_not_take(stores: Stores) -> None:
     admitted = tuple(made(stores, counter, stores.versions.head) for counter in range(5))
     assert made(stores, 99, Version(7, 3, bytes(32))) not in admitted

@@ -81,11 +81,11 @@ def test_two_rosters_with_one_number_are_told(stores: Stores) -> None:
     rosters = stores.context.rosters
     for peer in (ME, OTHER):
         made = make_roster(None, factories.NOW, until=factories.NOW + 90 * DAY_S, add=[peer])
-        exchange._took(rosters.take(codec.sign_record(made, FOUNDER, RECIPE.swarm_id)))
+        exchange._report(rosters.take(codec.sign_record(made, FOUNDER, RECIPE.swarm_id)))
     assert "two different rosters with number 1" in stores.context.log.notices["roster_twice"].message
     sign(stores, ME, days=90, number=2)
     exchange.refresh()
-    exchange._took(rosters.take(codec.sign_record(Roster(3, ()), FOUNDER, RECIPE.swarm_id)))
+    exchange._report(rosters.take(codec.sign_record(Roster(3, ()), FOUNDER, RECIPE.swarm_id)))
     assert "roster_twice" not in stores.context.log.notices
 
 
