@@ -14,6 +14,9 @@ Each kind of state has one owner, which alone writes it, in memory and on disk. 
 `core/context.py` has what all parts share (identity, clock, transport, log, config, recipe). `node/stores.py` creates the
 owners, and `node/loops.py` the loops that use them.
 
+A version is the weights after one step, a manifest its signed record, and the head the newest version. The leader is the
+elected node that trains, and a lease its signed heartbeat. A home is a node's data directory.
+
 From a prompt to a new version:
 
     rollout/loop.py           _generate   assigned prompts, completions by the engine, rewards by the environment
@@ -22,7 +25,7 @@ From a prompt to a new version:
     groups/admission_loop.py  run         the learner checks signature, versions and rules, and computes the rewards
     groups/store.py           admit       the group is saved for training
     learner/loop.py           _step       a batch of groups goes to the trainer process
-    trainer/trainer.py        _train      one optimiser step; the new weights as files
+    trainer/trainer.py        _train      one optimiser step on a loss of `objectives/`; the new weights as files
     versions/store.py         publish     a signed manifest lists the groups; the next lease names the new head
 
 From a version to an engine:
@@ -31,7 +34,7 @@ From a version to an engine:
     versions/store.py           heard_of    the head becomes a candidate for the follower
     versions/sync/follower.py   _follow     a better head is fetched and adopted
     versions/sync/manifests.py  fetch       manifests, back to a known one
-    versions/sync/weights.py    obtain      the cheapest deltas or anchor, in verified pieces from many peers
+    versions/sync/weights.py    obtain      the cheapest deltas or full weights, in verified pieces from many peers
     versions/store.py           adopt       the version is the new head
     rollout/loop.py             _load_head  the engine switches weights, even in the middle of a completion
 

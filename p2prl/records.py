@@ -85,10 +85,10 @@ class Manifest(Wire, frozen=True):
 
     Any one of `contents` yields the version's weights. The first is the delta from `parent`, or an anchor (the full
     weights) where a delta would not be smaller. `num_groups` is cumulative along the chain. `group_rewards[i]` is the mean
-    reward of `group_ids[i]`, and `makers[i]` the tag of its worker (`tag_of`). The first manifest of a term carries its
-    `votes` (signed `Vote`s). The base model has no manifest: the `parent_id` of step 1 is 32 zero bytes. Without `parts`,
-    `learner` computed the gradient alone. `rho_on` is the effective sample size ratio that the batch would have if it were
-    on-policy, and `fresh_ess` has the statistics behind that estimate, by engine precision.
+    reward of `group_ids[i]`, and `makers[i]` the tag of its worker (`short_peer_hash`). The first manifest of a term
+    carries its `votes` (signed `Vote`s). The base model has no manifest: the `parent_id` of step 1 is 32 zero bytes.
+    Without `parts`, `learner` computed the gradient alone. `rho_on` is the effective sample size ratio that the batch would
+    have if it were on-policy, and `fresh_ess` has the statistics behind that estimate, by engine precision.
 
     If screening put a group into the batch, `group_rewards[i]` is that of the group it displaced, so their mean stays an
     unbiased estimate of the policy's reward.

@@ -17,8 +17,8 @@ import click
 
 from p2prl import __version__
 from p2prl.errors import P2prlError
-from p2prl.runtime.program import as_typed, program
-from p2prl.runtime.text import cut
+from p2prl.runtime.program import program, with_program_name
+from p2prl.runtime.text import truncate
 
 SUMMARIES = {
     "Swarm": {
@@ -113,7 +113,7 @@ class Invocation:
 
 class HelpFormatter(click.HelpFormatter):
     def getvalue(self) -> str:
-        return as_typed(super().getvalue())
+        return with_program_name(super().getvalue())
 
 
 click.Context.formatter_class = HelpFormatter
@@ -167,7 +167,7 @@ def _fail(message: str, exit_code: int) -> NoReturn:
     """Print an error, which may quote a peer. Later lines are indented, so that none of them looks like one of ours."""
     from p2prl.cli.render import echo
 
-    echo("error: " + "\n  ".join(cut(line, MAX_LINE_CHARS) for line in message.split("\n")), err=True)
+    echo("error: " + "\n  ".join(truncate(line, MAX_LINE_CHARS) for line in message.split("\n")), err=True)
     sys.exit(exit_code)
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 
 
-def reading(command: Callable[..., Any]) -> Callable[..., Any]:
+def json_command(command: Callable[..., Any]) -> Callable[..., Any]:
     """Give a command the --json option and the context."""
     return json_option(click.pass_context(command))
 

@@ -12,8 +12,8 @@ from datetime import datetime
 
 import click
 
-from p2prl.runtime.program import as_typed
-from p2prl.runtime.text import cut, escape
+from p2prl.runtime.program import with_program_name
+from p2prl.runtime.text import escape, truncate
 from p2prl.telemetry.status import PeerRow, Status, role_name
 
 MAX_CELL_CHARS = 64
@@ -23,7 +23,7 @@ REACH = {"yes": "; others can reach it", "no": "; others reach it through relays
 
 def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
     """Print text that may be untrusted. Every command prints through this."""
-    text = as_typed(escape(text, keep="\n"))
+    text = with_program_name(escape(text, keep="\n"))
     if (sys.stderr if err else sys.stdout).isatty():
         width = shutil.get_terminal_size().columns
         text = "\n".join(fold(line, width) for line in text.split("\n"))
@@ -44,14 +44,14 @@ def fold(line: str, width: int) -> str:
     )
 
 
-def plain(text: object) -> str:
+def sanitise(text: object) -> str:
     """Escape and shorten untrusted text for a terminal."""
-    return cut(escape(str(text)), MAX_CELL_CHARS)
+    return truncate(escape(str(text)), MAX_CELL_CHARS)
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[object]], right: Sequence[int] = ()) -> str:
     """Align the columns. `right`: numbers of those that are aligned to the right."""
-    cells = [list(header), *[[plain(cell) for cell in row] for row in rows]]
+    cells = [list(header), *[[sanitise(cell) for cell in row] for row in rows]]
     widths = [max(len(row[index]) for row in cells) for index in range(len(header))]
     lines = []
     for row in cells:
@@ -71,7 +71,7 @@ def size(num_bytes: float) -> str:
     return f"{num_bytes:.1f} TB"
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """23 ms, 8 s, 12m 3s, 3h 12m, 2d 4h."""
     if seconds < 1:
         return f"{max(0.0, seconds) * 1000:.0f} ms"
@@ -107,8 +107,10 @@ def status_text(status: Status, now: datetime) -> str:
     codes = ", ".join(reason.replace("_", " ") for reason in status.state.reasons)
     faults = ", ".join(sorted({item.code.replace("_", " ") for item in status.health if item.level == "error"}))
     reasons = (faults if status.state.now == "degraded" else status.state.why) or codes
-    next_step = f"; computing the next step, for {span(training.next_s)} so far" if training.next_s else ""
-    running = span((now - datetime.fromisoformat(node.started_at)).total_seconds()) if node.started_at else "-"
+    next_step = f"; computing the next step, for {format_duration(training.next_s)} so far" if training.next_s else ""
+    running = (
+        format_duration((now - datetime.fromisoformat(node.started_at)).total_seconds()) if node.started_at else "-"
+    )
     relayed = f" ({swarm.peers_relayed} relayed)" if swarm.peers_relayed else ""
     refused = ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(work.refused.items()))
     start = f"at step {swarm.start_step}" if swarm.start_step else "at the start"
@@ -142,8 +144,9 @@ def status_text(status: Status, now: datetime) -> str:
         "health": _count(len(status.health), "problem") if status.health else "good",
     }  # fmt: skip
     lines = [
-        f"{plain(node.name)} ({short(plain(node.peer_id))}) in swarm {plain(swarm.recipe)} ({plain(swarm.id[:8])}), "
-        f"p2prl {plain(status.version)}, running for {running}",
+        f"{sanitise(node.name)} ({short(sanitise(node.peer_id))}) "
+        f"in swarm {sanitise(swarm.recipe)} ({sanitise(swarm.id[:8])}), "
+        f"p2prl {sanitise(status.version)}, running for {running}",
         *(f"{name:<10}{escape(text)}" for name, text in rows.items() if text),
         *(f"learner   {line}" for line in learner_lines(status)),
     ]
@@ -158,7 +161,7 @@ def learner_lines(status: Status, names: Mapping[str, str] | None = None) -> lis
     """Return a line for each learner of a committee, on its work in the last versions."""
     names = names or {status.node.peer_id: "this node"}
     return [
-        f"{plain(names.get(peer) or short(peer))}: {row.share:.0%} of the groups, {row.tokens_per_s} tokens/s, "
+        f"{sanitise(names.get(peer) or short(peer))}: {row.share:.0%} of the groups, {row.tokens_per_s} tokens/s, "
         f"{row.checked} of {_count(row.parts, 'partial gradient')} checked"
         for peer, row in status.training.learners.items()
         if row.parts
@@ -173,7 +176,7 @@ PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "PEER": lambda peer: short(peer.peer_id),
     "NAME": lambda peer: peer.name or "-",
     "ROLE": lambda peer: role_name(peer.role, peer.leader),
-    "LATENCY": lambda peer: "-" if peer.rtt_s is None else span(peer.rtt_s),
+    "LATENCY": lambda peer: "-" if peer.rtt_s is None else format_duration(peer.rtt_s),
     "VERSION": lambda peer: peer.version or "-",
     "STALENESS": lambda peer: "-" if peer.behind is None else peer.behind,
     "SHARE": lambda peer: percent(peer.share),
@@ -183,7 +186,7 @@ PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "FAULTS": lambda peer: peer.faults,
     "RECEIVED": lambda peer: size(peer.received_bytes),
     "SENT": lambda peer: size(peer.sent_bytes),
-    "SEEN": lambda peer: "now" if peer.seen_s < 2 else span(peer.seen_s),
+    "SEEN": lambda peer: "now" if peer.seen_s < 2 else format_duration(peer.seen_s),
 }
 NUMBERS = ("LATENCY", "STALENESS", "SHARE", "ACCEPTED", "REFUSED", "TRUST", "FAULTS", "RECEIVED", "SENT")
 DROPPED_FIRST = ("SENT", "RECEIVED", "REFUSED", "FAULTS", "SEEN", "ACCEPTED", "VERSION")  # on a narrow terminal

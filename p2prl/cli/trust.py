@@ -57,7 +57,7 @@ def settle_trust(
     from p2prl.environments.rewards import consent
 
     _check_original(home, recipe, Path(name))
-    earlier = consent.decision(home, recipe.reward.hash)
+    earlier = consent.stored_consent(home, recipe.reward.hash)
     is_undecided = earlier is None or (asks_again and not earlier)
     if flag is None and is_undecided and sys.stdin.isatty() and sys.stderr.isatty():
         flag = _ask(home, recipe, settings, patience_s)

@@ -20,7 +20,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.measures import Measures
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.node_log import NodeLog, Write, write_line
@@ -99,12 +99,12 @@ def make_context(
     clock: Clock,
     make_transport: Callable[[NodeLog, Pause], Transport],
     *,
-    events: Ring | None = None,
+    events: EventBuffer | None = None,
     metrics: Metrics | None = None,
     write: Write = write_line,
     cpu: Callable[[], float] = lambda: 0.0,
 ) -> NodeContext:
-    log = NodeLog(clock, events or Ring(), write)
+    log = NodeLog(clock, events or EventBuffer(), write)
     pause = Pause(log, clock, home.limits_file)
     inner = make_transport(log, pause)
     transport = MeteredTransport(inner, clock, up=config.swarm.up or None, down=config.swarm.down or None, cpu=cpu)

@@ -26,7 +26,7 @@ SUFFIX = ".successor"
 NOT_SETTINGS = ("schema", "name", "needs", "parent")
 
 
-class Link(NamedTuple):
+class VerifiedSuccessor(NamedTuple):
     """A verified successor. `id` is that of the signed record."""
 
     parent: Recipe
@@ -45,7 +45,7 @@ class Link(NamedTuple):
         return changes(self.parent, self.recipe)
 
 
-class Unreadable(PeerError):
+class UnreadableSuccessor(PeerError):
     """A correctly signed successor whose recipe this release can't parse."""
 
     code = "unknown_kind"
@@ -96,7 +96,7 @@ def _brief(value: Any) -> str:
     return value[:8] if is_hash else text if len(text) <= 48 else f"{text[:47]}…"
 
 
-def read_link(data: bytes, member: Recipe) -> Link:
+def read_successor(data: bytes, member: Recipe) -> VerifiedSuccessor:
     """Verify a signed successor against any recipe of the lineage. Raises PeerError."""
     swarm = codec.decode(data, codec.Envelope, limit=codec.limit_of(Successor)).swarm
     signed = codec.verify_record(data, Successor, swarm)
@@ -110,13 +110,15 @@ def read_link(data: bytes, member: Recipe) -> Link:
             raise BadRecord("a successor of another swarm")
         recipe = recipes.parse(signed.record.recipe, "its recipe")
     except ConfigError as error:
-        raise Unreadable(str(error)) from None
+        raise UnreadableSuccessor(str(error)) from None
     named = recipe.parent
     if (named.swarm, recipe.root_id, named.generation) != (swarm.hex(), parent.root_id, parent.parent.generation + 1):
         raise BadRecord("a successor whose section [parent] does not name its parent")
     if why := incompatibility(member, recipe) or incompatibility(member, parent):
         raise BadRecord(f"a successor that can't continue this run: {why}")
-    return Link(parent=parent, recipe=recipe, record=signed.record, signer=signed.signer, id=signed.id, signed=data)
+    return VerifiedSuccessor(
+        parent=parent, recipe=recipe, record=signed.record, signer=signed.signer, id=signed.id, signed=data
+    )
 
 
 class Lineage:
@@ -127,7 +129,7 @@ class Lineage:
         self._home = home
         self._folder = home.of(recipe.root_id).lineage
         self._seen_files: set[Path] = set()
-        self.links: dict[bytes, Link] = {}
+        self.links: dict[bytes, VerifiedSuccessor] = {}
         self.reload()
 
     def reload(self) -> None:
@@ -135,10 +137,10 @@ class Lineage:
         for path in sorted(set(self._folder.glob(f"*{SUFFIX}")) - self._seen_files):
             self._seen_files.add(path)
             with contextlib.suppress(OSError, PeerError):
-                link = read_link(path.read_bytes(), self.recipe)
+                link = read_successor(path.read_bytes(), self.recipe)
                 self.links.setdefault(link.swarm, link)
 
-    def add(self, link: Link) -> bool:
+    def add(self, link: VerifiedSuccessor) -> bool:
         """Keep a successor; False if it is known. Raises TooLarge or StoreError."""
         if link.swarm in self.links:
             return False
@@ -163,15 +165,15 @@ class Lineage:
         child = next((link for link in self.links.values() if link.parent.swarm_id == swarm), None)
         return child and (child.parent, child.record.parent)
 
-    def path_to(self, swarm: bytes) -> list[Link]:
+    def path_to(self, swarm: bytes) -> list[VerifiedSuccessor]:
         """Return the successors that led to a swarm, as far as they are known, the oldest first."""
-        ancestry: list[Link] = []
+        ancestry: list[VerifiedSuccessor] = []
         while link := self.links.get(swarm):
             ancestry.append(link)
             swarm = link.parent.swarm_id
         return ancestry[::-1]
 
-    def newest(self) -> list[Link]:
+    def newest(self) -> list[VerifiedSuccessor]:
         """Return the successors of the highest generation, unless that is the recipe's own and it is the only one.
 
         There are several if the lineage forked. The next successor of either branch resolves the fork.
@@ -212,7 +214,7 @@ class Lineage:
         return self.recipe_of(swarm)
 
 
-def continued(home: Home, recipe: Recipe, text: str) -> tuple[Recipe, str]:
+def current_recipe(home: Home, recipe: Recipe, text: str) -> tuple[Recipe, str]:
     """Return the successor of `recipe` that this home has moved on to, or else the recipe itself."""
     chosen = Lineage(recipe, home).chosen()
     return chosen if chosen and chosen[0].parent.generation > recipe.parent.generation else (recipe, text)

@@ -26,7 +26,7 @@ from p2prl.environments.messages import (
 )
 from p2prl.environments.rewards.client import RewardClient
 from p2prl.environments.rewards.totals import GroupScores
-from p2prl.environments.scorer import MAX_SLOW_COMPLETIONS, group_s, too_slow, zero_rewards
+from p2prl.environments.scorer import MAX_SLOW_COMPLETIONS, group_timeout_s, too_slow, zero_rewards
 from p2prl.environments.spec import recipe_spec
 from p2prl.recipe import Recipe, data_folders
 from p2prl.records import Group, Prompt
@@ -48,7 +48,7 @@ class EnvironmentClient:
         spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
         self._rewards = RewardClient(recipe, home, limits or RewardSection(), stderr)
         # The process may still score a group for a task that was cancelled.
-        self._patience_s = TIMEOUT_S + group_s(recipe.sampling.max_group_size)
+        self._patience_s = TIMEOUT_S + group_timeout_s(recipe.sampling.max_group_size)
         stop = msgspec.json.encode(recipe.sampling.stop).decode()
         options = msgspec.json.encode(recipe.model.template_options).decode()
         args = (recipe.model.source, str(home.models), msgspec.json.encode(spec).decode(), stop, options)
@@ -129,7 +129,7 @@ class EnvironmentClient:
 
     async def _score_timed(self, item: ScoringItem) -> tuple[ScoringResult, float]:
         """Return the result, and the seconds it took without waiting for the process or starting it."""
-        reply, seconds = await self._timed(self._patience_s + group_s(len(item.completions)), groups=(item,))
+        reply, seconds = await self._timed(self._patience_s + group_timeout_s(len(item.completions)), groups=(item,))
         return reply.results[0], seconds
 
     async def _one_by_one(self, item: ScoringItem) -> ScoringResult:
@@ -140,7 +140,7 @@ class EnvironmentClient:
             return zero_rewards(count, "the prompt has other tokens", prompt_ok=False)
         results: list[ScoringResult] = []
         num_crashes = 0
-        left_s = group_s(count)
+        left_s = group_timeout_s(count)
         for index in range(count):
             one = slice(index, index + 1)
             single = ScoringItem(

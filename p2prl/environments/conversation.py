@@ -28,7 +28,7 @@ class TurnTokens(NamedTuple):
     given: list[tuple[int, ...]]
 
 
-def runs_of(segments: Sequence[Segment]) -> tuple[int, ...]:
+def turn_lengths(segments: Sequence[Segment]) -> tuple[int, ...]:
     """Return the lengths of sampled and given parts, sampled ones first (0 if a completion begins with given tokens)."""
     if len(segments) == 1 and segments[0].drawn:
         return (segments[0].num_tokens,)  # nearly always

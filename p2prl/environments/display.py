@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from p2prl.environments.conversation import runs_of
+from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.messages import ScoringResult
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.records import Completion, Prompt, Trajectory, Version
@@ -41,7 +41,7 @@ class Turn(msgspec.Struct, frozen=True):
     pieces: tuple[Piece, ...] = ()
 
 
-class ShownCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
+class DecodedCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
     """`num_tokens` counts the tokens that the policy sampled."""
 
     turns: tuple[Turn, ...]
@@ -54,23 +54,23 @@ class ShownCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
     readable_detail: str = ""
 
 
-class Shown(msgspec.Struct, frozen=True):
+class DecodedGroup(msgspec.Struct, frozen=True):
     """A prompt with its completions, or with the reason why there are none."""
 
     index: int
     prompt: str
-    answers: tuple[ShownCompletion, ...] = ()  # the completions, under their released JSON key
+    answers: tuple[DecodedCompletion, ...] = ()  # the completions, under their released JSON key
     error: str = ""
 
 
-def readable(shown: Shown, recipe: "Recipe") -> Shown:
+def readable(shown: DecodedGroup, recipe: "Recipe") -> DecodedGroup:
     """Add the usual spelling to sums of the built-in task, whose model writes the lowest digit first."""
     if recipe.environment.name != "addition":
         return shown
     return msgspec.structs.replace(shown, answers=tuple(map(_highest_digit_first, shown.answers)))
 
 
-def _highest_digit_first(completion: ShownCompletion) -> ShownCompletion:
+def _highest_digit_first(completion: DecodedCompletion) -> DecodedCompletion:
     text = "".join(turn.text for turn in completion.turns)
     detail = re.sub(r"(?<=^expected )\d+", lambda number: number[0][::-1], completion.detail)
     if text.strip() != text.strip()[::-1]:
@@ -82,15 +82,15 @@ class Texts(Protocol):
     async def texts(self, parts: Sequence[tuple[int, ...]]) -> tuple[str, ...]: ...
 
 
-async def shown_completions(
+async def decode_completions(
     environment: Texts, trajectories: Sequence[Trajectory], versions: Sequence[Version] = ()
-) -> tuple[ShownCompletion, ...]:
+) -> tuple[DecodedCompletion, ...]:
     """Decode a group's completions in one request, plus one for each completion that several policy versions sampled."""
     parts: list[tuple[int, ...]] = []
     begins: list[int] = []
     for completion in (trajectory.completion for trajectory in trajectories):
         begins.append(len(parts))
-        runs = runs_of(completion.segments)
+        runs = turn_lengths(completion.segments)
         ends = itertools.accumulate(runs)
         parts += [completion.token_ids[end - length : end] for length, end in zip(runs, ends, strict=True)]
         parts += [()] * (len(runs) % 2)  # pad, so that policy turns stay at even indices
@@ -104,8 +104,8 @@ async def shown_completions(
 
 
 async def _in_pieces(
-    environment: Texts, completion: ShownCompletion, trajectory: Trajectory, versions: Sequence[Version]
-) -> ShownCompletion:
+    environment: Texts, completion: DecodedCompletion, trajectory: Trajectory, versions: Sequence[Version]
+) -> DecodedCompletion:
     """Say which version sampled which part of the completion."""
     steps = list[tuple[int, int]]()
     parts = list[tuple[int, ...]]()
@@ -131,12 +131,12 @@ async def _in_pieces(
     )
 
 
-def _shown(trajectory: Trajectory, texts: Sequence[str]) -> ShownCompletion:
+def _shown(trajectory: Trajectory, texts: Sequence[str]) -> DecodedCompletion:
     """`texts` begins with those of the completion."""
     completion = trajectory.completion
-    runs = runs_of(completion.segments)
+    runs = turn_lengths(completion.segments)
     turns = tuple(Turn(text, drawn=number % 2 == 0) for number, text in enumerate(texts[: len(runs)]))
-    return ShownCompletion(
+    return DecodedCompletion(
         turns=turns,
         reward=trajectory.reward,
         detail=trajectory.detail,
@@ -155,7 +155,7 @@ class TrainedSample(msgspec.Struct, frozen=True):
     name: str = ""
     at: float = 0.0
     reward_mean: float = 0.0
-    shown: Shown = Shown(0, "")
+    shown: DecodedGroup = DecodedGroup(0, "")
 
 
 class Reading(msgspec.Struct, frozen=True):

@@ -23,7 +23,7 @@ from p2prl.environments.baselines import Task, baseline_rewards
 from p2prl.environments.isolation.confinement import restrict
 from p2prl.environments.isolation.limits import Guarded, LimitGuard, Limits, RanTooLong, RewardFailed
 from p2prl.environments.messages import Failed
-from p2prl.environments.mixture import converses
+from p2prl.environments.mixture import is_multi_turn
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.spec import Spec, open_environment
 from p2prl.errors import ConfigError, P2prlError
@@ -178,7 +178,7 @@ def show(question: ShowQuestion) -> ShowReply:
         unsafe=getattr(environment, "unsafe", ""),
         data_hash=getattr(environment, "data_hash", ""),
         parameters=registry.parameters(member.name, member.params, folders),
-        turns=converses(environment),
+        turns=is_multi_turn(environment),
         notes=tuple(getattr(environment, "notes", ())),
     )
 
@@ -230,7 +230,7 @@ def check(question: CheckQuestion) -> CheckReply:
         ],
         lambda position, text: earned_by(indices[position], text),
     )
-    if converses(environment) and max_turns == 1:
+    if is_multi_turn(environment) and max_turns == 1:
         problems["it is multi-turn, and the recipe gives it no second turn: set [environment] max_turns"] = None
     if prompts != [timed([], task.prompt, index) for index in indices]:
         problems["a prompt changed when it was asked for again: receivers would refuse its groups"] = None

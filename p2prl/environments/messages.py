@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from p2prl.environments.conversation import runs_of
+from p2prl.environments.conversation import turn_lengths
 from p2prl.records import Completion, Group, Hash, Prompt
 
 
@@ -28,7 +28,7 @@ class ScoringItem(msgspec.Struct, frozen=True, array_like=True):
 def scoring_item(prompt: Prompt, completions: Sequence[Completion]) -> ScoringItem:
     token_ids = tuple(completion.token_ids for completion in completions)
     finishes = tuple(completion.finish_reason for completion in completions)
-    runs = tuple(runs_of(completion.segments) for completion in completions)
+    runs = tuple(turn_lengths(completion.segments) for completion in completions)
     return ScoringItem(
         index=prompt.index, prompt_ids=prompt.token_ids, completions=token_ids, finishes=finishes, runs=runs
     )

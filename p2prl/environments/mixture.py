@@ -75,7 +75,7 @@ def own_index(environment: Environment, index: int) -> int:
     return index if count is None or index >= HELD_OUT_FROM else index % count
 
 
-def converses(environment: Environment) -> bool:
+def is_multi_turn(environment: Environment) -> bool:
     """Tell whether any prompt of the environment may lead to several turns."""
     members = environment.members if isinstance(environment, Mixture) else (environment,)
     return any(isinstance(member, Conversing) for member in members)

@@ -49,14 +49,14 @@ class Answered(Protocol):
 
 
 @runtime_checkable
-class Chatting(Protocol):
+class ChatEnvironment(Protocol):
     """An environment whose prompts are chats. `prompt` then gives the text that people read."""
 
     def messages(self, index: int) -> list[dict[str, str]]: ...
 
 
 @runtime_checkable
-class Tabular(Protocol):
+class TabularEnvironment(Protocol):
     """An environment whose prompts have columns, as JSON values, which a founder's reward functions get."""
 
     def columns(self, index: int) -> dict[str, Any]: ...

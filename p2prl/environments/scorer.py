@@ -70,7 +70,7 @@ class Stops(Protocol):
     def matches_finish_reason(self, token_ids: Sequence[int], finish_reason: str) -> bool: ...
 
 
-def group_s(num_completions: int) -> float:
+def group_timeout_s(num_completions: int) -> float:
     """Return the time limit for scoring a group."""
     return MAX_SLOW_COMPLETIONS * COMPLETION_S + num_completions * MEAN_COMPLETION_S
 
@@ -83,7 +83,7 @@ def zero_rewards(num_completions: int, why: str, *, prompt_ok: bool = True, **fl
 
 def too_slow(num_completions: int) -> ScoringResult:
     """Refuse the group instead of giving 0: a machine's speed must not decide a reward."""
-    why = f"not graded: its completions took longer than {group_s(num_completions):g} s together"
+    why = f"not graded: its completions took longer than {group_timeout_s(num_completions):g} s together"
     return zero_rewards(num_completions, why, too_slow=True)
 
 
@@ -179,8 +179,8 @@ class Scorer:
             return zero_rewards(count, mismatch, prompt_ok=False)
         if (position := self._bad_finish(item)) >= 0:
             return zero_rewards(count, "not graded: a completion has a wrong finish reason", bad_finish=position)
-        ends_at = self._clock() + group_s(count)
-        with self._within(group_s(count)):
+        ends_at = self._clock() + group_timeout_s(count)
+        with self._within(group_timeout_s(count)):
             result = self._score_item(item)
         return too_slow(count) if self._clock() >= ends_at else result
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from p2prl.environments.conversation import TurnRules
-from p2prl.environments.mixture import Mixture, converses
+from p2prl.environments.mixture import Mixture, is_multi_turn
 from p2prl.environments.protocol import Environment
 from p2prl.environments.registry import full_name, load_environment
 from p2prl.errors import ConfigError
@@ -101,7 +101,7 @@ def open_environment(spec: Spec, python: str = "", *, strict: bool = True) -> En
     weights = [entry.weight for entry in spec.members]
     sets = [_open_set(member, spec, strict) for member in spec.sets]
     environment = Mixture(opened, weights, sets) if spec.mixed or sets else opened[0]
-    if spec.rules.max_turns > 1 and not converses(environment):
+    if spec.rules.max_turns > 1 and not is_multi_turn(environment):
         raise ConfigError(
             f"{environment.name} is single-turn, but the recipe has max_turns = {spec.rules.max_turns}; take it out"
         )

@@ -18,7 +18,7 @@ from collections.abc import Callable
 import msgspec
 
 from p2prl.engines import WIDE, precision_of
-from p2prl.environments.conversation import ONE_TURN, TurnRules, runs_of, split_turns
+from p2prl.environments.conversation import ONE_TURN, TurnRules, split_turns, turn_lengths
 from p2prl.environments.messages import ScoringResult
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Sampling, Verdict, Version
@@ -226,7 +226,7 @@ def _wrong_completions(group: Group, rules: AdmissionRules) -> str:
         return "bad_segments"
     for trajectory in group.trajectories:
         completion = trajectory.completion
-        runs = runs_of(completion.segments)  # lengths of the alternating spans of policy and environment tokens
+        runs = turn_lengths(completion.segments)  # lengths of the alternating spans of policy and environment tokens
         reason = (
             _wrong_segments(completion, runs)
             or _wrong_turns(completion, runs, rules)

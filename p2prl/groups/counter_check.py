@@ -15,7 +15,7 @@ Detection refuses no group, and a worker is cleared when its counters are consec
 import math
 from collections import deque
 
-from p2prl.groups.logprob_check import MAX_WORKERS, after
+from p2prl.groups.logprob_check import MAX_WORKERS, updated_statistic
 
 MAX_SKIPPED = 32
 CRASH_ONE_IN = 20
@@ -45,7 +45,7 @@ class CounterCheck:
             log_ratios = (log_likelihood_ratio(abs(counter - nearest)), math.log(version_ratio))
             statistics = self._log_statistics.get(worker, (-math.inf,) * 2)
             self._log_statistics[worker] = tuple(  # bounded, so that a worker can be cleared
-                min(after(statistic, [log_ratio]), 2 * LOG_LIMIT)
+                min(updated_statistic(statistic, [log_ratio]), 2 * LOG_LIMIT)
                 for statistic, log_ratio in zip(statistics, log_ratios, strict=True)
             )
         if len(self._history) > MAX_WORKERS:

@@ -16,7 +16,14 @@ from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
-from p2prl.environments.display import Shown, ShownCompletion, TrainedSample, Turn, cut_middle, shown_completions
+from p2prl.environments.display import (
+    DecodedCompletion,
+    DecodedGroup,
+    TrainedSample,
+    Turn,
+    cut_middle,
+    decode_completions,
+)
 from p2prl.errors import P2prlError, PeerError
 from p2prl.network.transport import MAX_ITEM_BYTES
 from p2prl.records import Group, Name, PeerId, Version, Wire
@@ -36,7 +43,7 @@ class Evaluated(Wire, frozen=True):
     maker: PeerId  # the worker that generated the rollouts
     name: Name
     at: Annotated[float, Meta(ge=0, le=2**40)]
-    groups: Annotated[tuple[Shown, ...], Meta(max_length=MAX_PROMPTS)]
+    groups: Annotated[tuple[DecodedGroup, ...], Meta(max_length=MAX_PROMPTS)]
 
     def written(self) -> list[TrainedSample]:
         """Return the groups that can be shown."""
@@ -83,21 +90,21 @@ def _steps(folder: Path) -> list[int]:
     return sorted(int(path.name) for path in folder.glob("*") if path.name.isdecimal())
 
 
-async def shown_group(environment: EnvironmentPort, group: Group, max_characters: int) -> Shown:
+async def shown_group(environment: EnvironmentPort, group: Group, max_characters: int) -> DecodedGroup:
     """Return the texts of a group, each cut to `max_characters`, or why there are none."""
     try:
         (prompt,) = await environment.prompts([group.prompt_index])
-        completions = await shown_completions(environment, group.trajectories, group.versions)
+        completions = await decode_completions(environment, group.trajectories, group.versions)
     except P2prlError as error:
-        return Shown(group.prompt_index, "", error=str(error))
-    return Shown(
+        return DecodedGroup(group.prompt_index, "", error=str(error))
+    return DecodedGroup(
         group.prompt_index,
         cut_middle(prompt.text, max_characters),
         tuple(_cut(completion, max_characters) for completion in completions),
     )
 
 
-def _cut(completion: ShownCompletion, max_characters: int) -> ShownCompletion:
+def _cut(completion: DecodedCompletion, max_characters: int) -> DecodedCompletion:
     return msgspec.structs.replace(
         completion, turns=tuple(_cut_turn(turn, max_characters) for turn in completion.turns)
     )

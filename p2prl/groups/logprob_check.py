@@ -34,7 +34,7 @@ class LogprobCheck:
 
     def is_implausible(self, worker: str, log_ratios: Sequence[float]) -> bool:
         """Whether the worker's log-probs are implausible after these completions. If so, its statistic starts again."""
-        statistic = after(self._statistics.pop(worker, -math.inf), log_ratios)
+        statistic = updated_statistic(self._statistics.pop(worker, -math.inf), log_ratios)
         if statistic > LOG_LIMIT:
             return True
         if len(self._statistics) >= MAX_WORKERS:
@@ -43,7 +43,7 @@ class LogprobCheck:
         return False
 
 
-def after(log_statistic: float, log_ratios: Sequence[float]) -> float:
+def updated_statistic(log_statistic: float, log_ratios: Sequence[float]) -> float:
     """Return the log of the statistic R after these completions. It starts at -inf."""
     for log_ratio in log_ratios:
         if math.isfinite(log_ratio):

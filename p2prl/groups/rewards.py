@@ -58,7 +58,7 @@ def next_range(before: Range | None, groups: Iterable[Group]) -> Range:
     return min(low, before[0] + FORGETTING * (low - before[0])), max(high, before[1] + FORGETTING * (high - before[1]))
 
 
-def usable(reward_range: Range | None) -> Range:
+def nonzero_range(reward_range: Range | None) -> Range:
     """Return a range with a width, which the trainer can divide by."""
     low, high = reward_range or UNIT_RANGE
     return (low, high) if high > low else (low, low + max(1.0, abs(low)))

@@ -16,7 +16,7 @@ import msgspec
 from p2prl.groups.screening import reward_variance
 from p2prl.records import Group, GroupHeader, Rewards, Version
 from p2prl.runtime.database import Database
-from p2prl.versions.chain.manifest import is_short, short_id, span_of
+from p2prl.versions.chain.manifest import id_range, is_short, short_id
 
 RESERVED = 64  # counters reserved by one write to the disk
 SAMPLE = 64
@@ -157,14 +157,14 @@ class GroupTable:
     def knows(self, group_id: bytes) -> bool:
         """Whether a group with this short id is here, or was trained on."""
         conditions = (f"EXISTS (SELECT 1 FROM {table} WHERE id BETWEEN ?1 AND ?2)" for table in ("groups", "trained"))
-        return bool(self._db.run(f"SELECT 1 WHERE {' OR '.join(conditions)}", span_of(group_id)))
+        return bool(self._db.run(f"SELECT 1 WHERE {' OR '.join(conditions)}", id_range(group_id)))
 
     def full_ids(self, listed: Iterable[bytes]) -> list[bytes]:
         """Expand the short ids that manifests list to full ids, for the groups that are stored here."""
         sql = "SELECT id FROM groups WHERE id BETWEEN ? AND ?"
         ids = list[bytes]()
         for group_id in listed:
-            rows = self._db.run(sql, span_of(group_id)) if is_short(group_id) else []
+            rows = self._db.run(sql, id_range(group_id)) if is_short(group_id) else []
             ids += [full_id for (full_id,) in rows] or [group_id]
         return ids
 

@@ -17,7 +17,7 @@ from p2prl.groups.counter_check import CounterCheck
 from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
-from p2prl.network.limits import Bucket
+from p2prl.network.limits import TokenBucket
 from p2prl.peers.store import Peers
 from p2prl.records import Group, Hash, Verdict, Version, Wire
 from p2prl.runtime import codec
@@ -48,7 +48,7 @@ class Verdicts:
         self._counters = CounterCheck()
         self._waiting: dict[str, list[Verdict]] = {}  # the longest waiting first
         self._urgent: dict[str, None] = {}  # workers that don't wait for their turn
-        self._rate_limit = Bucket(CALLS_PER_S, BURST_S)
+        self._rate_limit = TokenBucket(CALLS_PER_S, BURST_S)
         self._calls: dict[str, asyncio.Task] = {}
         context.transport.serve("verdicts", self._on_verdicts)
 

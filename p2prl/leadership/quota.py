@@ -77,7 +77,7 @@ class Supply(msgspec.Struct, frozen=True):
     challengers: float = 0.0  # groups that screening wants beside a step's; `spare` is beyond these too
 
 
-def first(learner: LearnerSection, num_workers: int) -> Quota:
+def initial_quota(learner: LearnerSection, num_workers: int) -> Quota:
     """Return the quota of a swarm that has not trained yet."""
     per_worker = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_workers)
     return Quota(per_worker * (learner.screening if num_workers > 1 else 1), per_worker / NEWCOMER_ONE_IN)
@@ -109,7 +109,7 @@ def after_step(quota: float, supply: Supply, max_age: int) -> float:
     return quota * (1 + max(-MAX_CHANGE, min(change, MAX_CHANGE)))
 
 
-class Demand:
+class QuotaController:
     """Measures the supply of groups at this node's learner, and derives the next quotas from it."""
 
     def __init__(self, learner: LearnerSection) -> None:

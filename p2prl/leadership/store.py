@@ -17,7 +17,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
 from p2prl.leadership import election
 from p2prl.leadership import election as ballot
-from p2prl.leadership.quota import Quota, first, with_floor
+from p2prl.leadership.quota import Quota, initial_quota, with_floor
 from p2prl.leadership.rank import rank
 from p2prl.network.transport import TopicHandler
 from p2prl.peers.store import Peers
@@ -25,7 +25,7 @@ from p2prl.planning.resources import DELTA_SHARE
 from p2prl.records import Lease, Manifest, Version, Vote, VoteReply, VoteRequest
 from p2prl.runtime import codec
 from p2prl.runtime.database import Database, swarm_key
-from p2prl.versions.chain.credit import tag_of
+from p2prl.versions.chain.credit import short_peer_hash
 from p2prl.versions.chain.manifest import is_quick
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.candidates import REPEAT_S
@@ -242,7 +242,7 @@ class Leadership:
 
     def is_in_committee(self, peer: str) -> bool:
         """Whether the peer is a member of the leader's committee. Members stay while the next leader is elected."""
-        return tag_of(peer) in self.members
+        return short_peer_hash(peer) in self.members
 
     def stand(self, can_start: bool) -> None:
         """Be a candidate for the lead, or not: a leader must be able to start its learner."""
@@ -251,7 +251,7 @@ class Leadership:
     def quota(self) -> Quota:
         """Return how many groups each worker may have in flight: as the leader says, or until it does by our own estimate."""
         newer = None if self.leads else Quota.since(self._lease, self._versions.manifest(self._versions.head_id))
-        return newer or self._quota or first(self._context.recipe.learner, self._peers.num_members())
+        return newer or self._quota or initial_quota(self._context.recipe.learner, self._peers.num_members())
 
     def allow(self, quota: Quota) -> None:
         """Set the in-flight quota that our next leases announce."""

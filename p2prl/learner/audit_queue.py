@@ -3,7 +3,7 @@
 An audit scores each token under the weights that sampled it, with one forward pass for each version in the group.
 
 **Old weights.** The cache can't hold `max_age` states (full copies of the weights). It holds one old state and the deltas
-since (`routes.to_collect`). A group whose weights are missing is left out of batches while a thread rebuilds them. It must
+since (`routes.find_garbage`). A group whose weights are missing is left out of batches while a thread rebuilds them. It must
 still be audited, so claiming an old version evades nothing.
 
 **Time.** A junk group costs a throwaway key nothing, and the leader a whole audit. So audits that fail, and the excess of

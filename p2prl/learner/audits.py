@@ -15,7 +15,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError, PeerError
 from p2prl.groups.audits import LOG_SUSPECT_LIMIT, log_likelihood_ratio
-from p2prl.groups.logprob_check import LOG_LIMIT, MAX_WORKERS, LogprobCheck, after
+from p2prl.groups.logprob_check import LOG_LIMIT, MAX_WORKERS, LogprobCheck, updated_statistic
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.store import Leadership
@@ -177,7 +177,7 @@ class WorkerSuspicion:
         for group, group_id, claimed, is_ours in zip(step.groups, step.group_ids, reported, ours, strict=True):
             worker = group.maker
             ratios = claimed if is_ours else self._recomputed.get(group_id, ())
-            if is_ours or worker in self._on_probation or after(-math.inf, ratios) > LOG_LIMIT:
+            if is_ours or worker in self._on_probation or updated_statistic(-math.inf, ratios) > LOG_LIMIT:
                 self._verdicts.check_logprobs(worker, group_id, ratios)
             if worker in self._on_probation:
                 self._on_probation[worker] -= 1

@@ -1,4 +1,4 @@
-"""Builds the leader's next batch from the waiting groups, and reports the surplus to the in-flight quota (`Demand`)."""
+"""Builds the leader's next batch from the waiting groups, and reports the surplus to the in-flight quota."""
 
 import asyncio
 import itertools
@@ -12,7 +12,7 @@ from p2prl.groups.screening import Candidate
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
 from p2prl.groups.verdicts import Verdicts
-from p2prl.leadership.quota import Demand
+from p2prl.leadership.quota import QuotaController
 from p2prl.learner.screening import Screener, Selection
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Group, Hash
@@ -36,9 +36,9 @@ class Waiting(NamedTuple):
     unix: float
 
 
-class NextBatch:
+class BatchBuilder:
     def __init__(
-        self, context: NodeContext, versions: Versions, groups: Groups, verdicts: Verdicts, demand: Demand
+        self, context: NodeContext, versions: Versions, groups: Groups, verdicts: Verdicts, demand: QuotaController
     ) -> None:
         self._context = context
         self._versions = versions

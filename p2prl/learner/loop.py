@@ -23,12 +23,12 @@ from p2prl.groups import batch_selection, rewards
 from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
-from p2prl.leadership.quota import Demand
+from p2prl.leadership.quota import QuotaController
 from p2prl.leadership.store import Leadership
 from p2prl.learner.archive import Archive
 from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.audits import DelegatedAudits
-from p2prl.learner.batch import NextBatch
+from p2prl.learner.batch import BatchBuilder
 from p2prl.learner.committee.leader import Committee, with_partials
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.engine_check import EngineCheck
@@ -39,7 +39,7 @@ from p2prl.runtime.children import ChildDied
 from p2prl.runtime.text import quote
 from p2prl.step_records import StepInput, StepReport
 from p2prl.trainer import protocol
-from p2prl.versions.chain.manifest import Trained
+from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 
@@ -124,8 +124,8 @@ class LearnerLoop:
         self._suspects = Suspects()
         self._engines = EngineCheck()
         self._archive = Archive(context)
-        self._demand = Demand(context.recipe.learner)
-        self._next = NextBatch(context, versions, groups, verdicts, self._demand)
+        self._demand = QuotaController(context.recipe.learner)
+        self._next = BatchBuilder(context, versions, groups, verdicts, self._demand)
         self._audits = DelegatedAudits(context, versions, leadership, groups, verdicts, member, gpu_lock)
         self.audit_queue = AuditQueue(context, versions, weights, groups, verdicts)
         self._next.may_choose = self.audit_queue.may_choose
@@ -296,7 +296,7 @@ class LearnerLoop:
             anchor=anchor,
             fresh_ess=fresh_ess,
             chances=chances,
-            reward_range=rewards.usable(reward_range),
+            reward_range=rewards.nonzero_range(reward_range),
         )
         try:
             with versions.reading(*(base.version for base in bases)), self._stepping():
@@ -378,11 +378,11 @@ class LearnerLoop:
     async def _compute(self, unit: StepInput, path: Path) -> bool:
         """Write the partial gradient of a work unit; return False when its groups can't be trained on."""
         reply = await self._request(lambda number: protocol.Compute(number, unit, str(path)))
-        if isinstance(reply, protocol.Untrainable) and self._leadership.leads:
+        if isinstance(reply, protocol.UntrainableBatch) and self._leadership.leads:
             self._on_untrainable(reply, unit.group_ids)
         return isinstance(reply, protocol.Computed)
 
-    def _on_untrainable(self, reply: protocol.Untrainable, ids: tuple[Hash, ...]) -> None:
+    def _on_untrainable(self, reply: protocol.UntrainableBatch, ids: tuple[Hash, ...]) -> None:
         """Refuse the groups that the learner names. If it names none, later steps search for the group at fault."""
         self._context.log.warning("a batch can't be trained on", why=reply.message[:200])
         for group_id in reply.bad_groups:
@@ -405,7 +405,7 @@ class LearnerLoop:
         """Publish a step as the new head. `sample` is the batch before screening, whose rewards are unbiased."""
         context = self._context
         trained = [
-            Trained(group_id, reward_mean(sampled), len(group.trajectories), group.maker)
+            TrainedGroup(group_id, reward_mean(sampled), len(group.trajectories), group.maker)
             for group_id, group, sampled in zip(step.group_ids, step.groups, sample, strict=True)
         ]
         screened_out = [group_id for group_id in selection.screened_out if not self.audit_queue.is_due(group_id)]

@@ -140,7 +140,7 @@ class Standby:
             rho_on=manifest.rho_on,
             parts=files,
             chances=chances,
-            reward_range=rewards.usable(rewards.range_in(manifest.metrics)),
+            reward_range=rewards.nonzero_range(rewards.range_in(manifest.metrics)),
         )
 
     async def run(self) -> None:
@@ -196,7 +196,7 @@ class Standby:
         offered = codec.decode(reply, protocol.Manifest)
         if self._versions.age_of(offered.version) is None or offered.version.step > self._versions.head.step:
             return False  # the learner would make the steps up to a later checkpoint twice
-        data, manifest = protocol.paths_of(context.home.checkpoints, offered.version)
+        data, manifest = protocol.checkpoint_paths(context.home.checkpoints, offered.version)
         items = context.transport.stream(leader, OPTIMISER, codec.encode(offered.version), max_bytes=max_bytes)
         data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         await receive(items, leader, offered.data_hash, data)
@@ -235,7 +235,9 @@ class Standby:
             self._is_requested = True
             return b""
         try:
-            data = await asyncio.to_thread(protocol.paths_of(self._context.home.checkpoints, self._saved)[1].read_bytes)
+            data = await asyncio.to_thread(
+                protocol.checkpoint_paths(self._context.home.checkpoints, self._saved)[1].read_bytes
+            )
             return codec.encode(msgspec.json.decode(data, type=protocol.Manifest))
         except (OSError, msgspec.MsgspecError):
             raise Unreachable("the checkpoint can't be read") from None
@@ -245,4 +247,6 @@ class Standby:
             raise Unreachable("only the standby gets the optimiser")
         if self._is_single_learner:
             self._saved = None  # the next copy is of a new one
-        return send(self._context, protocol.paths_of(self._context.home.checkpoints, codec.decode(body, Version))[0])
+        return send(
+            self._context, protocol.checkpoint_paths(self._context.home.checkpoints, codec.decode(body, Version))[0]
+        )

@@ -18,7 +18,7 @@ def read_config(folder: Path, name: str) -> Any:
     """Return the folder's config. Raises ConfigError with the reason if the model can't be trained; needs no weights."""
     import transformers
 
-    with explained(name):
+    with as_config_error(name):
         raw = json.loads((folder / "config.json").read_text("utf-8"))
         kind = raw.get("model_type")
         is_known = isinstance(kind, str) and kind in transformers.CONFIG_MAPPING
@@ -38,7 +38,7 @@ def read_config(folder: Path, name: str) -> Any:
             f"{name} has the architecture {quote(str(kind))}, which transformers {transformers.__version__} does not "
             "know; use another model, or a newer release of p2prl"
         )
-    with explained(name):
+    with as_config_error(name):
         config = transformers.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     if getattr(config, "is_encoder_decoder", False) or auto_class(config) is None:
         raise ConfigError(f"{name} is a {kind} model, which does not write text as a causal language model; use one")
@@ -64,7 +64,7 @@ def skeleton(folder: Path, name: str = "") -> Any:
 
     name = name or f"the model in {folder}"
     config = read_config(folder, name)
-    with explained(name), torch.device("meta"):
+    with as_config_error(name), torch.device("meta"):
         return auto_class(config).from_config(config, trust_remote_code=False)
 
 
@@ -113,7 +113,7 @@ def stored_buffers(module: Any) -> dict[str, Any]:
 
 
 @contextmanager
-def explained(name: str) -> Iterator[None]:
+def as_config_error(name: str) -> Iterator[None]:
     """Turn an error of transformers about a model into a ConfigError."""
     try:
         yield

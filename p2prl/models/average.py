@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy
 
-from p2prl.models.state import BF16, Payload, copy_of, open_state, require_like, write_payloads
+from p2prl.models.state import BF16, Payload, copy_of, open_state, require_same_layout, write_payloads
 
 _SLICE = 2**16  # values at once
 
@@ -23,7 +23,7 @@ def write_average(states: Sequence[Path], target: Path) -> bytes:
         files = [stack.enter_context(open_state(path)) for path in states]
         entries = files[0][0]
         for path, (others, _) in zip(states, files, strict=True):
-            require_like(others, entries, f"the weights {path.name[:16]} are of another model than the first")
+            require_same_layout(others, entries, f"the weights {path.name[:16]} are of another model than the first")
 
         def mean(number: int) -> Payload:
             entry = entries[number]

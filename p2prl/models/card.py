@@ -60,7 +60,7 @@ class Training(msgspec.Struct, frozen=True):
     changes: tuple[tuple[int, str, tuple[str, ...]], ...] = ()  # of each successor: first step, swarm, changed settings
 
 
-class Facts(msgspec.Struct, frozen=True):
+class ExportInfo(msgspec.Struct, frozen=True):
     """The exported folder. `kind`: whole, merged or adapter; `licence` of the base model, "" when unknown."""
 
     kind: str
@@ -124,7 +124,7 @@ def _finite(value: float) -> float | None:
     return value if math.isfinite(value) else None
 
 
-def card(training: Training, facts: Facts) -> str:
+def card(training: Training, facts: ExportInfo) -> str:
     """Fill in the template card.md."""
     from jinja2 import Environment
 

@@ -22,7 +22,7 @@ import msgspec
 from p2prl import __version__
 from p2prl.errors import ConfigError, P2prlError, StoreError
 from p2prl.models import architecture, builtin
-from p2prl.models.card import Facts, Training, card
+from p2prl.models.card import ExportInfo, Training, card
 from p2prl.models.char_tokenizer import write_char_tokenizer
 from p2prl.models.hub import PROCESSOR_FILES
 from p2prl.models.load import (
@@ -41,7 +41,7 @@ from p2prl.models.state import (
     copy_of,
     hash_payloads,
     open_state,
-    require_like,
+    require_same_layout,
     state_hash,
     sync,
     write_payloads,
@@ -127,7 +127,7 @@ def _write_model(
     request: Request, files: ModelFiles, state: Path, staged: Path, progress: Callable[[str], None]
 ) -> tuple[str, str]:
     """Write config, tokenizer and weights. Returns the kind of the export, and the state hash of its weights."""
-    from p2prl.models.published_layout import left_towers_out, published, with_towers
+    from p2prl.models.published_layout import in_published_layout, left_towers_out, with_towers
 
     skeleton = _skeleton_of(files)
     origin = original_files(request.source)
@@ -136,7 +136,7 @@ def _write_model(
         if is_merged:
             payloads = _merged(request, skeleton, [copy_of(entry, base_data) for entry in base], state)
         else:
-            require_like(entries, base, f"the weights {state.name[:16]} are of another model than the recipe's")
+            require_same_layout(entries, base, f"the weights {state.name[:16]} are of another model than the recipe's")
             payloads = [copy_of(entry, data) for entry in entries]
         multimodal = None
         config_folder = origin["config.json"].parent if origin else files.folder
@@ -144,7 +144,7 @@ def _write_model(
             multimodal = with_towers(skeleton, payloads, origin) if origin else None
             if multimodal is None:
                 progress("the base model's original files are not on this machine: exporting its text model alone")
-        skeleton, written = multimodal or (skeleton, published(skeleton, payloads))
+        skeleton, written = multimodal or (skeleton, in_published_layout(skeleton, payloads))
         progress("writing the configuration and the tokenizer")
         _write_config(files, staged, skeleton, origin)
         _write_tokenizer(request, files, staged, skeleton.config)
@@ -239,7 +239,7 @@ def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) ->
     training = request.training
     is_builtin = request.source == "builtin:addition"
     num_averaged = 1 + len(request.earlier)
-    facts = Facts(
+    facts = ExportInfo(
         kind=kind,
         weights_hash=weights_hash,
         licence=licence_of(request.source),

@@ -24,7 +24,7 @@ from filelock import FileLock
 
 from p2prl.errors import BadRecord, ConfigError, StoreError
 from p2prl.models import architecture, builtin, gguf, hub
-from p2prl.models.architecture import explained
+from p2prl.models.architecture import as_config_error
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
 from p2prl.models.chat_template import TemplateOptions
 from p2prl.models.state import open_state, state_hash
@@ -292,7 +292,7 @@ def _commit_to_cache(staged: Path, folder: Path, origin: str, digest: bytes, *, 
 def _check_small_files(folder: Path, name: str) -> None:
     """Refuse a model for what its config and tokenizer show, before its weights are fetched or read."""
     architecture.skeleton(folder, name)
-    with explained(f"the tokenizer of {name}"):
+    with as_config_error(f"the tokenizer of {name}"):
         FolderTokenizer(folder)
 
 
@@ -307,7 +307,7 @@ def _convert_folder(origin: Path, staged: Path, progress: Callable[[str], None])
     progress(f"reading {origin}")
     name = f"the model folder {origin}"
     model: Any = _read_folder(origin, name)
-    with explained(name):
+    with as_config_error(name):
         tokenizer = AutoTokenizer.from_pretrained(origin, local_files_only=True, trust_remote_code=False)
     model.config.save_pretrained(staged)
     model.generation_config.save_pretrained(staged)
@@ -321,7 +321,7 @@ def _read_folder(folder: Path, name: str) -> "torch.nn.Module":
 
     _stay_offline()
     skeleton = architecture.skeleton(folder, name)
-    with explained(name), _unrounded_buffers(skeleton):
+    with as_config_error(name), _unrounded_buffers(skeleton):
         model, report = _from_folder(folder, torch.bfloat16, output_loading_info=True)
     if missing := sorted(set(report["missing_keys"]) & dict(model.named_parameters()).keys()):
         raise ConfigError(

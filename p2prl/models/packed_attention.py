@@ -73,7 +73,7 @@ def attend(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor, bia
     return output[0].transpose(0, 1)
 
 
-def visible(query_positions: Tensor, key_positions: Tensor, window: int | None) -> Tensor:
+def causal_mask(query_positions: Tensor, key_positions: Tensor, window: int | None) -> Tensor:
     """Return which keys each query may see by position alone: bool [Q, K]."""
     is_past = key_positions <= query_positions[:, None]
     return is_past & (key_positions > query_positions[:, None] - window) if window else is_past

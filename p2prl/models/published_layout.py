@@ -22,7 +22,7 @@ from p2prl.models.tensors import DTYPES, exact_payload, map_state, tensor_of
 _LAYER = re.compile(r".*?\.\d+\.")  # conversions join tensors only within a layer
 
 
-def published(skeleton: Any, payloads: Sequence[Payload]) -> list[Payload]:
+def in_published_layout(skeleton: Any, payloads: Sequence[Payload]) -> list[Payload]:
     """Return the tensors under the names, and in the shapes, that `save_pretrained` gives them."""
     layers: dict[str, list[Payload]] = defaultdict(list)
     for payload in payloads:
@@ -75,7 +75,10 @@ def with_towers(text: Any, payloads: Sequence[Payload], origin: Mapping[str, Pat
     tower_names = _reverted(multimodal, towers).keys()
     if {tensor.name for tensor in moved} != tensors.keys() - towers.keys() or not tower_names <= stored.keys():
         return None
-    return multimodal, [*published(multimodal, moved), *(exact_payload(name, stored[name]) for name in tower_names)]
+    return multimodal, [
+        *in_published_layout(multimodal, moved),
+        *(exact_payload(name, stored[name]) for name in tower_names),
+    ]
 
 
 def left_towers_out(skeleton: Any, folder: Path) -> bool:

@@ -42,7 +42,7 @@ def probe_prompts(folder: Path) -> list[list[int]]:
     return prompts
 
 
-class Reference:
+class PlainModel:
     def __init__(self, files: ModelFiles, weights: Path | None = None, lora: Lora | None = None) -> None:
         """`weights`: a version's state file, default version 0. With `lora` that file holds adapters."""
         assert files.folder is not None, "the built-in policy is not probed"

@@ -47,6 +47,9 @@ class TensorLocation(msgspec.Struct, frozen=True):
     end: int
 
 
+TensorPlace = TensorLocation  # its name in 0.2.0
+
+
 class Payload(msgspec.Struct, frozen=True):
     """A tensor to write: `read` returns its bytes."""
 
@@ -155,7 +158,7 @@ def require_tensors(
             )
 
 
-def require_like(locations: Sequence[TensorLocation], model: Sequence[TensorLocation], what: str) -> None:
+def require_same_layout(locations: Sequence[TensorLocation], model: Sequence[TensorLocation], what: str) -> None:
     """Raise BadRecord unless the file has the names, shapes and types of `model`."""
     shapes = {location.name: location.shape for location in model}
     require_tensors(locations, shapes, what, {location.name: location.dtype for location in model})

@@ -3,7 +3,7 @@
 New keys are peers without a track record. Identities cost nothing, so they all share one budget.
 
 In any t seconds a bucket allows at most its burst plus rate * t. A refused request costs nothing, so a peer that
-slows down is served again. Every table is bounded. Only `Slots` and `LoopTime` wait by themselves.
+slows down is served again. Every table is bounded. Only `ConcurrencyLimiter` and `LoopTimeLimiter` wait by themselves.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ UPLINK_S = 3.0  # continuous upload time for one measurement: buffers absorb the
 T = TypeVar("T")
 
 
-class Recent(Generic[T]):
+class PerPeerLru(Generic[T]):
     """A row for each peer, made on demand; beyond MAX_PEERS the least recently used row is dropped."""
 
     def __init__(self, make: Callable[[], T]) -> None:
@@ -52,7 +52,7 @@ class Recent(Generic[T]):
         return len(self._rows)
 
 
-class Bucket:
+class TokenBucket:
     """A token bucket that may go into debt. `rate` is an amount a second, None for no limit."""
 
     def __init__(self, rate: float | None, burst_s: float) -> None:
@@ -107,11 +107,11 @@ class Uplink:
                 self.rate = int(max(self._rates))
 
 
-class Quota:
+class RequestLimiter:
     """Paces the requests of each peer."""
 
     def __init__(self) -> None:
-        self._buckets = Recent(lambda: Bucket(REQUESTS_PER_S, BURST_S))
+        self._buckets = PerPeerLru(lambda: TokenBucket(REQUESTS_PER_S, BURST_S))
 
     def ask(self, peer: str, now: float) -> float:
         """Return the seconds by which to delay a request. Raises OverQuota when that would be over MAX_WAIT_S."""
@@ -122,7 +122,7 @@ class Quota:
         raise OverQuota(f"more than {REQUESTS_PER_S:g} requests a second, {wait_s:.1f} s behind: ask less often")
 
 
-class Slots:
+class ConcurrencyLimiter:
     """Bounds the requests that run at once: `per_peer` and `total`. `waiting` more of each peer wait for a slot.
 
     New keys together have a quarter. Half of that is kept for the first request of each, so that a few can't fill it.
@@ -159,7 +159,7 @@ class Slots:
                 del self._peers[peer]
 
 
-class LoopTime:
+class LoopTimeLimiter:
     """Bounds the event loop's time that requests take: a few bytes can ask for a long search, during which no lease is sent.
 
     A peer that has used LOOP_SHARE is refused. New keys take turns in a quarter. `cpu` gives this thread's CPU seconds.
@@ -168,8 +168,8 @@ class LoopTime:
     def __init__(self, now: Callable[[], float], cpu: Callable[[], float]) -> None:
         self._now = now
         self._cpu = cpu
-        self._peers = Recent(lambda: Bucket(LOOP_SHARE, LOOP_BURST_S))
-        self._new = Bucket(1 / NEWCOMER_ONE_IN, 1.0)
+        self._peers = PerPeerLru(lambda: TokenBucket(LOOP_SHARE, LOOP_BURST_S))
+        self._new = TokenBucket(1 / NEWCOMER_ONE_IN, 1.0)
         self._new_turn = asyncio.Lock()
 
     async def run(self, peer: str, is_new: bool, begin: Callable[[], Awaitable[T]]) -> T:
@@ -184,7 +184,7 @@ class LoopTime:
         return await self._charged(begin().__await__(), buckets)
 
     @types.coroutine
-    def _charged(self, work: Generator[Any, Any, T], buckets: list[Bucket]) -> Generator[Any, Any, T]:
+    def _charged(self, work: Generator[Any, Any, T], buckets: list[TokenBucket]) -> Generator[Any, Any, T]:
         """Await `work`, and take the time between its waits from the buckets."""
         resume = partial(work.send, None)
         while True:
@@ -214,7 +214,7 @@ class Meter:
     """Counts bytes by peer and by the last part of the topic or method."""
 
     def __init__(self) -> None:
-        self.peers = Recent(PeerTraffic)
+        self.peers = PerPeerLru(PeerTraffic)
         self._sent: Counter[str] = Counter()
         self._received: Counter[str] = Counter()
 

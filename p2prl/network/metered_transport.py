@@ -17,7 +17,17 @@ from functools import partial
 
 from p2prl.errors import PeerError
 from p2prl.network.addresses import LAN
-from p2prl.network.limits import NEWCOMER_ONE_IN, Bucket, LoopTime, Meter, PeerTraffic, Quota, Recent, Slots, Uplink
+from p2prl.network.limits import (
+    NEWCOMER_ONE_IN,
+    ConcurrencyLimiter,
+    LoopTimeLimiter,
+    Meter,
+    PeerTraffic,
+    PerPeerLru,
+    RequestLimiter,
+    TokenBucket,
+    Uplink,
+)
 from p2prl.network.transport import (
     MAX_ITEM_BYTES,
     CallHandler,
@@ -67,19 +77,19 @@ class MeteredTransport:
         self.host = inner.host
         self.dial = inner.dial
         self.on_fault: Callable[[str, PeerError], None] = lambda peer, error: None
-        self._up = Bucket(up, CAP_BURST_S)
-        self._down = Bucket(down, CAP_BURST_S)
+        self._up = TokenBucket(up, CAP_BURST_S)
+        self._down = TokenBucket(down, CAP_BURST_S)
         # By limit key, so that only one chunk of each peer's uploads waits for the cap at a time.
-        self._upload_locks = Recent(asyncio.Lock)
+        self._upload_locks = PerPeerLru(asyncio.Lock)
         self.is_new: Callable[[str], bool] = lambda peer: False
         self._new_turn = asyncio.Lock()
         self._proven_at = -math.inf  # when we last uploaded to a peer that is not new
         self.answered_at = -math.inf  # when any peer last answered a call
-        self._requests = Quota()
-        self._messages = Quota()
-        self._loop_time = LoopTime(self._now, cpu)
-        self._calls = Slots(per_peer=32, total=256, waiting=96)
-        self._streams = Slots(per_peer=8, total=64, waiting=24)
+        self._requests = RequestLimiter()
+        self._messages = RequestLimiter()
+        self._loop_time = LoopTimeLimiter(self._now, cpu)
+        self._calls = ConcurrencyLimiter(per_peer=32, total=256, waiting=96)
+        self._streams = ConcurrencyLimiter(per_peer=8, total=64, waiting=24)
         self._topics: dict[str, list[TopicHandler]] = {}
         self._meter = Meter()
         self._uplink = Uplink()
@@ -164,7 +174,7 @@ class MeteredTransport:
                 self.on_fault(publisher, error)
 
     @contextlib.asynccontextmanager
-    async def _admitted(self, peer: str, method: str, body: bytes, slots: Slots) -> AsyncIterator[None]:
+    async def _admitted(self, peer: str, method: str, body: bytes, slots: ConcurrencyLimiter) -> AsyncIterator[None]:
         """Run a request within the peer's limits and report its fault."""
         self._meter.received(method, len(body), peer)
         key = self.limit_key(peer)

@@ -14,7 +14,7 @@ from p2prl.groups.samples import SampleReader
 from p2prl.node import status as snapshot
 from p2prl.node.credit import Credits
 from p2prl.node.curve import Curve
-from p2prl.node.stored_versions import Versions, versions_of
+from p2prl.node.stored_versions import StoredVersions, versions_of
 from p2prl.node.stores import Stores
 from p2prl.node.usage import UsageMeter
 from p2prl.telemetry import figures, status
@@ -50,7 +50,7 @@ class Control:
         self.check_swarm: Callable[[str], object] = str  # raises ConfigError for one that nobody could join
         self.next_swarm = ""  # the one to join after this node's end
 
-    def _earlier_swarms(self) -> list[Versions]:
+    def _earlier_swarms(self) -> list[StoredVersions]:
         """Return the stored versions of the recipes that this run had before the current one."""
         context = self._context
         return [

@@ -7,13 +7,20 @@ from pathlib import Path
 
 from p2prl.node import stored_versions
 from p2prl.node.stored_versions import credit_over
-from p2prl.peers.reputation import tag_of
+from p2prl.peers.reputation import short_peer_hash
 from p2prl.records import Manifest
 from p2prl.runtime.codec import ZERO_HASH
-from p2prl.versions.chain.credit import RECENT_VERSIONS, Credit, credit_of, kept_in, midnight, stored
+from p2prl.versions.chain.credit import (
+    RECENT_VERSIONS,
+    Credit,
+    credit_of,
+    decode_stored_manifest,
+    midnight,
+    read_pruned_manifests,
+)
 from p2prl.versions.store import Versions
 
-Earlier = Callable[[], Sequence[stored_versions.Versions]]
+Earlier = Callable[[], Sequence[stored_versions.StoredVersions]]
 
 
 class Shares:
@@ -24,7 +31,7 @@ class Shares:
         self._total = self._groups.total()
 
     def of(self, peer: str) -> float | None:
-        return self._groups[tag_of(peer)] / self._total if self._total else None
+        return self._groups[short_peer_hash(peer)] / self._total if self._total else None
 
 
 class Credits:
@@ -61,7 +68,7 @@ class Credits:
             new, end = self._walk_back(head, b"", self._versions.table.after())
             head = head if end == ZERO_HASH else b""  # the chain was pruned meanwhile: count again next time
             credits = {
-                name: credit_of(chain(new, kept_in(self._own_manifests)), self._peer, since)
+                name: credit_of(chain(new, read_pruned_manifests(self._own_manifests)), self._peer, since)
                 for name, since in periods.items()
             }
         self._counted = head, today, credits
@@ -76,6 +83,6 @@ class Credits:
         """
         manifests = list[Manifest]()
         while manifest_id not in (ZERO_HASH, until) and (signed := self._versions.signed(manifest_id)):
-            manifests.append(stored(signed))
+            manifests.append(decode_stored_manifest(signed))
             manifest_id = pruned_parents.get(manifest_id, manifests[-1].parent_id)
         return manifests, manifest_id

@@ -8,7 +8,7 @@ import asyncio
 from p2prl.core.lineage import Lineage
 from p2prl.evaluation import curves
 from p2prl.evaluation.results import Evaluations
-from p2prl.versions.chain.credit import stored
+from p2prl.versions.chain.credit import decode_stored_manifest
 from p2prl.versions.store import Versions
 
 MAX_POINTS = 512
@@ -45,4 +45,4 @@ class Curve:
 
     def _rows(self, manifest_id: bytes) -> curves.Rows:
         signed = self._versions.signed(manifest_id)  # None where the chain was pruned meanwhile
-        return curves.rows_of(stored(signed)) if signed else {}
+        return curves.rows_of(decode_stored_manifest(signed)) if signed else {}

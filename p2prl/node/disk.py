@@ -11,14 +11,14 @@ from pathlib import Path
 import msgspec
 
 from p2prl.errors import PreflightFailed
-from p2prl.planning.resources import floor_bytes
+from p2prl.planning.resources import min_free_bytes
 from p2prl.runtime.paths import Home
 
 SLACK = 1.25
 
 
 class DiskSpace(msgspec.Struct, frozen=True):
-    """`floor_bytes` must stay free."""
+    """`min_free_bytes` must stay free."""
 
     free_bytes: int
     floor_bytes: int
@@ -30,7 +30,7 @@ class DiskSpace(msgspec.Struct, frozen=True):
 
 
 def assess(free_bytes: int, version_bytes: int, was_full: bool = False) -> DiskSpace:
-    floor = floor_bytes(version_bytes)
+    floor = min_free_bytes(version_bytes)
     return DiskSpace(free_bytes, floor, free_bytes < (SLACK * floor if was_full else floor))
 
 
@@ -49,7 +49,7 @@ def check_room(home: Home, version_bytes: int = 0) -> None:
         )
 
 
-def check_needs(needs: Sequence[tuple[Path, int]]) -> None:
+def require_disk_space(needs: Sequence[tuple[Path, int]]) -> None:
     """Raise PreflightFailed unless each disk has room for all that is going to be written: folders, and bytes."""
     disks: dict[int, tuple[Path, int]] = {}
     for folder, num_bytes in needs:
@@ -66,8 +66,8 @@ def check_needs(needs: Sequence[tuple[Path, int]]) -> None:
 
 
 def space_for_versions(home_cache: Path, version_bytes: int) -> tuple[Path, int]:
-    """Return the space for the versions of a running node, as `check_needs` takes it."""
-    return home_cache, int(SLACK * floor_bytes(version_bytes))
+    """Return the space for the versions of a running node, as `require_disk_space` takes it."""
+    return home_cache, int(SLACK * min_free_bytes(version_bytes))
 
 
 def _existing(folder: Path) -> Path:

@@ -19,37 +19,37 @@ from p2prl.environments.data.rows import data_hash
 from p2prl.errors import ConfigError, StoreError
 from p2prl.models import builtin
 from p2prl.models.load import WEIGHTS_NAME, model_folder
-from p2prl.node.peer_files import missing
-from p2prl.node.stored_versions import Versions, versions_of
+from p2prl.node.peer_files import missing_data_files
+from p2prl.node.stored_versions import StoredVersions, versions_of
 from p2prl.recipe import Recipe
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.trainer import protocol
-from p2prl.versions.weight_files import wrong_state
+from p2prl.versions.weight_files import why_state_invalid
 
 
 def inherit(recipe: Recipe, home: Home) -> None:
     """Link the initial files of a successor into its folders, as far as they are here. Raises StoreError for a full disk."""
     swarm_home = home.of(recipe.swarm_id)
     earlier = _earlier(recipe, home)
-    if swarm_home.start.exists() and wrong_state(swarm_home.start, recipe.start.hash):
+    if swarm_home.start.exists() and why_state_invalid(swarm_home.start, recipe.start.hash):
         shutil.rmtree(swarm_home.start.parent)
     if recipe.start.step and not swarm_home.start.exists():
         for versions in earlier:
             with contextlib.suppress(ConfigError, StoreError):  # they are gone from there
                 if versions.version(recipe.start.step).hash == recipe.start.hash:
-                    keep_state(versions, recipe.start.step, swarm_home.start)
+                    link_weights(versions, recipe.start.step, swarm_home.start)
                     break
     origin = next((each for each in earlier if each.recipe.swarm_id.hex() == recipe.parent.origin), None)
     if origin is not None and not any(swarm_home.checkpoints.glob("*.json")):
         carry_optimiser(origin, recipe)
-    for name, expected_hash in missing(recipe, home).items():
+    for name, expected_hash in missing_data_files(recipe, home).items():
         copies = (each.home.data / name for each in earlier)
         if source := next((path for path in copies if path.is_file() and data_hash(path) == expected_hash), None):
             link(source, swarm_home.data / name)
 
 
-def _earlier(recipe: Recipe, home: Home) -> list[Versions]:
+def _earlier(recipe: Recipe, home: Home) -> list[StoredVersions]:
     """Return the other swarms of the lineage that have files here, the newest first."""
     lineage = Lineage(recipe, home)
     swarms = []
@@ -61,7 +61,7 @@ def _earlier(recipe: Recipe, home: Home) -> list[Versions]:
     return sorted(swarms, key=lambda each: -each.recipe.parent.generation)
 
 
-def keep_state(versions: Versions, step: int, target: Path) -> None:
+def link_weights(versions: StoredVersions, step: int, target: Path) -> None:
     """Verify a version's full weights and link them to `target`. Raises ConfigError or StoreError if they are gone."""
     version = versions.version(step)
     source = versions.recipe.model.source
@@ -73,7 +73,7 @@ def keep_state(versions: Versions, step: int, target: Path) -> None:
     target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as folder:
         state = versions.state_of(version, Path(folder), base)
-        if why := wrong_state(state, version.hash):
+        if why := why_state_invalid(state, version.hash):
             raise StoreError(f"the weights of version {step} are damaged ({why}). See: p2prl weights verify")
         link(state, target)
 
@@ -89,7 +89,7 @@ def optimiser_change(parent: Recipe, recipe: Recipe) -> str:
     return "learner.max_grad_norm" if after.max_grad_norm < before.max_grad_norm else ""
 
 
-def find_checkpoint(origin: Versions, step: int) -> protocol.Manifest | None:
+def find_checkpoint(origin: StoredVersions, step: int) -> protocol.Manifest | None:
     """Return the newest checkpoint that is still of use at `step`."""
     for path in sorted(origin.home.checkpoints.glob("*.json"), reverse=True):
         with contextlib.suppress(OSError, msgspec.MsgspecError):
@@ -99,13 +99,13 @@ def find_checkpoint(origin: Versions, step: int) -> protocol.Manifest | None:
     return None
 
 
-def carry_optimiser(origin: Versions, recipe: Recipe) -> int | None:
+def carry_optimiser(origin: StoredVersions, recipe: Recipe) -> int | None:
     """Give the successor a checkpoint of `origin`; return its step, or None if the optimiser starts anew."""
     checkpoint = None if optimiser_change(origin.recipe, recipe) else find_checkpoint(origin, recipe.start.step)
     if checkpoint is None:
         return None
     version = msgspec.structs.replace(checkpoint.version, term=0)  # as in `Recipe.start`
-    data, manifest = protocol.paths_of(origin.home.of(recipe.swarm_id).checkpoints, version)
+    data, manifest = protocol.checkpoint_paths(origin.home.of(recipe.swarm_id).checkpoints, version)
     try:
         link(origin.home.checkpoints / Path(checkpoint.data).name, data)
     except FileNotFoundError:  # the running learner has just replaced it
@@ -114,7 +114,7 @@ def carry_optimiser(origin: Versions, recipe: Recipe) -> int | None:
     return version.step
 
 
-def release_earlier(recipe: Recipe, home: Home, peer: str) -> None:
+def delete_earlier_weights(recipe: Recipe, home: Home, peer: str) -> None:
     """Free a worker's disk of earlier swarms' weights, so that successors don't multiply what its owner agreed to.
 
     The founder and the learners keep theirs, and so does every member of a private swarm, which has no founder.

@@ -38,29 +38,35 @@ from p2prl.node.base_model import prepare_base
 from p2prl.node.control import Control
 from p2prl.node.inheritance import inherit
 from p2prl.node.loops import Loops
-from p2prl.node.peer_files import download_from_peers, lacks_model, lacks_start, missing, serve_data
-from p2prl.node.public_page import keep_page
+from p2prl.node.peer_files import (
+    download_from_peers,
+    lacks_initial_weights,
+    lacks_model,
+    missing_data_files,
+    serve_data,
+)
+from p2prl.node.public_page import keep_page_updated
 from p2prl.node.sensors import Sensors
 from p2prl.node.status_loop import StatusLoop
 from p2prl.node.stores import Stores, open_stores
 from p2prl.node.throttle import Throttle
 from p2prl.peers.loop import HELLO
 from p2prl.peers.store import saved_addresses
-from p2prl.planning.demands import excess
+from p2prl.planning.demands import extra_demands
 from p2prl.planning.machine import MachinePlan, apply_plan, plan_node
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import WIRE_SCHEMAS, Hello
 from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_children
 from p2prl.runtime import codec
-from p2prl.runtime.accelerator import accelerator_bytes, hide_unusable_gpus, hinted_vendor, probe, trouble
+from p2prl.runtime.accelerator import accelerator_bytes, hide_unusable_gpus, hinted_vendor, probe, why_gpu_unused
 from p2prl.runtime.children import Child, open_log
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.database import Database, open_database
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
-from p2prl.runtime.tempdir import OwnedFolder
-from p2prl.telemetry.events import Ring
+from p2prl.runtime.tempdir import TempFolder
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.node_log import NodeLog
 from p2prl.trainer import protocol as learner_messages
@@ -254,7 +260,9 @@ class Node:
         self.loops.supervisor.start("status", lambda: self._status.run(self.control))
         self.loops.supervisor.start("disk", self._status.watch_disk)
         if context.recipe.learner.founder:
-            self.loops.supervisor.start("page", lambda: keep_page(context, self._status.status, self.control.peers))
+            self.loops.supervisor.start(
+                "page", lambda: keep_page_updated(context, self._status.status, self.control.peers)
+            )
 
     async def _drain(self) -> None:
         """Wait for the current batch to be announced; no new ones are sampled."""
@@ -307,11 +315,11 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
                 lambda: pause.draining,
             )
 
-        events = Ring(first_id=int(clock.unix() * 1000))
+        events = EventBuffer(first_id=int(clock.unix() * 1000))
         context = make_context(
             home, config, recipe, identity, clock, connect, events=events, metrics=metrics, cpu=thread_time
         )
-        if unused := trouble(probe(), hinted_vendor()):
+        if unused := why_gpu_unused(probe(), hinted_vendor()):
             context.log.defer_notice("gpu_unused", *unused)
         start = context.home.start if recipe.start.step else model.weights
         stores = open_stores(context, database, start)
@@ -334,10 +342,12 @@ async def _gather_files(home: Home, config: NodeConfig, recipe: Recipe, known: S
     if recipe.is_successor:
         await asyncio.to_thread(inherit, recipe, home)
     addresses = tuple(dict.fromkeys((*config.swarm.join, *known)))
-    if addresses and (lacks_model(recipe, home) or missing(recipe, home) or lacks_start(recipe, home)):
+    if addresses and (
+        lacks_model(recipe, home) or missing_data_files(recipe, home) or lacks_initial_weights(recipe, home)
+    ):
         inner = make_transport(*open_identity(home, recipe), config, recipe.swarm_id)
         await download_from_peers(recipe, home, _metered(inner, config), addresses)
-    if lacks_start(recipe, home):
+    if lacks_initial_weights(recipe, home):
         raise SwarmUnreachable(
             f"{recipe.name} starts from version {recipe.start.step}, whose weights neither this disk nor any peer that "
             "answers has. Try again when a member with them is online, or go on from another version: "
@@ -354,7 +364,7 @@ async def fetch_data(home: Home, config: NodeConfig, recipe: Recipe) -> None:
 
     A throwaway key does it, since the home's node may be running.
     """
-    with OwnedFolder() as folder:
+    with TempFolder() as folder:
         file = Path(folder) / "identity"
         inner = make_transport(Identity.create(file), file, config, recipe.swarm_id)
         await download_from_peers(recipe, home, _metered(inner, config), config.swarm.join, with_model=False)
@@ -385,7 +395,7 @@ def _plan(config: NodeConfig, recipe: Recipe, home: Home) -> MachinePlan | None:
 
 def extra_resources(config: NodeConfig, home: Home, agreed: Recipe, recipe: Recipe) -> str:
     """Return what a successor takes of this machine beyond the recipe that its owner agreed to, or ""."""
-    return excess(agreed, _plan(config, agreed, home), recipe, _plan(config, recipe, home))
+    return extra_demands(agreed, _plan(config, agreed, home), recipe, _plan(config, recipe, home))
 
 
 def make_transport(

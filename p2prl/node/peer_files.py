@@ -25,13 +25,13 @@ from p2prl.errors import BadRecord, ConfigError, PeerError, PreflightFailed, Unr
 from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, keep_copy, model_folder
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport, closing
-from p2prl.node.disk import check_needs, space_for_versions
+from p2prl.node.disk import require_disk_space, space_for_versions
 from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape, quote
 from p2prl.versions.sync.model_files import fetch_files, fetch_list
 from p2prl.versions.transfer.transfer import DownloadContext
-from p2prl.versions.weight_files import wrong_state
+from p2prl.versions.weight_files import why_state_invalid
 
 METHOD = "p2prl/data"
 MAX_FILE_BYTES = 2**30
@@ -45,7 +45,7 @@ SWITCH_S = 45.0  # for which peers are asked again: they restart when a successo
 RETRY_S = 2.0
 
 
-def missing(recipe: Recipe, home: Home) -> dict[str, str]:
+def missing_data_files(recipe: Recipe, home: Home) -> dict[str, str]:
     """Return the hashes of the data files that this home lacks and peers can have, by name."""
     return {name: expected_hash for name, expected_hash, path in _files(recipe, home) if path is None}
 
@@ -98,7 +98,7 @@ async def download_data(
     """Download what is missing from the first peer that has it. The environment says what it lacks after that."""
     folder = home.of(recipe.swarm_id).data
     budget_bytes = MAX_TOTAL_BYTES
-    for name, expected_hash in missing(recipe, home).items():
+    for name, expected_hash in missing_data_files(recipe, home).items():
         untried = deque((peer, FAST_BYTES_PER_S) for peer in peers)
         while untried:
             peer, min_rate = untried.popleft()
@@ -186,9 +186,9 @@ async def download_from_peers(
             dialled = [report.peer for report in reports if report.peer]
             peers = list(dict.fromkeys([*dialled, *sorted(await transport.peers())]))
             await download_data(recipe, home, transport, peers, blame, say)
-            if with_model and lacks_start(recipe, home):
+            if with_model and lacks_initial_weights(recipe, home):
                 await _download_initial_weights(recipe, home, transport, peers, blame, say)
-            is_waiting = missing(recipe, home) or (with_model and lacks_start(recipe, home))
+            is_waiting = missing_data_files(recipe, home) or (with_model and lacks_initial_weights(recipe, home))
             if not is_waiting or time.monotonic() >= deadline:
                 break
             await asyncio.sleep(RETRY_S)
@@ -206,7 +206,7 @@ async def _download_model(
     try:
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.model.files), blame)
         size = files.num_bytes
-        check_needs([(home.models, size), space_for_versions(home.cache, size)])
+        require_disk_space([(home.models, size), space_for_versions(home.cache, size)])
         say(f"downloading the model {recipe.model.source} from peers: {size / 1e6:,.0f} MB")
         paths = await fetch_files(transport, files, peers, parts, DownloadContext(blame=blame, progress=_progress(say)))
     except PeerError as error:
@@ -216,7 +216,7 @@ async def _download_model(
     return True
 
 
-def lacks_start(recipe: Recipe, home: Home) -> bool:
+def lacks_initial_weights(recipe: Recipe, home: Home) -> bool:
     """Whether the recipe starts from trained weights that are not here."""
     return bool(recipe.start.step) and not home.of(recipe.swarm_id).start.exists()
 
@@ -228,14 +228,14 @@ async def _download_initial_weights(
     parts = target.parent / ".peers"
     try:
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.parent.files), lambda error: None)
-        check_needs([(home.cache, files.num_bytes)])
+        require_disk_space([(home.cache, files.num_bytes)])
         say(f"downloading version {recipe.start.step}, where this recipe starts: {files.num_bytes / 1e6:,.0f} MB")
         paths = await fetch_files(transport, files, peers, parts, DownloadContext(blame=blame, progress=_progress(say)))
     except PeerError as error:
         blame(error)
         return
     try:
-        if await asyncio.to_thread(wrong_state, paths[WEIGHTS_NAME], recipe.start.hash):
+        if await asyncio.to_thread(why_state_invalid, paths[WEIGHTS_NAME], recipe.start.hash):
             raise ConfigError(f"the recipe {recipe.name} contradicts itself: parent.files are not of parent.hash")
         os.replace(paths[WEIGHTS_NAME], target)
     finally:
@@ -257,7 +257,7 @@ def _progress(say: Say) -> Callable[[int, int], None]:
 
 def _install_model(recipe: Recipe, home: Home, paths: dict[str, Path], parts: Path) -> None:
     """Put the downloaded files where `prepare` looks for them."""
-    if wrong_state(paths[WEIGHTS_NAME], digest := bytes.fromhex(recipe.model.hash)):
+    if why_state_invalid(paths[WEIGHTS_NAME], digest := bytes.fromhex(recipe.model.hash)):
         raise ConfigError(
             f"the recipe {recipe.name} contradicts itself: its model has files with another hash than model.hash. "
             "Ask whoever made it for a right one"

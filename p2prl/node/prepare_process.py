@@ -15,7 +15,7 @@ from pathlib import Path
 from p2prl.errors import P2prlError
 from p2prl.models import hub
 from p2prl.models.load import is_pinned_folder, pin_folder, prepare, vocab_size
-from p2prl.node.disk import check_needs, space_for_versions
+from p2prl.node.disk import require_disk_space, space_for_versions
 from p2prl.recipe import Recipe
 from p2prl.runtime.text import escape_output
 
@@ -37,7 +37,7 @@ def main(source: str, cache: str, recipe: str = "", purpose: str = "") -> int:
 
 def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, object]:
     def check_room(needs: Sequence[hub.Need]) -> None:
-        check_needs([*needs, space_for_versions(cache, needs[-1][1])] if runs else needs)
+        require_disk_space([*needs, space_for_versions(cache, needs[-1][1])] if runs else needs)
 
     kind, _, target = source.partition(":")
     if kind == "hf":

@@ -74,7 +74,7 @@ def write_page(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow])
     return swarm
 
 
-async def keep_page(
+async def keep_page_updated(
     context: NodeContext, status: Callable[[], Status], peers: Callable[[], Awaitable[list[PeerRow]]]
 ) -> None:
     """Rewrite the page that `p2prl swarm page --keep` named, if there is one."""

@@ -21,13 +21,13 @@ from p2prl.node.stores import Stores
 from p2prl.peers.invites import Invite, invite_text
 from p2prl.peers.membership import Member
 from p2prl.records import Version
-from p2prl.runtime.program import as_typed
+from p2prl.runtime.program import with_program_name
 from p2prl.step_records import FUNCTION_REWARD
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.status import finite, rfc3339
 from p2prl.versions.chain.credit import learner_rows
-from p2prl.versions.chain.routes import Needs
-from p2prl.versions.disk_report import Awaited, VersionFiles, holdings
+from p2prl.versions.chain.routes import RetentionRules
+from p2prl.versions.disk_report import PendingDownload, VersionFiles, make_disk_report
 
 
 def why_waiting(stores: Stores, code: str) -> str:
@@ -227,7 +227,7 @@ def find_problems(stores: Stores, supervisor: Supervisor) -> tuple[status.Health
             code=FAILURES.get(name, "loop_failed"),
             level="error",
             message=f"the {name} loop failed lately, and starts again by itself: {health.error}",
-            fix=as_typed("see p2prl logs --level error"),
+            fix=with_program_name("see p2prl logs --level error"),
             since=rfc3339(health.failed_at),
         )
         for name, health in supervisor.health.items()
@@ -322,7 +322,7 @@ def weights_report(stores: Stores) -> status.WeightsReport:
     """Report which versions are on this disk, as full weights or deltas, and which peers have them."""
     context = stores.context
     versions = stores.versions
-    needs = Needs(
+    needs = RetentionRules(
         context.recipe.learner.max_age,
         context.config.storage.cache,
         states=frozenset(versions.in_use),
@@ -334,7 +334,9 @@ def weights_report(stores: Stores) -> status.WeightsReport:
     base_path = versions.state_path(versions.base)
     arriving = dict(held.parts) | {name: progress.num_bytes for name, progress in versions.transfers.items()}
     files = msgspec.structs.replace(held, parts=arriving)
-    on_disk = holdings(manifests, files, needs, versions.base, versions.side_manifests(), context.rosters.newest)
+    on_disk = make_disk_report(
+        manifests, files, needs, versions.base, versions.side_manifests(), context.rosters.newest
+    )
     peers = {peer: info.held for peer, info in stores.peers.infos().items()}
     scores = scores_by_step(reversed(manifests))  # later versions know the scores of more nodes
     if newest := stores.evaluation.results.newest:
@@ -367,7 +369,7 @@ def best_on_disk(rows: Iterable[status.VersionRow], start_step: int, kept: Best 
     return version, reward
 
 
-def _awaited_row(awaited: Awaited | None) -> status.AwaitedRow | None:
+def _awaited_row(awaited: PendingDownload | None) -> status.AwaitedRow | None:
     return awaited and status.AwaitedRow(
         version=str(awaited.version),
         num_files=awaited.total.num_files,

@@ -27,8 +27,8 @@ from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime import codec
 from p2prl.runtime.database import swarm_key
 from p2prl.runtime.paths import Home
-from p2prl.versions.chain.credit import Credit, credit_of, kept_in
-from p2prl.versions.chain.routes import WeightSource, cheapest, sources_of
+from p2prl.versions.chain.credit import Credit, credit_of, read_pruned_manifests
+from p2prl.versions.chain.routes import WeightSource, cheapest_path, sources_of
 from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
 from p2prl.versions.transfer.partial import content_path
 
@@ -36,7 +36,7 @@ _NAME = re.compile("[0-9a-f]{64}")
 
 
 @dataclass(frozen=True)
-class Versions:
+class StoredVersions:
     home: Home  # of the recipe's swarm
     recipe: Recipe
     recipe_text: str
@@ -47,14 +47,14 @@ class Versions:
     def base(self) -> Version:
         return self.recipe.start
 
-    def of(self, swarm: str) -> "Versions | None":
+    def of(self, swarm: str) -> "StoredVersions | None":
         """Return the versions of another swarm of the lineage, by its id in hex, if its recipe is known here."""
         recipe_and_text = Lineage(self.recipe, self.home).recipe_of(bytes.fromhex(swarm)) if swarm else None
         return recipe_and_text and versions_of(self.home, *recipe_and_text)
 
-    def lineage(self) -> list["Versions"]:
+    def lineage(self) -> list["StoredVersions"]:
         """Return the versions of this swarm and of those before it, the newest first."""
-        swarms: list[Versions] = [self]
+        swarms: list[StoredVersions] = [self]
         while parent := swarms[-1].of(swarms[-1].recipe.parent.swarm):
             swarms.append(parent)
         return swarms
@@ -69,7 +69,7 @@ class Versions:
             last = min(last, versions.base.step)
         return manifests
 
-    def holder(self, step: int) -> "Versions":
+    def holder(self, step: int) -> "StoredVersions":
         """Return the swarm of the lineage that has this step: of the head's ancestors, else an abandoned one."""
         if self.base.step <= step <= self.head.step:
             return self
@@ -83,7 +83,7 @@ class Versions:
 
     def history(self) -> list[Manifest]:
         """Return the chain together with the older manifests that this node kept, oldest first."""
-        by_step = {each.version.step: each for each in (*kept_in(self.home.own_manifests), *self.chain)}
+        by_step = {each.version.step: each for each in (*read_pruned_manifests(self.home.own_manifests), *self.chain)}
         return [by_step[step] for step in sorted(by_step) if step <= self.head.step]
 
     def rows(self) -> Iterator[Row]:
@@ -149,7 +149,7 @@ class Versions:
             and (linked := _link_into(best.path, folder))
         ):
             return linked
-        path = cheapest(version, self._deltas(), _hashes_in(self.home.states) | {self.base.hash})
+        path = cheapest_path(version, self._deltas(), _hashes_in(self.home.states) | {self.base.hash})
         if path is None:
             raise StoreError(
                 f"the weights of version {version.step} are not on this disk; there are: {_ranges(self.steps_here())}"
@@ -193,7 +193,7 @@ class Versions:
         deltas = self._deltas()
         steps = [self.base.step]
         for version in (manifest.version for manifest in self.chain):
-            if cheapest(version, deltas, states) is not None:
+            if cheapest_path(version, deltas, states) is not None:
                 steps.append(version.step)
                 states.add(version.hash)  # ends the search for its children here
         return steps
@@ -250,7 +250,7 @@ class Versions:
         }
 
 
-def read_versions(home: Home, name: str = "") -> Versions:
+def read_versions(home: Home, name: str = "") -> StoredVersions:
     """Read a home, for the recipe `name` or the one that ran last.
 
     Raises ConfigError if no node ever ran there, StoreError for files that can't be read.
@@ -265,11 +265,11 @@ def read_versions(home: Home, name: str = "") -> Versions:
     return versions_of(home, parse(text, str(last)), text)
 
 
-def versions_of(home: Home, recipe: Recipe, text: str) -> Versions:
+def versions_of(home: Home, recipe: Recipe, text: str) -> StoredVersions:
     """Read a home for one recipe. Raises StoreError."""
     newest_first = list(_read_chain(home.database, recipe.swarm_id)) if home.database.is_file() else []
     ids = {signed.record.version.step: signed.id for signed in newest_first[::-1]}
-    return Versions(
+    return StoredVersions(
         home=home.of(recipe.swarm_id),
         recipe=recipe,
         recipe_text=text,
@@ -350,6 +350,6 @@ def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.SignedRecord[Man
         ) from None
 
 
-def credit_over(swarms: Sequence[Versions], peer: str, since: float = 0.0) -> Credit:
+def credit_over(swarms: Sequence[StoredVersions], peer: str, since: float = 0.0) -> Credit:
     """Sum up a peer's credit in several swarms of a lineage, for the versions published `since`, in unix seconds."""
     return sum((credit_of(each.history(), peer, since) for each in swarms), Credit())

@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from p2prl.core.lineage import Link
-from p2prl.environments.rewards.consent import decision, may_score
+from p2prl.core.lineage import VerifiedSuccessor
+from p2prl.environments.rewards.consent import may_score, stored_consent
 from p2prl.node.stores import Stores
 from p2prl.peers.lineage_exchange import LineageExchange
 from p2prl.recipe import Recipe
@@ -28,7 +28,7 @@ NOTICE = "successor"
 CODE_NOTICE = "successor_code"
 
 
-class Failure(NamedTuple):
+class StartFailure(NamedTuple):
     """A successor could not start on this machine, `times` times in a row."""
 
     swarm: bytes
@@ -39,14 +39,14 @@ class Failure(NamedTuple):
 class Decision(NamedTuple):
     """Either a successor to follow, or a notice. `pauses`: stop working, as the old swarm is abandoned."""
 
-    follow: Link | None = None
+    follow: VerifiedSuccessor | None = None
     message: str = ""
     fix: str = ""
     pauses: bool = False
 
 
 def decide(
-    recipe: Recipe, newest: Sequence[Link], follows: bool, obstacle: Callable[[Recipe], str], command: str
+    recipe: Recipe, newest: Sequence[VerifiedSuccessor], follows: bool, obstacle: Callable[[Recipe], str], command: str
 ) -> Decision:
     """Decide for a node that runs `recipe`. `obstacle` returns why this machine can't follow a recipe unasked, or ""."""
     others = [link for link in newest if link.swarm != recipe.swarm_id]
@@ -86,7 +86,7 @@ class Succession:
         self.exchange = LineageExchange(stores.context, stores.peers)
         self.on_switch: Callable[[], None] = lambda: None
         self.needs_consent: Callable[[Recipe, Recipe], str] = lambda agreed, recipe: ""
-        self.failure: Failure | None = None
+        self.failure: StartFailure | None = None
         self._started_at = stores.context.now()
         self._asked_at = stores.context.now()
         self._searched_at = stores.context.now()
@@ -161,7 +161,7 @@ class Succession:
         else:
             context.log.clear(NOTICE)
         context.pause.hold("the swarm went on in a successor recipe" if outcome.pauses else "")
-        is_unasked = not context.may_score and decision(context.home, context.recipe.reward.hash) is None
+        is_unasked = not context.may_score and stored_consent(context.home, context.recipe.reward.hash) is None
         would_learn = context.config.node.role in ("full", "learner") and context.rosters.may_learn(context.me)
         if context.recipe.is_successor and is_unasked and would_learn:
             message = "this recipe has reward code that you have not agreed to run, so this node is only a worker"

@@ -19,7 +19,7 @@ from p2prl.errors import BadRecord, ConfigError, PeerError, Stale
 from p2prl.network.addresses import check, is_public
 from p2prl.records import Address, Count, Name, Wire
 from p2prl.runtime import codec
-from p2prl.runtime.clock import day
+from p2prl.runtime.clock import utc_date
 from p2prl.runtime.identity import unique_name
 
 HEAD = "p2prl-card:"
@@ -72,7 +72,7 @@ def read_card(signed: bytes, now: float) -> VerifiedCard:
     if not all(text.isprintable() for text in (card.task, card.model)):
         raise BadRecord("the card holds control characters", peer=verified.signer)
     if card.expires_at <= now:
-        raise Stale(f"the card of {card.name} is out of date since {day(card.expires_at)}", peer=verified.signer)
+        raise Stale(f"the card of {card.name} is out of date since {utc_date(card.expires_at)}", peer=verified.signer)
     try:
         for address in card.addresses:
             check(address)
@@ -94,7 +94,7 @@ def cards_in(text: str, now: float) -> list[VerifiedCard]:
     return cards
 
 
-def released(now: float) -> list[VerifiedCard]:
+def bundled_cards(now: float) -> list[VerifiedCard]:
     """Return the unexpired cards that ship with this release. Raises ConfigError for an invalid signature."""
     text = RELEASED.read_text("utf-8")
     return [each for each in cards_in(text, 0.0) if each.card.expires_at > now] if HEAD in text else []

@@ -13,7 +13,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from p2prl.core.context import NodeContext
-from p2prl.core.lineage import Link, Unreadable, read_link
+from p2prl.core.lineage import UnreadableSuccessor, VerifiedSuccessor, read_successor
 from p2prl.errors import BadRecord, PeerError
 from p2prl.network.transport import Transport, closing
 from p2prl.peers.store import Peers
@@ -43,15 +43,15 @@ class LineageRequest(Wire, frozen=True):
     known: Annotated[tuple[Tag, ...], Meta(max_length=MAX_GENERATIONS + MAX_SKIPPED)] = ()
 
 
-async def fetch_lineage(transport: Transport, peer: str, recipe: Recipe) -> tuple[Recipe, list[Link]]:
+async def fetch_lineage(transport: Transport, peer: str, recipe: Recipe) -> tuple[Recipe, list[VerifiedSuccessor]]:
     """Return the recipe that a peer runs, and the successors that it knows. For joining with an old invite or card."""
     current = b""
-    links: list[Link] = []
+    links: list[VerifiedSuccessor] = []
     try:
         async with asyncio.timeout(TIMEOUT_S), closing(_request(transport, peer, recipe, ())) as items:
             current = await anext(items, b"")
             async for data in items:
-                links.append(read_link(data, recipe))
+                links.append(read_successor(data, recipe))
     except (PeerError, TimeoutError):  # an older release, or an invalid record: the node asks other peers later
         pass
     later = (link.recipe for link in links if link.recipe.parent.generation > recipe.parent.generation)
@@ -134,8 +134,8 @@ class LineageExchange:
 
     def _add(self, data: bytes) -> None:
         try:
-            link = read_link(data, self._context.recipe)
-        except Unreadable as error:
+            link = read_successor(data, self._context.recipe)
+        except UnreadableSuccessor as error:
             self.unreadable = str(error)
         else:
             if self._lineage.add(link):

@@ -117,7 +117,7 @@ MAX_KEYS = 8192  # proven ones, and as many others
 
 
 @lru_cache(maxsize=MAX_KEYS)
-def tag_of(peer: str) -> bytes:
+def short_peer_hash(peer: str) -> bytes:
     """Return the 8-byte hash by which a manifest names a group's worker."""
     return blake3(peer.encode()).digest(length=8)
 
@@ -138,7 +138,7 @@ class TrainedKeys:
         self._new = {tag: count for tag, count in counts.items() if count < proven_after}
 
     def count(self, peer: str) -> int:
-        return self._proven.get(tag_of(peer)) or self._new.get(tag_of(peer), 0)
+        return self._proven.get(short_peer_hash(peer)) or self._new.get(short_peer_hash(peer), 0)
 
     def add(self, tags: Iterable[bytes]) -> bool:
         """Count a group for each tag; return whether a count changed. The longest idle key is evicted."""

@@ -14,7 +14,7 @@ from p2prl.core.roster import MAX_TWINS, RosterOutcome
 from p2prl.errors import BadRecord
 from p2prl.records import Wire
 from p2prl.runtime import codec
-from p2prl.runtime.clock import day
+from p2prl.runtime.clock import utc_date
 
 METHOD = "p2prl/roster"
 TWINS = "roster_twins"
@@ -92,14 +92,14 @@ class RosterExchange:
         own_expiry = rosters.until(self._context.me)
         last_expiry = rosters.until()
         if last_expiry <= now:
-            text = (
-                f"no peer may train the model since {day(last_expiry)}: the time of all learners in the roster is over"
-            )
+            text = f"no peer may train the model since {utc_date(last_expiry)}: all learners in the roster have expired"
             log.notice("roster_ends", text, f"{RENEW}; check the clock of the machine that signs it", "error")
         elif last_expiry - now < WARN_S:
-            text = f"the time of the last learner ends on {day(last_expiry)}; then nobody trains the model any more"
+            text = (
+                f"the time of the last learner ends on {utc_date(last_expiry)}; then nobody trains the model any more"
+            )
             log.notice("roster_ends", text, RENEW)
         elif now < own_expiry < now + WARN_S:
-            log.notice("roster_ends", f"this node's time as a learner ends on {day(own_expiry)}", RENEW)
+            log.notice("roster_ends", f"this node's time as a learner ends on {utc_date(own_expiry)}", RENEW)
         else:
             log.clear("roster_ends")

@@ -8,7 +8,7 @@ SLACK_BYTES = 256e6  # a smaller increase needs no consent
 CODE_GRADER = "python_tests"
 
 
-def excess(agreed: Recipe, agreed_plan: MachinePlan | None, recipe: Recipe, plan: MachinePlan | None) -> str:
+def extra_demands(agreed: Recipe, agreed_plan: MachinePlan | None, recipe: Recipe, plan: MachinePlan | None) -> str:
     """Return what `recipe` takes beyond `agreed`, as a clause; "" if nothing. A plan is None for a model of unknown shape."""
     if runs_completions(recipe) and not runs_completions(agreed):
         return "it runs the model's completions as programs, in a sandbox, which you have not agreed to"

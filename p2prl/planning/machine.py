@@ -17,7 +17,7 @@ from p2prl.errors import ConfigError
 from p2prl.models.shape import Shape
 from p2prl.planning.engine import MIN_PROMPT, Machine, Model, Plan, Wish, decide
 from p2prl.planning.hardware import CGROUP, free_memory, model_of
-from p2prl.planning.resources import DELTA_SHARE, child_threads, floor_bytes, torchrun_world_size
+from p2prl.planning.resources import DELTA_SHARE, child_threads, min_free_bytes, torchrun_world_size
 from p2prl.planning.trainer import (
     GRADIENT_BYTES,
     WEIGHT_BYTES,
@@ -227,7 +227,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         version_bytes=version_bytes,
         delta_bytes=delta_bytes,
         disk_bytes=WEIGHT_BYTES * shape.size
-        + floor_bytes(version_bytes)
+        + min_free_bytes(version_bytes)
         + KEPT_CHECKPOINTS * CHECKPOINT_BYTES * trained,
         needed_bytes=needed + GPU_OVERHEAD,
         learn_speed=int(_num_tokens(recipe) / learn_s) if learn_s else 0,

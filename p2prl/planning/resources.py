@@ -15,7 +15,7 @@ def child_threads(config: NodeConfig) -> int:
     return config.limits.threads or max(1, (os.cpu_count() or 1) // 2)
 
 
-def floor_bytes(version_bytes: int) -> int:
+def min_free_bytes(version_bytes: int) -> int:
     """Return the disk space that must stay free for the next version's files."""
     return MARGIN_BYTES + VERSIONS * version_bytes
 

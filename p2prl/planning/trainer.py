@@ -173,7 +173,7 @@ def saturating_tokens(device: str, num_parameters: int, needs_norms: bool = Fals
     return max(MIN_TOKENS, (1 + needs_norms) * FLOPS.get(device, 2**46) // (6 * num_parameters))
 
 
-def long_enough_for(module: Any, device: str, needs_norms: bool = False) -> int:
+def saturating_tokens_for(module: Any, device: str, needs_norms: bool = False) -> int:
     return saturating_tokens(device, sum(parameter.numel() for parameter in module.parameters()), needs_norms)
 
 

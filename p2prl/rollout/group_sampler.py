@@ -18,7 +18,7 @@ import msgspec
 from blake3 import blake3
 
 from p2prl.core.ports import EnvironmentPort
-from p2prl.environments.conversation import runs_of
+from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.display import too_long_text, trajectories_of
 from p2prl.environments.messages import ScoringResult, TurnItem, scoring_item
 from p2prl.environments.protocol import SETS_FROM
@@ -158,7 +158,7 @@ class Rollout:
 
     @property
     def so_far(self) -> TurnItem:
-        return TurnItem(self.prompt.index, self.completion.token_ids, runs_of(self.completion.segments))
+        return TurnItem(self.prompt.index, self.completion.token_ids, turn_lengths(self.completion.segments))
 
     @property
     def next_numbers(self) -> tuple[Numbers, ...]:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2prl.errors import EngineError
 from p2prl.models.load import ModelFiles
-from p2prl.models.reference import NUM_NEW_TOKENS, Reference, probe_prompts
+from p2prl.models.reference import NUM_NEW_TOKENS, PlainModel, probe_prompts
 from p2prl.records import Completion, Sampling
 from p2prl.rollout.engine import Engine
 from p2prl.rollout.messages import Probe, Probed, Setup
@@ -36,7 +36,7 @@ class Prober:
 
     def gap(self, request: Probe, completions: Sequence[Sequence[Completion]]) -> float:
         """Return the mean difference from the reference's log-probs. Raises EngineError if rounding can't explain it."""
-        reference = Reference(self._files, Path(request.path), self._lora if request.version.step else None)
+        reference = PlainModel(self._files, Path(request.path), self._lora if request.version.step else None)
         gaps = []
         for prompt, group in zip(self.prompts, completions, strict=True):
             for completion in group:

@@ -130,7 +130,7 @@ def _original_visible_devices() -> str:
     return os.environ.get(VISIBLE, "")
 
 
-def trouble(report: Report, vendor: str) -> tuple[str, str] | None:
+def why_gpu_unused(report: Report, vendor: str) -> tuple[str, str] | None:
     """Return why a GPU of this machine is unused, and the remedy; None if all are usable."""
     broken = next((gpu for gpu in report.gpus if gpu.error), None)
     if broken is None and (report.gpus or report == Report()):

@@ -37,6 +37,6 @@ class LoopClock:
         return self._start + self.monotonic()
 
 
-def day(unix: float) -> str:
+def utc_date(unix: float) -> str:
     """Return the date of a time in UTC, like 2026-12-17."""
     return datetime.fromtimestamp(min(unix, 2.5e11), UTC).strftime("%Y-%m-%d")

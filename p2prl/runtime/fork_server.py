@@ -26,7 +26,7 @@ import msgspec
 from setproctitle import getproctitle, setproctitle
 
 from p2prl.runtime.accelerator import gpus
-from p2prl.runtime.tempdir import OwnedFolder
+from p2prl.runtime.tempdir import TempFolder
 
 SOCKET = "_P2PRL_WARM_START"  # environment variable with the socket's path; P2PRL_* is reserved for user settings
 MODULES = frozenset({"p2prl.rollout.engine_process", "p2prl.trainer.process"})
@@ -57,10 +57,10 @@ class ForkServer:
     """Runs a fork server for this process's descendants until `close`. Does nothing on unsupported systems."""
 
     def __init__(self) -> None:
-        self._folder: OwnedFolder | None = None
+        self._folder: TempFolder | None = None
         if not sys.platform.startswith("linux") or SOCKET in os.environ or gpus():
             return
-        self._folder = OwnedFolder()
+        self._folder = TempFolder()
         path = f"{self._folder.name}/socket"
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(path)

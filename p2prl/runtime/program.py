@@ -24,7 +24,7 @@ def program() -> str:
     return name if shutil.which(name) == called else called
 
 
-def as_typed(text: str) -> str:
+def with_program_name(text: str) -> str:
     """Replace `p2prl` in the commands that `text` mentions with the name by which the user runs it."""
     return _WRITTEN.sub(lambda _: program(), text)
 

@@ -18,7 +18,7 @@ PREFIX = "p2prl-of-"
 MIN_AGE_S = 10.0  # a younger one may not have its lock yet
 
 
-class OwnedFolder(tempfile.TemporaryDirectory):
+class TempFolder(tempfile.TemporaryDirectory):
     """A temporary folder that stays locked until it is cleaned up or its process exits."""
 
     def __init__(self) -> None:

@@ -20,13 +20,13 @@ def escape(text: str, keep: str = "") -> str:
     )
 
 
-def cut(text: str, max_chars: int) -> str:
+def truncate(text: str, max_chars: int) -> str:
     return text if len(text) <= max_chars else text[: max_chars - 3] + "..."
 
 
 def quote(text: object) -> str:
     """Return the text on one line, in quotes, cut to MAX_QUOTED_CHARS."""
-    return repr(cut(str(text), MAX_QUOTED_CHARS))
+    return repr(truncate(str(text), MAX_QUOTED_CHARS))
 
 
 class _EscapingStream(io.TextIOWrapper):

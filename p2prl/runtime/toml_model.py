@@ -6,7 +6,7 @@ from typing import get_args
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from p2prl.runtime.text import cut, escape
+from p2prl.runtime.text import escape, truncate
 
 MAX_KEY_CHARS = 100
 
@@ -27,7 +27,7 @@ def explain(error: ValidationError, model: type[BaseModel]) -> str:
     """Describe the first three errors, and suggest the most similar key for an unknown one."""
     parts = []
     for mistake in error.errors()[:3]:
-        key = escape(cut(".".join(map(str, mistake["loc"])), MAX_KEY_CHARS))
+        key = escape(truncate(".".join(map(str, mistake["loc"])), MAX_KEY_CHARS))
         if mistake["type"] == "extra_forbidden":
             near = difflib.get_close_matches(str(mistake["loc"][-1]), _keys(model), 1)
             parts.append(f"unknown key {key!r}" + (f" (did you mean {near[0]!r}?)" if near else ""))

@@ -24,7 +24,7 @@ class Event(msgspec.Struct, frozen=True):
     data: bytes  # JSON, encoded once for all readers
 
 
-class Ring:
+class EventBuffer:
     """Holds the newest `capacity` events. Each run of the daemon needs another `first_id`, such as its start in ms."""
 
     def __init__(self, capacity: int = CAPACITY, first_id: int = 1) -> None:

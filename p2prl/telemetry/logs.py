@@ -22,8 +22,8 @@ from typing import TextIO
 import msgspec
 import structlog
 
-from p2prl.runtime.text import cut, escape
-from p2prl.telemetry.events import Ring
+from p2prl.runtime.text import escape, truncate
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.status import rfc3339
 
 ROOT = "p2prl"
@@ -70,7 +70,7 @@ def _message(record: logging.LogRecord) -> str:
 
 
 def _capped(value: object) -> str:
-    return escape(cut(str(value), MAX_VALUE_CHARS))
+    return escape(truncate(str(value), MAX_VALUE_CHARS))
 
 
 def text_of(line: LogLine, *, colour: bool = False, stamp: bool = True) -> str:
@@ -158,7 +158,12 @@ class Logs:
     """Takes over all logging of the process, from any thread; `close` restores the earlier handlers."""
 
     def __init__(
-        self, level: str = "info", *, file: Path | None = None, ring: Ring | None = None, stream: TextIO | None = None
+        self,
+        level: str = "info",
+        *,
+        file: Path | None = None,
+        ring: EventBuffer | None = None,
+        stream: TextIO | None = None,
     ) -> None:
         self._ring = ring
         self._stream = stream or sys.stderr

@@ -10,9 +10,9 @@ import msgspec
 from p2prl.errors import OverQuota, PeerError, Unreachable
 from p2prl.network.faults import ORDINARY, Faults
 from p2prl.runtime.clock import Clock
-from p2prl.runtime.program import as_typed
+from p2prl.runtime.program import with_program_name
 from p2prl.telemetry import logs
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 
 Write = Callable[[str, str, dict[str, object]], None]  # level, event, values
 
@@ -31,7 +31,7 @@ def write_line(level: str, event: str, values: dict[str, object]) -> None:
 
 
 class NodeLog:
-    def __init__(self, clock: Clock, events: Ring, write: Write = write_line) -> None:
+    def __init__(self, clock: Clock, events: EventBuffer, write: Write = write_line) -> None:
         self._clock = clock
         self._write = write
         self.events = events
@@ -61,8 +61,8 @@ class NodeLog:
 
     def notice(self, code: str, message: str, fix: str, level: str = "warning") -> None:
         """Show a problem in the status until `clear(code)`; log it the first time."""
-        message = as_typed(message)
-        fix = as_typed(fix)
+        message = with_program_name(message)
+        fix = with_program_name(fix)
         known = self.notices.get(code)
         if known is None:
             self.events.publish("health", {"code": code, "message": message, "fix": fix})
@@ -71,7 +71,7 @@ class NodeLog:
 
     def defer_notice(self, code: str, message: str, fix: str) -> None:
         """Record a notice that arises before the log file is open; `log_deferred` logs it later."""
-        self.notices[code] = Notice("warning", as_typed(message), as_typed(fix), self._clock.unix())
+        self.notices[code] = Notice("warning", with_program_name(message), with_program_name(fix), self._clock.unix())
 
     def log_deferred(self) -> None:
         for code, notice in self.notices.items():

@@ -21,7 +21,7 @@ from p2prl.models.state import commit
 from p2prl.records import Version
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import Moments
-from p2prl.trainer.protocol import KEEP, MAX_BEHIND, RULE, Manifest, hash_of, paths_of, prune
+from p2prl.trainer.protocol import KEEP, MAX_BEHIND, RULE, Manifest, checkpoint_paths, hash_of, prune
 
 Loaded = tuple[Version, dict[str, Tensor], Moments]
 
@@ -29,7 +29,7 @@ Loaded = tuple[Version, dict[str, Tensor], Moments]
 def save(policy: Policy, folder: Path, now: float, keep: int = KEEP) -> Path:
     """Write a checkpoint, delete the oldest over `keep`, and return the manifest's path."""
     version = policy.version
-    data, manifest = paths_of(folder, version)
+    data, manifest = checkpoint_paths(folder, version)
     staged = folder / ".staged"  # a killed process leaves one at most
     moments = policy.optimiser.moments
     tensors = {f"master/{name}": master for name, master in policy.masters.items()}

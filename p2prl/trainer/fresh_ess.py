@@ -18,7 +18,7 @@ from p2prl.records import FreshEss, Group
 from p2prl.step_records import StepInput
 from p2prl.trainer.collate import collate, is_in_vocabulary
 from p2prl.trainer.logprobs import token_logprobs
-from p2prl.trainer.metrics import PartialGradient, driving_ess, with_ess
+from p2prl.trainer.metrics import PartialGradient, step_size_ess, with_ess
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.objective_options import recipe_objective
 
@@ -61,4 +61,4 @@ def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Re
     for picked in policy.micro_batches(rows, recipe.learner.micro_batch_tokens):
         batch = rows.batch.split(picked).to(policy.device)
         partial_grad = with_ess(partial_grad, batch, token_logprobs(policy, rows, batch, picked).logp, objective)
-    return driving_ess(partial_grad, recipe)
+    return step_size_ess(partial_grad, recipe)

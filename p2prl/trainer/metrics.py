@@ -152,7 +152,7 @@ def with_ess(partial_grad: PartialGradient, batch: Batch, logp: Tensor, objectiv
     )
 
 
-def driving_ess(partial_grad: PartialGradient, recipe: Recipe) -> EssState:
+def step_size_ess(partial_grad: PartialGradient, recipe: Recipe) -> EssState:
     """Return the effective sample size that the recipe scales the step by."""
     return partial_grad.ess_weights if recipe.objective.step_size in ("weights", "segments") else partial_grad.ess
 

@@ -15,9 +15,9 @@ from torch import Tensor
 from p2prl.models.tensors import map_state
 from p2prl.records import Version
 from p2prl.step_records import DeltaBase
-from p2prl.trainer.model.policy import HalfStep, Policy
-from p2prl.trainer.parallel.ranks import local_shard, put
-from p2prl.versions.weight_files import wrong_state
+from p2prl.trainer.model.policy import PartialStepError, Policy
+from p2prl.trainer.parallel.ranks import copy_into, local_shard
+from p2prl.versions.weight_files import why_state_invalid
 
 
 @contextmanager
@@ -28,7 +28,7 @@ def swapped_weights(
 
     def load_weights(weights: Mapping[str, Tensor] | None) -> None:
         for name, value in zip(policy.shapes, policy.trained, strict=True):
-            put(value, torch.zeros(()) if weights is None else weights[name])
+            copy_into(value, torch.zeros(()) if weights is None else weights[name])
         policy.merge_adapters()
 
     backup = [local_shard(value).to(backup_device, copy=True) for value in policy.trained]
@@ -40,7 +40,7 @@ def swapped_weights(
                 local_shard(value).copy_(saved)
             policy.merge_adapters()
         except (RuntimeError, MemoryError) as error:
-            raise HalfStep(f"the learner's own weights could not be put back: {error}") from error
+            raise PartialStepError(f"the learner's own weights could not be put back: {error}") from error
 
 
 class OldWeights:
@@ -48,7 +48,9 @@ class OldWeights:
         self._policy = policy
         self._paths = {state.version: Path(state.path) for state in states}
         self._is_intact = cache(
-            lambda candidate: candidate == policy.version or not wrong_state(self._paths[candidate], candidate.hash)
+            lambda candidate: (
+                candidate == policy.version or not why_state_invalid(self._paths[candidate], candidate.hash)
+            )
         )
 
     def nearest(self, version: Version) -> Version:

@@ -40,7 +40,7 @@ class Rate(NamedTuple):
     num_versions: int = 0
 
 
-class HalfStep(LearnerError):
+class PartialStepError(LearnerError):
     """A step failed partway and left the policy inconsistent, so the process must exit."""
 
 

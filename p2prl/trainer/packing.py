@@ -15,7 +15,14 @@ from itertools import chain
 import torch
 from torch import Tensor, nn
 
-from p2prl.models.packed_attention import AttentionLayer, as_bias, attend, common_prefix_length, packed_logits, visible
+from p2prl.models.packed_attention import (
+    AttentionLayer,
+    as_bias,
+    attend,
+    causal_mask,
+    common_prefix_length,
+    packed_logits,
+)
 
 BLOCK_TOKENS = 128  # short branches share one masked attention call up to this size; its cost is quadratic
 
@@ -113,4 +120,4 @@ class PrefixTree:
                 continue
             queries = keys[-num_queries:]
             is_ancestor = (keys <= queries[:, None]) & (queries[:, None] < self._ends[keys])
-            yield as_bias(is_ancestor & visible(self.positions[queries], self.positions[keys], window), dtype)
+            yield as_bias(is_ancestor & causal_mask(self.positions[queries], self.positions[keys], window), dtype)

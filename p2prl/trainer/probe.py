@@ -6,9 +6,9 @@ import torch
 
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.load import prepare
-from p2prl.models.reference import NUM_NEW_TOKENS, Reference, probe_prompts
+from p2prl.models.reference import NUM_NEW_TOKENS, PlainModel, probe_prompts
 from p2prl.recipe import Recipe
-from p2prl.trainer.model.layers import activations_only
+from p2prl.trainer.model.layers import no_weight_grads
 from p2prl.trainer.model.lm_head import Tokens
 from p2prl.trainer.model.policy import Policy
 
@@ -25,9 +25,9 @@ def probe_trainer(recipe: Recipe, cache: Path) -> tuple[float, list[str]]:
     try:
         policy = Policy.load(recipe, cache)
         actual = _logprobs(policy, prompt, completions)
-        with activations_only():
+        with no_weight_grads():
             actual.sum().backward()
-        reference = Reference(files)
+        reference = PlainModel(files)
         expected = torch.cat([reference.logprobs(prompt, completion) for completion in completions])
     except P2prlError:
         raise

@@ -31,13 +31,13 @@ from p2prl.trainer.objective_options import check_objective, recipe_objective
 from p2prl.trainer.parallel import cluster
 from p2prl.trainer.parallel.other_ranks import OtherRanks
 from p2prl.trainer.parallel.ranks import Ranks
-from p2prl.trainer.trainer import NO_MEMORY, Learner, reply_to
+from p2prl.trainer.trainer import NO_MEMORY, Trainer, reply_to
 from p2prl.trainer.version_files import Folders
 
 _NICENESS = 5
 
 
-def start(setup: protocol.Setup) -> tuple[Learner, protocol.Ready]:
+def start(setup: protocol.Setup) -> tuple[Trainer, protocol.Ready]:
     torch.set_num_threads(max(1, setup.threads))
     ranks = Ranks(setup.rank, setup.num_ranks)
     ranks.init_process_group(setup.place)  # before anything can fail: the others would wait here
@@ -56,7 +56,7 @@ def start(setup: protocol.Setup) -> tuple[Learner, protocol.Ready]:
     with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
         policy = Policy.load(recipe, Path(setup.models_cache), device, offloads=setup.shares_gpu, ranks=ranks)
     folders = Folders(Path(setup.states), Path(setup.blobs))
-    learner = Learner(recipe, policy, folders, Path(setup.checkpoints), max(1, setup.threads), setup.pass_tokens)
+    learner = Trainer(recipe, policy, folders, Path(setup.checkpoints), max(1, setup.threads), setup.pass_tokens)
     if setup.was_killed and not setup.rank:  # the others take its size
         learner.micro_batch_size.halve()
     unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""
@@ -86,9 +86,9 @@ def main(fd: int) -> int:
             return serve(pipe, setup, None)
         others = OtherRanks(setup, torchrun)
         try:
-            return serve(pipe, msgspec.structs.replace(setup, place=others.place), others)
+            return serve(pipe, msgspec.structs.replace(setup, place=others.rendezvous), others)
         finally:
-            others.end()
+            others.shutdown()
     except PipeClosed:
         return 0
 
@@ -111,7 +111,7 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
             others.send(request)
         reply = reply_to(learner, request)
         if others is not None:
-            others.compare(reply)
+            others.check_replies(reply)
         pipe.send(reply)
         trim_heap()
     return 0

@@ -129,7 +129,7 @@ class Audited(msgspec.Struct, frozen=True, tag=True):
     missing: tuple[Version, ...] = ()
 
 
-class Untrainable(msgspec.Struct, frozen=True, tag=True):
+class UntrainableBatch(msgspec.Struct, frozen=True, tag=True):
     """The step's groups can't be trained on; the learner holds the step's parent as before, bit for bit.
 
     `bad_groups`: ids of the groups at fault; empty when the learner can't tell which, then the batch must be given up.
@@ -178,7 +178,9 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 
 
 Request = Setup | Follow | Train | Compute | Check | Audit | Checkpoint | Stop
-Reply = Ready | Followed | Trained | Untrainable | Computed | Checked | BadPartials | Audited | Checkpointed | Failed
+Reply = (
+    Ready | Followed | Trained | UntrainableBatch | Computed | Checked | BadPartials | Audited | Checkpointed | Failed
+)
 
 
 HEADER_BYTES = 2 * 2**20  # for the header of a partial gradient's file
@@ -218,13 +220,13 @@ class Manifest(msgspec.Struct, frozen=True):
     saved_at: float
 
 
-def paths_of(folder: Path, version: Version) -> tuple[Path, Path]:
+def checkpoint_paths(folder: Path, version: Version) -> tuple[Path, Path]:
     """Return the files of a version's checkpoint: its data and its manifest."""
     stem = f"{version.step:010d}-{version.hash.hex()[:16]}"
     return folder / f"{stem}.safetensors", folder / f"{stem}.json"
 
 
-def has_after(folder: Path, version: Version) -> bool:
+def has_later_checkpoint(folder: Path, version: Version) -> bool:
     """Whether the folder has a checkpoint of a later step."""
     return any(path.name >= f"{version.step + 1:010d}" for path in folder.glob("*.json"))
 

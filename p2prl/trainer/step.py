@@ -18,13 +18,13 @@ from p2prl.objectives.batch import Batch
 from p2prl.objectives.ess import lr_multiplier, usable_rho_on
 from p2prl.objectives.objective import Loss, Objective, token_mean, within_completion
 from p2prl.objectives.penalties import base_kl, entropy_gap
-from p2prl.planning.trainer import long_enough_for
+from p2prl.planning.trainer import saturating_tokens_for
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ObjectiveSection
 from p2prl.records import FreshEss
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.logprobs import TokenLogprobs, interpolate_prox, recompute_prox, token_logprobs, with_base
-from p2prl.trainer.metrics import PartialGradient, driving_ess, merge, step_metrics, summary, with_sums
+from p2prl.trainer.metrics import PartialGradient, merge, step_metrics, step_size_ess, summary, with_sums
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import recipe_objective
@@ -75,7 +75,7 @@ def _with_gradient(
     budget = recipe.learner.micro_batch_tokens
     norms = ScoreNorms(policy.module, policy.head, policy.shards) if objective.needs_score_norms else None
     if norms:
-        batches = rows.group_batches(budget, long_enough_for(policy.module, policy.device.type))
+        batches = rows.group_batches(budget, saturating_tokens_for(policy.module, policy.device.type))
     else:
         batches = [[picked] for picked in policy.micro_batches(rows, budget)]
     shares_prompts = policy.shares_prompts
@@ -164,7 +164,7 @@ def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe
     section = recipe.objective
     learner = recipe.learner
     per = recipe_objective(recipe).per
-    rho = driving_ess(partial_grad, recipe).rho
+    rho = step_size_ess(partial_grad, recipe).rho
     if partial_grad.num_completions:
         rho_on = usable_rho_on(rho_on or rho)
     multiplier = lr_multiplier(rho, rho_on, section.step_power)

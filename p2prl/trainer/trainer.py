@@ -16,7 +16,7 @@ from typing import TypeVar
 import torch
 
 from p2prl.errors import LearnerError, P2prlError
-from p2prl.planning.trainer import MicroBatchSize, long_enough_for
+from p2prl.planning.trainer import MicroBatchSize, saturating_tokens_for
 from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.accelerator import is_out_of_memory
@@ -28,11 +28,11 @@ from p2prl.trainer.changes import ChangeFinder
 from p2prl.trainer.collate import BadGroups, Rows, collate
 from p2prl.trainer.fresh_ess import measure_rho_on
 from p2prl.trainer.metrics import PartialGradient, by_group, with_log_ratios
-from p2prl.trainer.model.policy import HalfStep, Policy
+from p2prl.trainer.model.policy import PartialStepError, Policy
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.old_weights import OldWeights
 from p2prl.trainer.parallel import partials
-from p2prl.trainer.protocol import has_after
+from p2prl.trainer.protocol import has_later_checkpoint
 from p2prl.trainer.step import Step, apply_gradient, compute_gradient
 from p2prl.trainer.version_files import Folders, StoredVersion, store_version
 
@@ -42,7 +42,7 @@ MANY_CLIPPED = 0.5  # of the fresh completions
 CLIP_NOTE_STEPS = 100  # between two notes on it
 
 
-class Learner:
+class Trainer:
     """A policy with its folders; serves one request at a time."""
 
     def __init__(
@@ -60,7 +60,9 @@ class Learner:
         self._folders = folders
         self._checkpoints = checkpoints
         self._threads = threads
-        enough = long_enough_for(policy.module, policy.work_device.type, recipe_objective(recipe).needs_score_norms)
+        enough = saturating_tokens_for(
+            policy.module, policy.work_device.type, recipe_objective(recipe).needs_score_norms
+        )
         max_tokens = min(recipe.learner.micro_batch_tokens, pass_tokens or enough)
         self.ranks = policy.ranks
         self.micro_batch_size = MicroBatchSize(checkpoints, policy.work_device.type, max_tokens)
@@ -104,7 +106,7 @@ class Learner:
             if not self._has_followed:  # after a restart an older checkpoint may still have useful moments
                 notes += self._restore_moments()
         # A node that rebuilds its newest weights passes older versions on the way to its checkpoints.
-        self._has_followed |= not has_after(self._checkpoints, version)
+        self._has_followed |= not has_later_checkpoint(self._checkpoints, version)
         return notes
 
     def _restore_moments(self) -> list[str]:
@@ -307,16 +309,16 @@ class Learner:
         )
 
 
-def reply_to(learner: Learner, request: protocol.Request) -> protocol.Reply:
+def reply_to(learner: Trainer, request: protocol.Request) -> protocol.Reply:
     """Handle a request; a failure is a reply too."""
     number = getattr(request, "id", -1)
     try:
         return learner.handle(request)
     except BadGroups as error:
-        return protocol.Untrainable(number, str(error), error.ids)
+        return protocol.UntrainableBatch(number, str(error), error.ids)
     except partials.BadPartials as error:
         return protocol.BadPartials(number, error.found)
-    except (torch.AcceleratorError, HalfStep):
+    except (torch.AcceleratorError, PartialStepError):
         raise  # the GPU, or the policy, is unusable until this process ends; the daemon starts another
     except Exception as error:  # noqa: BLE001  # any failure is a reply: a batch must not end the process
         message = f"{type(error).__name__}: {error}"
@@ -325,5 +327,5 @@ def reply_to(learner: Learner, request: protocol.Request) -> protocol.Reply:
         if isinstance(request, protocol.Train | protocol.Compute | protocol.Check | protocol.Audit) and not isinstance(
             error, (P2prlError, OSError)
         ):
-            return protocol.Untrainable(number, message)
+            return protocol.UntrainableBatch(number, message)
         return protocol.Failed(number, message)

@@ -8,7 +8,16 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from p2prl.records import Hash, Manifest, Roster, Version
-from p2prl.versions.chain.routes import ANCHOR, DiskUsage, Garbage, Needs, cheapest, has_anchor, sources_of, to_collect
+from p2prl.versions.chain.routes import (
+    ANCHOR,
+    DiskUsage,
+    Garbage,
+    RetentionRules,
+    cheapest_path,
+    find_garbage,
+    has_anchor,
+    sources_of,
+)
 
 # These, and ANCHOR, are the values of `VersionFiles.kept`.
 NEWEST = "newest"
@@ -46,7 +55,7 @@ class Files(msgspec.Struct, frozen=True):
     num_bytes: int
 
 
-class Awaited(msgspec.Struct, frozen=True):
+class PendingDownload(msgspec.Struct, frozen=True):
     """A better version than the head, and the contents of the cheapest path to it. `here_bytes` include partial ones."""
 
     version: Version
@@ -55,11 +64,11 @@ class Awaited(msgspec.Struct, frozen=True):
     here_bytes: int
 
 
-class Holdings(msgspec.Struct, frozen=True):
+class DiskReport(msgspec.Struct, frozen=True):
     """`versions` are the newest first; `ahead` may belong to the next head; `others` belong to no known version."""
 
     versions: tuple[VersionFiles, ...]
-    awaited: Awaited | None
+    awaited: PendingDownload | None
     ahead: Files
     others: Files
     garbage: Garbage
@@ -69,22 +78,22 @@ class Holdings(msgspec.Struct, frozen=True):
         return sum(holding.held_bytes for holding in self.versions) + self.ahead.num_bytes + self.others.num_bytes
 
 
-def holdings(
+def make_disk_report(
     chain: Sequence[Manifest],
     held: DiskUsage,
-    needs: Needs,
+    needs: RetentionRules,
     base: Version,
     beside: Sequence[Manifest] = (),
     roster: Roster | None = None,
-) -> Holdings:
-    """Make the report. `chain` and `beside` are as in `to_collect`, `base` is the recipe's first version."""
-    garbage = to_collect(chain, held, needs, beside)
+) -> DiskReport:
+    """Make the report. `chain` and `beside` are as in `find_garbage`, `base` is the recipe's first version."""
+    garbage = find_garbage(chain, held, needs, beside)
     versions = tuple(_holding(manifest, chain[0].version, held, garbage, needs) for manifest in chain)
     on_chain = _names(chain)
     ahead = _names(beside) - _names(chain)
     files = [*held.states.items(), *held.contents.items(), *held.parts.items()]
     others = [size for name, size in files if name not in on_chain | ahead]
-    return Holdings(
+    return DiskReport(
         versions=versions,
         awaited=_awaited(chain, beside, held, base, roster),
         ahead=_sum(size for name, size in files if name in ahead),
@@ -109,13 +118,13 @@ def _sum(sizes: Iterable[int]) -> Files:
 
 def _awaited(
     chain: Sequence[Manifest], beside: Sequence[Manifest], held: DiskUsage, base: Version, roster: Roster | None
-) -> Awaited | None:
+) -> PendingDownload | None:
     candidates = [manifest for manifest in beside if roster is None or not _is_revoked(manifest, roster)]
     best = max((*chain[:1], *candidates), key=_order, default=None)
     if best is None or best in chain[:1]:
         return None
     states = {*held.states, base.hash}
-    path = cheapest(
+    path = cheapest_path(
         best.version, sources_of((*chain, *beside)), states, held.contents.keys(), parts=held.parts, start=base.step
     )
     if path is None:
@@ -123,7 +132,7 @@ def _awaited(
     sizes = {source.content.content_hash: source.content.content_bytes for source in path.sources}
     whole = _sum(size for name, size in sizes.items() if name in held.contents)
     part_bytes = sum(min(size, held.parts.get(name, 0)) for name, size in sizes.items() if name not in held.contents)
-    return Awaited(best.version, _sum(sizes.values()), whole, whole.num_bytes + part_bytes)
+    return PendingDownload(best.version, _sum(sizes.values()), whole, whole.num_bytes + part_bytes)
 
 
 def _is_revoked(manifest: Manifest, roster: Roster) -> bool:
@@ -136,7 +145,9 @@ def _order(manifest: Manifest) -> tuple[int, int, int]:
     return manifest.num_groups, manifest.version.term, manifest.version.step
 
 
-def _holding(manifest: Manifest, head: Version, held: DiskUsage, garbage: Garbage, needs: Needs) -> VersionFiles:
+def _holding(
+    manifest: Manifest, head: Version, held: DiskUsage, garbage: Garbage, needs: RetentionRules
+) -> VersionFiles:
     version = manifest.version
     state_bytes = held.states.get(manifest.version.hash, 0)
     parts = tuple(
@@ -153,7 +164,7 @@ def _holding(manifest: Manifest, head: Version, held: DiskUsage, garbage: Garbag
     )
 
 
-def _reason(manifest: Manifest, head: Version, held: DiskUsage, garbage: Garbage, needs: Needs) -> str:
+def _reason(manifest: Manifest, head: Version, held: DiskUsage, garbage: Garbage, needs: RetentionRules) -> str:
     version = manifest.version
     names = {content.content_hash for content in manifest.contents}
     if version.hash not in held.states and names.isdisjoint(held.contents):

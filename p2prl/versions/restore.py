@@ -18,7 +18,7 @@ from p2prl.runtime import codec
 from p2prl.versions.chain.tree import MissingParent
 from p2prl.versions.store import Versions
 from p2prl.versions.transfer.partial import part_paths
-from p2prl.versions.weight_files import WeightStore, wrong_state
+from p2prl.versions.weight_files import WeightStore, why_state_invalid
 
 
 def restore(context: NodeContext, versions: Versions) -> None:
@@ -114,7 +114,7 @@ def _best_intact_head(context: NodeContext, versions: Versions, usable: list[byt
     """Return the best head whose weights are intact; corrupt ones are deleted, to be fetched or made again."""
     while (head := versions.tree.best(usable)) != codec.ZERO_HASH:
         version = versions.known[head].manifest.version
-        problem = wrong_state(versions.state_path(version), version.hash)
+        problem = why_state_invalid(versions.state_path(version), version.hash)
         if not problem:
             return head
         text = f"the weights of version {version} were corrupt ({problem[:120]}) and were deleted"

@@ -31,7 +31,7 @@ from p2prl.step_records import StepReport
 from p2prl.versions.chain import routes
 from p2prl.versions.chain.contents import max_content_bytes
 from p2prl.versions.chain.credit import step_row
-from p2prl.versions.chain.manifest import Parent, Trained, check_votes, make_manifest
+from p2prl.versions.chain.manifest import Parent, TrainedGroup, check_votes, make_manifest
 from p2prl.versions.chain.table import ManifestTable
 from p2prl.versions.chain.tree import OrderKey, VersionTree, order_key
 from p2prl.versions.sync.candidates import HeadCandidates
@@ -390,7 +390,7 @@ class Versions:
     def publish(
         self,
         report: StepReport,
-        groups: Sequence[Trained],
+        groups: Sequence[TrainedGroup],
         votes: tuple[bytes, ...],
         receipts: tuple[PartReceipt, ...] = (),
         difficulty: bytes = b"",

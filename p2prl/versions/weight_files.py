@@ -17,9 +17,9 @@ from blake3 import blake3
 from p2prl.errors import PeerError, StoreError
 from p2prl.models.state import state_hash
 from p2prl.records import Hash
-from p2prl.versions.chain.contents import name_of_file
+from p2prl.versions.chain.contents import hash_file
 from p2prl.versions.chain.routes import DiskUsage, Garbage
-from p2prl.versions.transfer.partial import commit, left_over, part_bytes, part_paths
+from p2prl.versions.transfer.partial import commit, part_bytes, part_paths, unfinished_downloads
 from p2prl.versions.transfer.partial import content_path as path_of
 
 STAGED = ".staged"
@@ -52,7 +52,7 @@ class WeightStore:
         with self._as_store_error("read"):
             self._state_bytes = dict(_hashed_files(self._states))
             self._content_bytes = dict(_hashed_files(self._blobs))
-            names = {bytes.fromhex(path.name[1 : 1 + _NAME_CHARS]) for path in left_over(self._blobs)}
+            names = {bytes.fromhex(path.name[1 : 1 + _NAME_CHARS]) for path in unfinished_downloads(self._blobs)}
             self._part_bytes = {name: part_bytes(self._blobs, name) for name in names}
 
     def sweep(self, spare_pid: int | None = None) -> None:
@@ -128,7 +128,7 @@ class WeightStore:
         """Delete the partial files of unfinished downloads, except those of the contents in `keep`."""
         names = {name.hex() for name in keep}
         self._part_bytes = {name: num_bytes for name, num_bytes in self._part_bytes.items() if name in keep}
-        self._unlink(path for path in left_over(self._blobs) if path.name[1 : 1 + _NAME_CHARS] not in names)
+        self._unlink(path for path in unfinished_downloads(self._blobs) if path.name[1 : 1 + _NAME_CHARS] not in names)
 
     def collect(self, garbage: Garbage) -> None:
         """Delete files and remove them from the list. Raises StoreError only after trying all."""
@@ -161,7 +161,7 @@ class WeightStore:
             ) from error
 
 
-def wrong_state(path: Path, name: Hash) -> str:
+def why_state_invalid(path: Path, name: Hash) -> str:
     """Return the reason why a file is not the state with this hash, "" when it is."""
     try:
         return "" if state_hash(path) == name else "its hash is another"
@@ -169,10 +169,10 @@ def wrong_state(path: Path, name: Hash) -> str:
         return str(error)
 
 
-def wrong_content(path: Path, name: Hash) -> str:
+def why_content_invalid(path: Path, name: Hash) -> str:
     """Return the reason why a file is not the content with this hash, "" when it is. Old releases hashed the whole file."""
     try:
-        if name_of_file(path) == name or blake3(max_threads=blake3.AUTO).update_mmap(path).digest() == name:
+        if hash_file(path) == name or blake3(max_threads=blake3.AUTO).update_mmap(path).digest() == name:
             return ""
         return "its hash is another"
     except OSError as error:

@@ -24,7 +24,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from p2prl.environments.display import Reading
 from p2prl.errors import P2prlError
 from p2prl.telemetry import figures
-from p2prl.telemetry.events import TYPES, Ring
+from p2prl.telemetry.events import TYPES, EventBuffer
 from p2prl.telemetry.logs import LogLine
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.status import (
@@ -104,7 +104,7 @@ class AccessSettings:
 
 
 def make_app(
-    status: Callable[[], Status], commands: Commands, events: Ring, metrics: Metrics, access: AccessSettings
+    status: Callable[[], Status], commands: Commands, events: EventBuffer, metrics: Metrics, access: AccessSettings
 ) -> ASGIApp:
     """Return the guarded app. `status` is called for each request and must be cheap."""
     logins = Logins(access.token)
@@ -170,7 +170,7 @@ class Counted:
 class Streams:
     """Events to the page and to `p2prl logs -f`, as server-sent events. Closing the ring ends them all."""
 
-    def __init__(self, ring: Ring) -> None:
+    def __init__(self, ring: EventBuffer) -> None:
         self._ring = ring
         self.num_open = 0
 
@@ -197,7 +197,7 @@ class Api:
 
     status: Callable[[], Status]
     commands: Commands
-    events: Ring
+    events: EventBuffer
     metrics: Metrics
     cookie: str
     logins: Logins

@@ -23,7 +23,7 @@ from p2prl.peers import cards, lineage_exchange, roster_exchange
 from p2prl.peers import loop as peers_loop
 from p2prl.runtime import codec
 from p2prl.telemetry import metrics, status
-from p2prl.telemetry.events import TYPES, Ring
+from p2prl.telemetry.events import TYPES, EventBuffer
 from p2prl.trainer.parallel import messages as lot_messages
 from p2prl.versions.chain import credit
 from p2prl.versions.sync import attestation, manifests, model_files
@@ -118,7 +118,7 @@ def _keys(model: Any, head: str = "") -> list[str]:
 
 def _routes() -> frozenset[str]:
     commands: Any = None  # only asked when a request comes
-    app = make_app(status.Status, commands, Ring(), metrics.Metrics(), AccessSettings(token="x" * 32, port=1))
+    app = make_app(status.Status, commands, EventBuffer(), metrics.Metrics(), AccessSettings(token="x" * 32, port=1))
     assert isinstance(app, Counted)
     return app.routes
 

@@ -21,7 +21,7 @@ from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import replace_file
 from p2prl.step_records import StepReport
 from p2prl.trainer.version_files import Folders, store_version
-from p2prl.versions.chain.manifest import Trained
+from p2prl.versions.chain.manifest import TrainedGroup
 from tests.sim.life import Life, Place, World, identity_of
 from tests.sim.memory_transport import Conditions, MemoryNetwork, MemoryTransport
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -144,7 +144,7 @@ class Siege:
         vote = life.context.sign_record(Vote(term, me, me, (me,)))
         versions.tree._max_batch = max(num_groups, GROUPS_PER_STEP)  # its own node checks nothing
         life.loops.follower.weights.register(report)
-        versions.publish(report, [Trained(each, 1.0, 8, "") for each in invented], (vote,))
+        versions.publish(report, [TrainedGroup(each, 1.0, 8, "") for each in invented], (vote,))
         return versions.head_id
 
     async def claim(self, life: Life, for_s: float = 5.0) -> None:

@@ -92,7 +92,7 @@ def test_47_a_peer_that_sends_a_data_file_drop_by_drop_keeps_no_newcomer_out(mem
         peer_files.serve_data(honest, recipe, founder)
         taking = peer_files.download_data(recipe, home, guest, ["cheat", "honest"], lambda error: None, print)
         await asyncio.wait_for(taking, 120)
-        assert not peer_files.missing(recipe, home)
+        assert not peer_files.missing_data_files(recipe, home)
 
     run(attack)
 

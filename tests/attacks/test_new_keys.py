@@ -13,7 +13,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.groups.admission import refusal
 from p2prl.leadership.quota import Quota
 from p2prl.peers import record_exchange, store
-from p2prl.peers.reputation import MAX_KEYS, TrainedKeys, tag_of
+from p2prl.peers.reputation import MAX_KEYS, TrainedKeys, short_peer_hash
 from p2prl.records import Announcement, GroupHeader, Verdict, Version
 from p2prl.runtime import codec
 from p2prl.versions.chain.manifest import short_id
@@ -130,7 +130,7 @@ def test_40_new_keys_that_take_the_leaders_copies_keep_no_other_peer_waiting() -
 
 def test_17_thousands_of_new_keys_cost_a_proven_one_nothing() -> None:
     keys = TrainedKeys(2)
-    keys.add(map(tag_of, ["proven", "proven", *map(str, range(MAX_KEYS + 1))]))
+    keys.add(map(short_peer_hash, ["proven", "proven", *map(str, range(MAX_KEYS + 1))]))
     assert [keys.count(peer) for peer in ("proven", "0", "1")] == [2, 0, 1]
 
 

@@ -62,11 +62,11 @@ async def test_42_keys_that_a_thief_named_as_makers_are_new_again_after_one_rost
     leader, member, friend = siege.leader(), siege.life(2), identity_of(77, 0).peer_id
     assert leader is not None
     await siege.until(lambda: not leader.stores.peers.is_new(member.context.me), 120)
-    number, good, tag = siege.lives.index(leader), leader.stores.versions.head_id, manifest.tag_of(friend)
+    number, good, tag = siege.lives.index(leader), leader.stores.versions.head_id, manifest.short_peer_hash(friend)
     thief = siege.life(1 - number)
     await siege.until(lambda: siege.are_on(good) == 3, 30)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(manifest, "tag_of", lambda maker: tag)
+        patch.setattr(manifest, "short_peer_hash", lambda maker: tag)
         evil = [siege.publish_alone(thief) for _ in range(3 * store.NEW_GROUPS // GROUPS_PER_STEP)]
     await siege.claim(thief, 2)
     await siege.until(lambda: not leader.stores.peers.is_new(friend), 30)

@@ -14,7 +14,7 @@ import psutil
 from p2prl.config import NodeConfig, RolloutSection
 from p2prl.environments.client import EnvironmentClient
 from p2prl.node.base_model import prepare_base
-from p2prl.node.local_rollouts import LocalRollouts
+from p2prl.node.standalone_rollouts import StandaloneRollouts
 from p2prl.records import Version
 from p2prl.rollout.engine_client import child_environ, engine_child
 from p2prl.rollout.group_sampler import Origin, Sampler, make_group, next_batch
@@ -49,7 +49,7 @@ class Lockstep:
         config = NodeConfig.model_validate({"rollout": RolloutSection(engine=engine), "limits": {"threads": 1}})
         self.environment = EnvironmentClient(recipe, home, log, config.reward)
         self._engine = engine_child(1, log)
-        self.rollouts = LocalRollouts(recipe, home, config, self._engine, self.environment, say)
+        self.rollouts = StandaloneRollouts(recipe, home, config, self._engine, self.environment, say)
         self._sampler = Sampler(self.rollouts.engine, self.environment, recipe)
         environ = child_environ(1) | protocol.ENVIRON
         self._trainer = Child("p2prl.trainer.process", (), protocol.Reply, environ=environ, stderr=log)

@@ -23,7 +23,7 @@ from tests.bench.staleness import TRACED, Run, Settings, Trace, with_objective
 from tests.bench.staleness_study import write_whole
 
 if TYPE_CHECKING:
-    from p2prl.node.stored_versions import Versions
+    from p2prl.node.stored_versions import StoredVersions
     from p2prl.recipe import Recipe
     from p2prl.records import Version
     from p2prl.step_records import StepInput
@@ -96,7 +96,7 @@ def replay(
 class Archive:
     """The steps of a home's archive, read again for each objective: they may not fit into memory."""
 
-    def __init__(self, versions: "Versions", limit: int | None) -> None:
+    def __init__(self, versions: "StoredVersions", limit: int | None) -> None:
         self._versions, self._limit = versions, limit
         self.made = [(version, step.parent) for version, step in self.read()]
         if not self.made:
@@ -112,7 +112,7 @@ class Archive:
 
 
 def _run(
-    name: str, recipe: "Recipe", versions: "Versions", archive: Archive, settings: Settings, say: Say
+    name: str, recipe: "Recipe", versions: "StoredVersions", archive: Archive, settings: Settings, say: Say
 ) -> tuple[Run, Trace]:
     """Train one policy on all steps."""
     import torch

@@ -26,7 +26,7 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import partials
 from p2prl.trainer.parallel.partials import weights_sample
 from p2prl.trainer.step import apply_gradient, compute_gradient
-from p2prl.trainer.trainer import Learner
+from p2prl.trainer.trainer import Trainer
 from p2prl.trainer.version_files import Folders
 from tests.bench.sampler import Sampler
 
@@ -80,7 +80,7 @@ def _next_leader(dead: Policy, steps: list[StepInput], recipe: Recipe, models: P
     """Return the standby's policy. It has the published version, a checkpoint, and in a committee the steps since."""
     policy, folder = Policy.load(recipe, models), weights.parent
     follow = protocol.Follow(0, str(weights), dead.version, tuple(steps), steps[0].parent if steps else None)
-    Learner(recipe, policy, Folders(folder, folder), folder / "checkpoints").handle(follow)
+    Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints").handle(follow)
     return policy
 
 

@@ -60,9 +60,9 @@ class _Swarm:
         self._file = folder / "weights.safetensors"
         self._sampler = Sampler(recipe, folder, seed)
         self._learner = Learner(Policy.load(recipe, folder), recipe)
-        self._demand = quota.Demand(recipe.learner)
+        self._demand = quota.QuotaController(recipe.learner)
         self._screener = Screener(recipe.learner)
-        self._allowance = quota.first(recipe.learner, num_workers + 1)
+        self._allowance = quota.initial_quota(recipe.learner, num_workers + 1)
         self._places = {str(number): quota.InFlightSlots(self._random.random()) for number in range(num_workers)}
         self._in_flight: dict[bytes, str] = {}  # the worker of each group
         self._groups: dict[bytes, Group] = {}

@@ -15,7 +15,7 @@ from blake3 import blake3
 
 from p2prl.config import NodeConfig, NodeSection, StorageSection, SwarmSection
 from p2prl.core.context import make_context
-from p2prl.core.lineage import continued
+from p2prl.core.lineage import current_recipe
 from p2prl.core.ports import Ports
 from p2prl.errors import P2prlError, StoreError
 from p2prl.node.loops import Loops
@@ -28,9 +28,9 @@ from p2prl.runtime.database import MEMORY, Database
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.step_records import StepReport
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.status import Status
-from p2prl.versions.chain.manifest import Trained
+from p2prl.versions.chain.manifest import TrainedGroup
 from tests.sim.event_loop import context_of
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Pace
@@ -141,7 +141,7 @@ class Life:
             ),
             storage=StorageSection(cache=world.cache_bytes) if world.cache_bytes else StorageSection(),
         )
-        recipe, _ = continued(place.home, world.recipe, "")
+        recipe, _ = current_recipe(place.home, world.recipe, "")
         prefix = recipe.swarm_id if recipe.is_successor else b""
         start = world.folder / recipe.start.hash.hex() if recipe.start.step else world.base_path
         boot = blake3(b"boot %d %d %d" % (world.seed, place.number, place.num_lives)).digest(length=8)
@@ -152,7 +152,7 @@ class Life:
             place.identity,
             place.clock,
             lambda log, pause: world.network.transport(place.peer, prefix),
-            events=Ring(RING_EVENTS),
+            events=EventBuffer(RING_EVENTS),
             write=self._log,
         )
         self.stores = open_stores(self.context, place.database, start, boot)
@@ -197,7 +197,7 @@ class Life:
             give_up(group_ids, state, reason)
             recorder.given_up += (GivenUp(now(), number, each, state, reason) for each in group_ids)
 
-        def on_publish(report: StepReport, trained: Sequence[Trained], *args: Any, **options: Any) -> None:
+        def on_publish(report: StepReport, trained: Sequence[TrainedGroup], *args: Any, **options: Any) -> None:
             before = versions.head_id
             try:
                 publish(report, trained, *args, **options)

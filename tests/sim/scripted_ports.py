@@ -264,7 +264,7 @@ class LearnerScript:
         if copied:
             self._held, self._num_steps = (
                 copied,
-                int(protocol.paths_of(self._checkpoints, copied)[0].read_text()),
+                int(protocol.checkpoint_paths(self._checkpoints, copied)[0].read_text()),
             )
         for step in steps if steps and steps[0].parent == self._held else ():
             _check_parts(step)
@@ -275,7 +275,7 @@ class LearnerScript:
         return int(newest.with_suffix(".safetensors").read_text()) if newest else 0
 
     def _save(self) -> None:
-        data, path = protocol.paths_of(self._checkpoints, self._held)
+        data, path = protocol.checkpoint_paths(self._checkpoints, self._held)
         data.parent.mkdir(parents=True, exist_ok=True)
         data.write_text(str(self._num_steps))
         manifest = protocol.Manifest(1, self._held, data.name, protocol.hash_of(data), 0.0)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from unittest import mock
 
-from p2prl.core.lineage import read_link
+from p2prl.core.lineage import read_successor
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.rewards import consent
 from p2prl.leadership.make_roster import make_roster
@@ -401,7 +401,7 @@ class Swarm:
         shutil.copyfile(versions.state_path(versions.head), self.world.folder / versions.head.hash.hex())
         recipe = successor_of(context.recipe, versions.head, learner={"learning_rate": 1e-4})
         signed = sign(context.recipe, recipe, founder_of(self.scenario.seed), context.rosters.newest.learners)
-        context.lineage.add(read_link(signed, context.recipe))
+        context.lineage.add(read_successor(signed, context.recipe))
         context.lineage.choose(recipe.swarm_id, by_owner=True)
         self.swarm_id = recipe.swarm_id
 

@@ -7,7 +7,7 @@ import msgspec
 from blake3 import blake3
 
 from p2prl.records import Hash, Manifest
-from p2prl.versions.chain.manifest import Trained
+from p2prl.versions.chain.manifest import TrainedGroup
 
 
 class HeadMove(msgspec.Struct, frozen=True):
@@ -149,7 +149,7 @@ class Published(msgspec.Struct, frozen=True):
     node: int
     parent_id: Hash
     manifest: Manifest
-    groups: tuple[Trained, ...]
+    groups: tuple[TrainedGroup, ...]
 
 
 class Line(msgspec.Struct, frozen=True):

@@ -26,7 +26,7 @@ from p2prl.trainer import protocol
 from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import all_logprobs, token_logprobs
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.trainer import Learner
+from p2prl.trainer.trainer import Trainer
 from p2prl.trainer.version_files import Folders
 from p2prl.versions.chain.contents import max_content_bytes
 from tests import factories, families
@@ -102,7 +102,7 @@ def exported(case, name, report, lora=None, adapter=False):
 
 def train(case, recipe, policy, step):
     folder = case.work / recipe.learner.training
-    learner = Learner(recipe, policy, Folders(folder / "states", folder / "blobs"), folder / "checkpoints")
+    learner = Trainer(recipe, policy, Folders(folder / "states", folder / "blobs"), folder / "checkpoints")
     report = learner.handle(protocol.Train(1, step)).report
     assert (trainer_logprobs(policy, step) - sampled_logprobs(step)).abs().max() > 0.01, "the step changed the policy"
     assert (folder / report.path).stat().st_size <= max_content_bytes(case.files.weights, lora_of(recipe.learner))

@@ -24,7 +24,7 @@ from p2prl.rollout.transformers_engine import TransformersEngine
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.trainer import Learner
+from p2prl.trainer.trainer import Trainer
 from p2prl.trainer.version_files import Folders
 from p2prl.versions.deltas import delta
 from p2prl.versions.transfer.partial import content_path
@@ -96,7 +96,7 @@ def cycle(
         folders = Folders(folder / "states", folder / "blobs")
         for each in (folders.states, folders.blobs):
             each.mkdir()
-        learner = Learner(recipe, policy, folders, folder / "checkpoints")
+        learner = Trainer(recipe, policy, folders, folder / "checkpoints")
         bases = () if policy.adapters else (DeltaBase(policy.version, str(WEIGHTS)),)
         step = StepInput(groups, ids, ((0,),) * len(groups), policy.version, 1, 0.0, bases=bases)
         reply = learner.handle(protocol.Train(0, step))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from p2prl.cli.demo.nodes import SILENT
-from p2prl.cli.render import echo, learner_lines, plain, reward, size, span
+from p2prl.cli.render import echo, format_duration, learner_lines, reward, sanitise, size
 from p2prl.telemetry.status import Status
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ def table_of(snapshot: Snapshot) -> "Table":
     done = round(BAR_CHARS * min(1.0, snapshot.reward / snapshot.target)) if snapshot.target else BAR_CHARS
     title = (
         f"reward {reward(training.reward_first)} -> {reward(training.reward_last)} of {snapshot.target:g}  "
-        f"{'#' * done}{'.' * (BAR_CHARS - done)}  {training.step} versions in {span(snapshot.elapsed_s)}"
+        f"{'#' * done}{'.' * (BAR_CHARS - done)}  {training.step} versions in {format_duration(snapshot.elapsed_s)}"
     )
     caption = "\n".join((*map(escape, snapshot.learners), f"page: {snapshot.page}", *snapshot.notes[-4:]))
     table = Table(
@@ -131,7 +131,7 @@ def table_of(snapshot: Snapshot) -> "Table":
             continue
         leads = status.swarm.role == "leader"
         table.add_row(
-            f"{'*' if leads else ' '} {escape(plain(status.node.name))}", status.state.now, status.swarm.policy_version,
+            f"{'*' if leads else ' '} {escape(sanitise(status.node.name))}", status.state.now, status.swarm.policy_version,
             str(status.given.groups), f"{status.rates.rollout_tokens_per_s:.0f}", str(status.swarm.peers_alive),
             size(sum(status.traffic.sent.values())), size(sum(status.traffic.received.values())),
             style="bold" if leads else "",

@@ -5,7 +5,7 @@ from datetime import datetime
 import click
 import msgspec
 
-from p2prl.cli.options import daemon_of, print_json, reading, wants_json
+from p2prl.cli.options import daemon_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.environments.display import Reading, TrainedSample
 
@@ -22,7 +22,7 @@ class Titled(msgspec.Struct, frozen=True):
 @click.option("--peer", default="", metavar="PEER", help="Only those of the peer with this prefix of its id or name.")
 @click.option("--task", default="", metavar="TEXT", help="Only groups with this in the prompt or a completion.")
 @click.option("--count", default=4, show_default=True, type=click.IntRange(1, 64), help="How many prompts.")
-@reading
+@json_command
 def answers(
     ctx: click.Context, order: str | None, step: int | None, beside: int | None, peer: str, task: str, count: int,
     as_json: bool,

@@ -18,7 +18,7 @@ from p2prl.errors import P2prlError
 if TYPE_CHECKING:
     from p2prl.config import NodeConfig
     from p2prl.models.tokenizer import Tokenizer
-    from p2prl.node.stored_versions import Versions
+    from p2prl.node.stored_versions import StoredVersions
     from p2prl.records import Version
     from p2prl.rollout.engine_client import EngineClient
 
@@ -65,8 +65,10 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
             runner.run(engine.stop())
 
 
-def _engine(versions: "Versions", settings: "NodeConfig", child_log: IO[bytes], is_greedy: bool) -> "EngineClient":
-    from p2prl.node.local_rollouts import greedy
+def _engine(
+    versions: "StoredVersions", settings: "NodeConfig", child_log: IO[bytes], is_greedy: bool
+) -> "EngineClient":
+    from p2prl.node.standalone_rollouts import greedy
     from p2prl.planning.resources import child_threads
     from p2prl.rollout.engine_client import EngineClient, engine_child
 

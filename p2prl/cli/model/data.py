@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, size
 from p2prl.errors import ConfigError
 from p2prl.records import Trajectory, Version
@@ -16,7 +16,7 @@ from p2prl.step_records import StepInput
 
 if TYPE_CHECKING:
     from p2prl.models.tokenizer import Tokenizer
-    from p2prl.node.stored_versions import Versions
+    from p2prl.node.stored_versions import StoredVersions
 
 MAX_ROWS = 16_384
 MAX_TOKENS = 2**22  # buffered in memory before a row group is written
@@ -38,7 +38,7 @@ def data() -> None:
     help="The file to write.",
 )  # fmt: skip
 @click.option("--recipe", default="", metavar="RECIPE", help="Of another swarm than the last one.")
-@reading
+@json_command
 def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
     """Write a row for each completion that this node's learner trained on.
 
@@ -76,7 +76,7 @@ def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
         echo(f"{num_missing} of the swarm's {versions.head.step} steps are not in it: {WHY_MISSING}", err=True)
 
 
-def no_archive(versions: "Versions") -> str:
+def no_archive(versions: "StoredVersions") -> str:
     """Return the error message for a swarm whose rollouts weren't archived."""
     others = versions.home.archive.parent
     elsewhere = ". There are rollouts of another swarm: name its recipe with --recipe" if others.is_dir() else ""
@@ -86,7 +86,9 @@ def no_archive(versions: "Versions") -> str:
     )
 
 
-def write_parquet(file: Path, steps: Iterator[tuple[Version, StepInput]], versions: "Versions") -> tuple[int, int]:
+def write_parquet(
+    file: Path, steps: Iterator[tuple[Version, StepInput]], versions: "StoredVersions"
+) -> tuple[int, int]:
     """Write the table atomically, in row groups. Return the numbers of steps and rows."""
     try:
         import pyarrow

@@ -12,15 +12,15 @@ import click
 import msgspec
 
 from p2prl import engines
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.trust import require_trust, trust_option
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.text import escape
 
 if TYPE_CHECKING:
-    from p2prl.environments.display import Shown
-    from p2prl.node.local_rollouts import LocalRollouts
+    from p2prl.environments.display import DecodedGroup
+    from p2prl.node.standalone_rollouts import StandaloneRollouts
     from p2prl.records import Version
     from p2prl.runtime.paths import Home
 
@@ -55,7 +55,7 @@ class Model(NamedTuple):
 @click.option("--seed", default=0, show_default=True, type=click.IntRange(0, 2**53))
 @click.option("--out", type=click.File("w", encoding="utf-8"), help="Write prompts, completions and rewards as JSONL.")
 @trust_option
-@reading
+@json_command
 def evaluate(
     ctx: click.Context, as_json: bool, recipe: str, weights: Path | None, step: int | None, against: str | None,
     is_greedy: bool, samples: int, threshold: float, limit: int | None, max_new_tokens: int | None, engine: str | None,
@@ -71,7 +71,7 @@ def evaluate(
     from p2prl.cli.model.other_test_set import with_test_set
     from p2prl.cli.recipe.env import checked_params, parse_params
     from p2prl.evaluation import statistics
-    from p2prl.node.local_rollouts import local_rollouts, with_sampling
+    from p2prl.node.standalone_rollouts import standalone_rollouts, with_sampling
     from p2prl.runtime.children import open_log
 
     if weights is not None and step is not None:
@@ -94,7 +94,7 @@ def evaluate(
     rewards = []
     with tempfile.TemporaryDirectory(dir=home.scratch) as folder, open_log(home) as log:
         for model in [_find_model(home, recipe, name, Path(folder)) for name in (first, against) if name]:
-            rollouts = local_rollouts(local, home, settings, lambda text: echo(text, err=True), log)
+            rollouts = standalone_rollouts(local, home, settings, lambda text: echo(text, err=True), log)
             groups = asyncio.run(_score(rollouts, model, limit, samples, seed))
             if out is not None:
                 _write(out, model, groups)
@@ -130,11 +130,13 @@ def _find_model(home: "Home", recipe: str, name: str, scratch: Path) -> Model:
     return Model(f"version {name}", version=version, state=state)
 
 
-async def _score(rollouts: "LocalRollouts", model: Model, limit: int | None, samples: int, seed: int) -> "list[Shown]":
+async def _score(
+    rollouts: "StandaloneRollouts", model: Model, limit: int | None, samples: int, seed: int
+) -> "list[DecodedGroup]":
     from rich.console import Console
     from rich.progress import Progress
 
-    groups: list[Shown] = []
+    groups: list[DecodedGroup] = []
     try:
         await rollouts.start(model.folder)
         if model.version is not None and model.state is not None:
@@ -153,7 +155,7 @@ async def _score(rollouts: "LocalRollouts", model: Model, limit: int | None, sam
     return sorted(groups, key=lambda group: group.index)
 
 
-def _rewards(groups: "Sequence[Shown]") -> dict[int, list[float]]:
+def _rewards(groups: "Sequence[DecodedGroup]") -> dict[int, list[float]]:
     """Return the rewards by prompt, without completions that reward code gave none. Raises P2prlError if none is left."""
     scored = {
         group.index: [completion.reward for completion in group.answers if not completion.detail.startswith(UNSCORED)]
@@ -165,7 +167,7 @@ def _rewards(groups: "Sequence[Shown]") -> dict[int, list[float]]:
     return {index: rewards for index, rewards in scored.items() if rewards}
 
 
-def _counts(groups: "Sequence[Shown]") -> dict[str, Any]:
+def _counts(groups: "Sequence[DecodedGroup]") -> dict[str, Any]:
     completions = [completion for group in groups for completion in group.answers]
     values = {name: [completion.rewards.get(name) for completion in completions] for name in completions[0].rewards}
     scored = {name: [value for value in column if value is not None] for name, column in values.items()}
@@ -185,7 +187,7 @@ def _pass_at_ks(samples: int) -> list[int]:
     return sorted({2**power for power in range(samples.bit_length())} | {samples}) if samples > 1 else []
 
 
-def _write(out: TextIO, model: Model, groups: "Sequence[Shown]") -> None:
+def _write(out: TextIO, model: Model, groups: "Sequence[DecodedGroup]") -> None:
     from p2prl.environments.protocol import HELD_OUT_FROM
 
     for group in groups:

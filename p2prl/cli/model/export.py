@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, P2prlError, StoreError
 
 if TYPE_CHECKING:
-    from p2prl.node.stored_versions import Versions
+    from p2prl.node.stored_versions import StoredVersions
     from p2prl.recipe import Recipe
     from p2prl.records import Version
 
@@ -66,7 +66,7 @@ class ExportReply(msgspec.Struct, frozen=True):
     "--push-to-hub", "repository", metavar="OWNER/NAME", help="Upload the folder to the Hugging Face Hub, too."
 )
 @click.option("--private", is_flag=True, help="Only you can see it there, if it is new.")
-@reading
+@json_command
 def export(
     ctx: click.Context, folder: Path, step: int | None, best: bool, average: int, adapter: bool,
     repository: str | None, private: bool, name: str, as_json: bool,
@@ -112,7 +112,7 @@ def export(
         echo(f"It is on the hub: {url}")
 
 
-def worse_than_start(versions: "Versions", reward: float) -> str:
+def worse_than_start(versions: "StoredVersions", reward: float) -> str:
     """Return a warning for a held-out reward that is no gain over the version that the recipe started from, or ""."""
     before = versions.start_score()
     start = versions.base.step
@@ -163,7 +163,7 @@ def check_folder(folder: Path) -> None:
         raise ConfigError(f"{folder} is not empty; name a new folder, or empty this one first")
 
 
-def base_of(versions: "Versions") -> Path:
+def base_of(versions: "StoredVersions") -> Path:
     """Prepare the base model's state file."""
     import asyncio
 
@@ -172,7 +172,7 @@ def base_of(versions: "Versions") -> Path:
     return asyncio.run(prepare_base(versions.recipe, versions.home)).weights
 
 
-def _earlier(versions: "Versions", version: "Version", number: int, scratch: Path) -> tuple[tuple[str, str], ...]:
+def _earlier(versions: "StoredVersions", version: "Version", number: int, scratch: Path) -> tuple[tuple[str, str], ...]:
     """Return paths and hashes of the last versions before this one that are on the disk; fewer if there aren't as many."""
     steps = [step for step in versions.steps_here() if 0 < step < version.step] if number else []
     states = []
@@ -185,7 +185,7 @@ def _earlier(versions: "Versions", version: "Version", number: int, scratch: Pat
 
 
 def request_of(
-    versions: "Versions", version: "Version", state: str, target: Path, adapter: bool,
+    versions: "StoredVersions", version: "Version", state: str, target: Path, adapter: bool,
     earlier: tuple[tuple[str, str], ...] = (),
 ) -> bytes:  # fmt: skip
     from p2prl.core.lineage import Lineage

@@ -9,7 +9,7 @@ import tomlkit
 from p2prl import recipe as recipes
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.data import store_data
-from p2prl.cli.recipe.new import as_new
+from p2prl.cli.recipe.new import editable_copy
 from p2prl.cli.recipe.reward import RewardFile
 from p2prl.errors import ConfigError
 from p2prl.runtime.releases import later_of
@@ -30,7 +30,7 @@ def with_test_set(
     if reward and "grader" in params:
         raise ConfigError("reward functions replace the grader. Leave out --param grader, or --reward")
     home = home_of(ctx)
-    recipe, document = as_new(recipe_and_text)
+    recipe, document = editable_copy(recipe_and_text)
     file = RewardFile(reward) if reward else None
     has_reward = file is not None or (recipe.has_reward_code and "grader" not in params)
     if "extract" in recipe.environment.params and not has_reward:

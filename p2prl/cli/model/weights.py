@@ -17,15 +17,15 @@ import click
 
 from p2prl.api.client import NodeFile, is_running
 from p2prl.cli.model.export import worse_than_start
-from p2prl.cli.options import home_of, json_option, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, json_option, print_json, wants_json
 from p2prl.cli.render import echo, size
 from p2prl.errors import ConfigError, HomeLocked, StoreError
 from p2prl.evaluation.best import find_best
 from p2prl.runtime.paths import Home
 
 if TYPE_CHECKING:
-    from p2prl.node.stored_versions import Versions
-    from p2prl.versions.disk_report import Holdings, VersionFiles
+    from p2prl.node.stored_versions import StoredVersions
+    from p2prl.versions.disk_report import DiskReport, VersionFiles
     from p2prl.versions.weight_files import WeightStore
 
 CORRUPT = ".corrupt"  # suffix of a file that was set aside
@@ -42,7 +42,7 @@ def weights(ctx: click.Context, as_json: bool) -> None:
 
 
 @weights.command("list")
-@reading
+@json_command
 def list_(ctx: click.Context, as_json: bool) -> None:
     """List the versions on this disk, and why each is kept."""
     _list(ctx, as_json)
@@ -126,13 +126,13 @@ def _describe_other(home: Home, folders: dict[Path, int]) -> str:
 
 
 @weights.command()
-@reading
+@json_command
 def verify(ctx: click.Context, as_json: bool) -> None:
     """Read all files and compare them with their hashes. Corrupt ones are set aside, unless the daemon runs.
 
     Exit code 1 when a file is corrupt.
     """
-    from p2prl.versions.weight_files import wrong_content, wrong_state
+    from p2prl.versions.weight_files import why_content_invalid, why_state_invalid
 
     home = home_of(ctx)
     is_running = _daemon_runs(home)
@@ -142,8 +142,8 @@ def verify(ctx: click.Context, as_json: bool) -> None:
     for store in map(_store, _homes(home)):
         on_disk = store.held
         for names, path_of, why_wrong in (
-            (on_disk.states, store.state_path, wrong_state),
-            (on_disk.contents, store.content_path, wrong_content),
+            (on_disk.states, store.state_path, why_state_invalid),
+            (on_disk.contents, store.content_path, why_content_invalid),
         ):
             num_files = num_files + len(names)
             total = total + sum(names.values())
@@ -170,7 +170,7 @@ def verify(ctx: click.Context, as_json: bool) -> None:
 @weights.command()
 @click.option("--dry-run", is_flag=True, help="Only say what would be deleted.")
 @click.option("--unread", is_flag=True, help="Also delete versions that only another release of p2prl can read.")
-@reading
+@json_command
 def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
     """Delete old versions that neither this node nor its peers need, and files that `verify` set aside."""
     versions = _versions(ctx)
@@ -213,7 +213,7 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
 # -- the home -------------------------------------------------------------------------------------------------------
 
 
-def _versions(ctx: click.Context) -> "Versions":
+def _versions(ctx: click.Context) -> "StoredVersions":
     from p2prl.node.stored_versions import read_versions
 
     return read_versions(home_of(ctx))
@@ -245,17 +245,17 @@ def _other_swarm_sizes(home: Home) -> dict[Path, int]:
     return sizes
 
 
-def _holdings(versions: "Versions", store: "WeightStore") -> "Holdings":
+def _holdings(versions: "StoredVersions", store: "WeightStore") -> "DiskReport":
     from p2prl import config
     from p2prl.core.roster import Rosters
     from p2prl.runtime.clock import SystemClock
-    from p2prl.versions.chain.routes import Needs
-    from p2prl.versions.disk_report import holdings
+    from p2prl.versions.chain.routes import RetentionRules
+    from p2prl.versions.disk_report import make_disk_report
 
     settings, _ = config.load(versions.home.config_file, os.environ)
-    needs = Needs(versions.recipe.learner.max_age, settings.storage.cache)
+    needs = RetentionRules(versions.recipe.learner.max_age, settings.storage.cache)
     roster = Rosters(versions.recipe, versions.home.roster, SystemClock()).newest
-    return holdings(
+    return make_disk_report(
         tuple(reversed(versions.chain)), store.held, needs, versions.base, versions.side_manifests(), roster
     )
 

@@ -10,7 +10,7 @@ from importlib.metadata import version as version_of
 import click
 
 from p2prl import __version__
-from p2prl.cli.options import choose_recipe, daemon_of, home_of, print_json, reading, wants_json
+from p2prl.cli.options import choose_recipe, daemon_of, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.runtime import releases
 from p2prl.telemetry.status import PeerRow
@@ -21,7 +21,7 @@ NOTES = {"identity": "back this up"} | dict.fromkeys(("states", "blobs", "models
 
 @click.command("id")
 @click.argument("recipe", required=False)
-@reading
+@json_command
 def show_id(ctx: click.Context, recipe: str | None, as_json: bool) -> None:
     """Show this node's peer id and name in the swarm of RECIPE.
 
@@ -44,7 +44,7 @@ def show_id(ctx: click.Context, recipe: str | None, as_json: bool) -> None:
 
 
 @click.command()
-@reading
+@json_command
 def paths(ctx: click.Context, as_json: bool) -> None:
     """Show where this node keeps its files."""
     names = (
@@ -70,7 +70,7 @@ def paths(ctx: click.Context, as_json: bool) -> None:
 
 @click.command()
 @click.option("--check", is_flag=True, help="Say whether peers of the running node have a newer release.")
-@reading
+@json_command
 def version(ctx: click.Context, check: bool, as_json: bool) -> None:
     """Show the versions of p2prl, Python and the main packages."""
     if check:
@@ -86,7 +86,7 @@ def version(ctx: click.Context, check: bool, as_json: bool) -> None:
     versions = {
         "p2prl": __version__,
         "python": platform.python_version(),
-        **{name: installed(name) for name in PACKAGES},
+        **{name: installed_version(name) for name in PACKAGES},
     }
     if wants_json(ctx, as_json):
         print_json({"schema": 1, **versions})
@@ -94,7 +94,7 @@ def version(ctx: click.Context, check: bool, as_json: bool) -> None:
         echo("\n".join(f"{name:<13} {number or 'not installed'}" for name, number in versions.items()))
 
 
-def installed(name: str) -> str:
+def installed_version(name: str) -> str:
     """Return a package's version, "" when it is missing."""
     try:
         return version_of(name)

@@ -5,7 +5,7 @@ import os
 import click
 import msgspec
 
-from p2prl.cli.options import daemon_of, home_of, print_json, reading, wants_json
+from p2prl.cli.options import daemon_of, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, table
 from p2prl.errors import NoDaemon
 from p2prl.runtime.text import escape
@@ -19,7 +19,7 @@ def config() -> None:
 
 @config.command()
 @click.option("--origin", is_flag=True, help="Show where each value comes from.")
-@reading
+@json_command
 def show(ctx: click.Context, origin: bool, as_json: bool) -> None:
     """Show every setting with its value and meaning.
 

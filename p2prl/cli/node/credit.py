@@ -12,12 +12,12 @@ import click
 import msgspec
 
 from p2prl.api.client import Daemon
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError, NoDaemon, P2prlError, PeerError
 from p2prl.node.node import open_identity
-from p2prl.node.stored_versions import Versions, credit_over, read_versions
+from p2prl.node.stored_versions import StoredVersions, credit_over, read_versions
 from p2prl.records import Manifest
 from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
@@ -35,7 +35,7 @@ from p2prl.versions.chain.table import Journal
     type=click.Path(dir_okay=False, path_type=Path),
     help="A file of the signed versions behind a receipt: --receipt writes it, --check reads it.",
 )
-@reading
+@json_command
 def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | None, as_json: bool) -> None:
     """Show how many of your rollout groups the model learned from, today and ever, and your share of the swarm's work.
 
@@ -95,7 +95,7 @@ def _describe_credit(earned: Credit) -> str:
     )
 
 
-def _check(versions: Versions, text: str, proof: Path | None) -> None:
+def _check(versions: StoredVersions, text: str, proof: Path | None) -> None:
     try:
         receipt = read_receipt(text, versions.recipe.swarm_id)
     except PeerError as error:
@@ -147,7 +147,7 @@ def _check_counts(manifests: Sequence[Manifest], max_groups: int) -> None:
             )
 
 
-def _verified_manifests(versions: Versions, proof: Path) -> Iterator[codec.SignedRecord[Manifest]]:
+def _verified_manifests(versions: StoredVersions, proof: Path) -> Iterator[codec.SignedRecord[Manifest]]:
     """Yield the manifests of a proof that are older than our head, and signed by a learner of our chain or roster."""
     if not proof.is_file():
         raise ConfigError(f"there is no file {proof}. Ask the receipt's owner for it")

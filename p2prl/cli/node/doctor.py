@@ -18,13 +18,13 @@ import click
 import psutil
 
 from p2prl.api.client import Daemon, decode
-from p2prl.cli.node.about import PACKAGES, installed
+from p2prl.cli.node.about import PACKAGES, installed_version
 from p2prl.cli.node.run import NUM_FILES
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, NoDaemon
 from p2prl.runtime import wsl
-from p2prl.runtime.accelerator import Report, hinted_vendor, probe, trouble
+from p2prl.runtime.accelerator import Report, hinted_vendor, probe, why_gpu_unused
 from p2prl.runtime.installer import has_compiler
 from p2prl.runtime.paths import Home
 from p2prl.runtime.program import install_command
@@ -39,7 +39,7 @@ FULL_DISK_BYTES = 200 * 10**6
 
 @click.command()
 @click.option("--check", is_flag=True, help="Exit with code 4 when there are warnings.")
-@reading
+@json_command
 def doctor(ctx: click.Context, check: bool, as_json: bool) -> None:
     """Find problems on this machine and say how to fix them."""
     home = home_of(ctx)
@@ -79,19 +79,19 @@ def _python() -> Check:
 
 
 def _packages() -> Check:
-    missing = [name for name in PACKAGES if not installed(name)]
+    missing = [name for name in PACKAGES if not installed_version(name)]
     if missing:
         text = f"{', '.join(missing)} can't be found"
         return Check(level="fail", name="packages", message=text, fix=f"Install again: {install_command('tasks')}")
-    text = ", ".join(f"{name} {installed(name)}" for name in PACKAGES)
-    if not installed("reasoning-gym"):
+    text = ", ".join(f"{name} {installed_version(name)}" for name in PACKAGES)
+    if not installed_version("reasoning-gym"):
         text += "; most shipped recipes lack their tasks"
         return Check(level="warn", name="packages", message=text, fix=f"Run: {install_command('tasks')}")
     return Check(name="packages", message=text)
 
 
 def check_gpu() -> Check:
-    return assess_gpu(probe(), hinted_vendor(), has_vllm=bool(installed("vllm")), has_compiler=has_compiler())
+    return assess_gpu(probe(), hinted_vendor(), has_vllm=bool(installed_version("vllm")), has_compiler=has_compiler())
 
 
 def assess_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: bool) -> Check:
@@ -100,7 +100,7 @@ def assess_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: boo
     def warn(message: str, fix: str) -> Check:
         return Check(level="warn", name="gpu", message=message, fix=fix)
 
-    if unused := trouble(report, vendor):
+    if unused := why_gpu_unused(report, vendor):
         return warn(*unused)
     if not report.gpus and sys.platform == "darwin":
         return Check(name="gpu", message="Apple's GPU generates, and the CPU trains")

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import click
 
 from p2prl.api.client import decode
-from p2prl.cli.options import daemon_of, home_of, print_json, reading, wants_json
+from p2prl.cli.options import daemon_of, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, table
 from p2prl.config import limits as rules
 from p2prl.config.limits import Limits
@@ -20,7 +20,7 @@ from p2prl.telemetry.status import LimitsReport
 
 @click.command()
 @click.argument("time", nargs=-1)
-@reading
+@json_command
 def pause(ctx: click.Context, time: tuple[str, ...], as_json: bool) -> None:
     """Pause the node: it generates no rollouts, trains nothing and downloads no versions, and its memory is free.
 
@@ -33,7 +33,7 @@ def pause(ctx: click.Context, time: tuple[str, ...], as_json: bool) -> None:
 
 
 @click.command()
-@reading
+@json_command
 def resume(ctx: click.Context, as_json: bool) -> None:
     """End the pause. The limits of `p2prl limits` still apply."""
     state = _apply(ctx, "resume", {}, rules.resumed)
@@ -49,7 +49,7 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.command()
 @_options
-@reading
+@json_command
 def limits(ctx: click.Context, as_json: bool, **options: str | None) -> None:
     """Show the node's limits, or set some of them: they apply at once, and after a restart. `off` takes one away."""
     changes = {name: text for name, text in options.items() if text is not None}

@@ -5,7 +5,7 @@ import sys
 import click
 
 from p2prl.api.client import decode
-from p2prl.cli.options import daemon_of, home_of, print_json, reading, wants_json
+from p2prl.cli.options import daemon_of, home_of, json_command, print_json, wants_json
 from p2prl.errors import NoDaemon
 from p2prl.telemetry.logs import LEVELS, LogLine, text_of
 
@@ -18,7 +18,7 @@ UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 @click.option("--component", default="", metavar="NAME", help="Only lines from here: node, hivemind, uvicorn ...")
 @click.option("--since", "since_text", default="", metavar="TIME", help="Only newer lines: 30s, 10m, 2h, 1d.")
 @click.option("-n", "--lines", default=100, show_default=True, type=click.IntRange(1, 1000), help="How many lines.")
-@reading
+@json_command
 def logs(
     ctx: click.Context, follow: bool, level: str, component: str, since_text: str, lines: int, as_json: bool
 ) -> None:

@@ -27,7 +27,7 @@ from p2prl.runtime.paths import Home
 if TYPE_CHECKING:
     from p2prl.cli.swarm.join import Setup
     from p2prl.node.node import Node
-    from p2prl.node.succession import Failure
+    from p2prl.node.succession import StartFailure
 
 INTERRUPTED = 130
 CONSENT_S = 30.0  # wait for consent to a successor's reward code, then continue as a worker
@@ -134,7 +134,7 @@ class _Runner:
         self._home = home
         self._overrides = overrides
         self._parent_pipe = parent_pipe
-        self._failure: Failure | None = None
+        self._failure: StartFailure | None = None
         self._has_started = False  # the current node
         self._is_stopped = False  # by a signal
 
@@ -186,7 +186,7 @@ class _Runner:
         """After a successor failed to start, return to the recipe that ran before it. Raises any other `error` again."""
         from p2prl.cli.swarm.join import last_run
         from p2prl.core.lineage import Lineage
-        from p2prl.node.succession import Failure
+        from p2prl.node.succession import StartFailure
 
         before = last_run(self._home)
         recipe = setup.recipe
@@ -196,7 +196,7 @@ class _Runner:
         if before is None or not is_related or self._has_started or self._is_stopped or isinstance(error, HomeLocked):
             raise error
         times = self._failure.times + 1 if self._failure and self._failure.swarm == recipe.swarm_id else 1
-        self._failure = Failure(swarm=recipe.swarm_id, why=str(error), times=times)
+        self._failure = StartFailure(swarm=recipe.swarm_id, why=str(error), times=times)
         echo(f"can't start the successor {recipe.swarm_id.hex()[:8]}: {error}. Back to the swarm before it", err=True)
         Lineage(before[0], self._home).choose(before[0].swarm_id, by_owner=False)
         return setup._replace(recipe=before[0], text=before[1])
@@ -247,13 +247,13 @@ class _Runner:
 
     def _on_started(self, setup: "Setup", peer: str) -> None:
         from p2prl.cli.swarm.join import remember_run
-        from p2prl.node.inheritance import release_earlier
+        from p2prl.node.inheritance import delete_earlier_weights
 
         self._has_started = True
         with contextlib.suppress(StoreError):  # a full disk: the node says so itself
             remember_run(self._home, setup.recipe, setup.text)
         if setup.recipe.is_successor:
-            release_earlier(setup.recipe, self._home, peer)
+            delete_earlier_weights(setup.recipe, self._home, peer)
 
 
 def _introduce(home: Home, node: "Node") -> None:

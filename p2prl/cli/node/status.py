@@ -15,7 +15,7 @@ import msgspec
 
 from p2prl.api.client import decode
 from p2prl.api.node import attach
-from p2prl.cli.options import daemon_of, home_of, print_json, reading, wants_json
+from p2prl.cli.options import daemon_of, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, peers_text, status_text
 from p2prl.errors import P2prlError
 from p2prl.telemetry.status import Status
@@ -26,7 +26,7 @@ UNHEALTHY = 4
 @click.command()
 @click.option("--watch", is_flag=True, help="Show each change, until Ctrl-C.")
 @click.option("--check", is_flag=True, help="Exit with 4 when something is wrong.")
-@reading
+@json_command
 def status(ctx: click.Context, watch: bool, check: bool, as_json: bool) -> None:
     """Show what this node is doing, in one screen."""
     daemon = daemon_of(ctx)
@@ -60,7 +60,7 @@ ORDERS = {
 @click.command()
 @click.argument("peer", required=False)
 @click.option("--sort", type=click.Choice(list(ORDERS)), help="Nearest first, or biggest contribution first.")
-@reading
+@json_command
 def peers(ctx: click.Context, peer: str | None, sort: str | None, as_json: bool) -> None:
     """List the peers this node knows, or only those whose id or name begins with PEER.
 
@@ -85,7 +85,7 @@ def peers(ctx: click.Context, peer: str | None, sort: str | None, as_json: bool)
 
 @click.command()
 @click.option("--print-url", is_flag=True, help="Only print the address.")
-@reading
+@json_command
 def web(ctx: click.Context, print_url: bool, as_json: bool) -> None:
     """Open this node's page in a browser, logged in."""
     daemon = daemon_of(ctx)

@@ -5,7 +5,7 @@ import time
 import click
 
 from p2prl.api.node import attach
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 
 
@@ -14,7 +14,7 @@ from p2prl.cli.render import echo
     "--timeout", "timeout_s", default=60.0, show_default=True, type=click.FloatRange(0, 3600),
     help="Seconds to finish work in progress; 0: stop at once.",
 )  # fmt: skip
-@reading
+@json_command
 def stop(ctx: click.Context, timeout_s: float, as_json: bool) -> None:
     """Stop the node. Work in progress is finished first, and another node takes over if this one leads."""
     node = attach(home_of(ctx))

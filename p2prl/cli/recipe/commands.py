@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import click
 
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.recipe.env import check_environment, check_text, reply_of
 from p2prl.cli.recipe.inputs import check_prompts, check_source, task_section
 from p2prl.cli.recipe.new import new
@@ -39,7 +39,7 @@ recipe.add_command(follow)
 
 @recipe.command("id")
 @click.argument("name")
-@reading
+@json_command
 def show_id(ctx: click.Context, name: str, as_json: bool) -> None:
     """Print the id of the recipe's swarm. It changes with every value but the name."""
     loaded, _ = _find(ctx, name)
@@ -51,7 +51,7 @@ def show_id(ctx: click.Context, name: str, as_json: bool) -> None:
 
 @recipe.command()
 @click.argument("name", required=False)
-@reading
+@json_command
 def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
     """List all recipes, or every value of one."""
     from p2prl import recipe as recipes
@@ -76,7 +76,7 @@ def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
 
 @recipe.command()
 @click.argument("name")
-@reading
+@json_command
 def check(ctx: click.Context, name: str, as_json: bool) -> None:
     """Check that this machine can run a recipe.
 

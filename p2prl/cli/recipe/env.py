@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import msgspec
 
-from p2prl.cli.options import home_of, print_json, reading, wants_json
-from p2prl.cli.render import echo, span, table
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
+from p2prl.cli.render import echo, format_duration, table
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.children import describe_exit_code
 from p2prl.runtime.text import escape, quote
@@ -38,12 +38,12 @@ def env() -> None:
 
 
 @env.command("list")
-@reading
+@json_command
 def show_all(ctx: click.Context, as_json: bool) -> None:
     """List every environment on this machine, as SOURCE:NAME."""
     from p2prl.environments import inspection
 
-    environments = ask(ctx, inspection.ListQuestion(_folders(ctx)), inspection.ListReply).environments
+    environments = ask_inspector(ctx, inspection.ListQuestion(_folders(ctx)), inspection.ListReply).environments
     if wants_json(ctx, as_json):
         print_json(environments)
     else:
@@ -55,12 +55,12 @@ def show_all(ctx: click.Context, as_json: bool) -> None:
 @click.argument("name")
 @click.option("--count", default=3, show_default=True, type=click.IntRange(1, 100), help="Number of prompts.")
 @set_option
-@reading
+@json_command
 def show(ctx: click.Context, name: str, count: int, assignments: tuple[str, ...], as_json: bool) -> None:
     """Show some prompts of NAME with reference answers, its parameters, and a data file's hash."""
     from p2prl.environments import inspection
 
-    reply = ask(ctx, inspection.ShowQuestion(_spec(ctx, name, assignments), count), inspection.ShowReply)
+    reply = ask_inspector(ctx, inspection.ShowQuestion(_spec(ctx, name, assignments), count), inspection.ShowReply)
     if wants_json(ctx, as_json):
         print_json(reply_of(reply))
         return
@@ -91,7 +91,7 @@ def show(ctx: click.Context, name: str, count: int, assignments: tuple[str, ...]
 @click.argument("index", type=click.IntRange(0, 2**53))
 @click.argument("answer", nargs=-1, required=True)
 @set_option
-@reading
+@json_command
 def score(
     ctx: click.Context, name: str, index: int, answer: tuple[str, ...], assignments: tuple[str, ...], as_json: bool
 ) -> None:
@@ -101,7 +101,9 @@ def score(
     """
     from p2prl.environments import inspection
 
-    reply = ask(ctx, inspection.ScoreQuestion(_spec(ctx, name, assignments), index, answer), inspection.ScoreReply)
+    reply = ask_inspector(
+        ctx, inspection.ScoreQuestion(_spec(ctx, name, assignments), index, answer), inspection.ScoreReply
+    )
     if wants_json(ctx, as_json):
         print_json(reply_of(reply))
         return
@@ -112,7 +114,7 @@ def score(
 
 @env.command()
 @click.argument("recipe")
-@reading
+@json_command
 def check(ctx: click.Context, recipe: str, as_json: bool) -> None:
     """Sample 100 prompts of RECIPE's environment, score right and wrong answers, and time it.
 
@@ -139,7 +141,7 @@ def check_environment(ctx: click.Context, recipe: "Recipe") -> "CheckReply":
     home = home_of(ctx)
     spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
     question = inspection.CheckQuestion(msgspec.structs.replace(spec, sets=()), recipe.sampling.max_new_tokens)
-    return ask(ctx, question, inspection.CheckReply)
+    return ask_inspector(ctx, question, inspection.CheckReply)
 
 
 def check_text(reply: "CheckReply") -> str:
@@ -153,7 +155,11 @@ def check_text(reply: "CheckReply") -> str:
         ("right answers", reference_text),
         ("wrong answers", f"{reply.wrong:.3f} on average"),
         ("baselines", ",  ".join(f"{kind} {reward:.3f}" for kind, reward in reply.for_nothing.items())),
-        ("time", f"{span(reply.prompt_s)} a prompt, {span(reply.reward_s)} a reward, slowest {span(reply.slowest_s)}"),
+        (
+            "time",
+            f"{format_duration(reply.prompt_s)} a prompt, {format_duration(reply.reward_s)} a reward, "
+            f"slowest {format_duration(reply.slowest_s)}",
+        ),
     ]
     if reply.has_reward_code:
         rows[3:] = [("rewards", "come from the recipe's reward file; `p2prl generate RECIPE` runs it")]
@@ -163,7 +169,7 @@ def check_text(reply: "CheckReply") -> str:
     )
 
 
-def ask(ctx: click.Context, question: msgspec.Struct, kind: type[T]) -> T:
+def ask_inspector(ctx: click.Context, question: msgspec.Struct, kind: type[T]) -> T:
     """Query the inspection process. Raises ConfigError or P2prlError if it reports one, or does not reply."""
     from p2prl.environments.isolation.confinement import environ
     from p2prl.environments.messages import Failed

@@ -14,19 +14,19 @@ import click
 import msgspec
 
 from p2prl import engines
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.trust import require_trust, trust_option
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.text import escape
 
 if TYPE_CHECKING:
-    from p2prl.environments.display import Shown
-    from p2prl.node.local_rollouts import LocalRollouts
+    from p2prl.environments.display import DecodedGroup
+    from p2prl.node.standalone_rollouts import StandaloneRollouts
     from p2prl.recipe import Recipe
 
 WIDTH = 100  # when stdout isn't a terminal
-Show = Callable[["Shown", int], None]
+Show = Callable[["DecodedGroup", int], None]
 
 
 @click.command()
@@ -41,7 +41,7 @@ Show = Callable[["Shown", int], None]
     "--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time: one completion per prompt."
 )
 @trust_option
-@reading
+@json_command
 def generate(
     ctx: click.Context,
     as_json: bool,
@@ -60,7 +60,7 @@ def generate(
     from p2prl import config as configs
     from p2prl import recipe as recipes
     from p2prl.environments.display import readable
-    from p2prl.node.local_rollouts import greedy, local_rollouts
+    from p2prl.node.standalone_rollouts import greedy, standalone_rollouts
     from p2prl.runtime.children import open_log
 
     home = home_of(ctx)
@@ -78,7 +78,7 @@ def generate(
     in_json = wants_json(ctx, as_json)
     show = (lambda group, number: say(f"prompt {number} of {count}")) if in_json else numbered_printer(ctx.color, count)
     with open_log(home) as child_log:
-        rollouts = local_rollouts(greedy(chosen) if is_greedy else chosen, home, settings, say, child_log)
+        rollouts = standalone_rollouts(greedy(chosen) if is_greedy else chosen, home, settings, say, child_log)
         groups = asyncio.run(
             run(rollouts, count, seed, weights, lambda group, number: show(readable(group, chosen), number))
         )
@@ -91,12 +91,14 @@ def generate(
         raise P2prlError("no prompt got a completion; the reasons are above")
 
 
-async def run(rollouts: "LocalRollouts", count: int, seed: int, weights: Path | None, show: Show) -> "list[Shown]":
+async def run(
+    rollouts: "StandaloneRollouts", count: int, seed: int, weights: Path | None, show: Show
+) -> "list[DecodedGroup]":
     """Sample and show the groups; the child processes are ended, on SIGTERM too."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    groups: list[Shown] = []
+    groups: list[DecodedGroup] = []
     try:
         await rollouts.start(weights)
         async for group in rollouts.sample(count, seed):
@@ -109,7 +111,9 @@ async def run(rollouts: "LocalRollouts", count: int, seed: int, weights: Path | 
     return groups
 
 
-def summary(recipe: "Recipe", rollouts: "LocalRollouts", groups: "list[Shown]", seed: int) -> dict[str, Any]:
+def summary(
+    recipe: "Recipe", rollouts: "StandaloneRollouts", groups: "list[DecodedGroup]", seed: int
+) -> dict[str, Any]:
     from p2prl.rollout.group_sampler import mean_and_error
 
     engine = rollouts.engine
@@ -151,7 +155,7 @@ def numbered_printer(color: bool | None, count: int) -> Show:
     return lambda group, number: show(group, f"prompt {group.index} ({number} of {count})")
 
 
-def printer(color: bool | None) -> "Callable[[Shown, str], None]":
+def printer(color: bool | None) -> "Callable[[DecodedGroup, str], None]":
     """Return a function that prints a group: a title, the prompt, then each completion under its reward."""
     from rich.console import Console  # some 50 ms
     from rich.padding import Padding
@@ -163,7 +167,7 @@ def printer(color: bool | None) -> "Callable[[Shown, str], None]":
     def indented(text: str, style: str = "") -> None:
         console.print(Padding(Text(escape(text, keep="\n"), style), (0, 0, 0, 8), expand=False))
 
-    def show(group: "Shown", title: str) -> None:
+    def show(group: "DecodedGroup", title: str) -> None:
         rewards = [completion.reward for completion in group.answers]
         mean_text = f"  mean reward {sum(rewards) / len(rewards):.3f}" if rewards else ""
         console.print(f"\n--- {escape(title)}{mean_text}", style="bold")

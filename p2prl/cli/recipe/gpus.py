@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from p2prl.cli.recipe.plan import about, hypothetical_hardware
+from p2prl.cli.recipe.plan import hypothetical_hardware, rough_duration
 from p2prl.errors import ConfigError
 from p2prl.runtime.program import install_command
 
@@ -139,7 +139,7 @@ def fit_text(fitted: Fit) -> str:
     for gpu, plan in fitted.plans:
         ability = "too small for this model" if plan.no_engine else "generates rollouts"
         if learns(plan):
-            time = f"alone it takes about {about(max(1.0, plan.draw_s + plan.learn_s))} for a version"
+            time = f"alone it takes about {rough_duration(max(1.0, plan.draw_s + plan.learn_s))} for a version"
             ability = "can train the model" if plan.no_engine else f"generates rollouts and can train; {time}"
         lines.append(f"  {gpu.number} x {gpu.name}: {ability}")
     if fitted.num_learners == 1:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from p2prl.cli.options import home_of
-from p2prl.cli.recipe.env import ask
+from p2prl.cli.recipe.env import ask_inspector
 from p2prl.errors import ConfigError, P2prlError
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def check_source(source: str) -> None:
 
 
 class Task(NamedTuple):
-    """The sections of a new recipe that say what it learns. `is_data`: the prompts come from a data set."""
+    """The sections of a new recipe that say what it learns. `is_dataset_source`: the prompts come from a data set."""
 
     environment: dict[str, Any]
     reward: "RewardFile | None" = None
@@ -54,7 +54,7 @@ def make_task(
 ) -> Task:
     """Return the task for an environment's name, or for a data set, which is converted."""
     from p2prl.cli.recipe.data import store_data
-    from p2prl.environments.data.files import is_data
+    from p2prl.environments.data.files import is_dataset_source
     from p2prl.environments.data.rows import find_data
     from p2prl.recipe import data_folders
 
@@ -65,7 +65,7 @@ def make_task(
     elif name.endswith(".py"):
         raise ConfigError(f"{name} is Python: name your prompts with --env, and reward functions with --reward {name}")
     # An environment wins over a folder of the same name.
-    if not is_data(name) or (name.isidentifier() and _is_environment(name)):
+    if not is_dataset_source(name) or (name.isidentifier() and _is_environment(name)):
         if test or num_shots:
             raise ConfigError("--test and --shots belong to a data set. Name one with --env FILE")
         if reward is not None:
@@ -102,7 +102,7 @@ def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[
     if params.get("grader") == "math":  # otherwise a copy of the question can earn 1
         params = {"same_form": True, "no_copy": True} | params
     spec = Spec((Member(name, params=params),), folders=tuple(map(str, data_folders((home_of(ctx).datasets,)))))
-    shown = ask(ctx, inspection.ShowQuestion(spec, 1), inspection.ShowReply)
+    shown = ask_inspector(ctx, inspection.ShowQuestion(spec, 1), inspection.ShowReply)
     section: dict[str, Any] = {"name": shown.name}
     if not shown.version.startswith("p2prl=="):
         section["version"] = shown.version

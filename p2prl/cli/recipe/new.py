@@ -256,7 +256,7 @@ def _starting_document(
     changes_objective = overrides.get("objective.name") not in (None, before.objective.name)
     is_shipped = any(before == recipes.find(name)[0] for name in STARTING)
     is_starting = is_shipped and not changes_objective
-    document = as_new(recipe_and_text)[1]
+    document = editable_copy(recipe_and_text)[1]
     admit_late_workers(before, document)
     if is_shipped:
         document.setdefault("learner", {})["screening"] = SCREENING
@@ -354,7 +354,7 @@ def _try(ctx: click.Context, path: Path) -> None:
     echo(next_steps(ctx, str(path), recipe))
 
 
-def as_new(recipe_and_text: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":
+def editable_copy(recipe_and_text: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":
     """Return the recipe with its text, to be changed: in the newest schema, with its comments, and without a parent."""
     import tomlkit
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from p2prl.cli.options import choose_recipe, home_of, print_json, reading, wants_json
-from p2prl.cli.render import echo, size, span, table
+from p2prl.cli.options import choose_recipe, home_of, json_command, print_json, wants_json
+from p2prl.cli.render import echo, format_duration, size, table
 from p2prl.config.units import parse_bytes
 from p2prl.errors import ConfigError
 
@@ -27,7 +27,7 @@ SMALL = 3e9  # parameters, up to which 4 bits change nothing in the table
 @click.option("--gpus", default=1, type=click.IntRange(1, 64), help="Plan for so many of them.")
 @click.option("--model", metavar="SOURCE", help="Plan for another model than the recipe's, like hf:Qwen/Qwen3-4B.")
 @click.option("--table", "as_table", is_flag=True, help="Compare models and GPUs, for a recipe's settings.")
-@reading
+@json_command
 def plan(
     ctx: click.Context, recipe: str | None, gpu_memory: str | None, gpus: int, model: str | None, as_table: bool,
     as_json: bool,
@@ -108,16 +108,18 @@ def plan_text(plan: "MachinePlan") -> str:
     rows.append(("together", *(size(memory.total) for memory in columns.values())))
     lines.append(table(("memory", *columns), rows, right=(1, 2, 3)))
     if plan.resting.total:
-        lines.append(f"engine and learner take turns on the GPU, which takes about {span(plan.turn_s)} a version")
+        lines.append(
+            f"engine and learner take turns on the GPU, which takes about {format_duration(plan.turn_s)} a version"
+        )
     lines.append("")
     if plan.draw_s:
-        lines.append(f"generating the rollouts of a version alone takes at most about {span(plan.draw_s)}")
+        lines.append(f"generating the rollouts of a version alone takes at most about {format_duration(plan.draw_s)}")
     if plan.learn_s:
-        lines.append(f"learning from them takes at most about {span(plan.learn_s)}")
+        lines.append(f"learning from them takes at most about {format_duration(plan.learn_s)}")
     lines += [
         f"a new version is a download of about {size(plan.delta_bytes)}, and of {size(plan.version_bytes)} after a pause",
         f"the disk needs about {size(plan.disk_bytes)}",
-        f"at a version every {span(plan.version_s)}, the pace of an RTX 4090, a node downloads about "
+        f"at a version every {format_duration(plan.version_s)}, the pace of an RTX 4090, a node downloads about "
         f"{size(plan.daily_download_bytes)} a day, and its disk writes {size(plan.daily_write_bytes)} a day",
     ]
     return "\n".join(lines)
@@ -134,7 +136,7 @@ def short_text(plan: "MachinePlan") -> str:
     return f"plan: {engine}; {learner}"
 
 
-def about(seconds: float) -> str:
+def rough_duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 90 else f"{seconds / 60:.0f} min"
 
 
@@ -154,7 +156,11 @@ def gpus_table(recipe: "Recipe") -> str:
             cells = []
             for gpu in KNOWN_GPUS:
                 plan = make_plan(variant, shape, hypothetical_hardware(f"{gpu.memory_bytes}"))
-                names = {"full": f"all, {about(plan.draw_s + plan.learn_s)}", "rollout": "rollouts", "relay": "no"}
+                names = {
+                    "full": f"all, {rough_duration(plan.draw_s + plan.learn_s)}",
+                    "rollout": "rollouts",
+                    "relay": "no",
+                }
                 cells.append(names.get(plan.role, "learns"))
             lines.append(f"| {name}, {title} | " + " | ".join(cells) + " |")
     return "\n".join(lines)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2prl.api.node import attach
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.trust import settle_trust, trust_option
 from p2prl.errors import ConfigError, NoDaemon
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from tomlkit import TOMLDocument
 
     from p2prl.config import NodeConfig
-    from p2prl.core.lineage import Link
-    from p2prl.node.stored_versions import Versions
+    from p2prl.core.lineage import VerifiedSuccessor
+    from p2prl.node.stored_versions import StoredVersions
     from p2prl.recipe import Recipe
     from p2prl.runtime.identity import Identity
 
@@ -50,7 +50,7 @@ MAX_CURVES = 64
 )
 @trust_option
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
-@reading
+@json_command
 def continue_(
     ctx: click.Context, edited: str | None, step: int | None, best: bool, overrides: tuple[str, ...], origin: str,
     key: Path | None, trust_code: bool | None, dry_run: bool, as_json: bool,
@@ -121,7 +121,7 @@ def continue_(
 def _find_run(home: Home, name: str) -> "tuple[Recipe, str]":
     """Return the recipe of a swarm that ran in this home, by the start of its id; "" for the current one."""
     from p2prl import recipe as recipes
-    from p2prl.core.lineage import Lineage, continued
+    from p2prl.core.lineage import Lineage, current_recipe
 
     if not name:
         if not home.last_recipe.is_file():
@@ -135,10 +135,10 @@ def _find_run(home: Home, name: str) -> "tuple[Recipe, str]":
     if len(matches) != 1:
         known = ", ".join(f"{path.stem[:8]} ({recipes.load(path).name})" for path in files) or "none"
         raise ConfigError(f"{name[:64]!r} is not the id of one swarm that ran in this home. There are: {known}")
-    return continued(home, *recipes.find(str(matches[0])))
+    return current_recipe(home, *recipes.find(str(matches[0])))
 
 
-def _refuse_second(home: Home, parent: "Recipe", newest: "list[Link]") -> None:
+def _refuse_second(home: Home, parent: "Recipe", newest: "list[VerifiedSuccessor]") -> None:
     later = [link for link in newest if link.recipe.parent.generation > parent.parent.generation]
     if later and parent.learner.founder:
         name = later[0].swarm.hex()[:8]
@@ -153,12 +153,12 @@ def _edited_document(
 ) -> "TOMLDocument":
     """Return the edited recipe without a parent, with the hash of its reward file as that is now."""
     from p2prl import recipe as recipes
-    from p2prl.cli.recipe.new import as_new, set_values
+    from p2prl.cli.recipe.new import editable_copy, set_values
     from p2prl.peers.lineage_exchange import FIRST_RELEASE
 
     is_file = edited is not None and os.path.isfile(edited)
     loaded = _read_edited(Path(edited or "")) if is_file else recipes.find(edited, (home.recipes,)) if edited else None
-    before, document = as_new(loaded or (parent, parent_text))
+    before, document = editable_copy(loaded or (parent, parent_text))
     if parent.learner.founder and not before.learner.founder:  # the file as it was before `swarm create`
         document["name"] = parent.name
         document.setdefault("learner", {}).pop("learners", None)
@@ -254,7 +254,7 @@ def _settings(home: Home) -> "NodeConfig":
 def _check_runs_here(home: Home, parent: "Recipe", draft: "Recipe", trust_code: bool | None) -> None:
     """Test every changed part locally, since a successor that fails to start would stop every member."""
     from p2prl.cli.recipe.inputs import check_prompts
-    from p2prl.environments.rewards.consent import decision
+    from p2prl.environments.rewards.consent import stored_consent
     from p2prl.node.base_model import try_objective
     from p2prl.node.node import try_reward_code
 
@@ -270,18 +270,18 @@ def _check_runs_here(home: Home, parent: "Recipe", draft: "Recipe", trust_code: 
     if settle_trust(home, candidate, "", trust_code, settings):
         if draft.reward != parent.reward:
             asyncio.run(try_reward_code(candidate, home, settings))
-    elif decision(home, draft.reward.hash) is None and draft.reward.hash != parent.reward.hash:
+    elif stored_consent(home, draft.reward.hash) is None and draft.reward.hash != parent.reward.hash:
         raise ConfigError(
             f"{draft.reward.file} is new code. Add --trust-code to run it here, or --no-trust-code if only other nodes learn"
         )
 
 
-def _start_from(home: Home, versions: "Versions", step: int, document: "TOMLDocument") -> "tuple[Recipe, str]":
+def _start_from(home: Home, versions: "StoredVersions", step: int, document: "TOMLDocument") -> "tuple[Recipe, str]":
     """Save a version's weights for the successor; return that recipe, which names them, and its text."""
     import tomlkit
 
     from p2prl import recipe as recipes
-    from p2prl.node.inheritance import keep_state
+    from p2prl.node.inheritance import link_weights
     from p2prl.versions.sync.model_files import list_files
 
     parent = versions.recipe
@@ -296,7 +296,7 @@ def _start_from(home: Home, versions: "Versions", step: int, document: "TOMLDocu
     staged = home.start.parent / f".{os.getpid()}"
     try:
         if step:
-            keep_state(versions, step, staged / home.start.name)
+            link_weights(versions, step, staged / home.start.name)
             section["files"] = list_files(staged).hash.hex()
         document["parent"] = section
         text = tomlkit.dumps(document)
@@ -311,9 +311,9 @@ def _start_from(home: Home, versions: "Versions", step: int, document: "TOMLDocu
 
 
 def _sign(
-    home: Home, signer: "Identity", versions: "Versions", holder: "Versions", recipe: "Recipe", text: str
-) -> "Link":
-    from p2prl.core.lineage import read_link
+    home: Home, signer: "Identity", versions: "StoredVersions", holder: "StoredVersions", recipe: "Recipe", text: str
+) -> "VerifiedSuccessor":
+    from p2prl.core.lineage import read_successor
     from p2prl.core.roster import Rosters
     from p2prl.evaluation import curves
     from p2prl.records import Roster, Successor
@@ -333,7 +333,7 @@ def _sign(
     record = Successor(
         parent=versions.recipe_text, recipe=text, roster=roster, steps=tuple(rows), curves=dict(named[:MAX_CURVES])
     )
-    return read_link(codec.sign_record(record, signer, parent.swarm_id), parent)
+    return read_successor(codec.sign_record(record, signer, parent.swarm_id), parent)
 
 
 def _write_back(path: Path, text: str) -> None:
@@ -360,7 +360,7 @@ def _count_outdated_peers(home: Home) -> int | None:
 
 
 def _consequences(
-    home: Home, holder: "Versions", recipe: "Recipe", optimiser_step: int | None, num_outdated: int | None
+    home: Home, holder: "StoredVersions", recipe: "Recipe", optimiser_step: int | None, num_outdated: int | None
 ) -> list[str]:
     from p2prl.node.inheritance import optimiser_change
 
@@ -401,7 +401,7 @@ def _report(ctx: click.Context, as_json: bool, facts: dict[str, Any], lines: lis
 @click.command()
 @click.argument("swarm", required=False, metavar="[ID]")
 @trust_option
-@reading
+@json_command
 def follow(ctx: click.Context, swarm: str | None, trust_code: bool | None, as_json: bool) -> None:
     """Move this node to a successor of its swarm, or agree to a successor's reward code.
 

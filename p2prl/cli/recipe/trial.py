@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.recipe.generate import run
-from p2prl.cli.render import echo, span
+from p2prl.cli.render import echo, format_duration
 from p2prl.cli.trust import require_trust, trust_option
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.toml_model import decode_toml
 
 if TYPE_CHECKING:
-    from p2prl.environments.display import Shown, ShownCompletion
+    from p2prl.environments.display import DecodedCompletion, DecodedGroup
     from p2prl.recipe import Recipe
 
 SIZES = (8, 16)  # of a group; the trial samples the larger one
@@ -63,7 +63,7 @@ class Trial(NamedTuple):
 )
 @click.option("--write", is_flag=True, help="Write the proposed settings into the recipe, which must be a file.")
 @trust_option
-@reading
+@json_command
 def try_(ctx: click.Context, name: str, prompts: int, write: bool, trust_code: bool | None, as_json: bool) -> None:
     """Sample the base model on some prompts, and say whether it can learn from them.
 
@@ -129,23 +129,23 @@ def trial_text(recipe: "Recipe", trial: Trial) -> str:
     return "\n".join([f"\n{trial.verdict}\n", *lines])
 
 
-def sample_groups(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[ShownCompletion, ...]]":
+def sample_groups(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tuple[DecodedCompletion, ...]]":
     """Return a group of the largest size for each prompt; after Ctrl-C, for those that are done."""
     from p2prl import config as configs
-    from p2prl.node.local_rollouts import local_rollouts, with_sampling
+    from p2prl.node.standalone_rollouts import standalone_rollouts, with_sampling
     from p2prl.runtime.children import open_log
 
     home = home_of(ctx)
     settings, _ = configs.load(home.config_file, os.environ)
     home.create()
-    groups: list[Shown] = []
+    groups: list[DecodedGroup] = []
     started = time.monotonic()
 
-    def show(shown: "Shown", number: int) -> None:
+    def show(shown: "DecodedGroup", number: int) -> None:
         groups.append(shown)
         if sys.stderr.isatty():
             eta = (
-                f", about {span((time.monotonic() - started) / number * (count - number))} left"
+                f", about {format_duration((time.monotonic() - started) / number * (count - number))} left"
                 if number < count
                 else ""
             )
@@ -153,7 +153,7 @@ def sample_groups(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tup
 
     with open_log(home) as log:
         trial_recipe = with_sampling(recipe, group_size=SIZES[-1])
-        rollouts = local_rollouts(trial_recipe, home, settings, lambda text: echo(text, err=True), log)
+        rollouts = standalone_rollouts(trial_recipe, home, settings, lambda text: echo(text, err=True), log)
         try:
             asyncio.run(run(rollouts, count, 0, None, show))
         except KeyboardInterrupt:
@@ -162,10 +162,10 @@ def sample_groups(ctx: click.Context, recipe: "Recipe", count: int) -> "list[tup
     return [group.answers for group in groups]
 
 
-def signal_share(groups: "Sequence[Sequence[ShownCompletion]]", size: int) -> float:
+def signal_share(groups: "Sequence[Sequence[DecodedCompletion]]", size: int) -> float:
     """Return the expected share of groups of this size whose rewards vary, over all subsets of the sampled groups."""
 
-    def probability_all_equal(completions: "Sequence[ShownCompletion]") -> float:
+    def probability_all_equal(completions: "Sequence[DecodedCompletion]") -> float:
         counts = Counter(completion.reward for completion in completions).values()
         return sum(math.comb(count, size) for count in counts) / math.comb(len(completions), size)
 
@@ -177,7 +177,7 @@ def signal_share(groups: "Sequence[Sequence[ShownCompletion]]", size: int) -> fl
     )
 
 
-def verdict_on(groups: "Sequence[Sequence[ShownCompletion]]", shares: dict[int, float]) -> str:
+def verdict_on(groups: "Sequence[Sequence[DecodedCompletion]]", shares: dict[int, float]) -> str:
     rewards = [completion.reward for completions in groups for completion in completions]
     mean = sum(rewards) / len(rewards)
     best = max(shares.values())
@@ -192,13 +192,13 @@ def verdict_on(groups: "Sequence[Sequence[ShownCompletion]]", shares: dict[int, 
     return f"{summary} It can't learn from them: take easier tasks, a stronger model, or a reward for partial success."
 
 
-def cut_share(groups: "Sequence[Sequence[ShownCompletion]]") -> float:
+def cut_share(groups: "Sequence[Sequence[DecodedCompletion]]") -> float:
     completions = [completion for group in groups for completion in group]
     return sum(completion.finish_reason == "length" for completion in completions) / len(completions)
 
 
 def propose(
-    recipe: "Recipe", groups: "Sequence[Sequence[ShownCompletion]]", shares: dict[int, float], num_parameters: int
+    recipe: "Recipe", groups: "Sequence[Sequence[DecodedCompletion]]", shares: dict[int, float], num_parameters: int
 ) -> list[Proposal]:
     """Return the settings that the trial supports, including those that the recipe has already."""
     size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])

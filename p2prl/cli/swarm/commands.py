@@ -16,8 +16,8 @@ import msgspec
 import tomlkit
 
 from p2prl import recipe as recipes
-from p2prl.cli.options import home_of, print_json, reading, wants_json
-from p2prl.cli.recipe.new import admit_late_workers, as_new
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
+from p2prl.cli.recipe.new import admit_late_workers, editable_copy
 from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import (
     DAY_S,
@@ -85,7 +85,7 @@ def create(
     Makes the founder's key, a recipe that names it, and the first roster.
     """
     home = home_of(ctx)
-    before, document = as_new(recipes.find(recipe, (home.recipes,)))
+    before, document = editable_copy(recipes.find(recipe, (home.recipes,)))
     admit_late_workers(before, document)
     _check_peers(learners)
     key = key or home.founder
@@ -131,7 +131,7 @@ def create(
 @recipe_option
 @key_option
 @out_option
-@reading
+@json_command
 def roster(
     ctx: click.Context, text: str | None, add: tuple[str, ...], renew: bool, days: int, step: str | None,
     name: str | None, key: Path | None, out: Path | None, as_json: bool,

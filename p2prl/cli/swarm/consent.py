@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from p2prl.cli.render import echo, size, span
+from p2prl.cli.render import echo, format_duration, size
 from p2prl.config import NodeConfig, limits
 from p2prl.config.limits import Limits
 from p2prl.core.pause import read_limits, report, save_limits
@@ -25,7 +25,7 @@ CHOICES = {  # key -> words, limits
 }
 
 
-def inform(recipe: Recipe, home: Home, settings: NodeConfig, *, may_ask: bool) -> None:
+def announce_resource_use(recipe: Recipe, home: Home, settings: NodeConfig, *, may_ask: bool) -> None:
     """Say what the node will use. Raises click.Abort where the user declines."""
     current = read_limits(home.limits_file)
     echo(describe_use(recipe, home, settings, current), err=True)
@@ -59,7 +59,7 @@ def describe_use(recipe: Recipe, home: Home, settings: NodeConfig, current: Limi
         rows["disk"] = f"about {size(plan.disk_bytes)}, and {size(plan.daily_write_bytes)} written a day"
         rows["traffic"] = (
             f"{size(plan.model_bytes)} for the model, then about {size(plan.daily_download_bytes)} a day at a version every "
-            f"{span(plan.version_s)}; as much again for each peer that downloads from this node"
+            f"{format_duration(plan.version_s)}; as much again for each peer that downloads from this node"
         )
     rows["works"] = describe_limits(current)
     return "What it takes of this machine:\n" + "\n".join(f"  {name + ':':<20} {text}" for name, text in rows.items())

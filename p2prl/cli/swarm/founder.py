@@ -10,11 +10,11 @@ from pathlib import Path
 import click
 
 from p2prl import recipe as recipes
-from p2prl.core.lineage import continued
+from p2prl.core.lineage import current_recipe
 from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe
-from p2prl.runtime.clock import day
+from p2prl.runtime.clock import utc_date
 from p2prl.runtime.identity import Identity, friendly_name
 from p2prl.runtime.paths import Home
 
@@ -31,7 +31,7 @@ def find_public_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:
     """Return the current recipe of the swarm `name` (default: the last one run), and its text. It must have a founder."""
     if name is None and not home.last_recipe.is_file():
         raise ConfigError("which swarm? Name its recipe with --recipe; `p2prl recipe show` lists them")
-    recipe, text = continued(home, *recipes.find(name or str(home.last_recipe), (home.recipes,)))
+    recipe, text = current_recipe(home, *recipes.find(name or str(home.last_recipe), (home.recipes,)))
     if not recipe.learner.founder:
         raise ConfigError(
             f"{recipe.name} has no founder, so every member can change the model. To found a swarm: p2prl swarm create "
@@ -71,7 +71,7 @@ def describe_learners(recipe: Recipe, rosters: Rosters, *, is_guest: bool = Fals
     if rosters.newest is None:
         return f"{text} Their list comes from the first peer that answers."
     learners = rosters.learners()
-    expiry = day(rosters.until())
+    expiry = utc_date(rosters.until())
     if not learners:
         return (
             f"{text} Nobody is one now, so the model stays as it is.\n"
@@ -103,4 +103,4 @@ def roster_table(rosters: Rosters) -> str:
 def _describe_expiry(expires_at: int) -> str:
     if not expires_at:
         return "revoked"
-    return f"{'until' if expires_at > time.time() else 'no longer since'} {day(expires_at)}"
+    return f"{'until' if expires_at > time.time() else 'no longer since'} {utc_date(expires_at)}"

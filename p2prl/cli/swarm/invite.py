@@ -3,7 +3,7 @@
 import click
 
 from p2prl.api.node import attach
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 
 REACH = {
@@ -14,7 +14,7 @@ REACH = {
 
 
 @click.command()
-@reading
+@json_command
 def invite(ctx: click.Context, as_json: bool) -> None:
     """Print the address that others join your swarm with."""
     node = attach(home_of(ctx))

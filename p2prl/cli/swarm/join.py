@@ -19,10 +19,10 @@ from p2prl import config as configs
 from p2prl import recipe as recipes
 from p2prl.cli.options import choose_recipe
 from p2prl.cli.render import echo
-from p2prl.cli.swarm.consent import inform, is_interactive
+from p2prl.cli.swarm.consent import announce_resource_use, is_interactive
 from p2prl.cli.swarm.founder import open_committee_clause
 from p2prl.config import NodeConfig
-from p2prl.core.lineage import Lineage, Link, changes, continued, incompatibility
+from p2prl.core.lineage import Lineage, VerifiedSuccessor, changes, current_recipe, incompatibility
 from p2prl.errors import ConfigError, P2prlError, PeerError, StoreError, WrongSwarm
 from p2prl.network.addresses import check, is_public, tcp_endpoint
 from p2prl.network.transport import Transport
@@ -33,10 +33,10 @@ from p2prl.peers.reach import MAX_ASKED, describe_reach
 from p2prl.recipe import Recipe
 from p2prl.records import Roster
 from p2prl.runtime import codec
-from p2prl.runtime.clock import day
+from p2prl.runtime.clock import utc_date
 from p2prl.runtime.identity import Identity, unique_name
 from p2prl.runtime.paths import Home, replace_file
-from p2prl.runtime.tempdir import OwnedFolder
+from p2prl.runtime.tempdir import TempFolder
 from p2prl.telemetry.status import SwarmRow
 
 
@@ -78,7 +78,7 @@ def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool =
         warn_of_restart(home, name, recipe, may_ask=may_ask)
     lineage = Lineage(recipe, home)
     chosen = lineage.chosen()
-    recipe, text = continued(home, recipe, text) if name else chosen or (recipe, text)
+    recipe, text = current_recipe(home, recipe, text) if name else chosen or (recipe, text)
     create_home(home)  # not before: a mistyped recipe must leave no home behind
     if (chosen or recipe.is_successor) and (chosen is None or chosen[0].swarm_id != recipe.swarm_id):
         lineage.choose(recipe.swarm_id, by_owner=True)
@@ -101,7 +101,7 @@ def last_run(home: Home) -> tuple[Recipe, str] | None:
 def _same_successor(home: Home, recipe: Recipe) -> tuple[Recipe, str] | None:
     """Return this home's current successor if `recipe` equals it apart from [parent], as when a script rewrites the file."""
     before = last_run(home)
-    current = before and continued(home, *before)
+    current = before and current_recipe(home, *before)
     is_same = current and current[0].is_successor and current[0].name == recipe.name and not changes(current[0], recipe)
     return current if is_same and not recipe.is_successor else None
 
@@ -221,9 +221,9 @@ def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask:
     path = joined_recipe(home, invite.swarm_id)
     recipe_text = recipe_exchange.known_recipe(invite, home)
     successor = None
-    links: list[Link] = []
+    links: list[VerifiedSuccessor] = []
     if recipe_text is None:
-        with OwnedFolder() as folder:  # a mistyped invite must leave no key behind
+        with TempFolder() as folder:  # a mistyped invite must leave no key behind
             recipe_text, reach, successor, links = asyncio.run(_fetch(Path(folder) / "identity", target, settings))
     recipe = recipes.parse(recipe_text, "its recipe")
     if target.founder and recipe.learner.founder != target.founder:
@@ -232,7 +232,7 @@ def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask:
         echo(introduce(successor or recipe, home, settings, reach), err=True)
     create_home(home)
     if recipe.learner.founder and not path.exists():
-        inform(successor or recipe, home, settings, may_ask=may_ask)
+        announce_resource_use(successor or recipe, home, settings, may_ask=may_ask)
     home.recipes.mkdir(parents=True, exist_ok=True)
     lineage = Lineage(recipe, home)
     for link in links:
@@ -264,7 +264,9 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> s
     )
 
 
-async def _fetch(file: Path, target: JoinTarget, settings: NodeConfig) -> tuple[str, str, Recipe | None, list[Link]]:
+async def _fetch(
+    file: Path, target: JoinTarget, settings: NodeConfig
+) -> tuple[str, str, Recipe | None, list[VerifiedSuccessor]]:
     """Return the recipe's text, whether its sender can reach this machine, the recipe that it runs, and its successors."""
     from p2prl.node.node import make_transport
 
@@ -272,7 +274,7 @@ async def _fetch(file: Path, target: JoinTarget, settings: NodeConfig) -> tuple[
     reach = "not known yet"
 
     current = None
-    links: list[Link] = []
+    links: list[VerifiedSuccessor] = []
 
     async def ask(peer: str) -> None:
         nonlocal reach, current, links
@@ -319,7 +321,7 @@ def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
             await transport.stop()
 
     try:
-        with OwnedFolder() as folder:
+        with TempFolder() as folder:
             return asyncio.run(ask(Path(folder) / "identity")) if addresses else later
     except P2prlError as error:
         return f"This machine's port was not tried: {error}. {later}"
@@ -339,6 +341,6 @@ async def check_learners(transport: Transport, peer: str, target: JoinTarget) ->
     until = max((learner.expires_at for learner in roster.record.learners), default=0)
     if roster.signer == target.founder and until <= time.time():
         raise ConfigError(
-            f"nobody may train the model of this swarm since {day(until)}, when its learners' time ended. Its founder "
+            f"nobody may train the model of this swarm since {utc_date(until)}, when its learners' time ended. Its founder "
             "can renew it: p2prl swarm roster --renew"
         )

@@ -10,7 +10,7 @@ import msgspec
 
 from p2prl.api.client import Daemon
 from p2prl.api.node import attach
-from p2prl.cli.options import home_of, print_json, reading, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import DAY_S, days_option, find_public_recipe, founder_key, key_option, recipe_option
 from p2prl.errors import ConfigError, NoDaemon, PeerError
@@ -35,7 +35,7 @@ PORT_ADVICE = "Let the node's TCP port in at your router or firewall, and name t
 @days_option
 @recipe_option
 @key_option
-@reading
+@json_command
 def card(
     ctx: click.Context, task: str | None, page: str, addresses: tuple[str, ...], days: int, name: str | None,
     key: Path | None, as_json: bool,

@@ -11,14 +11,14 @@ import click
 
 from p2prl import recipe as recipes
 from p2prl.cli.options import home_of, json_option, print_json, wants_json
-from p2prl.cli.render import echo, reward, size, span, table
+from p2prl.cli.render import echo, format_duration, reward, size, table
 from p2prl.errors import ConfigError
 from p2prl.node.swarm_news import SwarmReply, ask_swarms
-from p2prl.peers.cards import HEAD, MAX_TEXT_BYTES, Cards, VerifiedCard, cards_in, released
+from p2prl.peers.cards import HEAD, MAX_TEXT_BYTES, Cards, VerifiedCard, bundled_cards, cards_in
 from p2prl.runtime.identity import Identity, unique_name
 from p2prl.runtime.paths import Home
-from p2prl.runtime.tempdir import OwnedFolder
-from p2prl.runtime.text import cut
+from p2prl.runtime.tempdir import TempFolder
+from p2prl.runtime.text import truncate
 
 MAX_ASKED = 32
 DOWNLOAD_S = 10.0
@@ -72,14 +72,14 @@ def read_source(source: str) -> str:
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
         raise ConfigError(
-            f"can't read {cut(source, 200)!r}: {reason}. It must be a card, a file or a web address"
+            f"can't read {truncate(source, 200)!r}: {reason}. It must be a card, a file or a web address"
         ) from None
 
 
 def known_cards(home: Home) -> list[VerifiedCard]:
     """Return the cards that are not out of date: the user's, the release's, then those from peers."""
     now = time.time()
-    cards = [*Cards(home.cards).all(now), *released(now), *Cards(home.passed_cards).all(now)]
+    cards = [*Cards(home.cards).all(now), *bundled_cards(now), *Cards(home.passed_cards).all(now)]
     newest = {
         (listing.swarm, listing.founder): listing for listing in sorted(cards, key=lambda listing: listing.card.made_at)
     }
@@ -107,7 +107,7 @@ def query_swarms(home: Home) -> list[SwarmReply]:
 async def _ask(cards: list[VerifiedCard]) -> list[SwarmReply]:
     from p2prl.network.libp2p.transport import Libp2pTransport  # imports hivemind
 
-    with OwnedFolder() as folder:  # a throwaway key, so that browsing doesn't reveal this node's identity
+    with TempFolder() as folder:  # a throwaway key, so that browsing doesn't reveal this node's identity
         file = Path(folder) / "identity.key"
         transport = Libp2pTransport(Identity.create(file), file, host="127.0.0.1", prefix="", relay=False)
         await transport.start()
@@ -123,7 +123,7 @@ def swarms_text(results: list[SwarmReply], known: frozenset[str], now: float) ->
     for swarm in results:
         card = swarm.listed.card
         founder = swarm.listed.founder
-        last = span(now - swarm.published_at) + " ago" if swarm.published_at else "-"
+        last = format_duration(now - swarm.published_at) + " ago" if swarm.published_at else "-"
         rows.append((
             card.name, ("(ok) " if founder in known else "") + unique_name(founder), card.model or "-",
             swarm.num_nodes if swarm.is_online else "-", reward(swarm.reward), last if swarm.is_online else "no reply",

@@ -12,7 +12,7 @@ from p2prl.environments.data.encoding import MAX_BYTES
 from p2prl.environments.data.readers import SUFFIXES, suffix_of
 from p2prl.errors import ConfigError, HubUnreachable
 
-HUB = "hf:"
+HUB_PREFIX = "hf:"
 TRAIN = "train"
 VALIDATION = "validation"
 TEST = "test"
@@ -33,10 +33,10 @@ class DataFile(NamedTuple):
     split: str = ""
 
 
-def is_data(source: str) -> bool:
+def is_dataset_source(source: str) -> bool:
     """Whether the user means a data set, and not the name of an environment."""
     is_path = "/" in source or source.startswith(".") or Path(source).suffix != ""
-    return source.startswith(HUB) or (":" not in source and (is_path or os.path.isdir(source)))
+    return source.startswith(HUB_PREFIX) or (":" not in source and (is_path or os.path.isdir(source)))
 
 
 def split_of(name: str) -> str:
@@ -50,11 +50,11 @@ def split_of(name: str) -> str:
 
 def find_files(source: str) -> list[DataFile]:
     """Return the data files of `source`, downloaded if they are on the Hub. Raises ConfigError or HubUnreachable."""
-    if source.startswith(HUB):
-        return _download(source.removeprefix(HUB))
+    if source.startswith(HUB_PREFIX):
+        return _download(source.removeprefix(HUB_PREFIX))
     path = Path(source).expanduser()
     if not path.exists():
-        hint = f" For the data set on the Hub, write {HUB}{source}" if _looks_like_hub(source) else ""
+        hint = f" For the data set on the Hub, write {HUB_PREFIX}{source}" if _looks_like_hub(source) else ""
         raise ConfigError(f"there is no file or folder {source}.{hint}")
     if not path.is_dir():
         return [DataFile(path)]
@@ -62,14 +62,14 @@ def find_files(source: str) -> list[DataFile]:
     if len(entries) > MAX_FILES:
         raise ConfigError(f"{path} holds more than {MAX_FILES:,} files; name a folder of data files alone")
     names = [entry.relative_to(path).as_posix() for entry in entries if entry.is_file()]
-    return [DataFile(path / name, split) for name, split in _by_split(names, source).items()]
+    return [DataFile(path / name, split) for name, split in _infer_splits(names, source).items()]
 
 
 def _looks_like_hub(source: str) -> bool:
     return bool(_HUB_NAME.fullmatch(source)) and not suffix_of(source)
 
 
-def _by_split(names: Sequence[str], source: str) -> dict[str, str]:
+def _infer_splits(names: Sequence[str], source: str) -> dict[str, str]:
     """Return the split of each data file among `names`."""
     visible = (name for name in names if not re.search(r"(^|/)(\.|~\$|__MACOSX)", name))
     data = sorted(name for name in visible if suffix_of(name) and PurePosixPath(name).name not in _METADATA)
@@ -98,9 +98,11 @@ def _download(target: str) -> list[DataFile]:
         info = HfApi().dataset_info(name, revision=parsed["revision"], files_metadata=True)
         sizes = {sibling.rfilename: sibling.size or 0 for sibling in info.siblings or ()}
         configs = (info.card_data.to_dict().get("configs") if info.card_data else None) or []
-        splits = _of_config(name, parsed["config"] or "", configs, list(sizes))
+        splits = _config_file_splits(name, parsed["config"] or "", configs, list(sizes))
         if (num_bytes := sum(sizes[file] for file in splits)) > MAX_BYTES:
-            raise ConfigError(f"{HUB}{target} has {num_bytes:,} bytes, and {MAX_BYTES:,} fit; download a part of it")
+            raise ConfigError(
+                f"{HUB_PREFIX}{target} has {num_bytes:,} bytes, and the limit is {MAX_BYTES:,}; download a subset"
+            )
         return [
             DataFile(Path(hf_hub_download(name, file, repo_type="dataset", revision=info.sha)), split)
             for file, split in splits.items()
@@ -119,7 +121,9 @@ def _download(target: str) -> list[DataFile]:
         ) from None
 
 
-def _of_config(name: str, wanted: str, configs: Sequence[dict[str, Any]], files: Sequence[str]) -> dict[str, str]:
+def _config_file_splits(
+    name: str, wanted: str, configs: Sequence[dict[str, Any]], files: Sequence[str]
+) -> dict[str, str]:
     """Return the files of one configuration with their splits: as the data set's card says, else by its folders."""
     declared = {str(config.get("config_name", "default")): config for config in configs}
     folders = {file.partition("/")[0] for file in files if "/" in file and suffix_of(file)}
@@ -132,18 +136,20 @@ def _of_config(name: str, wanted: str, configs: Sequence[dict[str, Any]], files:
     )
     chosen = wanted or next(iter(defaults), "")
     if (names or wanted) and chosen not in names:
-        choices = ", ".join(f"{HUB}{name}:{candidate}" for candidate in names[:20]) or f"{HUB}{name}"
-        raise ConfigError(f"say which part of the data set {name} you want: {choices}")
+        choices = ", ".join(f"{HUB_PREFIX}{name}:{candidate}" for candidate in names[:20]) or f"{HUB_PREFIX}{name}"
+        raise ConfigError(f"say which config of the data set {name} you want: {choices}")
     patterns = declared.get(chosen, {}).get("data_files")
     if not patterns:
-        return _by_split([file for file in files if file.startswith(f"{chosen}/")] or files, HUB + name)
+        return _infer_splits([file for file in files if file.startswith(f"{chosen}/")] or files, HUB_PREFIX + name)
     splits: dict[str, str] = {}
     for entry in _as_list(patterns):
         split, paths = (split_of(entry["split"]), entry["path"]) if isinstance(entry, dict) else (TRAIN, entry)
         matching = (file for file in sorted(files) if any(fnmatch(file, path) for path in _as_list(paths)))
         splits |= {file: split for file in matching if split and suffix_of(file)}
     if not splits:
-        raise ConfigError(f"{HUB}{name} has no train or test split in a format that p2prl reads; download it yourself")
+        raise ConfigError(
+            f"{HUB_PREFIX}{name} has no train or test split in a format that p2prl reads; download it yourself"
+        )
     return splits
 
 

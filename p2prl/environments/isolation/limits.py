@@ -21,7 +21,14 @@ from typing import Protocol, TypeGuard, TypeVar
 import msgspec
 
 from p2prl.environments.mixture import member_of
-from p2prl.environments.protocol import Answered, Chatting, Conversing, Environment, Replaying, Tabular
+from p2prl.environments.protocol import (
+    Answered,
+    ChatEnvironment,
+    Conversing,
+    Environment,
+    Replaying,
+    TabularEnvironment,
+)
 from p2prl.errors import ConfigError, P2prlError
 
 T = TypeVar("T")
@@ -64,14 +71,14 @@ class Guarded:
     def messages(self, index: int) -> list[dict[str, str]]:
         """Return the prompt as a chat; that of most environments is one user message."""
         member, local_index = member_of(self.environment, index)
-        if self._implements(member, Chatting):
+        if self._implements(member, ChatEnvironment):
             return self._guard(lambda: member.messages(local_index))
         return [{"role": "user", "content": self.prompt(index)}]
 
     def columns(self, index: int) -> dict[str, object]:
         """Return what reward functions get beside the prompt: a row's columns, else the reference as `answer`."""
         member, local_index = member_of(self.environment, index)
-        if self._implements(member, Tabular):
+        if self._implements(member, TabularEnvironment):
             return self._guard(lambda: member.columns(local_index))
         return dict.fromkeys(("answer", "reference"), next(iter(self.references(index)), None))
 

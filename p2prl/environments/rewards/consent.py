@@ -14,7 +14,7 @@ _NO = "no"
 _DISTRIBUTIONS = {"sklearn": "scikit-learn", "yaml": "pyyaml", "PIL": "pillow", "bs4": "beautifulsoup4"}
 
 
-def decision(home: Home, digest: str) -> bool | None:
+def stored_consent(home: Home, digest: str) -> bool | None:
     """Return what the owner said about this hash; None if they were not asked."""
     try:
         return (home.trusted_code / digest).read_text().strip() == _YES
@@ -29,7 +29,7 @@ def decide(home: Home, digest: str, is_trusted: bool) -> None:
 
 def may_score(recipe: Recipe, home: Home) -> bool:
     """Whether this machine may compute the recipe's rewards. Built-in graders need no consent."""
-    return not recipe.has_reward_code or decision(home, recipe.reward.hash) is True
+    return not recipe.has_reward_code or stored_consent(home, recipe.reward.hash) is True
 
 
 def stored_file(recipe: Recipe, home: Home) -> Path | None:

@@ -12,7 +12,7 @@ from p2prl.environments.protocol import package_version
 
 
 class CanonicalRows:
-    """Implements `Environment`, `Answered`, `Chatting` and `Tabular` of `protocol`."""
+    """Implements `Environment`, `Answered`, `ChatEnvironment` and `TabularEnvironment` of `protocol`."""
 
     revision = 2
 

@@ -46,12 +46,12 @@ class TasksetEnvironment:
         self.num_prompts: int | None = len(self._split.training)
 
     def prompt(self, index: int) -> str:
-        from p2prl.environments.sources.verifiers_text import opening
+        from p2prl.environments.sources.verifiers_text import initial_prompt
 
         conversation, needs_completion = self._replay(index, [])
         if not needs_completion:
             raise ValueError("the task is over before anything was asked")
-        return opening(conversation.pending, conversation.tools)
+        return initial_prompt(conversation.pending, conversation.tools)
 
     def reward(self, index: int, answer: str | Sequence[str]) -> tuple[float, str]:
         from p2prl.environments.sources.verifiers_episode import scored

@@ -37,8 +37,8 @@ from verifiers.v1.types import (
 from verifiers.v1.utils.decorators import discover_decorated
 
 from p2prl.environments.sources.verifiers_text import (
-    assistant,
     between_turns,
+    parse_assistant_message,
     result,
 )
 
@@ -234,7 +234,7 @@ class Conversation:
         if not self._remaining_turns:
             self.pending = turn.tail
             raise NeedsCompletion
-        message = assistant(self._remaining_turns.pop(0), trace.num_turns, bool(self.tools))
+        message = parse_assistant_message(self._remaining_turns.pop(0), trace.num_turns, bool(self.tools))
         reason = "tool_calls" if message.tool_calls else "stop"
         response = Response(id=str(trace.num_turns), created=0, model="", message=message, finish_reason=reason)
         response, _, stopped = await session.rewrite_response(response)

@@ -34,7 +34,7 @@ To call one, write its name and arguments as JSON:
 </tool_call>"""
 
 
-def opening(messages: Sequence[Any], tools: Sequence[Tool]) -> str:
+def initial_prompt(messages: Sequence[Any], tools: Sequence[Tool]) -> str:
     """Return the prompt as one text: the system's messages, the tools, the user's messages."""
     system = [_text(message) for message in messages if isinstance(message, SystemMessage)]
     others = [_text(message) for message in messages if not isinstance(message, SystemMessage)]
@@ -56,7 +56,7 @@ def _text(message: Any) -> str:
     return f"<tool_response>\n{text}\n</tool_response>" if isinstance(message, ToolMessage) else text
 
 
-def assistant(text: str, turn: int, has_tools: bool) -> AssistantMessage:
+def parse_assistant_message(text: str, turn: int, has_tools: bool) -> AssistantMessage:
     """Parse a completion into a message with tool calls. Malformed calls are ignored."""
     calls: list[ToolCall] = []
     for match in _CALL.finditer(text) if has_tools else ():

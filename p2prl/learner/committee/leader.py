@@ -44,7 +44,7 @@ from p2prl.trainer.parallel.messages import (
     PartOffer,
 )
 from p2prl.trainer.protocol import gradient_bytes
-from p2prl.versions.chain.credit import learner_rows, tag_of
+from p2prl.versions.chain.credit import learner_rows, short_peer_hash
 from p2prl.versions.store import Versions
 
 REVIEW_S = 300.0  # between two reviews of the membership
@@ -197,7 +197,7 @@ class Committee:
             if leadership.leads:
                 ranked = self._eligible()
                 self._membership.fill(ranked, {*filter(leadership.is_in_committee, ranked)}, self._context.now())
-                leadership.members = tuple(map(tag_of, self._membership.members))
+                leadership.members = tuple(map(short_peer_hash, self._membership.members))
             await asyncio.sleep(FILL_EVERY_S)
 
     def strikes(self) -> tuple[str, ...]:
@@ -347,7 +347,7 @@ class Committee:
                 )
             case protocol.BadPartials(_, faults):
                 return faults[0]
-            case protocol.Untrainable(_, message):  # an honest member would have found so too
+            case protocol.UntrainableBatch(_, message):  # an honest member would have found so too
                 return message
             case other:
                 raise LearnerError(f"the learner answered a check with {type(other).__name__}")

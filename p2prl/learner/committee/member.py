@@ -13,7 +13,7 @@ from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.groups.exchange import GroupExchange
-from p2prl.groups.rewards import usable
+from p2prl.groups.rewards import nonzero_range
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.exchange import folder_for
@@ -71,7 +71,7 @@ class CommitteeMember:
         if [len(group.versions) for group in groups] != [len(ages) for ages in unit.ages]:
             raise BadRecord("sent ages that don't fit the groups of a work unit")
         step = StepInput(
-            groups, unit.group_ids, unit.ages, parent, term=0, rho_on=1.0, reward_range=usable(unit.reward_range)
+            groups, unit.group_ids, unit.ages, parent, term=0, rho_on=1.0, reward_range=nonzero_range(unit.reward_range)
         )
         async with self._gpu_lock.learn():
             path = await self.gradient_file(parent_id, step, compute)

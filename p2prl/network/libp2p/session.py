@@ -34,7 +34,7 @@ from p2prl.network.libp2p import relay
 from p2prl.network.libp2p.validator import PublisherValidator
 from p2prl.runtime import confine
 from p2prl.runtime.identity import Identity
-from p2prl.runtime.tempdir import OwnedFolder
+from p2prl.runtime.tempdir import TempFolder
 
 # Raised by hivemind when the network fails. TimeoutError is an OSError, IncompleteReadError an EOFError.
 NETWORK_ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError)
@@ -134,7 +134,7 @@ async def launch(settings: Settings) -> Session:
     started: list[P2P] = []
     try:
         p2p = await _start_relaying(settings, started)
-        return Session(p2p, await _start_dht(p2p, settings), await visible(p2p, settings))
+        return Session(p2p, await _start_dht(p2p, settings), await addresses_to_announce(p2p, settings))
     except BaseException as error:  # a cancellation too: no process may stay
         for p2p in started:
             await asyncio.shield(_end(p2p))
@@ -192,7 +192,7 @@ def _daemon_class(
     files: Mapping[str, int], flags: Sequence[str], started: list[P2P], command_prefix: Sequence[str] = ()
 ) -> type[P2P]:
     """Return a class for one confined p2pd that may use `files`. hivemind's own stays as it is for others in this process."""
-    folder = OwnedFolder()
+    folder = TempFolder()
     rights = {**confine.system_files(), **files, folder.name: confine.CHANGE}
 
     class Daemon(P2P):
@@ -241,7 +241,7 @@ async def _start_dht(p2p: P2P, settings: Settings) -> DHTNode:
     return node
 
 
-async def visible(p2p: P2P, settings: Settings, *, latest: bool = False) -> tuple[str, ...]:
+async def addresses_to_announce(p2p: P2P, settings: Settings, *, latest: bool = False) -> tuple[str, ...]:
     """Return the addresses to announce: the user's, or else those that p2pd sees, with loopback only if alone."""
     if settings.address:
         return (settings.address,)

@@ -20,7 +20,7 @@ from p2prl.network.libp2p.dht import Directory
 from p2prl.network.libp2p.pubsub import Topics
 from p2prl.network.libp2p.relay import Relays
 from p2prl.network.libp2p.rpc import Calls, Streams
-from p2prl.network.libp2p.session import NETWORK_ERRORS, Session, Settings, launch, visible
+from p2prl.network.libp2p.session import NETWORK_ERRORS, Session, Settings, addresses_to_announce, launch
 from p2prl.network.transport import JoinReport, StateHandler
 from p2prl.runtime.identity import Identity
 
@@ -226,7 +226,7 @@ class Libp2pTransport:
 
     async def _refresh(self) -> None:
         if self._session is not None:
-            self._announced = await visible(self._session.p2p, self._settings, latest=True)
+            self._announced = await addresses_to_announce(self._session.p2p, self._settings, latest=True)
             await self._reserve()
             if self._num_refreshed % ROUTES_EVERY == ROUTES_EVERY - 1:
                 await self._directory.refresh()

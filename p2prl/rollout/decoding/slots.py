@@ -13,7 +13,14 @@ import torch
 from torch import Tensor
 from torch.nn.functional import scaled_dot_product_attention
 
-from p2prl.models.packed_attention import AttentionLayer, as_bias, attend, common_prefix_length, packed_logits, visible
+from p2prl.models.packed_attention import (
+    AttentionLayer,
+    as_bias,
+    attend,
+    causal_mask,
+    common_prefix_length,
+    packed_logits,
+)
 from p2prl.rollout.decoding.decoder import Heartbeat, to_device
 
 CLEARED_COLUMNS = 32  # columns zeroed ahead of use; few, since CPU memory is committed only when written
@@ -77,7 +84,7 @@ class SlotDecoder:
 
         @cache
         def bias(start: int, window: int | None, dtype: torch.dtype) -> Tensor:
-            mask = visible(columns, torch.arange(start, longest, device=self._device), window)
+            mask = causal_mask(columns, torch.arange(start, longest, device=self._device), window)
             return as_bias(mask, dtype)[:, None, None]
 
         def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
@@ -108,7 +115,7 @@ class SlotDecoder:
         @cache
         def bias(start: int, end: int) -> Tensor:
             columns = torch.arange(end, device=self._device)
-            return as_bias(visible(columns[start:], columns, layer.window), query.dtype)
+            return as_bias(causal_mask(columns[start:], columns, layer.window), query.dtype)
 
         outputs = []
         for span, queries, *new in zip(spans, query.split(sizes), key.split(sizes), value.split(sizes), strict=True):

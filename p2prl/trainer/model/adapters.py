@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from p2prl.models.lora import HALVES, Pair, Target, find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.quantised import NF4, QuantisedWeight
-from p2prl.trainer.model.layers import needs_weight, widen
-from p2prl.trainer.parallel.ranks import put
+from p2prl.trainer.model.layers import needs_weight_grad, upcast_weight
+from p2prl.trainer.parallel.ranks import copy_into
 
 
 @dataclass
@@ -45,7 +45,7 @@ class Adapter:
     def update(self) -> None:
         """Merge the update into the layer's weight. With a quantised base, each forward pass merges instead."""
         if not isinstance(self.base, QuantisedWeight):
-            put(self.target.weight, self.merged())
+            copy_into(self.target.weight, self.merged())
 
     @torch.no_grad()
     def reset(self, source: torch.Generator) -> None:
@@ -79,7 +79,7 @@ class _Merged(torch.autograd.Function):
         ctx.save_for_backward(value, a, b)
         ctx.layer = layer
         ctx.scale = scale
-        return nn.functional.linear(value, widen(layer.matrix(), value), bias)
+        return nn.functional.linear(value, upcast_weight(layer.matrix(), value), bias)
 
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
@@ -90,7 +90,7 @@ class _Merged(torch.autograd.Function):
             if ctx.needs_input_grad[0]
             else None
         )
-        if not needs_weight(ctx, 3):
+        if not needs_weight_grad(ctx, 3):
             return grad_value, None, None, None, None, None
         down = (grad_output @ b.to(grad_output.dtype)).flatten(0, -2) * ctx.scale  # s B^T g
         up = (value.to(grad_output.dtype) @ a.to(grad_output.dtype).t()).flatten(0, -2) * ctx.scale  # s A a

@@ -25,7 +25,7 @@ _skips_weights = False
 
 
 @contextmanager
-def activations_only() -> Iterator[None]:
+def no_weight_grads() -> Iterator[None]:
     """Skip weight gradients within the block. Autograd does not tell a custom function that they were not requested."""
     global _skips_weights
     _skips_weights = True
@@ -35,12 +35,12 @@ def activations_only() -> Iterator[None]:
         _skips_weights = False
 
 
-def needs_weight(ctx: Any, index: int) -> bool:
+def needs_weight_grad(ctx: Any, index: int) -> bool:
     """Return whether a backward pass must compute the gradient of the weight that is argument number `index`."""
     return ctx.needs_input_grad[index] and not _skips_weights
 
 
-def load_narrow(source: str, cache: Path) -> nn.Module:
+def load_bf16(source: str, cache: Path) -> nn.Module:
     """Return version 0 with bf16 matrices, without a float32 copy of the whole model where that is possible."""
     module = load_module(source, cache, torch.bfloat16)
     if any(value.dtype == torch.bfloat16 for value in module.buffers()):  # loading rounded them, unlike in the engines
@@ -81,7 +81,7 @@ def checkpoint_layers(module: nn.Module) -> None:
             layer.training = True
 
 
-def widen(weight: Tensor, value: Tensor) -> Tensor:
+def upcast_weight(weight: Tensor, value: Tensor) -> Tensor:
     """Return the weight in `value`'s dtype, valid until the next call. Under autocast it is returned unchanged."""
     if torch.is_autocast_enabled(value.device.type) or weight.dtype == value.dtype:
         return weight
@@ -116,7 +116,7 @@ class _Linear(torch.autograd.Function):
     def forward(ctx: Any, value: Tensor, weight: Tensor, bias: Tensor | None, transposed: bool) -> Tensor:
         ctx.save_for_backward(value, weight)
         ctx.transposed = transposed
-        upcast = widen(weight, value)
+        upcast = upcast_weight(weight, value)
         return nn.functional.linear(value, upcast.t() if transposed else upcast, bias)
 
     @staticmethod
@@ -125,10 +125,10 @@ class _Linear(torch.autograd.Function):
         grad_output = grad_outputs[0]
         grads = list[Tensor | None]([None] * 4)
         if ctx.needs_input_grad[0]:
-            upcast = widen(weight, grad_output)
+            upcast = upcast_weight(weight, grad_output)
             grads[0] = (grad_output @ (upcast.t() if ctx.transposed else upcast)).to(value.dtype)
         grad_output = grad_output.flatten(0, -2)
-        if needs_weight(ctx, 1):
+        if needs_weight_grad(ctx, 1):
             value = value.to(grad_output.dtype).flatten(0, -2)
             grads[1] = (value.t() @ grad_output if ctx.transposed else grad_output.t() @ value).float()
         if ctx.needs_input_grad[2]:
@@ -146,7 +146,7 @@ class _Embedding(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
-        if not needs_weight(ctx, 1):
+        if not needs_weight_grad(ctx, 1):
             return None, None, None
         (ids,) = ctx.saved_tensors
         grad_output = grad_outputs[0].flatten(0, -2)

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from p2prl.planning.trainer import GPU_TILE, MAX_LOGITS
-from p2prl.trainer.model.layers import needs_weight
+from p2prl.trainer.model.layers import needs_weight_grad
 
 CPU_TILE = 2**19  # values that are worked on together, so that they stay in the cache
 
@@ -31,14 +31,14 @@ class Tokens:
     num_rows: int
 
 
-class Head:
+class LmHead:
     """A model's LM head, which `cut` bypasses so that log-probs can be computed here in chunks."""
 
     def __init__(self, module: nn.Module) -> None:
         self._output: Any = module.get_output_embeddings()  # pyright: ignore[reportCallIssue]
         is_last = type(self._output) is nn.Linear and _is_last(module, self._output)
         self.layer: nn.Linear | None = self._output if is_last else None
-        self.on_use: Callable[[HeadUse], None] | None = None  # for score norms
+        self.on_use: Callable[[LmHeadInputs], None] | None = None  # for score norms
 
     @contextmanager
     def cut(self) -> Iterator[None]:
@@ -67,7 +67,7 @@ class Head:
         weight = self.layer.weight
         logp, entropy, logsumexp = _Logprobs.apply(hidden, weight, tokens.ids, tokens.temperature)
         if self.on_use is not None and weight.requires_grad:
-            self.on_use(HeadUse(weight, hidden.detach().float(), logsumexp, tokens))
+            self.on_use(LmHeadInputs(weight, hidden.detach().float(), logsumexp, tokens))
         return logp, entropy
 
     @torch.no_grad()
@@ -83,8 +83,8 @@ class Head:
 
 
 @dataclass(frozen=True)
-class HeadUse:
-    """The inputs of one `Head.logprobs` call, saved for per-completion gradient norms. `logsumexp` [N] is over the logits."""
+class LmHeadInputs:
+    """The inputs of one `LmHead.logprobs` call, for per-completion gradient norms. `logsumexp` [N] is over the logits."""
 
     weight: Tensor
     hidden: Tensor
@@ -166,7 +166,7 @@ class _Logprobs(torch.autograd.Function):
         hidden, weight, ids, temperature, logsumexp, saved_logits = ctx.saved_tensors
         states = hidden.float()
         grad_hidden = torch.zeros_like(states) if ctx.needs_input_grad[0] else None
-        grad_weight = torch.zeros_like(weight, dtype=torch.float32) if needs_weight(ctx, 1) else None
+        grad_weight = torch.zeros_like(weight, dtype=torch.float32) if needs_weight_grad(ctx, 1) else None
         for tile in _tiles(weight):
             weight_fp32 = weight[tile].float()
             for chunk in _slices(len(ids), len(weight_fp32)):

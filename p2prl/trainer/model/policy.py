@@ -34,13 +34,13 @@ from p2prl.records import Version
 from p2prl.runtime.accelerator import cpu_dtypes
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.model.adapters import Adapter, adapt, load_adapters, read_adapters
+from p2prl.trainer.model.fast_path_checks import load_for_training, why_no_packing, why_no_prompt_sharing
 from p2prl.trainer.model.layers import checkpoint_layers
-from p2prl.trainer.model.lm_head import Head
-from p2prl.trainer.model.shortcuts import load_for_training, packing_fault, shared_prompt_fault
-from p2prl.trainer.optimiser import EPS, HalfStep, Moments, Optimiser, Rate
+from p2prl.trainer.model.lm_head import LmHead
+from p2prl.trainer.optimiser import EPS, Moments, Optimiser, PartialStepError, Rate
 from p2prl.trainer.packing import packed_states
 from p2prl.trainer.parallel.fsdp import Shards
-from p2prl.trainer.parallel.ranks import Ranks, SharedOptimiser, put
+from p2prl.trainer.parallel.ranks import Ranks, SharedOptimiser, copy_into
 from p2prl.trainer.shared_prompt import distinct_prompts, distinct_rows, run_prompts
 
 Gradient = list[Tensor]
@@ -97,17 +97,17 @@ class Policy:
                 value.copy_(value.bfloat16())
         if lora is not None:
             self.adapters = adapt(module, lora, self.bases, quantises)
-        self.head = Head(module)
+        self.head = LmHead(module)
         self.shards = Shards(self.ranks)
         self.work_device = torch.device(device or next(module.parameters()).device)
         self.compute = fastest_dtype(self.work_device) if learner.compute == "auto" else learner.compute
         trained = [value for adapter in self.adapters.values() for _, value in adapter.halves] or module.parameters()
-        self.packs_sequences = may_pack(module) and self._passes_probe("sequence packing", packing_fault)
+        self.packs_sequences = may_pack(module) and self._passes_probe("sequence packing", why_no_packing)
         may_cache = self._takes_positions and may_share_prompts(learner, sum(map(torch.numel, trained)))
         # Whether a prompt runs once for all its completions, by packing or else through the KV cache. A step with
         # per-completion gradient norms turns it off, since each row must then be one whole sequence.
         self.shares_prompts = self.packs_sequences or (
-            may_cache and self._passes_probe("sharing of prompts", shared_prompt_fault)
+            may_cache and self._passes_probe("sharing of prompts", why_no_prompt_sharing)
         )
         if self.ranks.count > 1 and not quantises:
             self.shards.divide(module, self.work_device, torch.device(home))
@@ -195,7 +195,7 @@ class Policy:
             shapes = self.shapes | {name: value.shape for name, value in self.fixed.items()}
             for name, value in checked_tensors(weights, shapes, self.fixed):
                 if name in self._trained:
-                    put(self._trained[name], value)
+                    copy_into(self._trained[name], value)
             self.optimiser = self.optimiser if keeps_optimiser else self._new_optimiser()
         else:
             pairs = read_adapters(self.adapters, weights) if version.step else None
@@ -357,7 +357,7 @@ class Policy:
             self.optimiser.step(gradients, rate)
             self.merge_adapters()
         except Exception as error:
-            raise HalfStep(f"an optimiser step failed half-way: {error}") from error
+            raise PartialStepError(f"an optimiser step failed half-way: {error}") from error
 
     def _reset_adapters(self) -> None:
         source = torch.Generator().manual_seed(0)

@@ -27,8 +27,8 @@ from torch.func import functional_call, vjp, vmap
 
 from p2prl.models.lora import is_conv1d
 from p2prl.trainer.model.adapters import AdaptedLayer
-from p2prl.trainer.model.layers import activations_only
-from p2prl.trainer.model.lm_head import Head, HeadUse
+from p2prl.trainer.model.layers import no_weight_grads
+from p2prl.trainer.model.lm_head import LmHead, LmHeadInputs
 from p2prl.trainer.parallel.fsdp import Shards
 
 _BUDGET = 2**24  # elements of a temporary
@@ -54,7 +54,7 @@ class ParameterUse:
     ids: list[Tensor] = field(default_factory=list)  # long [B, T], rows of an embedding that were looked up
     row_grad_outputs: list[Tensor] = field(default_factory=list)  # [B, T, d]
     vector: Tensor | None = None  # [B, d], the gradient itself: biases and scales are small
-    head: HeadUse | None = None  # the LM head, whose output gradients are recomputed in chunks
+    head: LmHeadInputs | None = None  # the LM head, whose output gradients are recomputed in chunks
 
     def add_vector(self, value: Tensor) -> None:
         self.vector = value if self.vector is None else self.vector + value
@@ -118,7 +118,7 @@ class Grams:
         return torch.linalg.vecdot(self._gram, _gram(grad_output)).clamp(min=0.0)
 
 
-def _head_square(head: HeadUse) -> Tensor:
+def _head_square(head: LmHeadInputs) -> Tensor:
     square = torch.zeros(head.tokens.num_rows, device=head.hidden.device)
     grams = Grams()
     for rows, value, grad_logits in head.blocks():
@@ -320,7 +320,7 @@ class _Call:
 class ScoreNorms:
     """The rules for a module's layers; make a new one when layers or trained parameters change."""
 
-    def __init__(self, module: torch.nn.Module, head: Head | None = None, shards: Shards | None = None) -> None:
+    def __init__(self, module: torch.nn.Module, head: LmHead | None = None, shards: Shards | None = None) -> None:
         """`head`: what makes log-probs of the module's result, if it is no part of the module."""
         self._module = module
         self._head = head
@@ -342,7 +342,7 @@ class ScoreNorms:
     def run(self, logprobs: Callable[[], Tensor]) -> ScorePass:
         """`logprobs` runs the module: log-probs [B, T], 0 where they don't count. Rows must be independent."""
         calls = list[_Call]()
-        heads = list[HeadUse]()
+        heads = list[LmHeadInputs]()
         with nullcontext() if self.unknown else self._hooked(calls, heads):
             logp = logprobs()
         reason = max(self.shards.ranks.all_gather(self.unknown or self._fallback_reason(logp, calls, heads)))
@@ -354,7 +354,7 @@ class ScoreNorms:
         return self._batched(logp, calls, heads)
 
     @contextmanager
-    def _hooked(self, calls: list[_Call], heads: list[HeadUse]) -> Iterator[None]:
+    def _hooked(self, calls: list[_Call], heads: list[LmHeadInputs]) -> Iterator[None]:
         running = True
 
         def note(layer: torch.nn.Module, args: tuple[Any, ...], named: dict[str, Any], result: Tensor) -> Tensor:
@@ -387,7 +387,7 @@ class ScoreNorms:
             for handle in (first, *handles):
                 handle.remove()
 
-    def _fallback_reason(self, logp: Tensor, calls: list[_Call], heads: list[HeadUse]) -> str:
+    def _fallback_reason(self, logp: Tensor, calls: list[_Call], heads: list[LmHeadInputs]) -> str:
         """Return why the calls don't determine each completion's gradient, else an empty text."""
         uses = Counter(id(head.weight) for head in heads)
         graph_uses, nodes = _graph_uses(logp)
@@ -420,9 +420,9 @@ class ScoreNorms:
                 return f"the parameter {names[parameter]} is used outside of a layer that is known"
         return ""
 
-    def _batched(self, logp: Tensor, calls: list[_Call], heads: list[HeadUse]) -> ScorePass:
+    def _batched(self, logp: Tensor, calls: list[_Call], heads: list[LmHeadInputs]) -> ScorePass:
         edges = [call.edge for call in calls if call.edge is not None]
-        with activations_only():
+        with no_weight_grads():
             grad_outputs = torch.autograd.grad(logp.sum(), edges, allow_unused=True)
         uses = {id(head.weight): ParameterUse(head.weight, head=head) for head in heads}
         square = _zeros(logp)

@@ -41,7 +41,7 @@ class Cluster(msgspec.Struct, frozen=True):
     host: str  # of the first process
     port: int
 
-    def gather(self) -> list[socket.socket]:
+    def accept_ranks(self) -> list[socket.socket]:
         """Return a connection to each other process. Raises LearnerError when one does not come."""
         connections = list(self._accept_all(GATHER_S))
         if len(connections) + 1 < self.size:

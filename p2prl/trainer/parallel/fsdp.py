@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2prl.trainer.parallel.ranks import Ranks, is_sharded, put
+from p2prl.trainer.parallel.ranks import Ranks, copy_into, is_sharded
 
 
 class Shards:
@@ -43,7 +43,7 @@ class Shards:
         self._root.set_reshard_after_backward(False, recurse=False)
         module._apply(lambda value: torch.empty_like(value, device=home) if value.is_meta else value.to(home))
         for name in list(matrices):
-            put(module.get_parameter(name), matrices.pop(name))
+            copy_into(module.get_parameter(name), matrices.pop(name))
 
     def train(self, trained: Mapping[str, nn.Parameter]) -> None:
         """Name the parameters that have a gradient, which is float32. Call it again when they have moved."""

@@ -13,31 +13,32 @@ import msgspec
 
 from p2prl.errors import LearnerError
 from p2prl.pipes import BlockingPipe, PipeClosed
-from p2prl.runtime.tempdir import OwnedFolder
+from p2prl.runtime.tempdir import TempFolder
 from p2prl.trainer import protocol
-from p2prl.trainer.optimiser import HalfStep
+from p2prl.trainer.optimiser import PartialStepError
 from p2prl.trainer.parallel.cluster import Cluster, on_hangup
 
-END_S = 5.0  # for a process to end by itself
+EXIT_TIMEOUT_S = 5.0  # for a process to end by itself
 
 
 class OtherRanks:
     def __init__(self, setup: protocol.Setup, cluster: Cluster | None) -> None:
-        """Start them, or wait for those that torchrun started. `setup` is the first one's."""
-        self._folder = OwnedFolder()
+        """Start ranks 1 to N-1, or accept those that torchrun started. `setup` is rank 0's."""
+        self._folder = TempFolder()
         self._processes: list[subprocess.Popen] = []
         self._is_ending = False
         if cluster is None:
-            self.place = f"{self._folder.name}/meeting"  # the rendezvous for torch.distributed
+            self.rendezvous = f"{self._folder.name}/rendezvous"  # a file store for torch.distributed
             sockets = [self._start() for _ in range(1, setup.num_ranks)]
         else:
             with socket.create_server(("", 0)) as free:
-                self.place = f"{cluster.host}:{free.getsockname()[1]}"
-            sockets = cluster.gather()
+                self.rendezvous = f"{cluster.host}:{free.getsockname()[1]}"
+            sockets = cluster.accept_ranks()
         self._pipes = [BlockingPipe[protocol.Reply](sock, protocol.Reply) for sock in sockets]
-        for rank, pipe in enumerate(self._pipes, 1):
-            pipe.send(msgspec.structs.replace(setup, rank=rank, place=self.place))
-            on_hangup(pipe.detach(), lambda rank=rank: self._lost(rank))
+        self._sockets = sockets
+        for rank, (pipe, sock) in enumerate(zip(self._pipes, sockets, strict=True), 1):
+            pipe.send(msgspec.structs.replace(setup, rank=rank, place=self.rendezvous))
+            on_hangup(sock, lambda rank=rank: self._on_rank_exit(rank))
 
     def _start(self) -> socket.socket:
         ours, theirs = socket.socketpair()
@@ -56,21 +57,21 @@ class OtherRanks:
         for pipe in self._pipes:
             pipe.send(request)
 
-    def compare(self, ours: protocol.Reply) -> None:
-        """Raise HalfStep where another process's reply to the same request is not like ours."""
+    def check_replies(self, ours: protocol.Reply) -> None:
+        """Raise PartialStepError if another rank failed a request in a way that rank 0 (`ours`) did not."""
         for reply in self._receive():
-            if isinstance(reply, protocol.Failed | protocol.Untrainable) and type(reply) is not type(ours):
-                raise HalfStep(f"a GPU failed where the others did not: {reply.message}")
+            if isinstance(reply, protocol.Failed | protocol.UntrainableBatch) and type(reply) is not type(ours):
+                raise PartialStepError(f"a GPU failed where the others did not: {reply.message}")
 
-    def end(self) -> None:
+    def shutdown(self) -> None:
         self._is_ending = True
-        for pipe in self._pipes:
+        for sock in self._sockets:
             with suppress(OSError):  # it may be gone
-                pipe.detach().shutdown(socket.SHUT_RDWR)  # closing alone has no effect while `on_hangup` waits
-            pipe.detach().close()
+                sock.shutdown(socket.SHUT_RDWR)  # closing alone has no effect while `on_hangup` waits
+            sock.close()
         for process in self._processes:
             try:
-                process.wait(END_S)
+                process.wait(EXIT_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
@@ -80,9 +81,9 @@ class OtherRanks:
         try:
             return [pipe.receive() for pipe in self._pipes]
         except PipeClosed:
-            raise HalfStep("the process for another GPU ended") from None
+            raise PartialStepError("the process for another GPU ended") from None
 
-    def _lost(self, rank: int) -> None:
+    def _on_rank_exit(self, rank: int) -> None:
         if not self._is_ending:
             print(f"the learner's process for GPU {rank} ended; all end", file=sys.stderr, flush=True)
-            os._exit(1)  # this one may wait for the other's part of a step; the daemon ends the rest
+            os._exit(1)  # rank 0 may be blocked in a collective; the daemon ends the rest

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from p2prl.errors import BatchError, LearnerError, P2prlError
 from p2prl.recipe.sections import LearnerSection
-from p2prl.trainer.optimiser import HalfStep, Moments, Optimiser, Rate
+from p2prl.trainer.optimiser import Moments, Optimiser, PartialStepError, Rate
 
 TIMEOUT = timedelta(hours=1)  # the daemon gives up a step long before
 T = TypeVar("T")
@@ -38,7 +38,7 @@ def local_shard(value: Any) -> Tensor:
 
 
 @torch.no_grad()
-def put(value: Any, whole: Tensor) -> None:
+def copy_into(value: Any, whole: Tensor) -> None:
     """Copy a whole tensor, or one number, into a parameter, of which this process may have only some rows."""
     if is_sharded(value):
         ranks = Ranks(value.device_mesh.get_local_rank(), value.device_mesh.size())
@@ -92,7 +92,7 @@ class Ranks:
         """Raise on every rank if the block raises on any."""
         try:
             yield
-        except (torch.AcceleratorError, HalfStep):
+        except (torch.AcceleratorError, PartialStepError):
             raise  # this process ends, and the others with it
         except Exception as error:  # raised again when the other processes know of it
             known = LearnerError if isinstance(error, P2prlError | OSError) else RuntimeError
@@ -111,7 +111,7 @@ class Ranks:
         except Exception as error:
             if self.count == 1 or error is self._agreed:
                 raise
-            raise HalfStep(f"a GPU could not do its part of a step: {error}") from error
+            raise PartialStepError(f"a GPU could not do its part of a step: {error}") from error
         finally:
             self._agreed = None
 
@@ -195,7 +195,7 @@ class SharedOptimiser(Optimiser):
         return self._ranks.whole(super().master(name), self._parameters[name].shape)
 
     def set_master(self, name: str, master: Tensor) -> None:
-        put(self._parameters[name], master.bfloat16())
+        copy_into(self._parameters[name], master.bfloat16())
         super().set_master(name, self._ranks.own(master.contiguous()))
 
     @property

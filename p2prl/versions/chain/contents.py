@@ -31,7 +31,7 @@ def content_of(path: Path, kind: str, base: Version | None) -> Content:
     return Content(kind, base, content_name(num_bytes, pieces), num_bytes, pieces)
 
 
-def name_of_file(path: Path) -> Hash:
+def hash_file(path: Path) -> Hash:
     """Return the `content_hash` of a file. Raises OSError."""
     return content_name(*_read(path))
 

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Meta
 
 from p2prl.errors import BadRecord
-from p2prl.peers.reputation import tag_of
+from p2prl.peers.reputation import short_peer_hash
 from p2prl.records import Count, Hash, Manifest, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
@@ -50,24 +50,24 @@ class Receipt(Wire, frozen=True):
 def credit_in(manifest: Manifest, peer: str) -> Credit:
     """Count the groups of one version. Learners of older releases name no workers: their versions count for nobody."""
     workers = manifest.makers if len(manifest.makers) == len(manifest.group_ids) else ()
-    groups = workers.count(tag_of(peer))
+    groups = workers.count(short_peer_hash(peer))
     return Credit(groups, len(workers), int(groups > 0))
 
 
-def names(manifest: Manifest, peer: str) -> bool:
+def credits_peer(manifest: Manifest, peer: str) -> bool:
     """Whether the peer made a group of this version, or computed a partial gradient for the leader."""
     helped = peer != manifest.learner and any(receipt.member == peer for receipt in manifest.parts)
-    return helped or tag_of(peer) in manifest.makers
+    return helped or short_peer_hash(peer) in manifest.makers
 
 
-def stored(signed: bytes) -> Manifest:
+def decode_stored_manifest(signed: bytes) -> Manifest:
     """Decode a manifest that this node verified before storing it."""
     return codec.decode(codec.decode(signed, codec.Envelope, limit=codec.limit_of(Manifest)).payload, Manifest)
 
 
-def kept_in(path: Path) -> Iterator[Manifest]:
+def read_pruned_manifests(path: Path) -> Iterator[Manifest]:
     """Yield the pruned manifests that `follower.History` saved as proof of this node's work."""
-    return (stored(row.signed) for row in Journal(path).rows())
+    return (decode_stored_manifest(row.signed) for row in Journal(path).rows())
 
 
 def credit_of(manifests: Iterable[Manifest], peer: str, since: float = 0.0) -> Credit:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 import msgspec
 
 from p2prl.errors import BadRecord, PeerError, TooLarge
-from p2prl.peers.reputation import tag_of
+from p2prl.peers.reputation import short_peer_hash
 from p2prl.records import MAX_METRICS, Hash, Manifest, PartReceipt, Version, Vote
 from p2prl.runtime import codec
 from p2prl.step_records import REWARD_HIGH, StepReport
@@ -28,7 +28,7 @@ def short_id(group_id: Hash) -> Hash:
     return group_id[:PREFIX_BYTES] + _PADDING
 
 
-def span_of(group_id: Hash) -> tuple[Hash, Hash]:
+def id_range(group_id: Hash) -> tuple[Hash, Hash]:
     """Return the lowest and the highest id with the same prefix."""
     return short_id(group_id), group_id[:PREFIX_BYTES] + b"\xff" * len(_PADDING)
 
@@ -83,7 +83,7 @@ def check_votes(manifest: Manifest, swarm: bytes) -> None:
         )
 
 
-class Trained(msgspec.Struct, frozen=True):
+class TrainedGroup(msgspec.Struct, frozen=True):
     """A group that the step trained on."""
 
     id: Hash
@@ -104,7 +104,7 @@ def make_manifest(
     report: StepReport,
     parent: Parent,
     learner: str,
-    groups: Sequence[Trained],
+    groups: Sequence[TrainedGroup],
     votes: tuple[bytes, ...],
     now: float,
     roster: int = 0,
@@ -133,7 +133,7 @@ def make_manifest(
         metrics={name[:128]: float(value) for name, value in metrics[:max_metrics]},
         published_at=now,
         roster=roster,
-        makers=tuple(tag_of(group.maker) for group in groups),
+        makers=tuple(short_peer_hash(group.maker) for group in groups),
         parts=receipts,
         fresh_ess=report.fresh_ess,
         difficulty=difficulty,

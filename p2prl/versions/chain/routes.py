@@ -115,7 +115,7 @@ def sources_of(manifests: Iterable[Manifest]) -> dict[Version, tuple[WeightSourc
     return by_version
 
 
-def cheapest(
+def cheapest_path(
     target: Version,
     sources: Mapping[Version, Sequence[WeightSource]],
     states: AbstractSet[Hash],
@@ -131,7 +131,7 @@ def cheapest(
     and sources in `wrong` are not used. Dijkstra's algorithm, from the target back.
 
     A node that has only the base, at step `start`, takes an anchor when two anchors are newer, since other nodes have
-    deleted the old deltas (see `to_collect`). They keep the deltas since a state that it downloaded lately.
+    deleted the old deltas (see `find_garbage`). They keep the deltas since a state that it downloaded lately.
     """
     tie_breaker = itertools.count()
     queue: list[tuple] = [(0, 0, next(tie_breaker), target, (), 0, False)]
@@ -209,7 +209,7 @@ def to_publish(chain: Iterable[Manifest], base: Version, state_bytes: int) -> Ne
 # -- what to delete -------------------------------------------------------------------------------------------------
 
 
-class Needs(msgspec.Struct, frozen=True):
+class RetentionRules(msgspec.Struct, frozen=True):
     """`max_age` in versions is the recipe's, `budget` in bytes the owner's.
 
     `states` are being read, `contents` are being downloaded or applied, and peers are downloading `pulled` from us.
@@ -231,7 +231,9 @@ AUDITED, OLD, ROOT, PULLED, PART, ALWAYS = range(6)
 NUM_RECENT = 4  # versions under which most audited groups were sampled
 
 
-def to_collect(chain: Iterable[Manifest], held: DiskUsage, needs: Needs, beside: Sequence[Manifest] = ()) -> Garbage:
+def find_garbage(
+    chain: Iterable[Manifest], held: DiskUsage, needs: RetentionRules, beside: Sequence[Manifest] = ()
+) -> Garbage:
     """Return the files to delete. `chain` is the head's, the newest first; `beside` are other manifests.
 
     These are kept, the most important first:
@@ -265,7 +267,7 @@ def to_collect(chain: Iterable[Manifest], held: DiskUsage, needs: Needs, beside:
     return Garbage(*(frozenset(name for name in table if (kind, name) not in kept) for kind, table in tables.items()))
 
 
-def _used(needs: Needs) -> Iterator[tuple[str, Hash, Rank]]:
+def _used(needs: RetentionRules) -> Iterator[tuple[str, Hash, Rank]]:
     for name in needs.states:
         yield "state", name, (ALWAYS, 0)
     for name in needs.contents:
@@ -283,7 +285,7 @@ def _beside(manifests: Iterable[Manifest]) -> Iterator[tuple[str, Hash, Rank]]:
             yield "state", manifest.version.hash, (OLD, step)
 
 
-def _on_chain(chain: Sequence[Manifest], held: DiskUsage, needs: Needs) -> Iterator[tuple[str, Hash, Rank]]:
+def _on_chain(chain: Sequence[Manifest], held: DiskUsage, needs: RetentionRules) -> Iterator[tuple[str, Hash, Rank]]:
     if not chain:
         return
     yield "state", chain[0].version.hash, (ALWAYS, 0)

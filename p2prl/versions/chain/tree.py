@@ -22,7 +22,7 @@ REWARD_WINDOW = 400  # completions
 BASE_ID = bytes(32)  # stands for version 0, which has no manifest
 
 
-class Link(msgspec.Struct, frozen=True):
+class TreeNode(msgspec.Struct, frozen=True):
     """The fields of a manifest that the tree keeps."""
 
     id: bytes
@@ -64,7 +64,7 @@ class ValidVersions:
     def __contains__(self, manifest_id: object) -> bool:
         return self._roster is None or manifest_id in self._ids
 
-    def obey(self, roster: Roster, links: Iterable[Link]) -> None:
+    def obey(self, roster: Roster, links: Iterable[TreeNode]) -> None:
         """Assess all `links` again, which have parents before children."""
         self._roster = roster
         self._ids = set()
@@ -72,7 +72,7 @@ class ValidVersions:
         for link in links:
             self.assess(link)
 
-    def assess(self, link: Link) -> None:
+    def assess(self, link: TreeNode) -> None:
         """Assess a new link, after its parent."""
         if self._roster is None:
             return
@@ -88,7 +88,7 @@ MAX_TERM = 2**40  # below the largest term of a record, so that no peer can use 
 MAX_TERM_STEP = 2**24  # from a version to the next; a day of failed elections needs less
 
 
-def check_child(manifest: Manifest, parent: Link, max_batch: int) -> None:
+def check_child(manifest: Manifest, parent: TreeNode, max_batch: int) -> None:
     """Raise BadRecord unless a manifest's step, term and groups can follow `parent`.
 
     `parent` is an older ancestor where the versions in between are missing.
@@ -148,8 +148,8 @@ class VersionTree:
 
     def __init__(self, base: Version, *, max_batch: int = 1024) -> None:
         self._max_batch = max_batch
-        root = Link(id=BASE_ID, version=base, parent_id=BASE_ID, learner="", num_groups=0)
-        self._links: dict[bytes, Link] = {BASE_ID: root}
+        root = TreeNode(id=BASE_ID, version=base, parent_id=BASE_ID, learner="", num_groups=0)
+        self._links: dict[bytes, TreeNode] = {BASE_ID: root}
         self._valid = ValidVersions()
         self._by_version: dict[Version, tuple[bytes, ...]] = {base: (BASE_ID,)}
         self._chain: dict[bytes, None] = {BASE_ID: None}  # ids of the chain in focus, the oldest first
@@ -164,7 +164,7 @@ class VersionTree:
         """Number of known versions, with the base."""
         return len(self._links)
 
-    def link(self, manifest_id: bytes) -> Link:
+    def link(self, manifest_id: bytes) -> TreeNode:
         """Return the link of a manifest, or the base's for BASE_ID. Raises KeyError."""
         return self._links[manifest_id]
 
@@ -183,7 +183,7 @@ class VersionTree:
         parent_id = after or manifest.parent_id
         self._check(manifest, parent_id)
         version = manifest.version
-        link = self._links[manifest_id] = Link(
+        link = self._links[manifest_id] = TreeNode(
             id=manifest_id,
             version=version,
             parent_id=parent_id,
@@ -288,16 +288,16 @@ class VersionTree:
         self.drop(dead)
         return tuple(sorted(dead))
 
-    def chain(self, head: bytes) -> Iterator[Link]:
+    def chain(self, head: bytes) -> Iterator[TreeNode]:
         """Yield the links from the base to `head`."""
         self._focus(head)
         return map(self.link, self._chain)
 
-    def in_gaps(self, head: bytes) -> list[Link]:
+    def in_gaps(self, head: bytes) -> list[TreeNode]:
         """Return the versions beside the chain at steps that the chain skips. A node that was away has such versions."""
         steps = {link.version.step for link in self.chain(head)}
         off_chain = map(self.link, self._links.keys() - self._chain.keys())
-        in_gap: dict[bytes, Link] = {}
+        in_gap: dict[bytes, TreeNode] = {}
         for link in sorted(off_chain, key=lambda link: link.version.step):
             is_skipped = link.version.step < self._step(head) and link.version.step not in steps
             if is_skipped and (link.parent_id in self._chain or link.parent_id in in_gap):
@@ -390,8 +390,8 @@ class VersionTree:
 
 
 def first_last_rewards(
-    oldest_first: Iterable[Link | Manifest],
-    newest_first: Iterable[Link | Manifest],
+    oldest_first: Iterable[TreeNode | Manifest],
+    newest_first: Iterable[TreeNode | Manifest],
     num_completions: int = REWARD_WINDOW,
 ) -> tuple[float, float] | None:
     """Return the mean rewards at both ends of a chain. In a short chain they are those of its two halves."""
@@ -402,7 +402,7 @@ def first_last_rewards(
     return sum(oldest[:window]) / window, sum(islice(_rewards(newest_first, newest=True), window)) / window
 
 
-def _rewards(links: Iterable[Link | Manifest], *, newest: bool = False) -> Iterator[float]:
+def _rewards(links: Iterable[TreeNode | Manifest], *, newest: bool = False) -> Iterator[float]:
     """Yield its group's mean reward for each completion, in the order of training or the newest first."""
     for link in links:
         groups = list(zip(link.group_rewards, link.group_answers, strict=True))

@@ -21,10 +21,10 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError, StoreError, Unreachable
 from p2prl.peers.store import Peers
 from p2prl.records import Version
-from p2prl.versions.chain.credit import names, stored, tag_of
+from p2prl.versions.chain.credit import credits_peer, decode_stored_manifest, short_peer_hash
 from p2prl.versions.chain.manifest import is_quick
 from p2prl.versions.chain.table import Journal, Row
-from p2prl.versions.chain.tree import Link
+from p2prl.versions.chain.tree import TreeNode
 from p2prl.versions.store import SETTLED, Versions, is_milestone
 from p2prl.versions.sync.candidates import NEWEST, NUM_ASKS, REPEAT_S, Candidate
 from p2prl.versions.sync.manifests import FAILED_S, MAX_NEAR, ManifestExchange
@@ -61,7 +61,7 @@ class History:
             versions.thin(gone)
         await versions.table.compact()
 
-    def _old(self) -> Iterator[Link]:
+    def _old(self) -> Iterator[TreeNode]:
         """Yield the versions of the chain that may go, the oldest first."""
         versions = self._versions
         rosters = self._context.rosters
@@ -78,14 +78,16 @@ class History:
             ):
                 yield link
 
-    async def _keep_own(self, links: Sequence[Link]) -> None:
+    async def _keep_own(self, links: Sequence[TreeNode]) -> None:
         context = self._context
         table = self._versions.table
 
         def keep() -> None:
             for link in links:
                 signed = table.get(link.id)
-                if signed and (context.config.learner.keep == "all" or names(stored(signed), context.me)):
+                if signed and (
+                    context.config.learner.keep == "all" or credits_peer(decode_stored_manifest(signed), context.me)
+                ):
                     self._own.append(Row(link.id, signed, link.version.term, link.version.step, b""))
             self._own.sync()
 
@@ -255,15 +257,15 @@ class Follower:
         versions = self._versions
         tags = self.committee()
         manifest = versions.manifest(manifest_id)
-        if tag_of(context.me) not in tags or manifest is None or manifest.parent_id != versions.head_id:
+        if short_peer_hash(context.me) not in tags or manifest is None or manifest.parent_id != versions.head_id:
             return "", -math.inf
         leader = self._peers.infos().get(manifest.learner)
         delta = manifest.contents[0]
         turn_s = TURN * delta.content_bytes / leader.uplink if leader and leader.uplink else 0.0
-        position = tags.index(tag_of(context.me)) + 1
+        position = tags.index(short_peer_hash(context.me)) + 1
         turn = position.bit_length() - 1
-        wanted = (tag_of(manifest.learner), *tags)[position - 2**turn]
-        source = next((peer for peer in self._peers.probable() if tag_of(peer) == wanted), "")
+        wanted = (short_peer_hash(manifest.learner), *tags)[position - 2**turn]
+        source = next((peer for peer in self._peers.probable() if short_peer_hash(peer) == wanted), "")
         if not source or len(delta.pieces) > 1 or not 0 < turn_s < MAX_TURN_S:
             return "", -math.inf
         self._turn_at = context.now() + turn * turn_s

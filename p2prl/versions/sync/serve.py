@@ -14,10 +14,10 @@ from typing import NamedTuple
 from p2prl.core.context import NodeContext
 from p2prl.records import Hash
 from p2prl.versions.chain import routes
-from p2prl.versions.chain.contents import name_of_file
+from p2prl.versions.chain.contents import hash_file
 from p2prl.versions.store import Versions
 from p2prl.versions.transfer.serve import PieceServer
-from p2prl.versions.weight_files import wrong_content, wrong_state
+from p2prl.versions.weight_files import why_content_invalid, why_state_invalid
 
 
 class ServedFile(NamedTuple):
@@ -71,7 +71,7 @@ class ServedFiles:
         if self._hashing_lock.acquire(blocking=False):
             try:
                 if state not in self._anchors:
-                    self._anchors[state] = name_of_file(self._files.state_path(state))
+                    self._anchors[state] = hash_file(self._files.state_path(state))
             except OSError:  # just deleted, or unreadable
                 return
             finally:
@@ -109,7 +109,7 @@ class ServedFiles:
         """Stop serving a file whose contents don't match its name, and return a description of it."""
         with self._hashing_lock:
             if self._files.has_content(content_hash):
-                if wrong_content(self._files.content_path(content_hash), content_hash):
+                if why_content_invalid(self._files.content_path(content_hash), content_hash):
                     self._files.drop_content(content_hash)
                     return f"the delta {content_hash.hex()[:16]}"
                 return ""
@@ -117,7 +117,7 @@ class ServedFiles:
             if state is None or not self._files.has_state(state):
                 return ""
             self.made(state)
-            if not wrong_state(self._files.state_path(state), state):
+            if not why_state_invalid(self._files.state_path(state), state):
                 return ""  # rebuilt from deltas, with another layout
             self._files.forget_state(state)
             return f"the state {state.hex()[:16]}"

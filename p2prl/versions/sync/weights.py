@@ -28,7 +28,7 @@ from p2prl.versions.store import Versions
 from p2prl.versions.sync.serve import ServedFiles
 from p2prl.versions.transfer.piece_scheduler import PATIENCE_S
 from p2prl.versions.transfer.transfer import DownloadContext, Options, fetch
-from p2prl.versions.weight_files import WeightStore, wrong_content, wrong_state
+from p2prl.versions.weight_files import WeightStore, why_content_invalid, why_state_invalid
 
 MAX_REWRITES = 4  # limits the work of one pass, in multiples of all weights: even a small delta can change them all
 
@@ -135,14 +135,14 @@ class Applier:
 
     def _drop_damaged(self, base: Version, sources: Sequence[WeightSource]) -> str:
         """Delete the first file whose contents don't match its name, and return a description of it."""
-        if wrong_state(self._state_path(base), base.hash):
+        if why_state_invalid(self._state_path(base), base.hash):
             if base.hash == self._base.hash:
                 raise StoreError(f"the model {self._base_path} was changed or damaged; delete it and start again")
             self._files.drop_state(base.hash)
             return f"the state of version {base}"
         for source in sources:
             name = source.content.content_hash
-            if wrong_content(self._files.content_path(name), name):
+            if why_content_invalid(self._files.content_path(name), name):
                 self._files.drop_content(name)
                 return f"a delta to version {source.version}"
         return ""
@@ -186,7 +186,7 @@ class WeightsFetcher:
         states = {*held.states, self._versions.base.hash}
         contents = held.contents.keys()
         start = self._versions.base.step
-        return routes.cheapest(target, sources, states, contents, without, self._bad.keys(), held.parts, start)
+        return routes.cheapest_path(target, sources, states, contents, without, self._bad.keys(), held.parts, start)
 
     async def obtain(self, target: Version, holders: Holders, first_peer: str = "") -> None:
         """Fetch and build a version's weights, taking small files from `first_peer`. Raises the last path's PeerError."""
@@ -326,8 +326,8 @@ class WeightsFetcher:
         """Check an anchor and make it the state file."""
         content = source.content
         path = self._files.content_path(source.content.content_hash)
-        why = wrong_state(path, source.version.hash)
-        if why and wrong_content(path, content.content_hash):
+        why = why_state_invalid(path, source.version.hash)
+        if why and why_content_invalid(path, content.content_hash):
             self._files.drop_content(content.content_hash)
             raise Unreachable(
                 f"the anchor of version {source.version} was lost or damaged here and is downloaded again"
@@ -401,7 +401,7 @@ class WeightsFetcher:
         if (preferred := pins.preferred) and not versions.has_state(preferred) and (path := self.plan(preferred)):
             wanted = {source.version for source in path.sources}  # its download goes on between new heads
             beside += [manifest for manifest in history if manifest.version in wanted]
-        needs = routes.Needs(
+        needs = routes.RetentionRules(
             context.recipe.learner.max_age,
             context.config.storage.cache,
             states=frozenset((*versions.in_use, *pins.states)),
@@ -409,7 +409,7 @@ class WeightsFetcher:
             pulled=versions.uploads.now(context.now()),
             audits=context.recipe.sampling.is_verifiable and context.can_learn,
         )
-        garbage = routes.to_collect(history, self._files.held, needs, beside).without(versions.unread)
+        garbage = routes.find_garbage(history, self._files.held, needs, beside).without(versions.unread)
         named = {content.content_hash for manifest in (*history, *beside) for content in manifest.contents}
         self.served.forget_all_but(named)
         await asyncio.to_thread(self._drop, garbage, beside)

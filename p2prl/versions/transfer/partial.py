@@ -34,7 +34,7 @@ def part_paths(folder: Path, content_hash: Hash) -> tuple[Path, Path]:
     return target.with_name(f".{target.name}{PART}"), target.with_name(f".{target.name}{LIST}")
 
 
-def left_over(folder: Path) -> list[Path]:
+def unfinished_downloads(folder: Path) -> list[Path]:
     """Return the files of downloads that have not ended."""
     return sorted(path for path in folder.glob("??/.*") if _PART_NAME.fullmatch(path.name))
 
@@ -56,7 +56,7 @@ def commit(staged: Path, target: Path) -> None:
     _sync(target.parent)
 
 
-class Partial:
+class PartialFile:
     """A partial file. Make it with `open`."""
 
     def __init__(self, content: Content, folder: Path) -> None:
@@ -67,7 +67,7 @@ class Partial:
         self.begun = asyncio.Event()  # set by the download after a piece
 
     @classmethod
-    def open(cls, folder: Path, content: Content) -> "Partial":
+    def open(cls, folder: Path, content: Content) -> "PartialFile":
         """Create the file, or find the pieces of the last attempt."""
         partial = cls(content, folder)
         try:

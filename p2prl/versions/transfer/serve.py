@@ -31,7 +31,7 @@ from p2prl.versions.transfer.messages import (
     PieceRequest,
     to_bits,
 )
-from p2prl.versions.transfer.partial import Partial
+from p2prl.versions.transfer.partial import PartialFile
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from p2prl.versions.transfer.upload_policy import HOLDER, LEARNER, OF_SMALL, UploadPolicy
 
@@ -74,7 +74,7 @@ class PieceServer:
         self._item_bytes = item_bytes or transport.up_item_bytes
         self._recent = pulled or RecentUploads()
         self._policy = UploadPolicy(lambda peer: transport.is_new(peer))
-        self.partials: dict[Hash, Partial] = {}
+        self.partials: dict[Hash, PartialFile] = {}
         transport.serve(HAVE, self._serve_have)
         transport.serve_stream(PIECES, self._serve_pieces)
 

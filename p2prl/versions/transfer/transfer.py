@@ -34,7 +34,7 @@ from p2prl.versions.transfer.messages import (
     from_bits,
     piece_bytes,
 )
-from p2prl.versions.transfer.partial import Partial, content_path
+from p2prl.versions.transfer.partial import PartialFile, content_path
 from p2prl.versions.transfer.piece_scheduler import PATIENCE_S, SILENT_S, Ask, PieceScheduler, Start, Stop
 
 MAX_CONTENT_BYTES = 2**40
@@ -73,7 +73,7 @@ class DownloadContext(msgspec.Struct):
 
     clock: Clock = msgspec.field(default_factory=SystemClock)
     blame: Callable[[PeerError], None] = lambda error: None
-    partials: dict[bytes, Partial] = msgspec.field(default_factory=dict)  # `PieceServer.partials`: served meanwhile
+    partials: dict[bytes, PartialFile] = msgspec.field(default_factory=dict)  # `PieceServer.partials`: served meanwhile
     running: dict[bytes, Progress] = msgspec.field(default_factory=dict)  # by content
     corrupt: set[tuple[bytes, str]] = msgspec.field(default_factory=set)  # a content, and a peer that served it wrongly
     progress: Callable[[int, int], None] = lambda num_bytes, of_bytes: None
@@ -105,7 +105,7 @@ async def fetch(
         raise ValueError("this content is being downloaded already")
     node.running[name] = progress = Progress(0, content.content_bytes, reads_disk=True)
     try:
-        node.partials[name] = partial = await asyncio.to_thread(Partial.open, folder, content)
+        node.partials[name] = partial = await asyncio.to_thread(PartialFile.open, folder, content)
         progress.num_bytes = partial.num_bytes
         progress.reads_disk = False
         await _Download(transport, partial, holders, options, node).run()
@@ -118,7 +118,12 @@ async def fetch(
 
 class _Download:
     def __init__(
-        self, transport: MeteredTransport, partial: Partial, holders: Holders, options: Options, node: DownloadContext
+        self,
+        transport: MeteredTransport,
+        partial: PartialFile,
+        holders: Holders,
+        options: Options,
+        node: DownloadContext,
     ) -> None:
         self._transport = transport
         self._partial = partial

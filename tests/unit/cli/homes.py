@@ -10,7 +10,7 @@ from p2prl.records import Manifest, Version
 from p2prl.runtime import codec
 from p2prl.runtime.database import open_database
 from p2prl.runtime.paths import Home
-from p2prl.versions.chain.contents import content_of, name_of_file
+from p2prl.versions.chain.contents import content_of, hash_file
 from p2prl.versions.chain.table import ManifestTable
 from p2prl.versions.deltas import delta
 from p2prl.versions.transfer.partial import content_path
@@ -82,7 +82,7 @@ def make_delta(home: Home, child: Path, step: int) -> Path:
     write_version(parent, step - 1)
     delta.encode(parent, child, out)
     parent.unlink()
-    path = content_path(home.blobs, name_of_file(out))
+    path = content_path(home.blobs, hash_file(out))
     path.parent.mkdir(exist_ok=True)
     out.rename(path)
     return path

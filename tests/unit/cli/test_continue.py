@@ -14,7 +14,7 @@ from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage
 from p2prl.errors import ConfigError, SwarmUnreachable
 from p2prl.models.builtin import WEIGHTS
-from p2prl.models.card import Facts, Training, card
+from p2prl.models.card import ExportInfo, Training, card
 from p2prl.models.state import state_hash
 from p2prl.node.inheritance import inherit
 from p2prl.node.node import open_node
@@ -133,7 +133,7 @@ def test_weights_that_are_gone_or_damaged_are_refused(home, chain):
 
 @pytest.mark.parametrize("change, carried", [(SLOWER, 4), (("--set", "learner.optimiser=schedule_free"), None)])
 def test_the_optimiser_carries_over_where_it_still_fits(home, chain, change, carried):
-    data, manifest = protocol.paths_of(home.checkpoints, chain[3].version)
+    data, manifest = protocol.checkpoint_paths(home.checkpoints, chain[3].version)
     data.write_bytes(b"moments")
     manifest.write_bytes(msgspec.json.encode(protocol.Manifest(1, chain[3].version, data.name, "h", 0.0)))
     assert continued(home, *change)["optimiser_step"] == carried
@@ -223,5 +223,5 @@ def test_the_best_version_is_compared_with_the_base_model_and_the_card_lists_cha
     start_node(home)
     assert p2prl(home, "export", str(tmp_path / "b")).exit_code == 0
     training = msgspec.convert(json.loads(requests[-1])["training"], Training)
-    page = card(training, Facts("whole", "", "", True, "p2prl"))
+    page = card(training, ExportInfo("whole", "", "", True, "p2prl"))
     assert (training.step, training.num_groups) == (5, 5) and "learner.learning_rate: 0.0002 → 0.0001" in page

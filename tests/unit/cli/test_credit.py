@@ -14,7 +14,7 @@ from p2prl.node.stored_versions import read_versions
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
-from p2prl.versions.chain.credit import Credit, credit_in, tag_of, write_receipt
+from p2prl.versions.chain.credit import Credit, credit_in, short_peer_hash, write_receipt
 from p2prl.versions.chain.table import Journal, Row
 from tests import factories
 from tests.unit.cli.homes import RECIPE, add_versions, make_home
@@ -32,7 +32,7 @@ def homes(tmp_path: Path) -> tuple[Home, Home]:
     me = Identity.create(mine.identity).peer_id
     Identity.create(other.identity)
     for home in (mine, other):
-        add_versions(home, 4, (), over=lambda step: {"makers": (tag_of(me if step % 2 else "somebody"),)})
+        add_versions(home, 4, (), over=lambda step: {"makers": (short_peer_hash(me if step % 2 else "somebody"),)})
     return mine, other
 
 
@@ -82,7 +82,7 @@ def test_a_proof_only_fills_gaps_and_only_by_learners(homes, step: int, signer: 
     mine, other = homes
     forget(mine, 2, 3)
     key, proof = Identity.load(other.identity), mine.state / "proof"
-    manifest = factories.manifest(step, signer, makers=(tag_of(key.peer_id),))
+    manifest = factories.manifest(step, signer, makers=(short_peer_hash(key.peer_id),))
     signed = codec.sign_record(manifest, factories.identity(signer), RECIPE.swarm_id)
     Journal(proof).write([Row(b"", signed, 1, step, b"")] * 2)
     for claimed in (1, 2):
@@ -95,7 +95,7 @@ def test_a_learner_cant_prove_more_groups_than_a_gap_has(homes: tuple[Home, Home
     mine, other = homes
     forget(mine, 2, 3)
     key, proof = Identity.load(other.identity), mine.state / "proof"
-    manifest = factories.manifest(3, makers=(tag_of(key.peer_id),) * 3, group_ids=(bytes(32),) * 3)
+    manifest = factories.manifest(3, makers=(short_peer_hash(key.peer_id),) * 3, group_ids=(bytes(32),) * 3)
     Journal(proof).write([Row(b"", codec.sign_record(manifest, factories.identity(0), RECIPE.swarm_id), 1, 3, b"")])
     receipt = write_receipt(read_versions(mine).ids[4], Credit(3, 4), key, RECIPE.swarm_id)
     assert "the proof is false" in p2prl(mine, "credit", "--check", receipt, "--proof", str(proof)).stderr
@@ -109,7 +109,7 @@ def test_a_receipt_of_a_node_that_joined_late_is_true_for_the_others(homes: tupl
 
 
 def test_versions_that_name_no_makers_or_too_many_count_for_nobody() -> None:
-    manifest, tag = factories.manifest(), tag_of("me")
+    manifest, tag = factories.manifest(), short_peer_hash("me")
     assert credit_in(manifest, "me") == Credit()
     assert credit_in(msgspec.structs.replace(manifest, makers=(tag, tag)), "me") == Credit()
     assert credit_in(msgspec.structs.replace(manifest, makers=(tag,)), "me") == Credit(1, 1, 1)

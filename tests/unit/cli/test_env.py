@@ -45,7 +45,7 @@ def test_list_has_every_source_and_the_users_files(home: Path) -> None:
 
 def test_a_list_is_a_table(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answer = ListReply((Entry("mine:sums", "mine==1.0", "a plug-in"), Entry("builtin:addition", "p2prl==1")))
-    monkeypatch.setattr("p2prl.cli.recipe.env.ask", lambda ctx, question, kind: answer)
+    monkeypatch.setattr("p2prl.cli.recipe.env.ask_inspector", lambda ctx, question, kind: answer)
     assert [line.split() for line in p2prl(home, "list").output.splitlines()] == [
         ["NAME", "FROM"], ["mine:sums", "mine==1.0", "a", "plug-in"], ["builtin:addition", "p2prl==1"]
     ]  # fmt: skip

@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2prl.cli.main import COMMANDS
-from p2prl.cli.render import fold, peers_text, plain, size, span, status_text, table
+from p2prl.cli.render import fold, format_duration, peers_text, sanitise, size, status_text, table
 from p2prl.runtime import program
-from p2prl.runtime.program import as_typed
+from p2prl.runtime.program import with_program_name
 from p2prl.step_records import LearnerRow
 from p2prl.telemetry.status import HealthItem, NodeStatus, PeerRow, StateStatus, Status, TrainingStatus
 
@@ -38,14 +38,14 @@ def test_columns_line_up() -> None:
 
 
 def test_long_cells_are_cut() -> None:
-    assert len(plain("x" * 1000)) == 64
+    assert len(sanitise("x" * 1000)) == 64
 
 
 @pytest.mark.parametrize(("seconds", "text"), [
     (0.023, "23 ms"), (8, "8 s"), (723, "12m 3s"), (11520, "3h 12m"), (187200, "2d 4h"),
 ])  # fmt: skip
 def test_spans(seconds: float, text: str) -> None:
-    assert span(seconds) == text
+    assert format_duration(seconds) == text
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,10 @@ def test_long_lines_break_between_words_below_their_text() -> None:
 
 def test_messages_name_the_command_that_the_user_typed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PRL_COMMAND", "bin/p2prl")
-    assert as_typed("see `p2prl logs`; p2prl knows bin/p2prl run") == "see `bin/p2prl logs`; p2prl knows bin/p2prl run"
+    assert (
+        with_program_name("see `p2prl logs`; p2prl knows bin/p2prl run")
+        == "see `bin/p2prl logs`; p2prl knows bin/p2prl run"
+    )
     assert sorted([*COMMANDS, "COMMAND", "--install"]) == sorted(program.COMMANDS.split("|")), "all commands are known"
 
 

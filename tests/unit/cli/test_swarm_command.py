@@ -195,7 +195,7 @@ def test_a_node_keeps_the_page_up_to_date_and_says_when_it_cannot(tmp_path, monk
         )
         context = SimpleNamespace(home=home, recipe=recipe.find("sums", (home.recipes,))[0], log=log)
         async with asyncio.TaskGroup() as tasks:
-            task = tasks.create_task(public_page.keep_page(context, Status, peers))
+            task = tasks.create_task(public_page.keep_page_updated(context, Status, peers))
             problem = await said.get()
             task.cancel()
         return problem

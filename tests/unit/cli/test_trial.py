@@ -5,16 +5,16 @@ from pathlib import Path
 import pytest
 
 from p2prl.cli.recipe.trial import SIZES, changes, propose, signal_share, verdict_on, write_into
-from p2prl.environments.display import ShownCompletion
+from p2prl.environments.display import DecodedCompletion
 from p2prl.recipe import Recipe, find, load
 
 
-def group(right: int, of: int = 16, tokens: int = 4, finish: str = "stop") -> tuple[ShownCompletion, ...]:
-    return tuple(ShownCompletion((), float(number < right), "", tokens, finish) for number in range(of))
+def group(right: int, of: int = 16, tokens: int = 4, finish: str = "stop") -> tuple[DecodedCompletion, ...]:
+    return tuple(DecodedCompletion((), float(number < right), "", tokens, finish) for number in range(of))
 
 
 def judged(
-    *groups: tuple[ShownCompletion, ...], recipe: Recipe, size: int = 135_000_000
+    *groups: tuple[DecodedCompletion, ...], recipe: Recipe, size: int = 135_000_000
 ) -> tuple[str, dict[str, object]]:
     shares = {size: signal_share(groups, size) for size in SIZES}
     proposals = propose(recipe, groups, shares, size)

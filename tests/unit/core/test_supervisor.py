@@ -8,10 +8,10 @@ import pytest
 
 from p2prl.core.supervisor import Supervisor
 from p2prl.runtime.clock import LoopClock
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.node_log import NodeLog
 
-SILENT = NodeLog(LoopClock(), Ring(), lambda level, event, values: None)
+SILENT = NodeLog(LoopClock(), EventBuffer(), lambda level, event, values: None)
 
 
 @pytest.fixture

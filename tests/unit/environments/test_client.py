@@ -163,7 +163,7 @@ async def test_a_module_in_the_current_folder_is_not_run_by_its_name(
 async def test_answers_that_take_too_long_alone_are_not_judged(
     client: EnvironmentClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2prl.environments.client.group_s", lambda count: -1.0 if count == 3 else 30.0)
+    monkeypatch.setattr("p2prl.environments.client.group_timeout_s", lambda count: -1.0 if count == 3 else 30.0)
     item = ScoringItem(4, ids("4="), (ids("9"), ids("1"), ids("1")))
     monkeypatch.setattr(client, "_patience_s", 60.0)
     (judged,) = await client.score_items((item,))

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.isolation.limits import RanTooLong, RewardFailed
 from p2prl.environments.messages import Request, Result, ScoringItem, TurnItem
-from p2prl.environments.mixture import Mixture, converses
+from p2prl.environments.mixture import Mixture, is_multi_turn
 from p2prl.environments.process import handle
-from p2prl.environments.scorer import CHARACTERS_A_TOKEN, COMPLETION_S, MAX_SLOW_COMPLETIONS, Scorer, group_s
+from p2prl.environments.scorer import CHARACTERS_A_TOKEN, COMPLETION_S, MAX_SLOW_COMPLETIONS, Scorer, group_timeout_s
 from p2prl.errors import ConfigError
 
 T = TypeVar("T")
@@ -245,7 +245,7 @@ def test_turns_share_their_answers_time_and_answers_their_groups() -> None:
         ((2,),) * count,
     )
     judged = slow.check(one)
-    assert hurry.now == group_s(count) + hurry.call_s, "and the prompt"
+    assert hurry.now == group_timeout_s(count) + hurry.call_s, "and the prompt"
     assert not judged.refused and judged.rewards[0] == 0.5 and judged.rewards[-1] == 0.0
     assert "not graded: 2 completions" in judged.details[-1]
 
@@ -283,7 +283,7 @@ def test_members_of_a_mixture_may_differ() -> None:
     mixed = Mixture([Counts(), Silent()], [1.0, 1.0])
     made = Scorer(mixed, CodePoints(), guard, rules=TurnRules(3, 100))
     index = {mixed.member(number).name: number for number in range(20)}
-    assert converses(mixed)
+    assert is_multi_turn(mixed)
     assert made.turn(TurnItem(index["silent"], (97, END), (2,))) == ()
     assert made.turn(TurnItem(index["counts"], (97, END), (2,))) == tuple(map(ord, f"|{index['counts'] % 10}:1"))
     assert made.reward(index["counts"], (97, END)) == (0.1, "counts: a")

@@ -5,7 +5,7 @@ from collections import Counter
 from itertools import pairwise
 from pathlib import Path
 
-from p2prl.environments.display import Shown, ShownCompletion
+from p2prl.environments.display import DecodedCompletion, DecodedGroup
 from p2prl.evaluation.scores import Head, Scores
 from p2prl.groups.eval_samples import MAX_VERSIONS, Evaluated, read_evaluated, write_evaluated
 from p2prl.recipe.sections import EvalSection
@@ -63,6 +63,6 @@ def test_kept_versions_are_spread_over_the_run(memory_path: Path) -> None:
 
 
 def test_false_groups_of_a_leader_are_not_shown() -> None:
-    good, bad = (ShownCompletion((), reward, "", 0, "stop") for reward in (0.5, math.nan))
-    groups = tuple(Shown(0, "", answers) for answers in ((), (bad,), (good,) * 1000, (good,)))
+    good, bad = (DecodedCompletion((), reward, "", 0, "stop") for reward in (0.5, math.nan))
+    groups = tuple(DecodedGroup(0, "", answers) for answers in ((), (bad,), (good,) * 1000, (good,)))
     assert [each.shown for each in Evaluated(factories.BASE, MAKER, "", 0.0, groups).written()] == [groups[-1]]

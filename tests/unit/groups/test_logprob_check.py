@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.groups import logprob_check
-from p2prl.groups.logprob_check import LOG_LIMIT, MARGIN, LogprobCheck, after
+from p2prl.groups.logprob_check import LOG_LIMIT, MARGIN, LogprobCheck, updated_statistic
 
 START = -math.inf
 
@@ -24,18 +24,20 @@ def test_the_statistic_is_the_sum_over_all_beginnings(log_ratios: list[float]) -
     bets = [math.fsum(log_ratios[begin:]) - MARGIN * (len(log_ratios) - begin) for begin in range(len(log_ratios))]
     top = max(bets)
     expected = top + math.log(math.fsum(math.exp(bet - top) for bet in bets))
-    assert after(START, log_ratios) == pytest.approx(expected, rel=1e-9, abs=1e-9)
+    assert updated_statistic(START, log_ratios) == pytest.approx(expected, rel=1e-9, abs=1e-9)
 
 
 @given(st.lists(st.floats(allow_nan=True, allow_infinity=True)), st.floats(-1e300, 1e300))
 def test_any_numbers_give_a_number(log_ratios: list[float], last: float) -> None:
-    result = after(START, [*log_ratios, last])
+    result = updated_statistic(START, [*log_ratios, last])
     assert not math.isnan(result)
 
 
 def test_it_goes_on_where_it_was() -> None:
     ratios = [0.3, -2.0, 5.0, 1.0]
-    assert after(after(START, ratios[:2]), ratios[2:]) == pytest.approx(after(START, ratios))
+    assert updated_statistic(updated_statistic(START, ratios[:2]), ratios[2:]) == pytest.approx(
+        updated_statistic(START, ratios)
+    )
 
 
 @pytest.mark.parametrize("sharpness", [0.0, 0.3, 1.0, 3.0], ids=lambda value: f"sharper by {value}")

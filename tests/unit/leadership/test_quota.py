@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.leadership.quota import Demand, InFlightSlots, Quota, Supply, after_step, first
+from p2prl.leadership.quota import InFlightSlots, Quota, QuotaController, Supply, after_step, initial_quota
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Lease, Version
 from tests import factories
@@ -37,8 +37,8 @@ def test_a_lease_of_the_last_release_sets_no_limit() -> None:
 
 
 def test_a_small_swarm_has_what_the_recipe_allows() -> None:
-    assert first(LEARNER, 2).proven == LEARNER.max_in_flight
-    assert first(LEARNER, 1000).proven == pytest.approx(0.096)
+    assert initial_quota(LEARNER, 2).proven == LEARNER.max_in_flight
+    assert initial_quota(LEARNER, 1000).proven == pytest.approx(0.096)
 
 
 @given(st.floats(-32, 5000), st.floats(-32, 5000), st.floats(0, 64), st.integers(1, 1000))
@@ -49,7 +49,7 @@ def test_it_falls_only_where_groups_are_to_spare(spare: float, before: float, ag
 
 
 def test_it_falls_where_groups_come_in_bursts_and_never_run_out() -> None:
-    demand, allowance = Demand(LEARNER), Quota(12.0, 1.0)
+    demand, allowance = QuotaController(LEARNER), Quota(12.0, 1.0)
     for num_usable in [190, 158, 126, 94, 62] * 10:
         demand.free(num_usable, 0)
         allowance = demand.after_step(allowance, [6] * 32, 0.0)
@@ -70,7 +70,7 @@ def test_it_rises_fast_while_the_learner_waits_unless_groups_grow_too_old() -> N
 
 
 def test_it_does_not_rise_again_for_groups_that_were_drawn_before_its_last_rise() -> None:
-    demand, allowed = Demand(LEARNER), [Quota(1.0, 1.0)]
+    demand, allowed = QuotaController(LEARNER), [Quota(1.0, 1.0)]
     for _ in range(4):
         demand.free(0, 0)
         allowed.append(demand.after_step(allowed[-1], [2] * 32, 5.0))
@@ -89,7 +89,7 @@ def test_a_manifest_of_the_leader_carries_it_until_the_next_lease(changes: dict,
 
 
 def test_it_rises_while_no_group_comes_at_all() -> None:
-    demand, allowance, wait_s = Demand(LEARNER), Quota(1e-9, 1e-9), LEARNER.longest_wait_s
+    demand, allowance, wait_s = QuotaController(LEARNER), Quota(1e-9, 1e-9), LEARNER.longest_wait_s
     for number in range(20):
         allowance = demand.after_wait(allowance, wait_s, number * (wait_s + 1)) or allowance
     assert allowance == (LEARNER.max_in_flight,) * 2
@@ -98,7 +98,7 @@ def test_it_rises_while_no_group_comes_at_all() -> None:
 
 def test_new_keys_change_only_their_own_allowance() -> None:
     def allowed(num_new: int) -> Quota:
-        demand, allowance = Demand(LEARNER), Quota(2.0, 1.0)
+        demand, allowance = QuotaController(LEARNER), Quota(2.0, 1.0)
         for _ in range(50):
             demand.free(40, num_new)
             allowance = demand.after_step(allowance, [2] * 32, 0.0)

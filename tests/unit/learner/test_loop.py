@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError
-from p2prl.leadership.quota import Demand
-from p2prl.learner.batch import RHO_ON_GROUPS, NextBatch
+from p2prl.leadership.quota import QuotaController
+from p2prl.learner.batch import RHO_ON_GROUPS, BatchBuilder
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.screening import Selection
 from p2prl.node.stores import Stores
@@ -51,9 +51,11 @@ def loop_of(stores: Stores) -> LearnerLoop:
     )
 
 
-def next_batch_of(stores: Stores) -> NextBatch:
+def next_batch_of(stores: Stores) -> BatchBuilder:
     verdicts: Any = SimpleNamespace(is_new=lambda maker: False)
-    return NextBatch(stores.context, stores.versions, stores.groups, verdicts, Demand(stores.context.recipe.learner))
+    return BatchBuilder(
+        stores.context, stores.versions, stores.groups, verdicts, QuotaController(stores.context.recipe.learner)
+    )
 
 
 def made(stores: Stores, counter: int, version: Version, made_at: float = factories.NOW) -> bytes:

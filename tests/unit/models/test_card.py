@@ -7,11 +7,11 @@ import msgspec
 import pytest
 
 from p2prl.evaluation.results import scores_by_step
-from p2prl.models.card import Facts, Training, card, training_of
+from p2prl.models.card import ExportInfo, Training, card, training_of
 from p2prl.models.export import licence_of
 from p2prl.records import Manifest
 from p2prl.runtime.identity import friendly_name
-from p2prl.versions.chain.credit import tag_of
+from p2prl.versions.chain.credit import short_peer_hash
 from tests import factories
 
 RECIPE = {
@@ -23,7 +23,7 @@ RECIPE = {
     "source": "builtin:addition",
 }
 SCORES = {0: 0.1, 2: 0.7, 45: 0.9}  # rewards on held-out prompts, by step
-WHOLE = Facts("whole", "cd" * 32, "apache-2.0", True, "p2prl 0.1.0")
+WHOLE = ExportInfo("whole", "cd" * 32, "apache-2.0", True, "p2prl 0.1.0")
 
 
 def chain(length: int) -> list[Manifest]:
@@ -49,7 +49,10 @@ def test_versions_are_summed_up_in_a_few_rows() -> None:
 
 def test_the_card_names_who_wrote_the_answers() -> None:
     peers = [factories.identity(number).peer_id for number in range(2)]
-    steps = [factories.manifest(1, makers=(tag_of(peers[0]),)), factories.manifest(2, makers=(*map(tag_of, peers),))]
+    steps = [
+        factories.manifest(1, makers=(short_peer_hash(peers[0]),)),
+        factories.manifest(2, makers=(*map(short_peer_hash, peers),)),
+    ]
     text = card(training_of(steps[-1].version, steps, {}, **RECIPE), WHOLE)
     assert f"| {friendly_name(peers[0])} (2 groups), {friendly_name(peers[1])} (1 groups) |" in text
 

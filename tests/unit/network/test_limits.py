@@ -8,18 +8,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import OverQuota
-from p2prl.network.limits import BURST_S, MAX_PEERS, MAX_WAIT_S, REQUESTS_PER_S, Bucket, Meter, Quota, Slots, Uplink
+from p2prl.network.limits import (
+    BURST_S,
+    MAX_PEERS,
+    MAX_WAIT_S,
+    REQUESTS_PER_S,
+    ConcurrencyLimiter,
+    Meter,
+    RequestLimiter,
+    TokenBucket,
+    Uplink,
+)
 from p2prl.network.transport import Traffic
 
 
 def test_the_burst_is_free_and_then_the_rate_holds():
-    bucket = Bucket(100.0, burst_s=1.0)
+    bucket = TokenBucket(100.0, burst_s=1.0)
     assert [bucket.take(100, 0.0), bucket.take(50, 0.0), bucket.take(50, 0.0)] == [0.0, 0.5, 1.0]
     assert bucket.take(100, 3.0) == 0.0
 
 
 def test_the_rate_changes_at_once_and_debt_stays():
-    bucket = Bucket(100.0, burst_s=1.0)
+    bucket = TokenBucket(100.0, burst_s=1.0)
     bucket.take(300, 0.0)
     bucket.set_rate(50.0, 1.0)
     assert bucket.take(0, 1.0) == 2.0
@@ -30,7 +40,7 @@ def test_the_rate_changes_at_once_and_debt_stays():
 
 
 def test_an_amount_that_was_not_used_is_given_back():
-    bucket = Bucket(100.0, burst_s=1.0)
+    bucket = TokenBucket(100.0, burst_s=1.0)
     bucket.take(150, 0.0)
     assert bucket.take(-50, 0.0) == 0.0
 
@@ -56,7 +66,7 @@ def test_the_uplink_is_measured_without_pauses_and_changes_by_doublings():
 
 @given(st.lists(st.tuples(st.integers(1, 500), st.floats(0, 3)), min_size=1, max_size=50))
 def test_a_bucket_never_lets_through_more_than_burst_and_rate(amounts):
-    bucket = Bucket(100.0, burst_s=1.0)
+    bucket = TokenBucket(100.0, burst_s=1.0)
     now, total, order = 0.0, 0, []
     for amount, pause_s in amounts:
         now += pause_s
@@ -67,7 +77,7 @@ def test_a_bucket_never_lets_through_more_than_burst_and_rate(amounts):
 
 
 def test_a_peer_that_asks_too_often_is_delayed_then_refused_and_others_are_not():
-    quota = Quota()
+    quota = RequestLimiter()
     served, delayed = int(REQUESTS_PER_S * BURST_S), int(REQUESTS_PER_S * MAX_WAIT_S)
     waits = [quota.ask("greedy", 0.0) for _ in range(served + delayed)]
     assert waits[served - 1] == 0.0 < waits[served] < waits[-1] == MAX_WAIT_S
@@ -79,7 +89,7 @@ def test_a_peer_that_asks_too_often_is_delayed_then_refused_and_others_are_not()
 
 
 async def test_requests_of_a_peer_wait_for_a_slot_and_too_many_are_refused():
-    slots, leave, running = Slots(per_peer=2, total=3, waiting=1), asyncio.Event(), []
+    slots, leave, running = ConcurrencyLimiter(per_peer=2, total=3, waiting=1), asyncio.Event(), []
 
     async def request(peer: str) -> None:
         async with slots.slot(peer):

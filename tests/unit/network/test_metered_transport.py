@@ -13,7 +13,7 @@ from p2prl.network.limits import BURST_S, MAX_WAIT_S, REQUESTS_PER_S
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import MAX_ITEM_BYTES, Traffic
 from p2prl.runtime.clock import LoopClock
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.node_log import NodeLog
 from tests.sim.memory_transport import Conditions, MemoryNetwork
 
@@ -56,7 +56,7 @@ def test_a_rate_limit_counts_against_the_caller_and_not_against_the_server():
     async def program():
         server, caller = await swarm("server", "caller")
         server.serve("echo", echo)
-        log = NodeLog(LoopClock(), Ring(), lambda level, event, values: None)
+        log = NodeLog(LoopClock(), EventBuffer(), lambda level, event, values: None)
         server.on_fault = lambda peer, error: log.blame(error, peer)
         calls = (caller.call("server", "echo", b"x", timeout_s=60.0) for _ in range(2 * MAX_AT_ONCE))
         refusals = [reply for reply in await asyncio.gather(*calls, return_exceptions=True) if reply != b"x"]

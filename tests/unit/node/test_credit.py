@@ -6,7 +6,7 @@ from typing import Any
 
 from p2prl.node.credit import Credits
 from p2prl.runtime import codec
-from p2prl.versions.chain.credit import Credit, stored, tag_of
+from p2prl.versions.chain.credit import Credit, decode_stored_manifest, short_peer_hash
 from tests import factories
 
 DAY = 86400
@@ -16,8 +16,8 @@ def test_credit_follows_the_chain_of_the_head(tmp_path: Path) -> None:
     store: dict[bytes, bytes] = {}
 
     def grow(parent_id: bytes, maker: str, at: float) -> bytes:
-        step = stored(store[parent_id]).version.step + 1 if parent_id in store else 1
-        made = factories.manifest(step, parent_id=parent_id, makers=(tag_of(maker),), published_at=at)
+        step = decode_stored_manifest(store[parent_id]).version.step + 1 if parent_id in store else 1
+        made = factories.manifest(step, parent_id=parent_id, makers=(short_peer_hash(maker),), published_at=at)
         signed = codec.sign_record(made, factories.identity(0), factories.SWARM)
         store[codec.signed_id(signed)] = signed
         return codec.signed_id(signed)

@@ -7,7 +7,7 @@ import pytest
 from p2prl.environments.data.rows import data_hash
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.node import peer_files
-from p2prl.node.peer_files import download_from_peers, missing, serve_data
+from p2prl.node.peer_files import download_from_peers, missing_data_files, serve_data
 from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.paths import Home
@@ -49,10 +49,10 @@ async def test_the_file_comes_and_the_users_own_of_that_name_stays(swarm: Swarm,
     recipe = recipe_for(swarm, data_hash(founder.datasets / "capitals.jsonl"))
     await swarm.learner.context.transport.start()
     serve_data(swarm.learner.context.transport, recipe, founder)
-    assert not missing(recipe, founder) and [*missing(recipe, guest)] == ["capitals.jsonl"]
+    assert not missing_data_files(recipe, founder) and [*missing_data_files(recipe, guest)] == ["capitals.jsonl"]
     (line,) = await join(swarm, recipe, guest)
     assert line == "the data file capitals.jsonl came from a peer (0 kB)"
-    assert not missing(recipe, guest) and (guest.datasets / "capitals.jsonl").read_text() == "{}\n"
+    assert not missing_data_files(recipe, guest) and (guest.datasets / "capitals.jsonl").read_text() == "{}\n"
     first, *_ = data_folders((guest.of(recipe.swarm_id).data, guest.datasets))
     assert [file.read_text() for file in first.iterdir()] == [TEXT]
 
@@ -65,7 +65,7 @@ async def test_another_file_than_the_recipes_is_not_kept(swarm: Swarm, tmp_path:
     (founder.datasets / "capitals.jsonl").write_text("changed since")
     (line,) = await join(swarm, recipe, guest)
     assert line.endswith("sent another file than capitals.jsonl")
-    assert missing(recipe, guest) and not [*guest.of(recipe.swarm_id).data.iterdir()]
+    assert missing_data_files(recipe, guest) and not [*guest.of(recipe.swarm_id).data.iterdir()]
 
 
 @pytest.mark.parametrize(
@@ -73,11 +73,11 @@ async def test_another_file_than_the_recipes_is_not_kept(swarm: Swarm, tmp_path:
     ["dataset:/home/me/private.jsonl", "dataset:../identity.key", "dataset:saved", "dataset:\0.jsonl", "addition"],
 )
 def test_a_recipe_asks_for_no_other_file(swarm: Swarm, tmp_path: Path, name: str) -> None:
-    assert not missing(recipe_for(swarm, "00" * 32, name), home_with(tmp_path / "home"))
+    assert not missing_data_files(recipe_for(swarm, "00" * 32, name), home_with(tmp_path / "home"))
 
 
 def test_a_hash_that_is_none_is_not_asked_for(swarm: Swarm, tmp_path: Path) -> None:
-    assert not missing(recipe_for(swarm, "no hash"), home_with(tmp_path / "home"))
+    assert not missing_data_files(recipe_for(swarm, "no hash"), home_with(tmp_path / "home"))
 
 
 async def test_a_recipe_cannot_fill_the_disk(swarm: Swarm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,4 +90,4 @@ async def test_a_recipe_cannot_fill_the_disk(swarm: Swarm, tmp_path: Path, monke
     await swarm.learner.context.transport.start()
     serve_data(swarm.learner.context.transport, recipe, founder)
     assert "over the limit" in (await join(swarm, recipe, guest))[-1]
-    assert [*missing(recipe, guest)] == ["more.jsonl"]
+    assert [*missing_data_files(recipe, guest)] == ["more.jsonl"]

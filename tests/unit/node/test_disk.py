@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import PreflightFailed
-from p2prl.node.disk import SLACK, assess, check_needs, check_room, free_bytes, space_for_versions
-from p2prl.planning.resources import floor_bytes
+from p2prl.node.disk import SLACK, assess, check_room, free_bytes, require_disk_space, space_for_versions
+from p2prl.planning.resources import min_free_bytes
 from p2prl.runtime.paths import Home
 
 sizes = st.integers(0, 2**44)
@@ -18,7 +18,7 @@ sizes = st.integers(0, 2**44)
 
 @given(sizes, sizes)
 def test_a_node_waits_below_its_floor_and_goes_on_well_above(free: int, version: int) -> None:
-    floor = floor_bytes(version)
+    floor = min_free_bytes(version)
     assert floor >= 2 * version
     assert assess(free, version).full == (free < floor)
     assert assess(free, version, was_full=True).full == (free < SLACK * floor)
@@ -26,7 +26,7 @@ def test_a_node_waits_below_its_floor_and_goes_on_well_above(free: int, version:
 
 @given(sizes, st.lists(st.integers(-(2**20), 2**20), max_size=50))
 def test_it_does_not_flap_on_its_own_small_writes(version: int, changes: list[int]) -> None:
-    free, full, turns = floor_bytes(version), False, 0
+    free, full, turns = min_free_bytes(version), False, 0
     for change in changes:
         was = full
         full = assess(free + change, version, was).full
@@ -36,10 +36,10 @@ def test_it_does_not_flap_on_its_own_small_writes(version: int, changes: list[in
 
 def test_downloads_to_one_disk_are_added_up(tmp_path: Path) -> None:
     free = shutil.disk_usage(tmp_path).free
-    check_needs([(tmp_path, 1000), space_for_versions(tmp_path / "none yet", 1000)])
-    check_needs([(tmp_path, free // 3), (tmp_path / "a", free // 3)])
+    require_disk_space([(tmp_path, 1000), space_for_versions(tmp_path / "none yet", 1000)])
+    require_disk_space([(tmp_path, free // 3), (tmp_path / "a", free // 3)])
     with pytest.raises(PreflightFailed, match="too small for this model and its versions.*--home.*HF_HOME"):
-        check_needs([(tmp_path, free * 2 // 3), (tmp_path / "a" / "b", free * 2 // 3)])
+        require_disk_space([(tmp_path, free * 2 // 3), (tmp_path / "a" / "b", free * 2 // 3)])
 
 
 def test_a_start_without_room_says_how_much_is_needed(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from p2prl.records import Content, Vote
 from p2prl.runtime import codec
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.store import KnownManifest
-from p2prl.versions.transfer.partial import Partial, part_bytes
+from p2prl.versions.transfer.partial import PartialFile, part_bytes
 from p2prl.versions.weight_files import path_of
 from tests.unit.version_nodes import Node, Swarm, holds, obtain
 
@@ -50,7 +50,7 @@ async def test_an_honest_name_with_another_size_or_list_is_refused(
     swarm.grow(2, anchors=[1])
     node, stranger = await pair(swarm)
     honest = swarm.content(1, kind)
-    Partial.open(node.context.home.blobs, honest)
+    PartialFile.open(node.context.home.blobs, honest)
     false = say(swarm, stranger, 1, [msgspec.structs.replace(honest, **lie)])
     with pytest.raises(BadRecord, match="announces a content whose name .* does not match its pieces") as failure:
         await node.follower.manifests.fetch(false, (stranger.context.me,))
@@ -87,7 +87,7 @@ async def test_what_came_of_an_honest_content_outlives_false_names_of_it(swarm: 
     swarm.grow(1)
     node, stranger = await pair(swarm)
     honest = swarm.content(1)
-    partial = Partial.open(node.context.home.blobs, honest)
+    partial = PartialFile.open(node.context.home.blobs, honest)
     assert partial.put(0, swarm.file(honest).read_bytes())
     node.versions.files.scan()
     false = say(swarm, stranger, 1, [msgspec.structs.replace(honest, content_bytes=1)])

@@ -8,14 +8,14 @@ import async_solipsism
 import pytest
 
 from p2prl.config import NodeConfig, SwarmSection
-from p2prl.core.lineage import Lineage, read_link
+from p2prl.core.lineage import Lineage, read_successor
 from p2prl.environments.rewards import consent
 from p2prl.errors import BadRecord, BadSignature
 from p2prl.node import succession
-from p2prl.node.inheritance import release_earlier
-from p2prl.node.succession import Failure, Succession
+from p2prl.node.inheritance import delete_earlier_weights
+from p2prl.node.succession import StartFailure, Succession
 from p2prl.peers.lineage_exchange import fetch_lineage
-from p2prl.planning.demands import excess
+from p2prl.planning.demands import extra_demands
 from p2prl.recipe import find
 from p2prl.records import RosterLearner, Version
 from p2prl.runtime.clock import LoopClock
@@ -126,7 +126,7 @@ def test_a_member_that_was_away_goes_to_the_last_successor_within_a_minute(tmp_p
 )  # fmt: skip
 def test_a_false_successor_is_refused_and_its_sender_blamed(tmp_path, signed, error, cause):
     with pytest.raises(error, match=cause):
-        read_link(signed, PUBLIC)
+        read_successor(signed, PUBLIC)
 
     async def check(member, peer):
         await asyncio.sleep(10)
@@ -143,7 +143,7 @@ def test_two_successors_of_one_swarm_are_named_until_the_next_one_settles_it(tmp
     async def check(member, peer):
         await asyncio.sleep(10)
         assert not member.has_switched and "more than once" in member.notice()
-        member.context.lineage.add(read_link(sign(SLOWER, settled, FOUNDER), PUBLIC))
+        member.context.lineage.add(read_successor(sign(SLOWER, settled, FOUNDER), PUBLIC))
         await asyncio.sleep(10)
         assert member.has_switched and member.chosen == settled
 
@@ -179,7 +179,7 @@ def test_a_node_pauses_and_says_why_where_a_successor_takes_more(tmp_path):
 
 def test_a_successor_that_did_not_start_is_tried_again_later(tmp_path):
     async def check(member, peer):
-        member.succession.failure = Failure(SLOWER.swarm_id, "no peer has version 5")
+        member.succession.failure = StartFailure(SLOWER.swarm_id, "no peer has version 5")
         await asyncio.sleep(succession.RETRY_S / 2)
         assert not member.has_switched and member.context.pause.current and "no peer has version 5" in member.notice()
         await asyncio.sleep(succession.RETRY_S)
@@ -200,7 +200,7 @@ def test_a_successor_for_a_newer_release_pauses_the_node(tmp_path):
 def test_a_learner_is_a_worker_until_its_owner_agrees_to_new_code(tmp_path):
     coded = successor_of(PUBLIC, reward={"file": "r.py", "hash": "c" * 64, "functions": ["f"]})
     lineage = Lineage(PUBLIC, Home.locate(tmp_path / "1"))
-    lineage.add(read_link(sign(PUBLIC, coded, FOUNDER, LEARNERS), PUBLIC))
+    lineage.add(read_successor(sign(PUBLIC, coded, FOUNDER, LEARNERS), PUBLIC))
     lineage.choose(coded.swarm_id, by_owner=False)
 
     async def check(member, peer):
@@ -218,10 +218,10 @@ def test_more_resources_and_running_completions_need_consent():
     def plan(memory, disk=1e9):
         return SimpleNamespace(engine_memory=SimpleNamespace(total=memory), disk_bytes=disk, daily_download_bytes=0)
 
-    assert excess(PUBLIC, plan(2e9), SLOWER, plan(3e9)) == ""
-    assert "6.0 GB of memory to generate instead of 2.0 GB" in excess(PUBLIC, plan(2e9), SLOWER, plan(6e9))
+    assert extra_demands(PUBLIC, plan(2e9), SLOWER, plan(3e9)) == ""
+    assert "6.0 GB of memory to generate instead of 2.0 GB" in extra_demands(PUBLIC, plan(2e9), SLOWER, plan(6e9))
     programs = successor_of(PUBLIC, environment={"params": {"grader": "python_tests"}})
-    assert "as programs" in excess(PUBLIC, None, programs, None)
+    assert "as programs" in extra_demands(PUBLIC, None, programs, None)
 
 
 @pytest.mark.parametrize("number, keeps", [(1, True), (2, False)])
@@ -229,9 +229,9 @@ def test_only_workers_give_up_the_weights_of_earlier_swarms(tmp_path, number, ke
     home = Home.locate(tmp_path).of(PUBLIC.swarm_id)
     home.create()
     lineage = Lineage(PUBLIC, home)
-    lineage.add(read_link(sign(PUBLIC, SLOWER, FOUNDER, LEARNERS), PUBLIC))
+    lineage.add(read_successor(sign(PUBLIC, SLOWER, FOUNDER, LEARNERS), PUBLIC))
     lineage.choose(SLOWER.swarm_id, by_owner=False)
-    release_earlier(SLOWER, home, factories.identity(number).peer_id)
+    delete_earlier_weights(SLOWER, home, factories.identity(number).peer_id)
     assert home.states.exists() == keeps
 
 

@@ -4,7 +4,7 @@ import os
 
 import psutil
 
-from p2prl.environments.display import Shown, ShownCompletion, Turn, readable
+from p2prl.environments.display import DecodedCompletion, DecodedGroup, Turn, readable
 from p2prl.node.sensors import measure_cpu
 from p2prl.node.status import best_on_disk
 from p2prl.node.usage import UsageMeter, parse_gpus
@@ -48,7 +48,7 @@ def test_the_best_version_is_one_that_can_be_rebuilt_here():
 
 
 def test_only_the_demos_sums_are_turned_around_and_their_tokens_stay():
-    shown = Shown(0, "18+22=", (ShownCompletion((Turn("14"),), 0.0, "expected 04", 3, "stop"),))
+    shown = DecodedGroup(0, "18+22=", (DecodedCompletion((Turn("14"),), 0.0, "expected 04", 3, "stop"),))
     demo, _ = find("addition")
     (answer,) = readable(shown, demo).answers
     assert answer.readable_text == "41" and answer.readable_detail.startswith("expected 40,")

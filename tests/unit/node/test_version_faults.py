@@ -13,7 +13,7 @@ from p2prl.records import Content, Version
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
 from p2prl.versions.sync import weights
-from p2prl.versions.transfer.partial import Partial, left_over
+from p2prl.versions.transfer.partial import PartialFile, unfinished_downloads
 from p2prl.versions.weight_files import path_of
 from tests.sim.scripted_ports import write_version
 from tests.unit import version_nodes
@@ -171,10 +171,10 @@ async def test_parts_of_what_is_not_wanted_any_more_go(swarm: Swarm) -> None:
     await obtain(swarm, node, 3)
     node.versions.adopt(swarm.manifests[2][0])
     for step in (2, 4):
-        Partial.open(node.context.home.blobs, swarm.content(step, "anchor"))
+        PartialFile.open(node.context.home.blobs, swarm.content(step, "anchor"))
     await node.fetcher.collect()
     ahead = swarm.content(4, "anchor").content_hash.hex()
-    assert {path.name[1:65] for path in left_over(node.context.home.blobs)} == {ahead}
+    assert {path.name[1:65] for path in unfinished_downloads(node.context.home.blobs)} == {ahead}
 
 
 async def test_what_can_not_be_dropped_keeps_nobody_from_the_next_head(

@@ -2,7 +2,7 @@
 
 from p2prl.config import NodeConfig, NodeSection
 from p2prl.node.status import why_waiting
-from p2prl.versions.chain.credit import tag_of
+from p2prl.versions.chain.credit import short_peer_hash
 from tests.unit.conftest import MakeStores
 
 ENOUGH = "waiting_for_learner"
@@ -13,7 +13,7 @@ def test_a_sampler_rests_evaluates_or_helps(open_node_stores: MakeStores) -> Non
     assert why_waiting(stores, "") == ""
     assert why_waiting(stores, ENOUGH) == "enough rollouts are queued for the learner"
     assert why_waiting(stores, "evaluating").endswith("so this node evaluates a version")
-    stores.leadership.members = (tag_of(stores.context.me),)
+    stores.leadership.members = (short_peer_hash(stores.context.me),)
     assert why_waiting(stores, ENOUGH).endswith("so this node helps to train the model")
     stores.context.pause.drain()
     assert why_waiting(stores, "draining") == "it finishes its work before it stops"

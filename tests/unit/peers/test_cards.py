@@ -104,10 +104,10 @@ def test_a_strangers_card_leads_to_no_machine_at_home() -> None:
 
 
 def test_the_releases_entry_points_are_signed_cards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert all(map(has_only_public_addresses, cards.released(0.0)))
+    assert all(map(has_only_public_addresses, cards.bundled_cards(0.0)))
     monkeypatch.setattr(cards, "RELEASED", tmp_path / "list")
     cards.RELEASED.write_text(f"# swarms\n{listed().text}\n")
-    assert cards.released(NOW) == [listed()] and cards.released(NOW + 1e6) == []
+    assert cards.bundled_cards(NOW) == [listed()] and cards.bundled_cards(NOW + 1e6) == []
     cards.RELEASED.write_text(VerifiedCard(listed().card, "", SWARM, forged()).text)
     with pytest.raises(ConfigError):
-        cards.released(NOW)
+        cards.bundled_cards(NOW)

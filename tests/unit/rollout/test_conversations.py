@@ -12,7 +12,7 @@ import structlog
 from p2prl import recipe
 from p2prl.config import NodeConfig
 from p2prl.environments.client import EnvironmentClient
-from p2prl.environments.conversation import runs_of, split_turns
+from p2prl.environments.conversation import split_turns, turn_lengths
 from p2prl.environments.messages import ScoringItem, TurnItem
 from p2prl.groups import admission
 from p2prl.groups.prompt_assignment import prompt_index
@@ -142,7 +142,7 @@ async def test_answers_in_turns_are_admitted_by_every_receiver_and_no_other(
         for group, result in batch.groups
     ]
     completions = [trajectory.completion for group in made for trajectory in group.trajectories]
-    turns = [len(split_turns(each.token_ids, runs_of(each.segments)).drawn) for each in completions]
+    turns = [len(split_turns(each.token_ids, turn_lengths(each.segments)).drawn) for each in completions]
     assert len(made) == 6 and 2 in turns, turns
     known = factories.knowledge(
         age_of=lambda version: 0, lottery=lambda maker, under, counter: prompt_index(maker, under, counter, None)
@@ -154,7 +154,7 @@ async def test_answers_in_turns_are_admitted_by_every_receiver_and_no_other(
     verdicts = [admission.conclude(group, bytes(32), each) for group, each in zip(made, results, strict=True)]
     assert [verdict.reason for verdict in verdicts] == [""] * 6
     for each in completions:
-        parts = split_turns(each.token_ids, runs_of(each.segments))
+        parts = split_turns(each.token_ids, turn_lengths(each.segments))
         assert all(turn[-1] == END_ID for turn in parts.drawn[:-1])
         values = struct.unpack(f"<{len(each.token_ids)}f", each.logprobs)
         flags = [part.drawn for part in each.segments for _ in range(part.num_tokens)]

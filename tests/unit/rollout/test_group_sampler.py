@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.environments.conversation import TurnRules, runs_of, split_turns
+from p2prl.environments.conversation import TurnRules, split_turns, turn_lengths
 from p2prl.environments.messages import ScoringItem, ScoringResult, TurnItem
 from p2prl.errors import EngineError
 from p2prl.groups import admission
@@ -117,7 +117,7 @@ async def test_answers_go_on_until_the_environment_is_done() -> None:
 async def test_the_environment_is_not_asked_after_the_last_turn() -> None:
     environment = Echo(times=9)
     ((group,),) = await draw(Engine([completion(4, END_ID)]), environment, max_turns=2)
-    assert runs_of(group.completions[0].segments) == (2, 2, 2) and len(environment.asked) == 1
+    assert turn_lengths(group.completions[0].segments) == (2, 2, 2) and len(environment.asked) == 1
     await draw(Engine([completion(4, END_ID)]), environment, max_turns=1)
     assert len(environment.asked) == 1
 
@@ -219,7 +219,7 @@ def test_whatever_is_said_every_token_stays_and_the_record_is_admitted(scripts: 
 
     ((((group, result),), _),) = asyncio.run(drawn())
     for answer, script in zip(group.completions, scripts, strict=True):
-        words, said = split_turns(answer.token_ids, runs_of(answer.segments))
+        words, said = split_turns(answer.token_ids, turn_lengths(answer.segments))
         assert words == [(*each, END_ID) for each, _, _ in script]
         assert said == [tuple(each) for _, _, each in script[:-1]]
         for ends in (len(play.prompt), *(len(play.prompt) + len(answer.token_ids) - len(last) for last in words[-1:])):

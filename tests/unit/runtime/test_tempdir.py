@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from p2prl.runtime import tempdir
-from p2prl.runtime.tempdir import OwnedFolder
+from p2prl.runtime.tempdir import TempFolder
 
 CHILD = """
 import sys, pathlib
 from p2prl.runtime import tempdir
 tempdir.PLACE = pathlib.Path(sys.argv[1])
-folder = tempdir.OwnedFolder()
+folder = tempdir.TempFolder()
 print(folder.name, flush=True)
 sys.stdin.read()
 """
@@ -28,9 +28,9 @@ def test_a_killed_process_leaves_no_folder_for_long(tmp_path: Path, monkeypatch:
         theirs = Path(child.stdout.readline().strip())
         (theirs / "socket").touch()
         os.utime(theirs, (0, 0))
-        with OwnedFolder():
+        with TempFolder():
             assert theirs.is_dir(), "its process lives"
         child.kill()
-    with OwnedFolder() as ours:
+    with TempFolder() as ours:
         assert list(tmp_path.iterdir()) == [Path(ours)]
     assert list(tmp_path.iterdir()) == []

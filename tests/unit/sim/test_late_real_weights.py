@@ -20,7 +20,7 @@ from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.trainer import Learner
+from p2prl.trainer.trainer import Trainer
 from p2prl.trainer.version_files import Folders
 from tests.bench.sampler import Sampler
 from tests.sim.event_loop import VirtualLoop
@@ -49,7 +49,7 @@ class RealTrainer:
 
     def __init__(self, recipe: Recipe, setup: protocol.Setup) -> None:
         policy = Policy.load(recipe, Path(setup.models_cache))
-        self._learner = Learner(recipe, policy, Folders(Path(setup.states), Path(setup.blobs)), Path(setup.checkpoints))
+        self._learner = Trainer(recipe, policy, Folders(Path(setup.states), Path(setup.blobs)), Path(setup.checkpoints))
         self.ready = protocol.Ready(policy.version, "cpu")
         self.audits: list[protocol.Audited] = []
 

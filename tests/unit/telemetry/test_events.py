@@ -7,10 +7,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2prl.telemetry.events import RESET, Ring
+from p2prl.telemetry.events import RESET, EventBuffer
 
 
-async def take(ring: Ring, count: int, since: int | None = None, kinds: tuple[str, ...] = ("step", "log")) -> list[int]:
+async def take(
+    ring: EventBuffer, count: int, since: int | None = None, kinds: tuple[str, ...] = ("step", "log")
+) -> list[int]:
     found = []
     async for event in ring.subscribe(since, kinds):
         found.append(event.id if event.type != RESET else -event.id)
@@ -22,7 +24,7 @@ async def take(ring: Ring, count: int, since: int | None = None, kinds: tuple[st
 @settings(max_examples=50, deadline=None)
 @given(st.integers(1, 20), st.integers(1, 40), st.integers(0, 60))
 def test_resuming_gives_what_follows_or_a_reset(capacity: int, num_events: int, since: int) -> None:
-    ring = Ring(capacity)
+    ring = EventBuffer(capacity)
     for number in range(num_events):
         ring.publish("step", number)
     lost_up_to = max(0, num_events - capacity)
@@ -34,7 +36,7 @@ def test_resuming_gives_what_follows_or_a_reset(capacity: int, num_events: int, 
 
 
 async def test_a_reader_waits_for_the_next_event_of_its_types() -> None:
-    ring = Ring()
+    ring = EventBuffer()
     reader = asyncio.create_task(take(ring, 2, None, ("log",)))
     await asyncio.sleep(0)
     for kind in ("step", "log", "step", "log"):
@@ -43,7 +45,7 @@ async def test_a_reader_waits_for_the_next_event_of_its_types() -> None:
 
 
 async def test_a_slow_reader_gets_a_reset_and_goes_on() -> None:
-    ring = Ring(capacity=3)
+    ring = EventBuffer(capacity=3)
     ring.publish("step", 0)
     found = []
     async for event in ring.subscribe(0):
@@ -59,7 +61,7 @@ async def test_a_slow_reader_gets_a_reset_and_goes_on() -> None:
 
 
 async def test_events_of_other_threads_wake_the_reader() -> None:
-    ring = Ring()
+    ring = EventBuffer()
     reader = asyncio.create_task(take(ring, 100))
     await asyncio.sleep(0)
     writers = [threading.Thread(target=lambda: [ring.publish("log", {}) for _ in range(25)]) for _ in range(4)]
@@ -71,7 +73,7 @@ async def test_events_of_other_threads_wake_the_reader() -> None:
 
 
 async def test_closing_ends_readers_now_and_later() -> None:
-    ring = Ring()
+    ring = EventBuffer()
     reader = asyncio.create_task(take(ring, 1))
     await asyncio.sleep(0)
     ring.close()
@@ -80,7 +82,7 @@ async def test_closing_ends_readers_now_and_later() -> None:
 
 
 async def test_an_event_just_before_closing_is_delivered() -> None:
-    ring = Ring()
+    ring = EventBuffer()
     reader = asyncio.create_task(take(ring, 2))
     await asyncio.sleep(0)
     ring.publish("log", "bye")
@@ -89,7 +91,7 @@ async def test_an_event_just_before_closing_is_delivered() -> None:
 
 
 def test_recent_returns_the_newest_events_oldest_first() -> None:
-    ring = Ring()
+    ring = EventBuffer()
     for number, kind in enumerate(["step", "log", "step", "step"]):
         ring.publish(kind, {"n": number})
     assert [event.data for event in ring.recent(("step",), 2)] == [b'{"n":2}', b'{"n":3}']
@@ -98,4 +100,4 @@ def test_recent_returns_the_newest_events_oldest_first() -> None:
 
 def test_an_unknown_type_is_a_bug_of_ours() -> None:
     with pytest.raises(AssertionError):
-        Ring().publish("gossip", {})
+        EventBuffer().publish("gossip", {})

@@ -9,7 +9,7 @@ from p2prl.network.transport import Traffic
 from p2prl.node.control import Control
 from p2prl.node.stores import Stores
 from p2prl.telemetry import figures
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.figures import Figure, Series, bytes_by_kind
 from p2prl.telemetry.measures import Measures
 from p2prl.telemetry.metrics import Metrics
@@ -34,7 +34,7 @@ async def test_a_new_row_is_all_that_a_new_curve_needs(stores: Stores, monkeypat
     status = status_of(stores, {"novelty": 0.25})
     control.record(status)
     Measures(metrics).refresh(status, Traffic({}, {}), 0, 0)
-    app = make_app(lambda: status, control, Ring(), metrics, AccessSettings(TOKEN, 8420))
+    app = make_app(lambda: status, control, EventBuffer(), metrics, AccessSettings(TOKEN, 8420))
     address, headers = "http://127.0.0.1:8420", {"Authorization": f"Bearer {TOKEN}"}
     async with httpx2.AsyncClient(transport=httpx2.ASGITransport(app=app), base_url=address, headers=headers) as http:
         (listed,) = [row for row in (await http.get("/api/v1/figures")).json() if row["name"] == "novelty"]

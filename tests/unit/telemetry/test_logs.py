@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.telemetry import logs
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.logs import FOLD_S, Folds, LogLine, Logs, line_of, text_of
 
 
@@ -70,7 +70,7 @@ def test_the_journal_gets_a_priority_instead_of_the_time(tmp_path: Path, monkeyp
 
 
 def test_the_ring_and_the_tail_get_the_lines() -> None:
-    ring = Ring()
+    ring = EventBuffer()
     with closing(Logs(stream=io.StringIO(), ring=ring)) as made:
         logs.get("web").info("one")
         logs.get("train").error("two")

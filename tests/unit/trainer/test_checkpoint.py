@@ -9,7 +9,7 @@ from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.collate import collate
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.step import apply_gradient, compute_gradient
-from p2prl.trainer.trainer import Learner
+from p2prl.trainer.trainer import Trainer
 from p2prl.trainer.version_files import Folders
 
 
@@ -71,7 +71,7 @@ def test_an_older_lead_shrinks_and_an_impossible_lead_is_set_aside(free, tools, 
 
 def test_the_lead_of_a_standby_shrinks_with_the_steps_that_it_misses(free, tools, tmp_path) -> None:
     policy, other = (Policy.load(free, tmp_path / "models") for _ in range(2))
-    leader, standby = (Learner(free, each, Folders(tmp_path, tmp_path), tmp_path / "kept") for each in (policy, other))
+    leader, standby = (Trainer(free, each, Folders(tmp_path, tmp_path), tmp_path / "kept") for each in (policy, other))
     made = [leader.handle(protocol.Train(1, tools.make_step(policy, 2, 1))).report]
     leader.handle(protocol.Checkpoint(2))
     lead = policy.optimiser.moments[0]["exp_avg"].clone()

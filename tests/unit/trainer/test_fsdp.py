@@ -17,9 +17,9 @@ from p2prl.step_records import DeltaBase, PartFile, StepInput
 from p2prl.trainer import collate, protocol, step
 from p2prl.trainer.model import score_norms
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.optimiser import HalfStep
+from p2prl.trainer.optimiser import PartialStepError
 from p2prl.trainer.parallel.ranks import Ranks, local_shard
-from p2prl.trainer.trainer import Learner, reply_to
+from p2prl.trainer.trainer import Trainer, reply_to
 from p2prl.trainer.version_files import Folders
 from tests.bench import step_run
 from tests.several_ranks import run_ranks
@@ -39,13 +39,13 @@ EXACT = {
 }
 
 
-def learner_of(ranks: Ranks, folder: Path, objective: dict, learner: dict) -> tuple[Learner, Policy]:
+def learner_of(ranks: Ranks, folder: Path, objective: dict, learner: dict) -> tuple[Trainer, Policy]:
     given = find("addition")[0].model_dump(by_alias=True)
     given["objective"] |= objective
     given["learner"] |= learner
     recipe = Recipe.model_validate(given)
     policy = Policy.load(recipe, folder / "models", ranks=ranks)
-    return Learner(recipe, policy, Folders(folder, folder), folder / "checkpoints", pass_tokens=52), policy
+    return Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints", pass_tokens=52), policy
 
 
 def step_for(policy: Policy, sizes: tuple[int, ...] = (4,) * 5, prompt_length: int = 8) -> StepInput:
@@ -66,7 +66,7 @@ def step_for(policy: Policy, sizes: tuple[int, ...] = (4,) * 5, prompt_length: i
     return msgspec.structs.replace(made, groups=tuple(groups), rho_on=0.0)
 
 
-def train(learner: Learner, given: StepInput) -> Any:
+def train(learner: Trainer, given: StepInput) -> Any:
     reply = learner.handle(protocol.Train(0, given))
     assert isinstance(reply, protocol.Trained)
     return reply.report
@@ -163,7 +163,7 @@ def everything(ranks: Ranks, folder: Path) -> dict[str, Any]:
     found["held"] = sum(local_shard(value).numel() for value in policy.trained)
     if ranks.count > 1:
         given, learner.micro_batch_size.tokens = step_for(policy), 256
-        with patch.object(step, "token_logprobs", side_effect=MemoryError), pytest.raises(HalfStep):
+        with patch.object(step, "token_logprobs", side_effect=MemoryError), pytest.raises(PartialStepError):
             train(learner, given)
     return found
 
@@ -172,7 +172,7 @@ def test_three_processes_answer_as_one_does(tmp_path: Path) -> None:
     torch.set_num_threads(1)
     expected = everything(Ranks(), tmp_path / "one")
     size = expected.pop("held")
-    assert expected["failures"][0] is protocol.Untrainable and "not finite" in expected["failures"][1][1][0]
+    assert expected["failures"][0] is protocol.UntrainableBatch and "not finite" in expected["failures"][1][1][0]
     for found in run_ranks(everything, 3, tmp_path):
         assert found.pop("held") < 0.35 * size
         assert [name for name in expected if found[name] != expected[name]] == []

@@ -26,7 +26,7 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.protocol import hash_of
 from p2prl.trainer.step import apply_gradient, compute_gradient
-from p2prl.trainer.trainer import Learner
+from p2prl.trainer.trainer import Trainer
 from p2prl.trainer.version_files import Folders
 
 TARGETS = ("q_proj", "v_proj", "down_proj")
@@ -225,7 +225,7 @@ def test_version_0_resets_the_adapters_and_a_checkpoint_restores_them(adapted, r
 
 def test_a_version_is_sent_as_what_changed_in_the_adapters(recipe, tmp_path, tools) -> None:
     recipe = lora(recipe, learning_rate=1e-4)
-    learner = Learner(recipe, Policy.load(recipe, tmp_path), Folders(tmp_path / "a", tmp_path / "b"), tmp_path)
+    learner = Trainer(recipe, Policy.load(recipe, tmp_path), Folders(tmp_path / "a", tmp_path / "b"), tmp_path)
     contents, bases = (), ()
     for number in range(3):
         step = msgspec.structs.replace(tools.make_step(learner._policy, 4, number), bases=bases)

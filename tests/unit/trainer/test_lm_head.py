@@ -12,7 +12,7 @@ from p2prl.recipe import find
 from p2prl.trainer.collate import collate
 from p2prl.trainer.model import lm_head as heads
 from p2prl.trainer.model.layers import narrow
-from p2prl.trainer.model.lm_head import Head, Tokens
+from p2prl.trainer.model.lm_head import LmHead, Tokens
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import recipe_objective
@@ -49,7 +49,7 @@ def draw() -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     return ids, row, position
 
 
-def sliced(module: torch.nn.Module, head: Head) -> torch.Tensor:
+def sliced(module: torch.nn.Module, head: LmHead) -> torch.Tensor:
     """Log-probs [5, 12], each answer with a temperature of its own."""
     ids, row, position = draw()
     with head.cut():
@@ -72,7 +72,7 @@ def test_slices_change_nothing(monkeypatch: pytest.MonkeyPatch, most: int, tied:
     monkeypatch.setattr(heads, "MAX_LOGITS", most)
     plain, module = make(tied), make(tied)
     narrow(module)
-    head = Head(module)
+    head = LmHead(module)
     assert head.layer is module.lm_head and module.lm_head.weight.dtype == torch.bfloat16
     for value in module.parameters():
         value.grad_dtype = torch.float32
@@ -95,7 +95,7 @@ def test_norms_and_weighted_gradients_are_exact(monkeypatch: pytest.MonkeyPatch,
     for value in module.parameters():
         value.grad_dtype = torch.float32
     each = [torch.autograd.grad(row.sum(), list(plain.parameters()), retain_graph=True) for row in whole(plain)]
-    head = Head(module)
+    head = LmHead(module)
     found = ScoreNorms(module, head).run(lambda: sliced(module, head))
     assert found.fallback == ""
     norms = torch.stack([sum(value.square().sum() for value in row).sqrt() for row in each])
@@ -113,7 +113,7 @@ def test_a_model_that_changes_its_logits_is_run_to_its_end() -> None:
         **SHAPE, head_dim=6, query_pre_attn_scalar=6, sliding_window=4, pad_token_id=0, final_logit_softcapping=0.3
     )
     module = transformers.Gemma2ForCausalLM(config).eval()
-    head = Head(module)
+    head = LmHead(module)
     assert head.layer is None
     torch.testing.assert_close(sliced(module, head), whole(module))
 

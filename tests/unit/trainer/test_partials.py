@@ -26,7 +26,7 @@ from p2prl.trainer.parallel import partials
 from p2prl.trainer.parallel.messages import PartHead
 from p2prl.trainer.parallel.partials import MAX_ROUNDING, difference, weights_sample
 from p2prl.trainer.step import apply_gradient, compute_gradient
-from p2prl.trainer.trainer import Learner, reply_to
+from p2prl.trainer.trainer import Trainer, reply_to
 from p2prl.trainer.version_files import Folders
 
 NUM_GROUPS = 16
@@ -93,13 +93,13 @@ def test_any_split_gives_the_gradient_of_one_learner(tools, tmp_path, name: str,
 
 
 @pytest.fixture
-def learner(policy, recipe, tmp_path) -> Learner:
+def learner(policy, recipe, tmp_path) -> Trainer:
     folders = Folders(tmp_path / "states", tmp_path / "blobs")
     dense = recipe_with(recipe, learner={"committee": 3, "part_share": 1.0, "part_bits": 8})
-    return Learner(dense, policy, folders, tmp_path / "checkpoints")
+    return Trainer(dense, policy, folders, tmp_path / "checkpoints")
 
 
-def with_partials(learner: Learner, step: StepInput, folder: Path) -> StepInput:
+def with_partials(learner: Trainer, step: StepInput, folder: Path) -> StepInput:
     """Compute the step's four groups in two lots, in files."""
     files = []
     for number, picked in enumerate(([0], [1, 2, 3])):
@@ -204,7 +204,7 @@ LIES: dict[str, Callable[[PartialGradient, PartialGradient], PartialGradient]] =
 @pytest.mark.parametrize("compute", ["float32", "bfloat16"])
 def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, tools, tmp_path, compute: str) -> None:
     recipe = recipe_with(recipe, learner={"committee": 3, "compute": compute})
-    learner = Learner(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
+    learner = Trainer(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
     unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
 
     def passes(part: PartialGradient) -> bool:
@@ -234,7 +234,7 @@ def test_a_part_passes_where_rounding_put_its_answers_across_the_clip(
     # The narrow clip is crossed in any pairing.
     keys = {"clip": 0.03 if rounding > MAX_ROUNDING else 0.002, "options": {"near": 0.2}}
     recipe = recipe_with(recipe, learner={"compute": "bfloat16"}, objective=keys)
-    learner = Learner(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
+    learner = Trainer(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
     unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
     rows = collate(unit, 8)
     rounded = dataclasses.replace(rows.batch, behavior_logp=rows.batch.behavior_logp - rounding)
@@ -253,7 +253,7 @@ def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(to
     rate = recipe.learner.learning_rate / 40
     recipe = recipe_with(recipe, learner={"compute": "bfloat16", "learning_rate": rate, "part_share": 1.0})
     policy = Policy.load(recipe, tmp_path / "models")
-    learner = Learner(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
+    learner = Trainer(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
     first = reply_to(learner, protocol.Train(1, tools.make_step(policy, 4, 1)))
     unit = tools.make_step(policy, 3, 2)
     old = compute_gradient(policy, collate(unit, 8), recipe)
@@ -273,7 +273,7 @@ def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(to
 def test_a_member_without_the_version_is_found_by_its_first_part_however_small_the_step(tools, tmp_path, name) -> None:
     recipe = recipe_with(find(name)[0], learner={"compute": "bfloat16", "learning_rate": 1e-7})
     policy, old = (Policy.load(recipe, tmp_path / "models") for _ in range(2))
-    leader, member = (Learner(recipe, each, Folders(tmp_path, tmp_path), tmp_path / "kept") for each in (policy, old))
+    leader, member = (Trainer(recipe, each, Folders(tmp_path, tmp_path), tmp_path / "kept") for each in (policy, old))
     first = reply_to(leader, protocol.Train(1, tools.make_step(policy, 4, 1)))
     assert isinstance(first, protocol.Trained)
     unit, path = tools.make_step(policy, 3, 2), str(tmp_path / "part")
@@ -300,7 +300,7 @@ def test_adapters_of_version_0_may_be_rounded_differently(tools, tmp_path) -> No
 
 def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learner, recipe, tools, tmp_path) -> None:
     leader, other = learner._policy, Policy.load(recipe, tmp_path / "models")
-    standby = Learner(recipe, other, Folders(tmp_path, tmp_path), tmp_path / "copied")
+    standby = Trainer(recipe, other, Folders(tmp_path, tmp_path), tmp_path / "copied")
     for seed in (1, 2, 3):
         trained = reply_to(learner, protocol.Train(2, tools.make_step(leader, 2, seed)))
         assert isinstance(trained, protocol.Trained)
@@ -320,9 +320,9 @@ def test_a_standby_that_repeats_the_steps_has_the_leaders_optimiser(
 ) -> None:
     recipe = recipe_with(learner._recipe, learner={"optimiser": optimiser})
     leader, other = (Policy.load(recipe, tmp_path / "models") for _ in range(2))
-    learner = Learner(recipe, leader, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
+    learner = Trainer(recipe, leader, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
     folders = Folders(tmp_path / "other" / "states", tmp_path / "other" / "blobs")
-    standby = Learner(recipe, other, folders, tmp_path / "other" / "checkpoints")
+    standby = Trainer(recipe, other, folders, tmp_path / "other" / "checkpoints")
     steps, path = [], ""
     for seed in (1, 2, 3):
         (tmp_path / str(seed)).mkdir()

@@ -21,7 +21,7 @@ from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import process as learner_process
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.trainer import NO_MEMORY, Learner, reply_to
+from p2prl.trainer.trainer import NO_MEMORY, Trainer, reply_to
 from p2prl.trainer.version_files import Folders
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
@@ -114,8 +114,8 @@ def test_it_keeps_to_the_passes_of_its_nodes_plan(recipe, tmp_path) -> None:
 
 
 @pytest.fixture
-def learner(policy, recipe, tmp_path) -> Learner:
-    return Learner(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
+def learner(policy, recipe, tmp_path) -> Trainer:
+    return Trainer(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
 
 
 def snapshot(policy: Policy) -> list[torch.Tensor]:
@@ -148,7 +148,7 @@ def test_a_group_outside_the_vocabulary_is_named_and_stops_nothing(learner, poli
     before, step = snapshot(policy), next_step(policy, tools, 2)
     for token in (policy.vocab_size, 2**30):
         reply = reply_to(learner, protocol.Train(1, with_token(step, 3, token)))
-        assert isinstance(reply, protocol.Untrainable) and reply.bad_groups == (step.group_ids[3],)
+        assert isinstance(reply, protocol.UntrainableBatch) and reply.bad_groups == (step.group_ids[3],)
         assert step.group_ids[3].hex() in reply.message and step.group_ids[2].hex() not in reply.message
         assert same(snapshot(policy), before)
     prompt = msgspec.structs.replace(step.groups[0], prompt_ids=(2**30,))
@@ -191,10 +191,10 @@ def fail_on_disk(policy: Policy, error: Exception) -> None:
 @pytest.mark.parametrize(
     ("fail", "error", "kind", "says"),
     [
-        (fail_in_forward, IndexError("index out of range"), protocol.Untrainable, "IndexError: index out"),
-        (fail_in_forward, RuntimeError("shapes don't fit"), protocol.Untrainable, "RuntimeError: shapes"),
+        (fail_in_forward, IndexError("index out of range"), protocol.UntrainableBatch, "IndexError: index out"),
+        (fail_in_forward, RuntimeError("shapes don't fit"), protocol.UntrainableBatch, "RuntimeError: shapes"),
         (fail_in_the_optimiser, torch.OutOfMemoryError("CUDA out of memory"), protocol.Failed, NO_MEMORY),
-        (fail_in_the_optimiser, ValueError("odd"), protocol.Untrainable, "ValueError: odd"),
+        (fail_in_the_optimiser, ValueError("odd"), protocol.UntrainableBatch, "ValueError: odd"),
         (fail_on_disk, StoreError("the disk is full"), protocol.Failed, "StoreError: the disk is full"),
         (fail_on_disk, OSError(28, "No space left"), protocol.Failed, "free some space"),
     ],
@@ -205,7 +205,7 @@ def test_a_step_that_fails_leaves_no_trace(
 ) -> None:
     """Weights, moments and rate stay bit for bit, and the next step gives what it gives without the failure."""
     other = Policy.load(recipe, tmp_path / "models")
-    twin = Learner(recipe, other, Folders(tmp_path / "others", tmp_path / "blobs"), tmp_path / "checkpoints")
+    twin = Trainer(recipe, other, Folders(tmp_path / "others", tmp_path / "blobs"), tmp_path / "checkpoints")
 
     def train_both(seed: int) -> None:
         step = next_step(policy, tools, seed)
@@ -236,7 +236,7 @@ def test_passes_that_need_too_much_memory_are_halved_and_that_is_remembered(lear
     policy.module.register_forward_pre_hook(limited, with_kwargs=True)
     assert isinstance(reply_to(learner, protocol.Train(1, step)), protocol.Trained)
     assert sizes[0] > 100 >= max(sizes[-2:])
-    again = Learner(recipe, policy, learner._folders, learner._checkpoints)
+    again = Trainer(recipe, policy, learner._folders, learner._checkpoints)
     assert again.micro_batch_size.tokens == learner.micro_batch_size.tokens < before
     sizes.clear()
     other = msgspec.structs.replace(other, parent=policy.version)
@@ -254,7 +254,7 @@ def test_a_broken_gpu_ends_the_process(learner, policy, tools) -> None:
 def test_many_clipped_fresh_answers_are_reported_from_time_to_time(policy, recipe, tools, tmp_path) -> None:
     objective = recipe.objective.model_copy(update={"clip": 1e-3})
     folders = Folders(tmp_path / "states", tmp_path / "blobs")
-    learner = Learner(recipe.model_copy(update={"objective": objective}), policy, folders, tmp_path)
+    learner = Trainer(recipe.model_copy(update={"objective": objective}), policy, folders, tmp_path)
     said = []
     for number in range(2):
         reply = learner.handle(protocol.Train(number, next_step(policy, tools, number)))

@@ -12,7 +12,7 @@ from p2prl.recipe import Recipe
 from p2prl.recipe.sections import LoraSection
 from p2prl.records import Version
 from p2prl.trainer.collate import collate
-from p2prl.trainer.model.layers import load_narrow
+from p2prl.trainer.model.layers import load_bf16
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.step import apply_gradient, compute_gradient
 from tests import tiny_model
@@ -62,7 +62,7 @@ def test_steps_are_those_of_a_base_in_bf16(
     chosen = recipe_on(recipe, source, files.hash, gradient_checkpointing=checkpointing)
     chosen = chosen.model_copy(update={"objective": chosen.objective.model_copy(update={"name": objective})})
     wide = Policy.load(chosen, tmp_path)
-    packed = Policy(load_narrow(source, tmp_path), chosen.learner, wide.version, quantises=True)
+    packed = Policy(load_bf16(source, tmp_path), chosen.learner, wide.version, quantises=True)
     assert sum(value.nbytes for value in packed.module.buffers()) > 0
     step = step_run.draw(wide, PLAN)
     for _ in range(2):

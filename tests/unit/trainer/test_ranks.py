@@ -22,7 +22,7 @@ from p2prl.step_records import StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import cluster
-from p2prl.trainer.trainer import Learner, reply_to
+from p2prl.trainer.trainer import Trainer, reply_to
 from p2prl.trainer.version_files import Folders
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -70,7 +70,7 @@ async def test_two_processes_publish_what_one_does(recipe, tools, tmp_path, trai
         }
     )
     alone = Policy.load(recipe, tmp_path / "models")
-    one = Learner(recipe, alone, Folders(tmp_path / "1", tmp_path / "1"), tmp_path / "checkpoints 1")
+    one = Trainer(recipe, alone, Folders(tmp_path / "1", tmp_path / "1"), tmp_path / "checkpoints 1")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     environ = torchrun(0, port) if training == "full" else {"OMP_NUM_THREADS": "1"}

@@ -18,7 +18,7 @@ def seen(scale, shift):
         for one, value in zip(group.trajectories, values, strict=True)
     )
     group = msgspec.structs.replace(group, trajectories=tuple(scaled))
-    reward_range = rewards.usable(rewards.next_range(None, [group]))
+    reward_range = rewards.nonzero_range(rewards.next_range(None, [group]))
     step = StepInput(
         (group,), (bytes(32),), ((0,) * len(group.versions),), group.versions[0], 1, 1.0, reward_range=reward_range
     )

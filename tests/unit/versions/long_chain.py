@@ -7,7 +7,7 @@ from p2prl.runtime import codec
 from p2prl.step_records import DeltaBase, StepReport
 from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.chain import routes
-from p2prl.versions.chain.manifest import Trained
+from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.sync.follower import PRUNE_EVERY
 from tests import factories
 from tests.sim.scripted_ports import write_version
@@ -31,7 +31,7 @@ async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "")
         report = StepReport(Version(1, step, state), "", contents, 1.0, {}, 2, 10, 1.0, ())
         node.fetcher.register(report)
         groups = [
-            Trained(codec.content_hash(b"group %d %d" % (step, each)), 0.5, 8, maker or context.me)
+            TrainedGroup(codec.content_hash(b"group %d %d" % (step, each)), 0.5, 8, maker or context.me)
             for each in range(num_groups)
         ]
         versions.publish(report, groups, (vote,))

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2prl.records import PIECE_BYTES
-from p2prl.versions.chain.contents import check_content, content_name, content_of, name_of_file
+from p2prl.versions.chain.contents import check_content, content_name, content_of, hash_file
 from tests.unit.versions.transfer.transfers import data_of
 
 hashes = st.binary(min_size=32, max_size=32)
@@ -36,7 +36,7 @@ def test_a_file_is_named_by_its_pieces(tmp_path: Path, num_bytes: int) -> None:
     assert content.pieces == tuple(
         blake3(data[at : at + PIECE_BYTES]).digest() for at in range(0, num_bytes, PIECE_BYTES)
     )
-    assert content.content_hash == content_name(num_bytes, content.pieces) == name_of_file(path)
+    assert content.content_hash == content_name(num_bytes, content.pieces) == hash_file(path)
     check_content(content, num_bytes)
 
 
@@ -45,7 +45,7 @@ def test_a_file_is_named_by_its_pieces(tmp_path: Path, num_bytes: int) -> None:
 def test_a_changed_byte_changes_the_name(tmp_path_factory, at: int, flip: int) -> None:
     path, data = tmp_path_factory.mktemp("name") / "file", bytearray(2 * PIECE_BYTES + 1)
     path.write_bytes(data)
-    name = name_of_file(path)
+    name = hash_file(path)
     data[at] ^= flip
     path.write_bytes(data)
-    assert name_of_file(path) != name
+    assert hash_file(path) != name

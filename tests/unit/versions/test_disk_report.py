@@ -4,8 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.records import Content, Manifest, Roster, RosterLearner
-from p2prl.versions.chain.routes import ANCHOR, DiskUsage, Needs
-from p2prl.versions.disk_report import CHAIN, GARBAGE, NEWEST, OLDER, PULLED, Files, holdings
+from p2prl.versions.chain.routes import ANCHOR, DiskUsage, RetentionRules
+from p2prl.versions.disk_report import CHAIN, GARBAGE, NEWEST, OLDER, PULLED, Files, make_disk_report
 from tests import factories
 
 STATE = 1000
@@ -36,7 +36,9 @@ def held(manifests: list[Manifest], states: tuple[int, ...]) -> DiskUsage:
 
 def test_each_version_has_a_reason() -> None:
     manifests = chain(30, frozenset({1, 10, 20}))
-    found = holdings(manifests, held(manifests, (1, 10, 20, 25, 30)), Needs(max_age=4, budget=10**9), BASE)
+    found = make_disk_report(
+        manifests, held(manifests, (1, 10, 20, 25, 30)), RetentionRules(max_age=4, budget=10**9), BASE
+    )
     kept = {each.version.step: each.kept for each in found.versions}
     assert (kept[30], kept[20], kept[10]) == (NEWEST, ANCHOR, ANCHOR)
     assert (kept[28], kept[21], kept[25], kept[5]) == (OLDER, CHAIN, CHAIN, GARBAGE)
@@ -53,7 +55,7 @@ def test_a_branch_that_the_founder_revoked_is_not_waited_for() -> None:
     learners = (RosterLearner(peer_id=branch[0].learner, expires_at=2**40),)
 
     def awaited(roster):
-        return holdings([], DiskUsage({}, {}), Needs(4, 10**9), BASE, branch, roster).awaited
+        return make_disk_report([], DiskUsage({}, {}), RetentionRules(4, 10**9), BASE, branch, roster).awaited
 
     assert awaited(Roster(number=1, learners=learners)).version == branch[0].version
     assert awaited(Roster(number=2, learners=())) is None
@@ -62,10 +64,10 @@ def test_a_branch_that_the_founder_revoked_is_not_waited_for() -> None:
 
 def test_unknown_files_are_counted() -> None:
     manifests = chain(2, frozenset({1}))
-    found = holdings(manifests, DiskUsage({bytes(32): 7}, {bytes(32): 5}), Needs(4, 10**9), BASE)
+    found = make_disk_report(manifests, DiskUsage({bytes(32): 7}, {bytes(32): 5}), RetentionRules(4, 10**9), BASE)
     assert found.others == Files(2, 12) and found.awaited is None and found.num_bytes == 12
     assert [each.kept for each in found.versions] == ["", ""]
-    assert holdings([], DiskUsage({}, {}), Needs(4, 10**9), BASE).versions == ()
+    assert make_disk_report([], DiskUsage({}, {}), RetentionRules(4, 10**9), BASE).versions == ()
 
 
 def test_the_version_that_a_newcomer_waits_for_is_reported() -> None:
@@ -74,22 +76,24 @@ def test_the_version_that_a_newcomer_waits_for_is_reported() -> None:
     deltas = {delta(step).content_hash: 10 for step in (21, 22, 3)}
     anchor = next(content for content in ahead[10].contents if content.kind == "anchor")
     here = DiskUsage({}, deltas | {bytes(32): 7}, {anchor.content_hash: anchor.content_bytes // 2})
-    found = holdings([], here, Needs(4, 10**9), BASE, ahead)
+    found = make_disk_report([], here, RetentionRules(4, 10**9), BASE, ahead)
     assert found.versions == () and found.others == Files(1, 7)
     assert found.ahead == Files(4, 30 + anchor.content_bytes // 2), "they belong to known versions"
     awaited = found.awaited
     assert awaited is not None and awaited.version == ahead[0].version
     assert awaited.total == Files(11, anchor.content_bytes + 100) and awaited.whole == Files(2, 20)
     assert awaited.here_bytes == 20 + anchor.content_bytes // 2
-    assert holdings(ahead[:1], here, Needs(4, 10**9), BASE, ahead[1:]).awaited is None, "the newest is here"
+    assert make_disk_report(ahead[:1], here, RetentionRules(4, 10**9), BASE, ahead[1:]).awaited is None, (
+        "the newest is here"
+    )
 
 
 def test_what_a_peer_downloads_is_kept() -> None:
     manifests = chain(30, frozenset({1, 10, 20}))
-    needs = Needs(max_age=4, budget=10**9, pulled=frozenset({delta(5).content_hash}))
+    needs = RetentionRules(max_age=4, budget=10**9, pulled=frozenset({delta(5).content_hash}))
     kept = {
         each.version.step: each.kept
-        for each in holdings(manifests, held(manifests, (10, 20, 30)), needs, BASE).versions
+        for each in make_disk_report(manifests, held(manifests, (10, 20, 30)), needs, BASE).versions
     }
     assert (kept[4], kept[5], kept[6], kept[20]) == (GARBAGE, PULLED, CHAIN, ANCHOR)
 
@@ -104,7 +108,7 @@ def test_what_a_peer_downloads_is_kept() -> None:
 def test_the_reason_agrees_with_what_is_deleted(length, anchors, states, max_age, budget) -> None:
     manifests = chain(length, anchors)
     here = held(manifests, tuple(sorted(step for step in states if step <= length)))
-    found = holdings(manifests, here, Needs(max_age, budget), BASE)
+    found = make_disk_report(manifests, here, RetentionRules(max_age, budget), BASE)
     for each in found.versions:
         names = {delta(each.version.step).content_hash} & here.contents.keys()
         lost = (not each.state_bytes or each.version.hash in found.garbage.states) and names <= found.garbage.contents

@@ -18,7 +18,7 @@ from p2prl.versions.chain.table import HEAD
 from p2prl.versions.sync import follower as follow_room
 from p2prl.versions.sync.follower import FAN_OUT, upstream
 from p2prl.versions.transfer.messages import HAVE, HaveReply
-from p2prl.versions.transfer.partial import Partial
+from p2prl.versions.transfer.partial import PartialFile
 from tests import factories
 from tests.unit.version_nodes import Node, Swarm, holds, obtain
 from tests.unit.versions.transfer.transfers import content_of, data_of, virtual
@@ -71,14 +71,14 @@ async def test_reading_what_came_before_is_no_standstill(swarm: Swarm, monkeypat
     monkeypatch.setattr(follow_room, "POLL_S", 0.05)
     swarm.grow(2)
     node = await swarm.newcomer(1)
-    real, opened = Partial.open, []
+    real, opened = PartialFile.open, []
 
-    def slowly(folder: Path, content: Content) -> Partial:
+    def slowly(folder: Path, content: Content) -> PartialFile:
         opened.append(content.content_hash)
         threading.Event().wait(1.0)  # of a slow disk
         return real(folder, content)
 
-    monkeypatch.setattr(Partial, "open", slowly)
+    monkeypatch.setattr(PartialFile, "open", slowly)
     learner = swarm.learner.context.me
     node.versions.leader = learner
     node.versions.heard_of(swarm.manifests[1][0], learner)

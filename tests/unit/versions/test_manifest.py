@@ -6,7 +6,7 @@ import pytest
 
 from p2prl.records import PartReceipt, Version
 from p2prl.step_records import StepReport
-from p2prl.versions.chain.manifest import Parent, Trained, is_quick, make_manifest
+from p2prl.versions.chain.manifest import Parent, TrainedGroup, is_quick, make_manifest
 from tests import factories
 
 
@@ -14,7 +14,7 @@ def test_a_manifest_has_the_finite_metrics_of_its_step() -> None:
     report = StepReport(Version(1, 1, b"v" * 32), "", (factories.anchor(1),), 1.0, {}, 1, 1, 1.0, ())
     report.metrics.update(loss=0.5, kl=math.nan, ratio=math.inf)
     parent = Parent(Version(0, 0, bytes(32)), bytes(32), 3)
-    made = make_manifest(report, parent, "me", [Trained(b"g" * 32, 0.5, 8, "you")], (), factories.NOW)
+    made = make_manifest(report, parent, "me", [TrainedGroup(b"g" * 32, 0.5, 8, "you")], (), factories.NOW)
     assert made.metrics == {"loss": 0.5} and (made.num_groups, made.version) == (4, report.version)
 
 
@@ -30,6 +30,6 @@ def test_a_manifest_has_the_finite_metrics_of_its_step() -> None:
 )
 def test_ids_are_short_only_in_quick_versions_of_a_founders_swarm(roster: int, wait_s: float, parts, is_short) -> None:
     report = StepReport(Version(1, 1, b"v" * 32), "", (factories.anchor(1),), 1.0, {"wait_s": wait_s}, 1, 1, 1.0, ())
-    parent, groups = Parent(Version(0, 0, bytes(32)), bytes(32), 3), [Trained(b"g" * 32, 0.5, 8, "you")]
+    parent, groups = Parent(Version(0, 0, bytes(32)), bytes(32), 3), [TrainedGroup(b"g" * 32, 0.5, 8, "you")]
     made = make_manifest(report, parent, "me", groups, (), factories.NOW, roster, parts)
     assert is_quick(made) == is_short and made.group_ids == (b"g" * 8 + (b"\0" if is_short else b"g") * 24,)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from p2prl.step_records import StepReport
-from p2prl.versions.chain.contents import name_of_file
+from p2prl.versions.chain.contents import hash_file
 from p2prl.versions.store import KnownManifest
 from tests import factories
 from tests.unit.version_nodes import Node, Swarm, holds, obtain
@@ -135,7 +135,7 @@ async def test_a_state_is_read_once_for_all_the_anchors_that_manifests_name_of_i
     swarm.grow(2, anchors=[2])
     holder, _ = await pair(swarm, 2)
     served, read = holder.fetcher.served, []
-    monkeypatch.setattr("p2prl.versions.sync.serve.name_of_file", lambda path: read.append(path) or name_of_file(path))
+    monkeypatch.setattr("p2prl.versions.sync.serve.hash_file", lambda path: read.append(path) or hash_file(path))
     honest = swarm.manifests[1][2]
     false = [factories.content(b"false %d" % number, 1000) for number in range(20)]
     for number, content in enumerate(false):
@@ -153,7 +153,7 @@ async def test_our_own_state_is_not_read_for_its_anchor(swarm: Swarm, monkeypatc
     swarm.grow(1, anchors=[1])
     learner, manifest = swarm.learner, swarm.manifests[0][2]
     learner.fetcher.register(StepReport(manifest.version, "", manifest.contents, 1.0, {}, 1, 1, 1.0, ()))
-    monkeypatch.setattr("p2prl.versions.sync.serve.name_of_file", lambda path: pytest.fail("it was read"))
+    monkeypatch.setattr("p2prl.versions.sync.serve.hash_file", lambda path: pytest.fail("it was read"))
     found = learner.fetcher.served.find(swarm.content(1, "anchor").content_hash)
     assert found == learner.versions.state_path(swarm.version(1))
 
@@ -171,9 +171,9 @@ async def test_while_a_large_file_is_read_nobody_waits_for_another(
     def slowly(path: Path) -> bytes:
         begun.set()
         assert go_on.wait(10)
-        return name_of_file(path)
+        return hash_file(path)
 
-    monkeypatch.setattr("p2prl.versions.sync.serve.name_of_file", slowly)
+    monkeypatch.setattr("p2prl.versions.sync.serve.hash_file", slowly)
     reading = asyncio.create_task(asyncio.to_thread(served.find, first))
     await asyncio.to_thread(begun.wait, 10)
     assert served.find(second) is None and served.find(bytes(32)) is None, "at once"

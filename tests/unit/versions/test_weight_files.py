@@ -17,7 +17,7 @@ from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.chain.routes import Garbage
 from p2prl.versions.deltas import delta
-from p2prl.versions.weight_files import WeightStore, path_of, staged_path, wrong_content, wrong_state
+from p2prl.versions.weight_files import WeightStore, path_of, staged_path, why_content_invalid, why_state_invalid
 from tests.unit.versions.states import stepped, weights, write_words
 
 
@@ -93,8 +93,10 @@ def store_of(home: Path) -> WeightStore:
 
 def damaged(store: WeightStore) -> set[Path]:
     """Files that are not what their names say."""
-    states = {store.state_path(name): wrong_state(store.state_path(name), name) for name in store.held.states}
-    contents = {store.content_path(name): wrong_content(store.content_path(name), name) for name in store.held.contents}
+    states = {store.state_path(name): why_state_invalid(store.state_path(name), name) for name in store.held.states}
+    contents = {
+        store.content_path(name): why_content_invalid(store.content_path(name), name) for name in store.held.contents
+    }
     return {path for path, why in (states | contents).items() if why}
 
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from p2prl.config.limits import Limits, SensorReadings, changed, decide, paused, resumed
 from p2prl.core.pause import report
-from p2prl.environments.display import Piece, Reading, Shown, ShownCompletion, TrainedSample, Turn
+from p2prl.environments.display import DecodedCompletion, DecodedGroup, Piece, Reading, TrainedSample, Turn
 from p2prl.errors import ConfigError
 from p2prl.telemetry import figures
 from p2prl.telemetry import status as s
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.logs import LogLine
 from p2prl.telemetry.metrics import Metrics
 from p2prl.versions.chain.credit import Credit
@@ -207,10 +207,10 @@ class Node:
         pieces = (Piece(41, "it is "), Piece(42, HOSTILE))
         drawn = (Turn(HOSTILE), Turn("the environment's words", False), Turn(f"it is {HOSTILE}", pieces=pieces))
         answers = (
-            ShownCompletion(drawn, 1.0, "right", 5, "stop"),
-            ShownCompletion((Turn("5"),), 0.0, "expected 4", 1, "length"),
+            DecodedCompletion(drawn, 1.0, "right", 5, "stop"),
+            DecodedCompletion((Turn("5"),), 0.0, "expected 4", 1, "length"),
         )
-        shown = Shown(7, f"2 + 2 = {HOSTILE}", answers)
+        shown = DecodedGroup(7, f"2 + 2 = {HOSTILE}", answers)
         steps = (41,) if beside is None else (beside, 41)
         groups = (TrainedSample(f"1.{each}.cafecafe", each, PEER, HOSTILE, STARTED_AT, 0.5, shown) for each in steps)
         return Reading(PEER, "", tuple(groups))
@@ -252,13 +252,13 @@ class Node:
 class Served:
     """A node and its running server."""
 
-    def __init__(self, node: Node, ring: Ring, server: Server, url: str, port: int, metrics: Metrics) -> None:
+    def __init__(self, node: Node, ring: EventBuffer, server: Server, url: str, port: int, metrics: Metrics) -> None:
         self.node, self.ring, self.server, self.url, self.port, self.metrics = node, ring, server, url, port, metrics
 
 
 @contextlib.asynccontextmanager
-async def served(ring: Ring | None = None, port: int = 0) -> AsyncIterator[Served]:
-    node, ring, metrics = Node(), ring or Ring(), Metrics("0.1.0")
+async def served(ring: EventBuffer | None = None, port: int = 0) -> AsyncIterator[Served]:
+    node, ring, metrics = Node(), ring or EventBuffer(), Metrics("0.1.0")
     sock = listen("127.0.0.1", port)
     app = make_app(lambda: node.status, node, ring, metrics, AccessSettings(TOKEN, port_of(sock)))
     url = url_of(sock)

@@ -9,7 +9,7 @@ import pytest
 from blake3 import blake3
 
 from p2prl.errors import ConfigError, PreflightFailed
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.status import PeerRow, Status, WeightsReport
 from p2prl.web.app import MAX_BODY_BYTES, MAX_STREAMS, STATIC, Streams
 from p2prl.web.logins import CODE_S, Logins, ensure_token
@@ -133,7 +133,7 @@ async def events_after(
 
 
 async def test_a_stream_resumes_after_the_last_id() -> None:
-    ring = Ring(capacity=100)
+    ring = EventBuffer(capacity=100)
     async with served(ring) as node:
         for step in range(50):
             ring.publish("step", {"step": step})
@@ -141,7 +141,7 @@ async def test_a_stream_resumes_after_the_last_id() -> None:
 
 
 async def test_an_id_that_is_too_old_or_of_another_run_gets_a_reset() -> None:
-    ring = Ring(capacity=10, first_id=1000)
+    ring = EventBuffer(capacity=10, first_id=1000)
     async with served(ring) as node:
         for step in range(50):
             ring.publish("step", {"step": step})
@@ -173,7 +173,7 @@ async def test_too_many_streams_are_refused() -> None:
 
 
 async def test_streams_let_in_at_one_moment_keep_to_the_limit() -> None:
-    ring = Ring()
+    ring = EventBuffer()
     streams = Streams(ring)
     opened = [streams.events(None, ("status",)) for _ in range(MAX_STREAMS + 4)]
     firsts = [await anext(each, None) for each in opened]

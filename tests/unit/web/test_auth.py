@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from starlette.requests import Request
 
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.metrics import Metrics
 from p2prl.web.app import AccessSettings, make_app
 from p2prl.web.auth import HEADERS, Rules, allowed_hosts, refusal
@@ -100,7 +100,7 @@ def test_no_text_is_a_session_or_crashes(text: str) -> None:
 
 
 def client(host: str = "127.0.0.1:8420") -> httpx2.AsyncClient:
-    app = make_app(lambda: Node().status, Node(), Ring(), Metrics(), AccessSettings(TOKEN, 8420))
+    app = make_app(lambda: Node().status, Node(), EventBuffer(), Metrics(), AccessSettings(TOKEN, 8420))
     return httpx2.AsyncClient(transport=httpx2.ASGITransport(app=app), base_url=f"http://{host}")
 
 

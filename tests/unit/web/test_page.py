@@ -11,7 +11,7 @@ import pytest
 from playwright.async_api import Page, async_playwright, expect
 
 from p2prl.telemetry import figures
-from p2prl.telemetry.events import Ring
+from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.status import GivenStatus, HealthItem, RateStatus, StateStatus, StepRow, encode
 from p2prl.web.swarm_page import make_page
 from tests.unit.web.nodes import HOSTILE, STARTED_AT, TOKEN, Served, served, status
@@ -77,7 +77,7 @@ def step(number: int) -> StepRow:
 async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, monkeypatch) -> None:
     added = figures.Figure("novelty", "Novelty", "share", "How new the answers are.", "%")
     monkeypatch.setattr(figures, "FIGURES", (*figures.FIGURES, added))
-    async with served(Ring()) as node:
+    async with served(EventBuffer()) as node:
         complaints = complaints_of(page)
         node.ring.publish("step", step(41))
         await log_in(page, node)
@@ -301,13 +301,13 @@ async def test_another_swarm_is_chosen_and_this_one_left(page: Page) -> None:
 
 
 async def test_the_page_reports_a_lost_node_and_its_return(page: Page) -> None:
-    ring = Ring()
+    ring = EventBuffer()
     async with served(ring) as node:
         await log_in(page, node)
         await expect(page.locator("#state")).to_have_text("working", timeout=SLOW_MS)
         port = node.port
     await expect(page.locator("#banner")).to_contain_text("does not answer", timeout=SLOW_MS)
-    async with served(Ring(first_id=10_000), port) as node:
+    async with served(EventBuffer(first_id=10_000), port) as node:
         await expect(page.locator("#banner")).to_have_text("", timeout=SLOW_MS)
         node.ring.publish("status", encode(node.node.status).replace(b'"now":"working"', b'"now":"draining"'))
         await expect(page.locator("#state")).to_have_text("draining", timeout=SLOW_MS)

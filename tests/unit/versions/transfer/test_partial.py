@@ -10,7 +10,7 @@ import pytest
 
 from p2prl.errors import StoreError
 from p2prl.records import PIECE_BYTES
-from p2prl.versions.transfer.partial import Partial, content_path, left_over, part_bytes, part_paths
+from p2prl.versions.transfer.partial import PartialFile, content_path, part_bytes, part_paths, unfinished_downloads
 from tests.unit.versions.transfer.transfers import content_of, data_of
 
 DATA = data_of(3 * PIECE_BYTES + 1000)
@@ -23,8 +23,8 @@ def piece(index: int) -> bytes:
     return DATA[index * PIECE_BYTES : (index + 1) * PIECE_BYTES]
 
 
-def put(folder: Path, *indexes: int) -> Partial:
-    partial = Partial.open(folder, CONTENT)
+def put(folder: Path, *indexes: int) -> PartialFile:
+    partial = PartialFile.open(folder, CONTENT)
     for index in indexes:
         assert partial.put(index, piece(index))
     return partial
@@ -34,7 +34,7 @@ def download(folder: Path, order: Sequence[int] = (2, 0, 3, 1)) -> list[int]:
     """Put the missing pieces and finish; return which they were."""
     if content_path(folder, CONTENT.content_hash).is_file():
         return []
-    have = Partial.open(folder, CONTENT).have
+    have = PartialFile.open(folder, CONTENT).have
     missing = [index for index in order if index not in have]
     assert put(folder, *missing).finish().read_bytes() == DATA
     return missing
@@ -83,7 +83,7 @@ def test_kill_9_loses_only_the_piece_that_is_being_written(memory_path: Path):
 
 
 def test_a_wrong_piece_is_not_written(memory_path: Path):
-    partial = Partial.open(memory_path, CONTENT)
+    partial = PartialFile.open(memory_path, CONTENT)
     for wrong in (bytes(PIECE_BYTES), piece(1), piece(0) + b"more"):
         assert not partial.put(0, wrong)
     assert partial.have == set() and part_bytes(memory_path, CONTENT.content_hash) == 0
@@ -97,7 +97,7 @@ def test_a_damaged_piece_is_downloaded_again(memory_path: Path):
     with partial.path.open("r+b") as file:
         file.seek(PIECE_BYTES + 5)
         file.write(b"damage")
-    assert Partial.open(memory_path, CONTENT).have == {2, 3}
+    assert PartialFile.open(memory_path, CONTENT).have == {2, 3}
     assert download(memory_path) == [0, 1]
 
 
@@ -136,6 +136,6 @@ def test_left_over_files_are_found(memory_path: Path):
     part, old_list = part_paths(memory_path, CONTENT.content_hash)
     put(memory_path, 0)
     (part.parent / ".DS_Store").touch()
-    assert left_over(memory_path) == [part]
+    assert unfinished_downloads(memory_path) == [part]
     old_list.touch()
-    assert left_over(memory_path) == sorted([part, old_list]), "an earlier release wrote it"
+    assert unfinished_downloads(memory_path) == sorted([part, old_list]), "an earlier release wrote it"

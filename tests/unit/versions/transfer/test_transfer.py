@@ -14,7 +14,7 @@ from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
 from p2prl.records import PIECE_BYTES
 from p2prl.runtime import codec
 from p2prl.versions.transfer.messages import HAVE, PIECES, HaveReply, HaveRequest, PieceRequest, from_bits, to_bits
-from p2prl.versions.transfer.partial import content_path, left_over, part_bytes
+from p2prl.versions.transfer.partial import content_path, part_bytes, unfinished_downloads
 from tests.unit.versions.transfer.transfers import MIB, Swarm, content_of, data_of, now, virtual
 
 DATA = data_of(10 * PIECE_BYTES - 77)
@@ -34,7 +34,7 @@ def test_all_holders_share_the_work(memory_path: Path):
         assert now() - began < 1.5 * len(DATA) / (4 * UP)
         assert all(node.given_bytes > 4 * MIB for node in holders)
         assert sum(node.given_bytes for node in holders) < len(DATA) + 2 * PIECE_BYTES
-        assert left_over(fetcher.folder) == [] and fetcher.server.partials == {}
+        assert unfinished_downloads(fetcher.folder) == [] and fetcher.server.partials == {}
         again = now()
         assert await fetcher.fetch(content) == path and now() == again, "what is here is not downloaded"
 
@@ -284,7 +284,7 @@ def test_a_content_is_downloaded_once_at_a_time(memory_path: Path):
         content = holder.hold(SMALL)
         both = await asyncio.gather(fetcher.fetch(content), fetcher.fetch(content), return_exceptions=True)
         assert isinstance(both[1], ValueError) and isinstance(both[0], Path)
-        assert left_over(fetcher.folder) == [] and fetcher.surroundings.running == {}
+        assert unfinished_downloads(fetcher.folder) == [] and fetcher.surroundings.running == {}
 
     virtual(program)
 

@@ -14,7 +14,7 @@ from p2prl.records import PIECE_BYTES, Content
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
 from p2prl.versions.chain.contents import content_name
-from p2prl.versions.transfer.partial import Partial, content_path
+from p2prl.versions.transfer.partial import PartialFile, content_path
 from p2prl.versions.transfer.serve import PieceServer
 from p2prl.versions.transfer.transfer import DownloadContext, Options, fetch
 from tests.factories import identity
@@ -90,7 +90,7 @@ class Node:
     def holds_part(self, data: bytes, indexes: Sequence[int]) -> None:
         """Serve some pieces, as in the middle of a download."""
         content = content_of(data)
-        partial = Partial.open(self.folder, content)
+        partial = PartialFile.open(self.folder, content)
         for index in indexes:
             assert partial.put(index, data[index * PIECE_BYTES : (index + 1) * PIECE_BYTES])
         self.server.partials[content.content_hash] = partial

@@ -1,7 +1,7 @@
-"""Test whether the trainer's optimisations (bf16 storage, packing, prompt sharing) match plain transformers on a model.
+"""Load a model for training, and test whether the trainer's fast paths match plain transformers on it.
 
-A list of the families that allow a shortcut would go stale with the next release of transformers. A probe takes a few
-passes over a few tokens when the trainer starts.
+The fast paths are bf16 storage, prefix-tree packing and prompt sharing. A list of the model families that allow each would
+go stale with the next release of transformers. A probe takes a few passes over a few tokens when the trainer starts.
 """
 
 from collections.abc import Callable
@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from p2prl.errors import ConfigError
 from p2prl.models.architecture import text_layers
 from p2prl.models.load import load_module, prepare
-from p2prl.models.reference import Reference, completion_logprobs
+from p2prl.models.reference import PlainModel, completion_logprobs
 from p2prl.runtime.accelerator import is_out_of_memory
-from p2prl.trainer.model.layers import activations_only, load_narrow
+from p2prl.trainer.model.layers import load_bf16, no_weight_grads
 from p2prl.trainer.packing import packed_states
 from p2prl.trainer.shared_prompt import run_prompts
 
@@ -27,12 +27,12 @@ _COMPLETIONS = ((2, 5, 7), (6, 3, 4))
 
 
 def load_for_training(source: str, cache: Path) -> tuple[nn.Module, list[str]]:
-    """Return version 0 in as little memory as its code allows, and notes for the log. Raises ConfigError."""
-    module = load_narrow(source, cache)
+    """Return the base model in as little memory as its code allows, and notes for the log. Raises ConfigError."""
+    module = load_bf16(source, cache)
     files = prepare(source, cache, lambda _: None)
-    if files.folder is None:
+    if files.folder is None:  # the tiny built-in model, which is known to work
         return module, []
-    expected = Reference(files).logprobs(_PROMPT, _COMPLETIONS[0])
+    expected = PlainModel(files).logprobs(_PROMPT, _COMPLETIONS[0])
 
     @torch.no_grad()
     def compare(module: nn.Module) -> str:
@@ -43,58 +43,62 @@ def load_for_training(source: str, cache: Path) -> tuple[nn.Module, list[str]]:
         _drop_idle_towers(module)
         return compare(module)
 
-    if not (fault := _fault(compare_without_towers, module)):
+    if not (fault := _why_failed(compare_without_towers, module)):
         return module, []
     del module
     module = load_module(source, cache, torch.float32)
-    if float32_fault := _fault(compare, module):
+    if float32_fault := _why_failed(compare, module):
         raise ConfigError(f"the trainer can't run this model: {float32_fault}; use another model")
     return module, [f"the weights are held in float32, which takes more memory, since bf16 fails the probe: {fault}"]
 
 
-def packing_fault(module: nn.Module) -> str:
+def why_no_packing(module: nn.Module) -> str:
     """Return why the model can't run on a prefix tree, or "" if log-probs and gradients stay the same."""
-    return _fault(partial(_compare_with_whole_rows, _packed_logits), module)
+    return _why_failed(partial(_compare_with_whole_rows, _packed_logits), module)
 
 
-def shared_prompt_fault(module: nn.Module) -> str:
+def why_no_prompt_sharing(module: nn.Module) -> str:
     """Return why a prompt can't be run once for all its completions, or "" if log-probs and gradients stay the same.
 
     Recurrent layers, for one, update their cache in place, which breaks the backward pass through the prompt.
     """
-    return _fault(partial(_compare_with_whole_rows, _logits_after_cached_prompt), module)
+    return _why_failed(partial(_compare_with_whole_rows, _logits_after_cached_prompt), module)
 
 
-def _packed_logits(module: nn.Module, ids: Tensor, split: int) -> Tensor:
-    is_completion = torch.arange(ids.shape[1], device=ids.device).expand_as(ids) > split
+def _packed_logits(module: nn.Module, ids: Tensor, prefix_len: int) -> Tensor:
+    is_completion = torch.arange(ids.shape[1], device=ids.device).expand_as(ids) > prefix_len
     return packed_states(module, ids, *is_completion.nonzero(as_tuple=True)).unflatten(0, (len(ids), -1))
 
 
-def _logits_after_cached_prompt(module: nn.Module, ids: Tensor, split: int) -> Tensor:
-    cache, _ = run_prompts(module, ids[:1, :split], ids.new_zeros(len(ids)))
-    return module(input_ids=ids[:, split:-1], past_key_values=cache, use_cache=True).logits
+def _logits_after_cached_prompt(module: nn.Module, ids: Tensor, prefix_len: int) -> Tensor:
+    cache, _ = run_prompts(module, ids[:1, :prefix_len], ids.new_zeros(len(ids)))
+    return module(input_ids=ids[:, prefix_len:-1], past_key_values=cache, use_cache=True).logits
 
 
-def _compare_with_whole_rows(shortcut: Callable[[nn.Module, Tensor, int], Tensor], module: Any) -> str:
+def _compare_with_whole_rows(fast_path: Callable[[nn.Module, Tensor, int], Tensor], module: Any) -> str:
     embeddings = module.get_input_embeddings()
     device = embeddings.weight.device
     ids = torch.tensor([(*_PROMPT, *completion) for completion in _COMPLETIONS], device=device)
-    split = len(_PROMPT) - 1
+    prefix_len = len(_PROMPT) - 1
     # The gradient at the prompt's embeddings has passed through every layer's cache, and takes no memory to speak of.
-    shift = torch.zeros(split, 1, device=device, requires_grad=True)
+    scale_delta = torch.zeros(prefix_len, 1, device=device, requires_grad=True)
 
-    def shifted(_layer: nn.Module, _inputs: object, output: Tensor) -> Tensor:
-        has_prompt = output.shape[1] >= split
-        return output * (1 + nn.functional.pad(shift, (0, 0, 0, output.shape[1] - split))) if has_prompt else output
+    def scale_prompt(_layer: nn.Module, _inputs: object, output: Tensor) -> Tensor:
+        has_prompt = output.shape[1] >= prefix_len
+        return (
+            output * (1 + nn.functional.pad(scale_delta, (0, 0, 0, output.shape[1] - prefix_len)))
+            if has_prompt
+            else output
+        )
 
     def measure(logits: Tensor) -> tuple[Tensor, Tensor]:
-        logp = logits.float().log_softmax(-1).gather(2, ids[:, split + 1 :, None])
-        with activations_only():
-            return logp.detach(), torch.autograd.grad(logp.sum(), shift)[0]
+        logp = logits.float().log_softmax(-1).gather(2, ids[:, prefix_len + 1 :, None])
+        with no_weight_grads():
+            return logp.detach(), torch.autograd.grad(logp.sum(), scale_delta)[0]
 
-    with embeddings.register_forward_hook(shifted), torch.enable_grad():
-        plain_logp, plain_gradient = measure(module(input_ids=ids[:, :-1], use_cache=False).logits[:, split:])
-        logp, gradient = measure(shortcut(module, ids, split))
+    with embeddings.register_forward_hook(scale_prompt), torch.enable_grad():
+        plain_logp, plain_gradient = measure(module(input_ids=ids[:, :-1], use_cache=False).logits[:, prefix_len:])
+        logp, gradient = measure(fast_path(module, ids, prefix_len))
     if not (gap := float((logp - plain_logp).abs().max())) <= TOLERANCE:
         return f"log-probs differ by {gap:.2g}"
     if not (gradient - plain_gradient).norm() <= TOLERANCE * max(1.0, float(plain_gradient.norm())):
@@ -118,7 +122,7 @@ def _drop_idle_towers(module: nn.Module) -> None:
             setattr(layer, name, None)
 
 
-def _fault(probe: Callable[[nn.Module], str], module: nn.Module) -> str:
+def _why_failed(probe: Callable[[nn.Module], str], module: nn.Module) -> str:
     """Return what the probe found, or the error that the model's code raised."""
     try:
         return probe(module)

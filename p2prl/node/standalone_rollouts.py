@@ -1,6 +1,6 @@
 """Rollouts without a swarm, for `generate`, `eval` and `recipe try`, made by a node's own child processes.
 
-Prompts are assigned as in a swarm, from a worker id (here a made-up one) and a counter. Results are `Shown` records:
+Prompts are assigned as in a swarm, from a worker id (here a made-up one) and a counter. Results are `DecodedGroup` records:
 groups decoded for display. Nothing is saved or sent. A prompt that fails is shown with the reason, without stopping the
 others.
 """
@@ -17,7 +17,7 @@ from p2prl.config import NodeConfig
 from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.client import EnvironmentClient
-from p2prl.environments.display import Shown, shown_completions, trajectories_of
+from p2prl.environments.display import DecodedGroup, decode_completions, trajectories_of
 from p2prl.environments.messages import ScoringResult
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.rewards.client import RewardCodeRefused
@@ -34,8 +34,8 @@ EVAL_BATCH = 64  # completions
 MAX_STARTS = 3  # of an engine that was killed for using too much memory; each time it plans for less
 
 
-class LocalRollouts:
-    """Make it with `local_rollouts`."""
+class StandaloneRollouts:
+    """Make it with `standalone_rollouts`."""
 
     def __init__(
         self,
@@ -53,10 +53,10 @@ class LocalRollouts:
         self._say = say
         self.engine = EngineClient(engine, home, config, recipe, child_threads(config), self)
         self._sampler = Sampler(self.engine, environment, recipe, self._on_skip)
-        self._skipped: list[Shown] = []
+        self._skipped: list[DecodedGroup] = []
 
     def _on_skip(self, prompt: Prompt, why: str) -> None:
-        self._skipped.append(Shown(prompt.index, prompt.text, error=why))
+        self._skipped.append(DecodedGroup(prompt.index, prompt.text, error=why))
 
     def info(self, event: str, **values: object) -> None:
         """Implements `engine_client.Log`, as `warning` does."""
@@ -92,12 +92,12 @@ class LocalRollouts:
     async def stop(self) -> None:
         await asyncio.gather(self.engine.stop(), self._environment.stop())
 
-    async def sample(self, count: int, seed: int) -> AsyncIterator[Shown]:
+    async def sample(self, count: int, seed: int) -> AsyncIterator[DecodedGroup]:
         """Yield `count` groups in order, as they come."""
         batch_size, at_once = batch_limits(self.engine.ready, self._recipe.sampling.group_size, 1.0)
         slots = asyncio.Semaphore(at_once)
 
-        async def batch(first: int) -> list[Shown]:
+        async def batch(first: int) -> list[DecodedGroup]:
             async with slots:
                 return await self._sample(range(first, min(first + batch_size, count)), f"generate {seed}")
 
@@ -109,7 +109,7 @@ class LocalRollouts:
         finally:
             await end_tasks(tasks)
 
-    async def _sample(self, counters: Sequence[int], worker: str) -> list[Shown]:
+    async def _sample(self, counters: Sequence[int], worker: str) -> list[DecodedGroup]:
         """Generate a group for each counter. When a request for several groups fails, each is requested alone."""
         ready = self._environment.ready
         base = Version(0, 0, bytes.fromhex(self._recipe.model.hash))
@@ -132,9 +132,9 @@ class LocalRollouts:
             text = ""
             with contextlib.suppress(P2prlError):
                 text = (await self._environment.prompts([choice.prompt_index]))[0].text
-            return [Shown(choice.prompt_index, text, error=str(error))]
+            return [DecodedGroup(choice.prompt_index, text, error=str(error))]
 
-    async def _scored(self, batches: Sequence[Batch]) -> list[Shown]:
+    async def _scored(self, batches: Sequence[Batch]) -> list[DecodedGroup]:
         """Return the groups with their rewards, then the prompts that were skipped meanwhile."""
         scored = [await self._sampler.scored(batch) for batch in batches]
         shown = [await self._shown(*pair) for batch in scored for pair in batch.groups]
@@ -147,7 +147,7 @@ class LocalRollouts:
         """The size of the test set; None where prompts are generated."""
         return self._environment.ready.num_held_out if self._environment.ready else None
 
-    async def held_out(self, count: int, num_samples: int, seed: int) -> AsyncIterator[list[Shown]]:
+    async def held_out(self, count: int, num_samples: int, seed: int) -> AsyncIterator[list[DecodedGroup]]:
         """Yield scored completions to the first `count` test prompts, in batches of similar length."""
         prompts = await self._environment.prompts(range(HELD_OUT_FROM, HELD_OUT_FROM + count))
         indices = [prompt.index for prompt in sorted(prompts, key=lambda prompt: len(prompt.token_ids))]
@@ -162,24 +162,24 @@ class LocalRollouts:
             )
             yield await self._scored([batch async for batch in sampled])
 
-    async def _shown(self, group: SampledGroup, result: ScoringResult) -> Shown:
+    async def _shown(self, group: SampledGroup, result: ScoringResult) -> DecodedGroup:
         prompt = group.prompt
         if not result.prompt_ok:
-            return Shown(prompt.index, prompt.text, error=result.details[0] if result.details else "")
+            return DecodedGroup(prompt.index, prompt.text, error=result.details[0] if result.details else "")
         trajectories = list(trajectories_of(group.completions, result))
         for index in {result.bad_finish, result.bad_turns} - {-1}:
             detail = f"{trajectories[index].detail} (other peers would refuse this completion)"
             trajectories[index] = msgspec.structs.replace(trajectories[index], detail=detail)
-        return Shown(prompt.index, prompt.text, await shown_completions(self._environment, trajectories))
+        return DecodedGroup(prompt.index, prompt.text, await decode_completions(self._environment, trajectories))
 
 
-def local_rollouts(
+def standalone_rollouts(
     recipe: Recipe, home: Home, config: NodeConfig, say: Callable[[str], None], child_log: IO[bytes]
-) -> LocalRollouts:
+) -> StandaloneRollouts:
     """Make the child processes, without starting them."""
     environment = EnvironmentClient(recipe, home, child_log, config.reward)
     environment.on_death(lambda why: say(f"{why}; it is started again"))
-    return LocalRollouts(recipe, home, config, engine_child(child_threads(config), child_log), environment, say)
+    return StandaloneRollouts(recipe, home, config, engine_child(child_threads(config), child_log), environment, say)
 
 
 def with_sampling(recipe: Recipe, **changes: int) -> Recipe:
