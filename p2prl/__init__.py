@@ -14,8 +14,9 @@ Each kind of state has one owner, which alone writes it, in memory and on disk. 
 `core/context.py` has what all parts share (identity, clock, transport, log, config, recipe). `node/stores.py` creates the
 owners, and `node/loops.py` the loops that use them.
 
-A version is the weights after one step, a manifest its signed record, and the head the newest version. The leader is the
-elected node that trains, and a lease its signed heartbeat. A home is a node's data directory.
+A version is the weights after one step, a manifest its signed record, and the head the newest version. Learners are the
+nodes that may train. They elect a leader, whose signed heartbeat is a lease, and the standby is next in line. `learner/`
+orchestrates training in the daemon; `trainer/` is the torch process. A home is a node's data directory.
 
 From a prompt to a new version:
 
@@ -24,7 +25,8 @@ From a prompt to a new version:
     groups/exchange.py        announce    the leader and the standby get its header, and pull its body
     groups/admission_loop.py  run         the learner checks signature, versions and rules, and computes the rewards
     groups/store.py           admit       the group is saved for training
-    learner/loop.py           _step       a batch of groups goes to the trainer process
+    groups/batch_selection.py choose      admitted groups form a batch
+    learner/loop.py           _step       the batch is audited for forgeries, and goes to the trainer process
     trainer/trainer.py        _train      one optimiser step on a loss of `objectives/`; the new weights as files
     versions/store.py         publish     a signed manifest lists the groups; the next lease names the new head
 

@@ -56,7 +56,7 @@ class BlockingPipe(Generic[T]):
 
     def receive(self) -> T:
         (length,) = _HEADER.unpack(self._read(_HEADER.size))
-        return self._decoder.decode(self._read(_checked(length)))
+        return self._decoder.decode(self._read(_checked_length(length)))
 
     def _read(self, length: int) -> bytes:
         parts = bytearray()
@@ -94,7 +94,7 @@ class AsyncPipe(Generic[T]):
     async def receive(self) -> T:
         try:
             (length,) = _HEADER.unpack(await self._reader.readexactly(_HEADER.size))
-            return self._decoder.decode(await self._reader.readexactly(_checked(length)))
+            return self._decoder.decode(await self._reader.readexactly(_checked_length(length)))
         except (OSError, asyncio.IncompleteReadError):
             raise PipeClosed("ended") from None
         except msgspec.DecodeError as error:
@@ -109,7 +109,7 @@ def _frame(record: object) -> bytes:
     return _HEADER.pack(len(data)) + data
 
 
-def _checked(length: int) -> int:
+def _checked_length(length: int) -> int:
     if length > MAX_FRAME_BYTES:
         raise PipeClosed(f"sent a frame of {length} bytes, over the limit of {MAX_FRAME_BYTES}")
     return length

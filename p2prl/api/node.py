@@ -146,7 +146,7 @@ class Node:
         """Score a version, by default the newest, on the test set. `against` is one to compare with; 0: the base model."""
         from p2prl.node.stored_versions import read_versions
 
-        step = read_versions(self.home).preferred() if version is None else version
+        step = read_versions(self.home).last_good_step() if version is None else version
         flags = options(version=step, against=against, greedy=greedy, samples=samples, limit=limit)
         return self._command(Evaluation, "eval", self.home.last_recipe, *flags)
 

@@ -91,7 +91,7 @@ def inherited(lineage: Lineage) -> Rows:
     return rows
 
 
-def changes_of(lineage: Lineage) -> tuple[Change, ...]:
+def recipe_changes(lineage: Lineage) -> tuple[Change, ...]:
     """Return each change of recipe that led to the lineage's recipe, the oldest first."""
     return tuple(
         Change(

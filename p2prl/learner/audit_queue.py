@@ -3,7 +3,7 @@
 An audit scores each token under the weights that sampled it, with one forward pass for each version in the group.
 
 **Old weights.** The cache can't hold `max_age` states (full copies of the weights). It holds one old state and the deltas
-since (`routes.find_garbage`). A group whose weights are missing is left out of batches while a thread rebuilds them. It must
+since (`retention.py`). A group whose weights are missing is left out of batches while a thread rebuilds them. It must
 still be audited, so claiming an old version evades nothing.
 
 **Time.** A junk group costs a throwaway key nothing, and the leader a whole audit. So audits that fail, and the excess of
@@ -27,7 +27,7 @@ from p2prl.groups.verdicts import Verdicts
 from p2prl.records import Group, Hash, Version
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer.protocol import Audited
-from p2prl.versions.chain import routes
+from p2prl.versions.chain import retention
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 
@@ -174,7 +174,7 @@ class AuditQueue:
         versions = self._versions
         if all(versions.has_state(version) for group in batch.values() for version in group.versions):
             return versions.has_state
-        rebuildable = routes.rebuildable(versions.manifests(), versions.files.held, versions.base)
+        rebuildable = retention.rebuildable(versions.manifests(), versions.files.held, versions.base)
         return lambda version: version.hash in rebuildable
 
     async def _rebuild_next(self) -> bool:

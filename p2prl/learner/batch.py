@@ -18,7 +18,7 @@ from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Group, Hash
 from p2prl.runtime import codec
 from p2prl.step_records import DeltaBase
-from p2prl.versions.chain import routes
+from p2prl.versions.chain import publish_plan
 from p2prl.versions.store import Versions
 
 WORKERS_AT_ONCE = 256  # classified between two yields to the event loop
@@ -142,7 +142,7 @@ class BatchBuilder:
         if not head_path.is_file():  # the cache may be deleted at any time
             return (), True
         history = (manifest for _, manifest in versions.history())
-        wanted = routes.to_publish(history, versions.base, head_path.stat().st_size)
+        wanted = publish_plan.to_publish(history, versions.base, head_path.stat().st_size)
         on_disk = [version for version in wanted.bases if versions.has_state(version)]
         return tuple(DeltaBase(version, str(versions.state_path(version))) for version in on_disk), wanted.anchor
 

@@ -71,7 +71,9 @@ class ExportInfo(msgspec.Struct, frozen=True):
     num_averaged: int = 1  # versions
 
 
-def training_of(version: Version, chain: Sequence[Manifest], scores: Mapping[int, float], **recipe: str) -> Training:
+def training_summary(
+    version: Version, chain: Sequence[Manifest], scores: Mapping[int, float], **recipe: str
+) -> Training:
     """`chain`: from the first step to the version, as far as known. `scores`: rewards on held-out tasks by step.
 
     `recipe`: fields that come from the recipe.

@@ -9,7 +9,7 @@ import msgspec
 from p2prl.core.supervisor import Supervisor
 from p2prl.environments.display import Reading
 from p2prl.evaluation.best import find_best
-from p2prl.evaluation.curves import changes_of
+from p2prl.evaluation.curves import recipe_changes
 from p2prl.groups.samples import SampleReader
 from p2prl.node import status as snapshot
 from p2prl.node.credit import Credits
@@ -72,7 +72,7 @@ class Control:
         return await self._curve.columns()
 
     def changes(self) -> tuple[status.Change, ...]:
-        return changes_of(self._context.lineage)
+        return recipe_changes(self._context.lineage)
 
     async def usage(self) -> status.Usage:
         return await asyncio.to_thread(self._usage.read, self.child_pids())

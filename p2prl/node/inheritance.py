@@ -72,7 +72,7 @@ def link_weights(versions: StoredVersions, step: int, target: Path) -> None:
 
     target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as folder:
-        state = versions.state_of(version, Path(folder), base)
+        state = versions.weights_file(version, Path(folder), base)
         if why := why_state_invalid(state, version.hash):
             raise StoreError(f"the weights of version {step} are damaged ({why}). See: p2prl weights verify")
         link(state, target)

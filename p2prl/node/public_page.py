@@ -14,7 +14,7 @@ from p2prl.config import StorageSection
 from p2prl.core.context import NodeContext
 from p2prl.core.lineage import Lineage
 from p2prl.errors import ConfigError, P2prlError, StoreError
-from p2prl.evaluation.curves import changes_of
+from p2prl.evaluation.curves import recipe_changes
 from p2prl.node.credit import Shares
 from p2prl.node.stored_versions import versions_of
 from p2prl.peers.cards import Cards
@@ -132,7 +132,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) 
         steps=[(step, row["reward"]) for step, row in rows.items() if "reward" in row],
         held_out=[(step, row["eval_reward"]) for step, row in rows.items() if "eval_reward" in row],
         first_last=first_last_rewards(chain, reversed(chain)),
-        changes=changes_of(Lineage(recipe, home)),
+        changes=recipe_changes(Lineage(recipe, home)),
     )
 
 

@@ -26,7 +26,7 @@ from p2prl.step_records import FUNCTION_REWARD
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.status import finite, rfc3339
 from p2prl.versions.chain.credit import learner_rows
-from p2prl.versions.chain.routes import RetentionRules
+from p2prl.versions.chain.retention import RetentionRules
 from p2prl.versions.disk_report import PendingDownload, VersionFiles, make_disk_report
 
 

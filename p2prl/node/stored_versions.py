@@ -28,7 +28,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.database import swarm_key
 from p2prl.runtime.paths import Home
 from p2prl.versions.chain.credit import Credit, credit_of, read_pruned_manifests
-from p2prl.versions.chain.routes import WeightSource, cheapest_path, sources_of
+from p2prl.versions.chain.download_plan import WeightSource, cheapest_path, sources_of
 from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
 from p2prl.versions.transfer.partial import content_path
 
@@ -59,7 +59,7 @@ class StoredVersions:
             swarms.append(parent)
         return swarms
 
-    def ancestry(self) -> list[Manifest]:
+    def whole_run_history(self) -> list[Manifest]:
         """Return `history`, after the manifests of earlier swarms that led to this one's first version."""
         manifests = self.history()
         versions = self
@@ -69,12 +69,12 @@ class StoredVersions:
             last = min(last, versions.base.step)
         return manifests
 
-    def holder(self, step: int) -> "StoredVersions":
+    def swarm_containing(self, step: int) -> "StoredVersions":
         """Return the swarm of the lineage that has this step: of the head's ancestors, else an abandoned one."""
         if self.base.step <= step <= self.head.step:
             return self
         if step < self.base.step and (origin := self.of(self.recipe.parent.origin)):
-            return origin.holder(step)
+            return origin.swarm_containing(step)
         return next((each for each in self.lineage() if each.base.step < step <= each.head.step), self)
 
     @property
@@ -97,7 +97,7 @@ class StoredVersions:
         """Return the version of a step. Raises ConfigError when it isn't known here."""
         if not step:
             return Version(term=0, step=0, hash=bytes.fromhex(self.recipe.model.hash))
-        if (holder := self.holder(step)) is not self:
+        if (holder := self.swarm_containing(step)) is not self:
             return holder.version(step)
         if step == self.base.step:
             return self.base
@@ -130,15 +130,15 @@ class StoredVersions:
             verified = [_verify_record(data, self.recipe.swarm_id) for (data,) in signed]
         return sum(isinstance(each, PeerError) and not isinstance(each, WrongSwarm) for each in verified)
 
-    def state_of(self, version: Version, folder: Path, base: Callable[[], Path]) -> Path:
+    def weights_file(self, version: Version, folder: Path, base: Callable[[], Path]) -> Path:
         """Return a state file in `folder`, where no running node deletes it; made from deltas when it isn't here.
 
         `base` prepares the base model. Raises StoreError when the state can't be made either.
         """
         if version.step == 0:
             return base()
-        if (holder := self.holder(version.step)) is not self:
-            return holder.state_of(version, folder, base)
+        if (holder := self.swarm_containing(version.step)) is not self:
+            return holder.weights_file(version, folder, base)
         if version == self.base:
             return self._start(folder, base)
         if (linked := _link_into(content_path(self.home.states, version.hash), folder)) is not None:
@@ -229,7 +229,7 @@ class StoredVersions:
         reward, step = max(scored)
         return step, reward
 
-    def preferred(self) -> int:
+    def last_good_step(self) -> int:
         """Return the newest step; if learners report a regression, the last good one whose weights are here."""
         if not self.chain:
             return self.base.step

@@ -16,7 +16,7 @@ from p2prl.errors import BadRecord, DeltaError, StoreError
 from p2prl.records import Content, Hash
 from p2prl.step_records import DeltaBase
 from p2prl.versions.chain.contents import content_of
-from p2prl.versions.chain.routes import ANCHOR, DELTA
+from p2prl.versions.chain.publish_plan import ANCHOR, DELTA
 from p2prl.versions.deltas import delta
 from p2prl.versions.weight_files import commit, path_of, staged_path
 

@@ -8,16 +8,9 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from p2prl.records import Hash, Manifest, Roster, Version
-from p2prl.versions.chain.routes import (
-    ANCHOR,
-    DiskUsage,
-    Garbage,
-    RetentionRules,
-    cheapest_path,
-    find_garbage,
-    has_anchor,
-    sources_of,
-)
+from p2prl.versions.chain.download_plan import cheapest_path, sources_of
+from p2prl.versions.chain.publish_plan import ANCHOR, has_anchor
+from p2prl.versions.chain.retention import DiskUsage, Garbage, RetentionRules, find_garbage
 
 # These, and ANCHOR, are the values of `VersionFiles.kept`.
 NEWEST = "newest"

@@ -28,7 +28,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.database import Database
 from p2prl.step_records import StepReport
-from p2prl.versions.chain import routes
+from p2prl.versions.chain import publish_plan, retention
 from p2prl.versions.chain.contents import max_content_bytes
 from p2prl.versions.chain.credit import step_row
 from p2prl.versions.chain.manifest import Parent, TrainedGroup, check_votes, make_manifest
@@ -107,11 +107,11 @@ def newest(
     num_anchors = num_bytes = 0
     for number, (manifest_id, manifest) in enumerate(history):
         num_bytes += sizes.get(manifest_id, 0)
-        is_enough = number > max(since_uploaded, max_age + SETTLED) and num_anchors >= routes.KEEP_ANCHORS
+        is_enough = number > max(since_uploaded, max_age + SETTLED) and num_anchors >= retention.KEEP_ANCHORS
         if is_enough or (kept and num_bytes > MAX_CHAIN_BYTES):
             break
         kept.add(manifest_id)
-        num_anchors += routes.has_anchor(manifest)
+        num_anchors += publish_plan.has_anchor(manifest)
     return kept
 
 
@@ -156,7 +156,7 @@ class Versions:
         self.known: dict[bytes, KnownManifest] = {}  # the newest manifests of the chain, and side branches
         self.head_id = ZERO_HASH
         self.following: set[bytes] = set()  # heads being followed: their branches are not dropped
-        self.max_bytes = routes.MAX_VERSION_BYTES
+        self.max_bytes = publish_plan.MAX_VERSION_BYTES
         if base_path.exists():
             self.max_bytes = max_content_bytes(base_path, None if self.base.step else lora_of(recipe.learner))
         self.files = WeightStore(context.home.states, context.home.blobs)
@@ -366,7 +366,7 @@ class Versions:
 
     def check(self, manifest: Manifest) -> None:
         """Make the checks that don't need the parent. Raises BadRecord."""
-        routes.check(manifest, self.max_bytes)
+        publish_plan.check(manifest, self.max_bytes)
         if not math.isfinite(manifest.published_at):
             raise BadRecord("the time of a manifest is not a finite number", peer=manifest.learner)
 

@@ -18,7 +18,7 @@ from p2prl.errors import PeerError, StoreError
 from p2prl.models.state import state_hash
 from p2prl.records import Hash
 from p2prl.versions.chain.contents import hash_file
-from p2prl.versions.chain.routes import DiskUsage, Garbage
+from p2prl.versions.chain.retention import DiskUsage, Garbage
 from p2prl.versions.transfer.partial import commit, part_bytes, part_paths, unfinished_downloads
 from p2prl.versions.transfer.partial import content_path as path_of
 

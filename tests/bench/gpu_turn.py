@@ -33,7 +33,7 @@ from p2prl.runtime.accelerator import gpus
 from p2prl.runtime.children import Child
 from p2prl.step_records import DeltaBase, StepInput, StepReport
 from p2prl.trainer import protocol as learning
-from p2prl.versions.chain.routes import DELTA
+from p2prl.versions.chain.publish_plan import DELTA
 from p2prl.versions.deltas import delta
 from p2prl.versions.transfer.partial import content_path
 

@@ -117,7 +117,7 @@ def _run(
     """Train one policy on all steps."""
     import torch
 
-    from p2prl.cli.model.export import base_of
+    from p2prl.cli.model.export import prepare_base_weights
     from p2prl.trainer.model.policy import Policy
     from tests.bench.sampler import Sampler
     from tests.bench.staleness_run import Learner, note
@@ -128,7 +128,7 @@ def _run(
         weights, (first, parent) = Path(scratch) / "weights", archive.made[0]
         learner = Learner(Policy.load(recipe, versions.home.models, device), recipe)
         if parent.step:
-            path = versions.state_of(parent, Path(scratch), lambda: base_of(versions))
+            path = versions.weights_file(parent, Path(scratch), lambda: prepare_base_weights(versions))
             learner.policy.follow(path, parent)
         sampler = Sampler(recipe, versions.home.models, device=device)
 

@@ -21,7 +21,7 @@ from p2prl.records import Content
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity
 from p2prl.versions.chain.contents import content_of
-from p2prl.versions.chain.routes import ANCHOR
+from p2prl.versions.chain.publish_plan import ANCHOR
 from p2prl.versions.transfer.serve import PieceServer
 from tests.bench import bare_hivemind
 from tests.bench.measuring import read_plan, run, serve_until_end

@@ -28,23 +28,14 @@ VALUE_MOVES = {"reinforce", "vcpo", "tis", "mis", "cispo", "vespo"}
 @every_objective
 @few
 @seeds
-def test_order_does_not_matter(name: str, options: dict, seed: int) -> None:
+def test_order_and_names_of_groups_do_not_matter(name: str, options: dict, seed: int) -> None:
     batch, logp = draw(seed)
     order = torch.randperm(len(logp), generator=torch.Generator().manual_seed(seed))
     loss, gradient = solve(name, options, batch, logp)
-    other, moved = solve(name, options, rows_of(batch, order), logp[order])
+    renamed = replace(batch, group=torch.tensor([7, -(2**40), 2**61])[batch.group])
+    other, moved = solve(name, options, rows_of(renamed, order), logp[order])
     torch.testing.assert_close(other, loss)
     torch.testing.assert_close(moved, gradient[order])
-
-
-@every_objective
-@few
-@seeds
-def test_names_of_groups_do_not_matter(name: str, options: dict, seed: int) -> None:
-    batch, logp = draw(seed)
-    renamed = replace(batch, group=torch.tensor([7, -(2**40), 2**61])[batch.group])
-    for mine, theirs in zip(solve(name, options, renamed, logp), solve(name, options, batch, logp), strict=True):
-        torch.testing.assert_close(mine, theirs)
 
 
 @every_objective
@@ -71,18 +62,10 @@ def test_parts_sum_to_the_whole(name: str, options: dict, seed: int, cuts: list[
     torch.testing.assert_close(total, loss)
     torch.testing.assert_close(summed, gradient)
     assert shares == pytest.approx(metrics)
-
-
-@every_objective
-@few
-@seeds
-def test_parts_of_parts_sum_too(name: str, options: dict, seed: int) -> None:
-    batch, logp = draw(seed)
-    gradient = solve(name, options, batch, logp)[1]
     outer = (batch.group != 1).nonzero().flatten()
     inner = (batch.group[outer] == 2).nonzero().flatten()
-    piece = solve(name, options, batch.split(outer).split(inner), logp[outer][inner])[1]
-    torch.testing.assert_close(piece, gradient[outer][inner])
+    part_of_part = solve(name, options, batch.split(outer).split(inner), logp[outer][inner])[1]
+    torch.testing.assert_close(part_of_part, gradient[outer][inner])
 
 
 @every_objective

@@ -33,7 +33,7 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
     The model knows what was said before; an empty line begins anew. Ctrl-D ends the chat.
     """
     from p2prl import config as configs
-    from p2prl.cli.model.export import base_of
+    from p2prl.cli.model.export import prepare_base_weights
     from p2prl.environments.spec import spec_of
     from p2prl.models.load import load_tokenizer
     from p2prl.node.stored_versions import read_versions
@@ -42,16 +42,16 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
 
     home = home_of(ctx)
     versions = read_versions(home)
-    version = versions.version(versions.preferred() if step is None else step)
+    version = versions.version(versions.last_good_step() if step is None else step)
     settings, _ = configs.load(home.config_file, os.environ, [])
-    base = base_of(versions)  # the engine needs it for any version
+    base = prepare_base_weights(versions)  # the engine needs it for any version
     tokenizer = load_tokenizer(versions.recipe.model.source, home.models, versions.recipe.model.template_options)
     with (
         tempfile.TemporaryDirectory(dir=home.scratch) as folder,
         open_log(home) as child_log,
         asyncio.Runner() as runner,
     ):
-        weights = versions.state_of(version, Path(folder), lambda: base)
+        weights = versions.weights_file(version, Path(folder), lambda: base)
         engine = _engine(versions, settings, child_log, is_greedy)
         try:
             echo(f"loading version {version} of {versions.recipe.name}", err=True)

@@ -113,7 +113,7 @@ def evaluate(
 
 
 def _find_model(home: "Home", recipe: str, name: str, scratch: Path) -> Model:
-    from p2prl.cli.model.export import base_of
+    from p2prl.cli.model.export import prepare_base_weights
     from p2prl.node.stored_versions import read_versions
 
     if name in (BASE, "0"):
@@ -126,7 +126,7 @@ def _find_model(home: "Home", recipe: str, name: str, scratch: Path) -> Model:
         return Model(name, folder=Path(name))
     versions = read_versions(home, recipe)
     version = versions.version(int(name))
-    state = versions.state_of(version, Path(tempfile.mkdtemp(dir=scratch)), lambda: base_of(versions))
+    state = versions.weights_file(version, Path(tempfile.mkdtemp(dir=scratch)), lambda: prepare_base_weights(versions))
     return Model(f"version {name}", version=version, state=state)
 
 

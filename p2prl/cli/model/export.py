@@ -86,15 +86,15 @@ def export(
         echo(f"version {step} is the best one here: reward {reward:.3f} on held-out prompts", err=True)
         if warning := worse_than_start(versions, reward):
             echo(f"! {warning}", err=True)
-    elif step is None and (step := versions.preferred()) < versions.head.step:
+    elif step is None and (step := versions.last_good_step()) < versions.head.step:
         echo(f"learners doubt the versions after {step}; export them with --version N if you want to", err=True)
-    versions = versions.holder(step)
+    versions = versions.swarm_containing(step)
     version = versions.version(step)
     target = folder.absolute()
     with _scratch(target) as scratch:
-        state = versions.state_of(version, scratch, lambda: base_of(versions)) if version.step else ""
+        state = versions.weights_file(version, scratch, lambda: prepare_base_weights(versions)) if version.step else ""
         earlier = _earlier(versions, version, average - 1, scratch)
-        reply = run_child(request_of(versions, version, str(state), target, adapter, earlier))
+        reply = run_child(build_export_request(versions, version, str(state), target, adapter, earlier))
     url = push(target, repository, f"{versions.recipe.name}, version {version}", private) if repository else ""
     if wants_json(ctx, as_json):
         facts = {name: getattr(reply, name) for name in ("folder", "kind", "weights_hash", "num_bytes", "files")}
@@ -163,7 +163,7 @@ def check_folder(folder: Path) -> None:
         raise ConfigError(f"{folder} is not empty; name a new folder, or empty this one first")
 
 
-def base_of(versions: "StoredVersions") -> Path:
+def prepare_base_weights(versions: "StoredVersions") -> Path:
     """Prepare the base model's state file."""
     import asyncio
 
@@ -180,23 +180,25 @@ def _earlier(versions: "StoredVersions", version: "Version", number: int, scratc
         folder = scratch / str(step)
         earlier = versions.version(step)
         folder.mkdir()
-        states.append((str(versions.state_of(earlier, folder, lambda: base_of(versions))), earlier.hash.hex()))
+        states.append(
+            (str(versions.weights_file(earlier, folder, lambda: prepare_base_weights(versions))), earlier.hash.hex())
+        )
     return tuple(states)
 
 
-def request_of(
+def build_export_request(
     versions: "StoredVersions", version: "Version", state: str, target: Path, adapter: bool,
     earlier: tuple[tuple[str, str], ...] = (),
 ) -> bytes:  # fmt: skip
     from p2prl.core.lineage import Lineage
-    from p2prl.evaluation.curves import changes_of
-    from p2prl.models.card import training_of
+    from p2prl.evaluation.curves import recipe_changes
+    from p2prl.models.card import training_summary
     from p2prl.models.lora_rule import lora_of
 
     recipe = versions.recipe
-    training = training_of(
+    training = training_summary(
         version,
-        [manifest for manifest in versions.ancestry() if manifest.version.step <= version.step],
+        [manifest for manifest in versions.whole_run_history() if manifest.version.step <= version.step],
         {step: values["eval_reward"] for step, values in versions.curves().items() if "eval_reward" in values}
         | versions.scores(),
         swarm=recipe.swarm_id.hex(),
@@ -206,7 +208,7 @@ def request_of(
         objective=describe_objective(recipe),
         source=recipe.model.source,
     )
-    changes = changes_of(Lineage(recipe, versions.home))
+    changes = recipe_changes(Lineage(recipe, versions.home))
     training = msgspec.structs.replace(
         training, changes=tuple((change.step, change.swarm, change.settings) for change in changes)
     )

@@ -249,7 +249,7 @@ def _holdings(versions: "StoredVersions", store: "WeightStore") -> "DiskReport":
     from p2prl import config
     from p2prl.core.roster import Rosters
     from p2prl.runtime.clock import SystemClock
-    from p2prl.versions.chain.routes import RetentionRules
+    from p2prl.versions.chain.retention import RetentionRules
     from p2prl.versions.disk_report import make_disk_report
 
     settings, _ = config.load(versions.home.config_file, os.environ)

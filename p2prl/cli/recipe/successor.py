@@ -88,8 +88,8 @@ def continue_(
         _check_runs_here(home, parent, draft, trust_code)
 
     versions = versions_of(home, parent, parent_text)  # read late, since a running node keeps adding versions
-    step = versions.best()[0] if best else versions.preferred() if step is None else step
-    holder = versions.holder(step)  # the versions of the swarm that has this step, which may be an ancestor
+    step = versions.best()[0] if best else versions.last_good_step() if step is None else step
+    holder = versions.swarm_containing(step)  # the versions of the swarm that has this step, which may be an ancestor
     _check_schedule(draft, step)
     if dry_run:
         versions.version(step)
@@ -291,7 +291,7 @@ def _start_from(home: Home, versions: "StoredVersions", step: int, document: "TO
         "generation": parent.parent.generation + 1,
         "step": step,
         "hash": versions.version(step).hash.hex(),
-        "origin": versions.holder(step).recipe.swarm_id.hex(),
+        "origin": versions.swarm_containing(step).recipe.swarm_id.hex(),
     }
     staged = home.start.parent / f".{os.getpid()}"
     try:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from p2prl.core.context import NodeContext
 from p2prl.records import Hash
-from p2prl.versions.chain import routes
+from p2prl.versions.chain import publish_plan
 from p2prl.versions.chain.contents import hash_file
 from p2prl.versions.store import Versions
 from p2prl.versions.transfer.serve import PieceServer
@@ -85,7 +85,7 @@ class ServedFiles:
         return [
             state
             for state, content in contents
-            if content.content_hash == content_hash and content.kind == routes.ANCHOR
+            if content.content_hash == content_hash and content.kind == publish_plan.ANCHOR
         ]
 
     def _pieces(self, content_hash: Hash) -> tuple[Hash, ...]:

@@ -21,8 +21,8 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, P2prlError, PeerError, StoreError, Unreachable
 from p2prl.records import Hash, Manifest, Version
 from p2prl.step_records import StepReport
-from p2prl.versions.chain import routes
-from p2prl.versions.chain.routes import WeightSource
+from p2prl.versions.chain import download_plan, publish_plan, retention
+from p2prl.versions.chain.download_plan import WeightSource
 from p2prl.versions.deltas import delta
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.serve import ServedFiles
@@ -166,7 +166,7 @@ class WeightsFetcher:
         self._versions = versions
         self._files = versions.files
         self._max_path_bytes = MAX_STATES * versions.max_bytes
-        self._bad: OrderedDict[routes.SourceId, None] = OrderedDict()  # sources that gave a wrong result
+        self._bad: OrderedDict[download_plan.SourceId, None] = OrderedDict()  # sources that gave a wrong result
         self._unserved: dict[Hash, float] = {}  # contents that no peer served lately, and until when they are avoided
         self._in_progress: frozenset[Hash] = frozenset()  # contents that are being downloaded or applied
         self._bytes_per_s = 0.0  # of the last download; 0: it was quick
@@ -179,14 +179,16 @@ class WeightsFetcher:
 
     # -- fetching ---------------------------------------------------------------------------------------------------
 
-    def plan(self, target: Version, without: frozenset[Hash] = frozenset()) -> routes.Path | None:
+    def plan(self, target: Version, without: frozenset[Hash] = frozenset()) -> download_plan.Path | None:
         """Return the cheapest path from the files here. Contents in `without` are not used."""
         held = self._files.held
-        sources = routes.sources_of(self._versions.manifests())
+        sources = download_plan.sources_of(self._versions.manifests())
         states = {*held.states, self._versions.base.hash}
         contents = held.contents.keys()
         start = self._versions.base.step
-        return routes.cheapest_path(target, sources, states, contents, without, self._bad.keys(), held.parts, start)
+        return download_plan.cheapest_path(
+            target, sources, states, contents, without, self._bad.keys(), held.parts, start
+        )
 
     async def obtain(self, target: Version, holders: Holders, first_peer: str = "") -> None:
         """Fetch and build a version's weights, taking small files from `first_peer`. Raises the last path's PeerError."""
@@ -208,7 +210,7 @@ class WeightsFetcher:
                 failures.append(error)
         raise failures[-1] if failures else Unreachable(f"there is no path to version {target} from the files here")
 
-    def _served_path(self, target: Version) -> routes.Path | None:
+    def _served_path(self, target: Version) -> download_plan.Path | None:
         """Return the cheapest path without the contents that no peer served lately.
 
         Peers delete the oldest deltas first, so where one is gone, those of earlier versions are tried only as a last resort.
@@ -223,7 +225,7 @@ class WeightsFetcher:
         unserved = frozenset(self._unserved)
         return self.plan(target, unserved | older) or self.plan(target, unserved)
 
-    async def _walk(self, path: routes.Path, holders: Holders, first_peer: str) -> None:
+    async def _walk(self, path: download_plan.Path, holders: Holders, first_peer: str) -> None:
         sources = path.sources
         base = path.base
         self._in_progress = frozenset(source.content.content_hash for source in sources)
@@ -307,12 +309,12 @@ class WeightsFetcher:
     async def mend(self, holders: Holders) -> None:
         """Fetch damaged files again, from holders that have them."""
         for name in tuple(self.served.lost):
-            sources = routes.sources_of(self._versions.manifests()).values()
+            sources = download_plan.sources_of(self._versions.manifests()).values()
             source = next(
                 (source for of_version in sources for source in of_version if source.content.content_hash == name), None
             )
             try:
-                if source is not None and source.content.kind == routes.ANCHOR:
+                if source is not None and source.content.kind == publish_plan.ANCHOR:
                     await self.obtain(source.version, holders)
                 elif source is not None:
                     await self._fetch([source], holders)
@@ -359,11 +361,11 @@ class WeightsFetcher:
 
     def _is_needed_elsewhere(self, content_hash: Hash) -> bool:
         """Whether another version needs this file too. If so, a false manifest must not make us delete it."""
-        sources = routes.sources_of(self._versions.manifests()).values()
+        sources = download_plan.sources_of(self._versions.manifests()).values()
         others = (
             source for of_version in sources for source in of_version if source.content.content_hash == content_hash
         )
-        is_state = routes.ANCHOR, True  # an anchor that is here already as the state
+        is_state = publish_plan.ANCHOR, True  # an anchor that is here already as the state
         return any(
             source.id not in self._bad and (source.content.kind, self._files.has_state(source.version.hash)) != is_state
             for source in others
@@ -375,7 +377,7 @@ class WeightsFetcher:
         """Register the files that our learner wrote."""
         self._files.found_state(report.version.hash)
         for content in report.contents:
-            if content.kind == routes.ANCHOR:
+            if content.kind == publish_plan.ANCHOR:
                 self.served.is_anchor(content.content_hash, report.version.hash)
             else:
                 self._files.found_content(content.content_hash)
@@ -401,7 +403,7 @@ class WeightsFetcher:
         if (preferred := pins.preferred) and not versions.has_state(preferred) and (path := self.plan(preferred)):
             wanted = {source.version for source in path.sources}  # its download goes on between new heads
             beside += [manifest for manifest in history if manifest.version in wanted]
-        needs = routes.RetentionRules(
+        needs = retention.RetentionRules(
             context.recipe.learner.max_age,
             context.config.storage.cache,
             states=frozenset((*versions.in_use, *pins.states)),
@@ -409,12 +411,12 @@ class WeightsFetcher:
             pulled=versions.uploads.now(context.now()),
             audits=context.recipe.sampling.is_verifiable and context.can_learn,
         )
-        garbage = routes.find_garbage(history, self._files.held, needs, beside).without(versions.unread)
+        garbage = retention.find_garbage(history, self._files.held, needs, beside).without(versions.unread)
         named = {content.content_hash for manifest in (*history, *beside) for content in manifest.contents}
         self.served.forget_all_but(named)
         await asyncio.to_thread(self._drop, garbage, beside)
 
-    def _drop(self, garbage: routes.Garbage, beside: Sequence[Manifest]) -> None:
+    def _drop(self, garbage: retention.Garbage, beside: Sequence[Manifest]) -> None:
         """Delete garbage, and all partial files except those of versions beside the chain, which may become the head."""
         self._files.collect(garbage)
         named = {content.content_hash for manifest in beside for content in manifest.contents}

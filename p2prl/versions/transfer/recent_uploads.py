@@ -1,7 +1,7 @@
 """Track the weight files (contents) that peers are downloading from us, to keep them until slow peers finish. Pure.
 
 After its last byte was sent, a content is kept for as long again as the upload took, within bounds, so that a
-slow peer may pause. No content is kept for longer than a day in a row. The table is bounded. The budget of `routes.py` bounds
+slow peer may pause. No content is kept for longer than a day in a row. The table is bounded. The budget of `retention` bounds
 the bytes.
 """
 

@@ -84,7 +84,7 @@ def test_going_back_reaches_earlier_swarms_and_versions_that_were_given_up(home,
         continued(home, "--version", str(step))
         start = start_node(home).start
         assert start.hash == (chain[step - 1].version.hash if step else RECIPE.start.hash)
-        assert [each.version.step for each in read_versions(home).ancestry()] == list(range(1, step + 1))
+        assert [each.version.step for each in read_versions(home).whole_run_history()] == list(range(1, step + 1))
     assert len(read_versions(home).lineage()) == 5
 
 
@@ -217,7 +217,7 @@ def test_the_best_version_is_compared_with_the_base_model_and_the_card_lists_cha
     monkeypatch.setattr(
         export, "run_child", lambda request: requests.append(request) or export.ExportReply(kind="whole")
     )
-    monkeypatch.setattr(export, "base_of", lambda versions: WEIGHTS)
+    monkeypatch.setattr(export, "prepare_base_weights", lambda versions: WEIGHTS)
     assert "better than the base model, which has 0.700" in p2prl(home, "export", str(tmp_path / "a"), "--best").output
     continued(home, *SLOWER)
     start_node(home)

@@ -134,7 +134,7 @@ def test_an_older_version_is_read_beside_a_daemon(home: Home, tmp_path: Path) ->
     database = open_database(home.database, factories.NOW)
     try:
         before, versions = home.database.read_bytes(), read_versions(home)
-        made = versions.state_of(versions.version(3), tmp_path, lambda: WEIGHTS)
+        made = versions.weights_file(versions.version(3), tmp_path, lambda: WEIGHTS)
         assert home.database.read_bytes() == before
     finally:
         database.close()
@@ -147,10 +147,10 @@ def test_a_version_whose_state_is_gone_is_made_from_deltas(home: Home, tmp_path:
     versions = read_versions(home)
     assert versions.steps_here() == [0, 1, 2, 3, 4, 5, 6]
     for step in (2, 6):  # from version 0, and from a state that is here
-        made = versions.state_of(chain[step - 1].version, tmp_path, lambda: WEIGHTS)
+        made = versions.weights_file(chain[step - 1].version, tmp_path, lambda: WEIGHTS)
         assert state_hash(made) == chain[step - 1].version.hash
     here = content_path(home.states, chain[3].version.hash)
-    kept = versions.state_of(chain[3].version, tmp_path, lambda: WEIGHTS)
+    kept = versions.weights_file(chain[3].version, tmp_path, lambda: WEIGHTS)
     aside = here.rename(home.cache / "aside")
     assert state_hash(kept) == chain[3].version.hash  # even if a running node deletes it
     aside.rename(here)
@@ -158,10 +158,10 @@ def test_a_version_whose_state_is_gone_is_made_from_deltas(home: Home, tmp_path:
     lost.rename(lost.with_name("aside"))
     assert versions.steps_here() == [0, 1, 2, 4, 5, 6]
     with pytest.raises(StoreError, match=r"version 3 are not on this disk; there are: 0-2, 4-6"):
-        versions.state_of(chain[2].version, tmp_path, lambda: WEIGHTS)
+        versions.weights_file(chain[2].version, tmp_path, lambda: WEIGHTS)
     lost.write_bytes(b"rotted")
     with pytest.raises(StoreError, match="can't be made from the deltas here"):
-        versions.state_of(chain[2].version, tmp_path, lambda: WEIGHTS)
+        versions.weights_file(chain[2].version, tmp_path, lambda: WEIGHTS)
 
 
 @pytest.mark.usefixtures("child_is_here")
@@ -169,7 +169,7 @@ def test_many_deltas_are_applied_some_at_a_time(home: Home, tmp_path: Path, monk
     monkeypatch.setattr(delta, "MAX_MERGED", 2)
     chain = add_versions(home, 5, (), deltas=True)
     for step in (2, 5):
-        made = read_versions(home).state_of(chain[step - 1].version, tmp_path, lambda: WEIGHTS)
+        made = read_versions(home).weights_file(chain[step - 1].version, tmp_path, lambda: WEIGHTS)
         assert state_hash(made) == chain[step - 1].version.hash
 
 
@@ -184,7 +184,7 @@ def test_a_delta_that_the_node_deletes_meanwhile_gives_a_clear_error(home: Home,
         return WEIGHTS
 
     with pytest.raises(StoreError, match="has just deleted files that version 3 is made from; try again"):
-        versions.state_of(chain[2].version, tmp_path, base)
+        versions.weights_file(chain[2].version, tmp_path, base)
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.scripted_ports import WEIGHTS_BYTES, write_version
-from tests.sim.swarm import recipe_of
+from tests.sim.swarm import Inline, recipe_of
 from tests.sim.trace import Recorder
 
 Check = Callable[[list[Place], list[Life], Counter], Awaitable[None]]
@@ -25,6 +25,7 @@ def three_nodes(
     """Run `check` when they have run for 30 virtual seconds; its counter has the messages of each node by kind."""
 
     async def program() -> None:
+        asyncio.get_running_loop().set_default_executor(Inline())
         heard: Counter[tuple[str, str]] = Counter()
 
         def observe(at: float, event: str, source: str, target: str, kind: str) -> None:

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from p2prl.evaluation.results import scores_by_step
-from p2prl.models.card import ExportInfo, Training, card, training_of
+from p2prl.models.card import ExportInfo, Training, card, training_summary
 from p2prl.models.export import licence_of
 from p2prl.records import Manifest
 from p2prl.runtime.identity import friendly_name
@@ -34,7 +34,7 @@ def chain(length: int) -> list[Manifest]:
 
 
 def training(length: int = 45, **over) -> Training:
-    return msgspec.structs.replace(training_of(factories.version(length), chain(length), SCORES, **RECIPE), **over)
+    return msgspec.structs.replace(training_summary(factories.version(length), chain(length), SCORES, **RECIPE), **over)
 
 
 def test_versions_are_summed_up_in_a_few_rows() -> None:
@@ -53,7 +53,7 @@ def test_the_card_names_who_wrote_the_answers() -> None:
         factories.manifest(1, makers=(short_peer_hash(peers[0]),)),
         factories.manifest(2, makers=(*map(short_peer_hash, peers),)),
     ]
-    text = card(training_of(steps[-1].version, steps, {}, **RECIPE), WHOLE)
+    text = card(training_summary(steps[-1].version, steps, {}, **RECIPE), WHOLE)
     assert f"| {friendly_name(peers[0])} (2 groups), {friendly_name(peers[1])} (1 groups) |" in text
 
 
@@ -88,7 +88,7 @@ def test_the_card_has_all_sections() -> None:
 def test_numbers_that_are_not_finite_are_left_out() -> None:
     metrics = {"eval_reward": math.inf, "eval_step": 1.0}
     odd = factories.manifest(1, group_rewards=(math.nan,), metrics=metrics, published_at=1e300, group_answers=(0,))
-    made = training_of(odd.version, [odd], scores_by_step([odd]), **RECIPE)
+    made = training_summary(odd.version, [odd], scores_by_step([odd]), **RECIPE)
     assert made.spans[0].reward is None and made.spans[0].eval_reward is None
     assert "| 1 | 1 | 0 |  |  |  |  |" in card(made, WHOLE)
     assert msgspec.json.decode(msgspec.json.encode(made), type=Training) == made

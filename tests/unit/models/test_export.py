@@ -17,7 +17,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenize
 
 from p2prl.errors import BadRecord, ConfigError, StoreError
 from p2prl.models.builtin import WEIGHTS
-from p2prl.models.card import Training, training_of
+from p2prl.models.card import Training, training_summary
 from p2prl.models.char_tokenizer import ALPHABET, CharTokenizer
 from p2prl.models.export import Request, Written, export, licence_of, main
 from p2prl.models.load import load_module, prepare
@@ -37,7 +37,7 @@ def silent(_: str) -> None: ...
 
 
 def training(state: bytes, step: int = 3) -> Training:
-    return training_of(Version(1, step, state), (), {}, **RECIPE)
+    return training_summary(Version(1, step, state), (), {}, **RECIPE)
 
 
 def request(tmp_path: Path, source: str, state: Path | str, digest: bytes, **over) -> Request:

@@ -14,7 +14,7 @@ from p2prl.peers.reputation import quarantined
 from p2prl.records import Announcement, GroupHeader, Lease, Verdict, Version
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
-from p2prl.versions.chain import routes
+from p2prl.versions.chain import retention
 from p2prl.versions.sync import manifests
 from tests.sim.life import Life, Place, World, identity_of
 from tests.sim.memory_transport import MemoryNetwork, MemoryTransport
@@ -206,7 +206,7 @@ def test_files_of_old_versions_go_also_where_versions_were_skipped(memory_path: 
             versions, home = life.stores.versions, life.context.home
             assert versions.head.step > 60
             states = [path for path in home.states.rglob("*") if path.is_file()]
-            assert len(states) <= routes.KEEP_ANCHORS + 2  # the head, and one that was read or made just now
+            assert len(states) <= retention.KEEP_ANCHORS + 2  # the head, and one that was read or made just now
             named = {c.content_hash.hex() for manifest in versions.manifests() for c in manifest.contents}
             contents = {path.name: path.stat().st_size for path in home.blobs.rglob("*/[!.]*") if path.is_file()}
             assert contents.keys() <= named

@@ -10,7 +10,7 @@ import pytest
 from p2prl.config import NodeConfig, StorageSection
 from p2prl.models.state import state_hash
 from p2prl.runtime.clock import LoopClock
-from p2prl.versions.chain import routes
+from p2prl.versions.chain import retention
 from tests.unit import version_nodes
 from tests.unit.version_nodes import Node, Swarm
 from tests.unit.versions.transfer.transfers import virtual
@@ -112,7 +112,7 @@ def test_it_arrives_at_the_head_while_anchors_come_three_times_as_fast(memory_pa
         await asyncio.sleep(200.0)
         await grow(swarm)
         anchors = [step for step in swarm.learner.steps() if step % ANCHOR_EVERY == 1]
-        assert len(anchors) <= routes.KEEP_ANCHORS, "nobody takes the old one any more"
+        assert len(anchors) <= retention.KEEP_ANCHORS, "nobody takes the old one any more"
         swarm.close()
 
     virtual(program)

@@ -77,7 +77,7 @@ def test_a_standby_that_joins_a_thinned_chain_refuses_no_group(monkeypatch: pyte
     monkeypatch.setattr(follower, "MAX_WHOLE", 10)
     for module in ("versions.store", "versions.sync.follower"):
         monkeypatch.setattr(f"p2prl.{module}.SETTLED", 4)
-    monkeypatch.setattr("p2prl.versions.chain.routes.ANCHOR_EVERY", 4)
+    monkeypatch.setattr("p2prl.versions.chain.publish_plan.ANCHOR_EVERY", 4)
 
     async def program(swarm: Swarm) -> None:
         await swarm.until(lambda: swarm.best().head.step >= 50, 200)

@@ -6,7 +6,7 @@ from p2prl.records import Content, Version, Vote
 from p2prl.runtime import codec
 from p2prl.step_records import DeltaBase, StepReport
 from p2prl.trainer.version_files import Folders, store_version
-from p2prl.versions.chain import routes
+from p2prl.versions.chain import publish_plan
 from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.sync.follower import PRUNE_EVERY
 from tests import factories
@@ -25,7 +25,7 @@ async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "")
     has_files = until - versions.head.step <= WITH_FILES and versions.has_state(versions.head)
     for step in range(versions.head.step + 1, until + 1):
         history = (manifest for _, manifest in versions.history())
-        wanted = routes.to_publish(history, versions.base, len(words(0)))
+        wanted = publish_plan.to_publish(history, versions.base, len(words(0)))
         has_files = has_files or (wanted.anchor and until - step < WITH_FILES)
         state, contents = _write(node, step, wanted) if has_files else _deleted(step, wanted)
         report = StepReport(Version(1, step, state), "", contents, 1.0, {}, 2, 10, 1.0, ())
@@ -41,7 +41,7 @@ async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "")
             await node.follower.history.thin()
 
 
-def _write(node: Node, step: int, wanted: routes.NextContents) -> tuple[bytes, tuple[Content, ...]]:
+def _write(node: Node, step: int, wanted: publish_plan.NextContents) -> tuple[bytes, tuple[Content, ...]]:
     """Write the files of a version, in which CHANGED words differ from the one before."""
     home, versions = node.context.home, node.versions
     values = np.frombuffer(words(0), dtype="<u2").copy()
@@ -53,7 +53,7 @@ def _write(node: Node, step: int, wanted: routes.NextContents) -> tuple[bytes, t
     return made.hash, made.contents
 
 
-def _deleted(step: int, wanted: routes.NextContents) -> tuple[bytes, tuple[Content, ...]]:
+def _deleted(step: int, wanted: publish_plan.NextContents) -> tuple[bytes, tuple[Content, ...]]:
     """Return what a manifest says of files that no peer has any more."""
     contents = [factories.content(b"delta %d %d" % (step, base.step), DELTA_BYTES, base) for base in wanted.bases]
     if wanted.anchor:

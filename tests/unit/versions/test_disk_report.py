@@ -4,7 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.records import Content, Manifest, Roster, RosterLearner
-from p2prl.versions.chain.routes import ANCHOR, DiskUsage, RetentionRules
+from p2prl.versions.chain.publish_plan import ANCHOR
+from p2prl.versions.chain.retention import DiskUsage, RetentionRules
 from p2prl.versions.disk_report import CHAIN, GARBAGE, NEWEST, OLDER, PULLED, Files, make_disk_report
 from tests import factories
 

@@ -15,7 +15,7 @@ from p2prl.records import Version
 from p2prl.step_records import DeltaBase
 from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.chain.contents import content_of
-from p2prl.versions.chain.routes import Garbage
+from p2prl.versions.chain.retention import Garbage
 from p2prl.versions.deltas import delta
 from p2prl.versions.weight_files import WeightStore, path_of, staged_path, why_content_invalid, why_state_invalid
 from tests.unit.versions.states import stepped, weights, write_words

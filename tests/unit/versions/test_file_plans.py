@@ -7,8 +7,10 @@ from hypothesis import strategies as st
 
 from p2prl.records import Content, Manifest, Version
 from p2prl.runtime.codec import content_hash
-from p2prl.versions.chain import routes
-from p2prl.versions.chain.routes import DiskUsage, Garbage, NextContents, Path, RetentionRules, WeightSource
+from p2prl.versions.chain import download_plan, publish_plan, retention
+from p2prl.versions.chain.download_plan import Path, WeightSource
+from p2prl.versions.chain.publish_plan import NextContents
+from p2prl.versions.chain.retention import DiskUsage, Garbage, RetentionRules
 from tests import factories
 from tests.factories import BASE, version
 
@@ -36,7 +38,9 @@ def chain_of(*contents: tuple[Content, ...]) -> list[Manifest]:
 
 def path_to(step: int, manifests: list[Manifest], *states: int, contents=(), without=()) -> Path | None:
     names = {content.content_hash for content in contents}, {content.content_hash for content in without}
-    return routes.cheapest_path(version(step), routes.sources_of(manifests), {version(s).hash for s in states}, *names)
+    return download_plan.cheapest_path(
+        version(step), download_plan.sources_of(manifests), {version(s).hash for s in states}, *names
+    )
 
 
 # -- the cheapest path ----------------------------------------------------------------------------------------------
@@ -76,10 +80,10 @@ def test_contents_on_the_disk_cost_nothing_and_failed_ones_are_not_used() -> Non
 
 def test_half_an_anchor_costs_the_other_half() -> None:
     manifests = chain_of((anchor(1),), (delta(2, 300),), (delta(3, 300), anchor(3)))
-    ways, parts = routes.sources_of(manifests), {anchor(1).content_hash: 700}
+    ways, parts = download_plan.sources_of(manifests), {anchor(1).content_hash: 700}
     fresh, begun = (
-        routes.cheapest_path(version(3), ways, set()),
-        routes.cheapest_path(version(3), ways, set(), parts=parts),
+        download_plan.cheapest_path(version(3), ways, set()),
+        download_plan.cheapest_path(version(3), ways, set(), parts=parts),
     )
     assert fresh is not None and begun is not None
     assert ([source.content for source in fresh.sources], fresh.num_bytes) == ([anchor(3)], STATE_BYTES)
@@ -90,19 +94,19 @@ def test_half_an_anchor_costs_the_other_half() -> None:
 def test_a_wrong_source_bars_its_content_only_for_that_version() -> None:
     shared = delta(3, base=1)
     manifests = chain_of((anchor(1),), (delta(2),), (shared,))
-    ways = routes.sources_of(manifests)
+    ways = download_plan.sources_of(manifests)
     (way,) = ways[version(3)]
     other = msgspec.structs.replace(way, version=version(9))
     ways[version(9)] = (other,)
     states = {version(1).hash}
-    assert routes.cheapest_path(version(9), ways, states, wrong={other.id}) is None
-    found = routes.cheapest_path(version(3), ways, states, wrong={other.id})
+    assert download_plan.cheapest_path(version(9), ways, states, wrong={other.id}) is None
+    found = download_plan.cheapest_path(version(3), ways, states, wrong={other.id})
     assert found is not None and found.sources == (way,)
 
 
 def test_versions_with_the_same_weights_share_a_state() -> None:
     same = msgspec.structs.replace(version(2), term=7)
-    found = routes.cheapest_path(same, {}, {version(2).hash}, frozenset())
+    found = download_plan.cheapest_path(same, {}, {version(2).hash}, frozenset())
     assert found == Path(same, (), 0)
 
 
@@ -134,10 +138,10 @@ def all_costs(target: Version, ways: dict[Version, tuple[WeightSource, ...]], st
 @given(webs())
 def test_no_path_is_cheaper(web) -> None:
     manifests, held_steps, fetched = web
-    ways, target = routes.sources_of(manifests), manifests[-1].version
+    ways, target = download_plan.sources_of(manifests), manifests[-1].version
     states = {version(step).hash for step in held_steps}
     contents = {m.contents[0].content_hash for m in manifests if m.version.step in fetched}
-    found = routes.cheapest_path(target, ways, states, contents)
+    found = download_plan.cheapest_path(target, ways, states, contents)
     costs = list(all_costs(target, ways, states, contents))
     if found is None:
         assert costs == []
@@ -166,15 +170,17 @@ def test_a_newcomer_takes_no_deltas_that_others_have_deleted() -> None:
     contents: dict[bytes, int] = {}
     num_from_base = 0
     for step in range(1, 90):
-        due = routes.to_publish(manifests, BASE, STATE_BYTES)
+        due = publish_plan.to_publish(manifests, BASE, STATE_BYTES)
         deltas = [delta(step, 10 if base.step == step - 1 else 60, base.step) for base in due.bases]
         manifests.insert(0, factories.manifest(step, contents=(*deltas, *([anchor(step)] if due.anchor else []))))
         states[version(step).hash] = STATE_BYTES
         contents |= {each.content_hash: each.content_bytes for each in deltas}
-        garbage = routes.find_garbage(manifests, DiskUsage(states, contents), RetentionRules(max_age=16, budget=2**60))
+        garbage = retention.find_garbage(
+            manifests, DiskUsage(states, contents), RetentionRules(max_age=16, budget=2**60)
+        )
         states = {name: size for name, size in states.items() if name not in garbage.states}
         contents = {name: size for name, size in contents.items() if name not in garbage.contents}
-        path = routes.cheapest_path(version(step), routes.sources_of(manifests), {BASE.hash})
+        path = download_plan.cheapest_path(version(step), download_plan.sources_of(manifests), {BASE.hash})
         assert path is not None
         for source in path.sources:
             is_anchor = source.content.base is None
@@ -204,7 +210,7 @@ def test_anchors_and_cumulative_deltas_come_when_they_are_due() -> None:
     manifests: list[Manifest] = []
     seen = []
     for step in range(1, 80):
-        wanted = routes.to_publish(manifests, BASE, STATE_BYTES)
+        wanted = publish_plan.to_publish(manifests, BASE, STATE_BYTES)
         assert wanted.bases[0] == version(step - 1)
         seen.append((step, wanted.anchor, wanted.bases[1:]))
         ways = [delta(step, 10), *([anchor(step)] if wanted.anchor else [])]
@@ -218,7 +224,7 @@ def test_anchors_and_cumulative_deltas_come_when_they_are_due() -> None:
 
 
 def test_the_first_version_is_a_delta_from_the_base() -> None:
-    assert routes.to_publish([], BASE, STATE_BYTES) == NextContents((BASE,), anchor=False)
+    assert publish_plan.to_publish([], BASE, STATE_BYTES) == NextContents((BASE,), anchor=False)
 
 
 # -- what to collect ------------------------------------------------------------------------------------------------
@@ -235,7 +241,7 @@ def test_the_head_and_two_anchors_with_the_deltas_since_are_kept() -> None:
     ways = [(delta(step, 10), *([anchor(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
     manifests = chain_of(*ways)
     held = held_of(dict.fromkeys(range(1, 36), STATE_BYTES), [way[0] for way in ways])
-    garbage = routes.find_garbage(manifests, held, EVERYTHING)
+    garbage = retention.find_garbage(manifests, held, EVERYTHING)
     assert garbage.states == {version(step).hash for step in range(1, 36)} - {version(s).hash for s in (20, 30, 35)}
     assert garbage.contents == {delta(step, 10).content_hash for step in range(1, 20)}
 
@@ -244,7 +250,7 @@ def test_recent_deltas_and_files_in_use_are_kept() -> None:
     ways = [(delta(step, 10), anchor(step)) for step in range(1, 31)]
     held = held_of(dict.fromkeys(range(1, 31), STATE_BYTES), [way[0] for way in ways])
     needs = RetentionRules(12, 2**60, frozenset({version(3).hash}), frozenset({delta(4, 10).content_hash}))
-    garbage = routes.find_garbage(chain_of(*ways), held, needs)
+    garbage = retention.find_garbage(chain_of(*ways), held, needs)
     assert set(held.states) - garbage.states == {version(step).hash for step in (3, 29, 30)}
     assert set(held.contents) - garbage.contents == {delta(s, 10).content_hash for s in (4, *range(18, 31))}
 
@@ -252,7 +258,7 @@ def test_recent_deltas_and_files_in_use_are_kept() -> None:
 def test_an_anchor_is_deleted_when_the_deltas_since_are_larger_than_a_state() -> None:
     ways = [(delta(step, 300), *([anchor(step)] if step == 1 else [])) for step in range(1, 10)]
     held = held_of({1: STATE_BYTES, 9: STATE_BYTES}, [way[0] for way in ways])
-    assert routes.find_garbage(chain_of(*ways), held, EVERYTHING).states == {version(1).hash}
+    assert retention.find_garbage(chain_of(*ways), held, EVERYTHING).states == {version(1).hash}
 
 
 def test_versions_beside_the_chain_are_kept() -> None:
@@ -260,7 +266,7 @@ def test_versions_beside_the_chain_are_kept() -> None:
     other = factories.manifest(2, contents=(content("side", 90, version(1)), anchor(2)))
     beside = [msgspec.structs.replace(other, version=msgspec.structs.replace(version(7), step=2))]
     held = held_of({2: STATE_BYTES, 7: STATE_BYTES}, [delta(1), delta(2), content("side", 90, version(1)), delta(9)])
-    assert routes.find_garbage(manifests, held, EVERYTHING, beside) == Garbage(
+    assert retention.find_garbage(manifests, held, EVERYTHING, beside) == Garbage(
         frozenset(), frozenset({delta(9).content_hash})
     )
 
@@ -291,7 +297,7 @@ def homes(draw: st.DrawFn) -> tuple[list[Manifest], DiskUsage, RetentionRules]:
 @given(homes())
 def test_what_is_kept_fits_the_budget_and_what_is_in_use_is_kept(home) -> None:
     manifests, held, needs = home
-    garbage = routes.find_garbage(manifests, held, needs)
+    garbage = retention.find_garbage(manifests, held, needs)
     head = manifests[0]
     assert garbage.states <= held.states.keys() and garbage.contents <= held.contents.keys()
     fixed_states = ({head.version.hash} | needs.states) & held.states.keys()
@@ -303,7 +309,7 @@ def test_what_is_kept_fits_the_budget_and_what_is_in_use_is_kept(home) -> None:
     least = sum(held.states[n] for n in fixed_states) + sum(held.contents[n] for n in fixed_contents)
     assert kept <= max(needs.budget, least)
     again = DiskUsage({n: held.states[n] for n in states}, {n: held.contents[n] for n in contents})
-    assert routes.find_garbage(manifests, again, needs) == Garbage(frozenset(), frozenset())
+    assert retention.find_garbage(manifests, again, needs) == Garbage(frozenset(), frozenset())
     assert garbage.parts == held.parts.keys() - needs.contents, "what is on our chain is not on its way"
 
 
@@ -313,15 +319,15 @@ def test_an_anchor_that_a_peer_downloads_is_kept_with_the_deltas_since() -> None
     manifests, states = chain_of(*ways), {step: STATE_BYTES for step in (10, 20, 30, 35)}
     held = held_of(states, [way[0] for way in ways])
     pulled = frozenset({anchor(10).content_hash})
-    garbage = routes.find_garbage(manifests, held, RetentionRules(0, 2**60, pulled=pulled))
+    garbage = retention.find_garbage(manifests, held, RetentionRules(0, 2**60, pulled=pulled))
     assert garbage.states == frozenset()
     assert garbage.contents == {delta(step, 10).content_hash for step in range(1, 10)}
-    small = routes.find_garbage(manifests, held, RetentionRules(0, 3 * STATE_BYTES + 300, pulled=pulled))
+    small = retention.find_garbage(manifests, held, RetentionRules(0, 3 * STATE_BYTES + 300, pulled=pulled))
     assert small.states == {version(20).hash}
     assert small.contents == garbage.contents
-    smaller = routes.find_garbage(manifests, held, RetentionRules(0, 2 * STATE_BYTES + 300, pulled=pulled))
+    smaller = retention.find_garbage(manifests, held, RetentionRules(0, 2 * STATE_BYTES + 300, pulled=pulled))
     assert smaller.states == {version(10).hash, version(20).hash}
-    smallest = routes.find_garbage(manifests, held, RetentionRules(0, STATE_BYTES + 300, pulled=pulled))
+    smallest = retention.find_garbage(manifests, held, RetentionRules(0, STATE_BYTES + 300, pulled=pulled))
     assert smallest.states == {version(step).hash for step in (10, 20, 30)}, "the owner's budget comes first"
 
 
@@ -329,7 +335,7 @@ def test_a_peer_that_downloads_old_deltas_displaces_no_anchor() -> None:
     ways = [(delta(step, 10), *([anchor(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
     held = held_of({step: STATE_BYTES for step in (20, 30, 35)}, [way[0] for way in ways])
     needs = RetentionRules(0, 2 * STATE_BYTES + 200, pulled=frozenset({delta(5, 10).content_hash}))
-    garbage = routes.find_garbage(chain_of(*ways), held, needs)
+    garbage = retention.find_garbage(chain_of(*ways), held, needs)
     assert garbage.states == {version(20).hash}
     assert garbage.contents == {delta(step, 10).content_hash for step in range(1, 16)}
 
@@ -338,7 +344,7 @@ def test_downloading_the_delta_of_a_version_does_not_keep_its_anchor() -> None:
     ways = [(delta(step, 10), *([anchor(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
     held = held_of({step: STATE_BYTES for step in (20, 30, 35)}, [way[0] for way in ways])
     needs = RetentionRules(0, 2 * STATE_BYTES + 200, pulled=frozenset({delta(20, 10).content_hash}))
-    assert routes.find_garbage(chain_of(*ways), held, needs).states == {version(20).hash}
+    assert retention.find_garbage(chain_of(*ways), held, needs).states == {version(20).hash}
 
 
 @pytest.mark.parametrize(
@@ -359,13 +365,17 @@ def test_a_peer_that_downloads_old_anchors_for_ever_leaves_one_to_newcomers(
         names |= {version(step).hash: ways[1].content_hash} if len(ways) > 1 else {}
         taken = [1] if oldest == 1 else range(max(1, step + oldest), step)
         pulled = frozenset(anchor(each).content_hash for each in taken)
-        garbage = routes.find_garbage(manifests, DiskUsage(states, contents), RetentionRules(2, budget, pulled=pulled))
+        garbage = retention.find_garbage(
+            manifests, DiskUsage(states, contents), RetentionRules(2, budget, pulled=pulled)
+        )
         states = {name: size for name, size in states.items() if name not in garbage.states}
         contents = {name: size for name, size in contents.items() if name not in garbage.contents}
         here = {*contents, *(names[name] for name in states if name in names)}
-        ways_here = routes.sources_of(manifests)
+        ways_here = download_plan.sources_of(manifests)
         lost = frozenset(way.content.content_hash for each in ways_here.values() for way in each) - here
-        assert routes.cheapest_path(version(step), ways_here, set(), without=lost) is not None, f"after step {step}"
+        assert download_plan.cheapest_path(version(step), ways_here, set(), without=lost) is not None, (
+            f"after step {step}"
+        )
 
 
 def test_peers_can_not_make_us_keep_all_anchors() -> None:
@@ -373,9 +383,10 @@ def test_peers_can_not_make_us_keep_all_anchors() -> None:
     held = held_of(dict.fromkeys(range(1, 31), STATE_BYTES), [])
     pulled = frozenset(way[1].content_hash for way in ways)
     kept = (
-        held.states.keys() - routes.find_garbage(chain_of(*ways), held, RetentionRules(0, 2**60, pulled=pulled)).states
+        held.states.keys()
+        - retention.find_garbage(chain_of(*ways), held, RetentionRules(0, 2**60, pulled=pulled)).states
     )
-    assert kept == {version(step).hash for step in range(30, 30 - routes.KEEP_PULLED, -1)}
+    assert kept == {version(step).hash for step in range(30, 30 - retention.KEEP_PULLED, -1)}
 
 
 def test_a_partial_download_of_a_better_version_outlives_old_ones() -> None:
@@ -384,9 +395,9 @@ def test_a_partial_download_of_a_better_version_outlives_old_ones() -> None:
     states = held_of({1: STATE_BYTES, 2: STATE_BYTES}, [])
     parts = {anchor(3).content_hash: 600, anchor(9).content_hash: 500}
     held = DiskUsage(states.states, {}, parts)
-    wide = routes.find_garbage(manifests, held, EVERYTHING, beside)
+    wide = retention.find_garbage(manifests, held, EVERYTHING, beside)
     assert wide == Garbage(frozenset(), frozenset(), frozenset({anchor(9).content_hash}))
-    tight = routes.find_garbage(manifests, held, RetentionRules(0, STATE_BYTES + 700), beside)
+    tight = retention.find_garbage(manifests, held, RetentionRules(0, STATE_BYTES + 700), beside)
     assert tight.states == {version(1).hash} and tight.parts == {anchor(9).content_hash}
 
 
@@ -395,5 +406,5 @@ def test_states_rebuilt_for_an_audit_do_not_displace_the_deltas_that_later_audit
     states = {version(step).hash: STATE_BYTES for step in (3, 4, 5, 7, 8)}
     held = DiskUsage(states, {manifest.contents[0].content_hash: 10 for manifest in chain}, {})
     rebuilt = frozenset(version(step).hash for step in (3, 4, 5))
-    garbage = routes.find_garbage(chain, held, RetentionRules(64, 3 * STATE_BYTES, states=rebuilt, audits=True))
+    garbage = retention.find_garbage(chain, held, RetentionRules(64, 3 * STATE_BYTES, states=rebuilt, audits=True))
     assert garbage.states == {version(7).hash} and not garbage.contents

@@ -1,0 +1,182 @@
+"""Choose the weight files to delete, so that the cache fits its budget. Pure.
+
+A state is a file with a version's full weights. A content is a downloadable file: a delta from another version, or an
+anchor (a published state). Files are named by their hash, so versions with the same weights share one.
+
+The head's state and files in use are never garbage; everything else that is kept fits the budget. Learners also need old
+weights for audits, which score a rollout under the version that sampled it, to detect forged ones.
+"""
+
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+
+import msgspec
+
+from p2prl.records import Hash, Manifest, Version
+from p2prl.versions.chain.publish_plan import ANCHOR, has_anchor
+from p2prl.versions.chain.tree import BASE_ID
+
+KEEP_ANCHORS = 2
+KEEP_PULLED = 4  # more anchors that are kept because peers are downloading them
+OLD_ANCHOR_ROOM = 2.5  # states of budget needed to keep an old anchor for a peer: it, the head, and room for new deltas
+
+
+class DiskUsage(msgspec.Struct, frozen=True):
+    """Bytes on the disk by name: states, contents, and `parts` of contents whose download has not ended."""
+
+    states: Mapping[Hash, int]
+    contents: Mapping[Hash, int]
+    parts: Mapping[Hash, int] = {}
+
+
+class Garbage(msgspec.Struct, frozen=True):
+    states: frozenset[Hash]
+    contents: frozenset[Hash]
+    parts: frozenset[Hash] = frozenset()
+
+    def without(self, spared: AbstractSet[Hash]) -> "Garbage":
+        return Garbage(self.states - spared, self.contents - spared, self.parts - spared)
+
+
+class RetentionRules(msgspec.Struct, frozen=True):
+    """`max_age` in versions is the recipe's, `budget` in bytes the owner's.
+
+    `states` are being read, `contents` are being downloaded or applied, and peers are downloading `pulled` from us.
+    `audits`: this node audits rollouts, or may have to at any moment.
+    """
+
+    max_age: int
+    budget: int
+    states: frozenset[Hash] = frozenset()
+    contents: frozenset[Hash] = frozenset()
+    pulled: frozenset[Hash] = frozenset()
+    audits: bool = False
+
+
+KeepPriority = tuple[int, int]  # importance and step: the lowest goes first when the budget is too small
+# Importance, lowest first: states cached for audits, old files, the files that audits rebuild from, files that peers need,
+# partial downloads, and files that are never deleted.
+AUDIT_CACHE, OLD, AUDIT_BASE, PULLED, PART, ALWAYS = range(6)
+NUM_RECENT = 4  # versions under which most audited groups were sampled
+
+
+def find_garbage(
+    chain: Iterable[Manifest], held: DiskUsage, rules: RetentionRules, beside: Sequence[Manifest] = ()
+) -> Garbage:
+    """Return the files to delete. `chain` is the head's, the newest first; `beside` are other manifests.
+
+    These are kept, the most important first:
+
+    * the head's state, and files in use;
+    * downloads for versions beside the chain, as one may be the next head;
+    * an anchor that peers are downloading from us, or else the newest one, and all deltas since then;
+    * for audits, one state from before the last `max_age` versions and the deltas since, from which any of them is rebuilt;
+    * the newest KEEP_ANCHORS anchors and the deltas since, unless these are larger than a state; deltas of the last
+      `max_age` versions; contents and anchors beside the chain;
+    * for audits, the states of the last `max_age` versions: the newest few, then evenly spaced ones, so that rebuilding is
+      quick.
+
+    When the budget is too small, the oldest of the least important files go first. A peer that never finishes an old anchor
+    does not displace the newest one: its anchor is kept only while there is room for it and the deltas since. States that an
+    audit has rebuilt for a moment don't displace the files that they were rebuilt from.
+    """
+    ranks: dict[tuple[str, Hash], KeepPriority] = {}
+    on_chain = list(_on_chain(list(chain), held, rules))
+    for kind, name, rank in (*_used(rules), *_beside(beside), *on_chain):
+        ranks[kind, name] = max(rank, ranks.get((kind, name), rank))
+    tables: dict[str, Mapping[Hash, int]] = {"state": held.states, "content": held.contents, "part": held.parts}
+    kept = {(kind, name): tables[kind][name] for kind, name in ranks if name in tables[kind]}
+    total = sum(kept.values())
+    lasting = {name for kind, name, rank in on_chain if kind == "state" and rank[0] >= AUDIT_BASE}
+    temporary_bytes = sum(held.states.get(name, 0) for name in rules.states - lasting) if rules.audits else 0
+    for key in sorted(kept, key=lambda key: (ranks[key], key)):
+        if total - temporary_bytes * (ranks[key][0] >= AUDIT_BASE) <= rules.budget or ranks[key][0] == ALWAYS:
+            break
+        total -= kept.pop(key)
+    return Garbage(*(frozenset(name for name in table if (kind, name) not in kept) for kind, table in tables.items()))
+
+
+def _used(rules: RetentionRules) -> Iterator[tuple[str, Hash, KeepPriority]]:
+    for name in rules.states:
+        yield "state", name, (ALWAYS, 0)
+    for name in rules.contents:
+        yield "content", name, (ALWAYS, 0)
+        yield "part", name, (ALWAYS, 0)
+
+
+def _beside(manifests: Iterable[Manifest]) -> Iterator[tuple[str, Hash, KeepPriority]]:
+    for manifest in manifests:
+        step = manifest.version.step
+        for content in manifest.contents:
+            yield "content", content.content_hash, (OLD, step)
+            yield "part", content.content_hash, (PART, step)
+        if has_anchor(manifest):
+            yield "state", manifest.version.hash, (OLD, step)
+
+
+def _on_chain(
+    chain: Sequence[Manifest], held: DiskUsage, rules: RetentionRules
+) -> Iterator[tuple[str, Hash, KeepPriority]]:
+    if not chain:
+        return
+    yield "state", chain[0].version.hash, (ALWAYS, 0)
+    if rules.audits:
+        yield from _for_audits(chain, held, rules.max_age)
+    state_bytes = max(held.states.values(), default=0)
+    delta_bytes_since = list(
+        itertools.accumulate((manifest.contents[0].content_bytes for manifest in chain), initial=0)
+    )
+    pulled = [
+        {content.kind for content in manifest.contents if content.content_hash in rules.pulled} for manifest in chain
+    ]
+    last_pulled = max((number for number, kinds in enumerate(pulled) if kinds), default=-1)
+    anchors = [
+        number for number, manifest in enumerate(chain) if has_anchor(manifest) and manifest.version.hash in held.states
+    ]
+    pulled_anchors = [number for number in anchors if ANCHOR in pulled[number]]
+    pulled_anchors = [
+        n
+        for n in pulled_anchors
+        if n == anchors[0] or OLD_ANCHOR_ROOM * state_bytes + delta_bytes_since[n] <= rules.budget
+    ][:KEEP_PULLED]
+    for number in {*anchors[:KEEP_ANCHORS], *pulled_anchors}:
+        version = chain[number].version
+        if delta_bytes_since[number] <= state_bytes or number in pulled_anchors:
+            yield "state", version.hash, (PULLED if number in (pulled_anchors or anchors[:1]) else OLD, version.step)
+    oldest = anchors[KEEP_ANCHORS - 1] if len(anchors) >= KEEP_ANCHORS else len(chain)
+    for number, manifest in enumerate(chain):
+        step = manifest.version.step
+        is_linked = number <= oldest and delta_bytes_since[number] <= state_bytes
+        if not is_linked and chain[0].version.step - step > rules.max_age and number > last_pulled:
+            return
+        rank = (PULLED if number <= last_pulled else OLD) if number else ALWAYS, step
+        for content in manifest.contents:
+            yield "content", content.content_hash, rank
+
+
+def _for_audits(chain: Sequence[Manifest], held: DiskUsage, max_age: int) -> Iterator[tuple[str, Hash, KeepPriority]]:
+    head_step = chain[0].version.step
+    for age, manifest in enumerate(chain[: max_age + 1]):
+        step = manifest.version.step
+        # `step & -step` is the largest power of two that divides the step, so the surviving states are evenly spaced.
+        spacing = head_step + 1 if age < NUM_RECENT else step & -step
+        yield "state", manifest.version.hash, (AUDIT_CACHE, spacing * (head_step + 1) + step)
+    ages = [age for age, manifest in enumerate(chain) if manifest.version.hash in held.states]
+    if chain[-1].parent_id == BASE_ID:
+        ages.append(len(chain))  # the base, which is always here
+    root = next((age for age in ages if age >= max_age), max(ages, default=0))
+    if root < len(chain):
+        yield "state", chain[root].version.hash, (AUDIT_BASE, chain[root].version.step)
+    for manifest in chain[:root]:
+        yield "content", manifest.contents[0].content_hash, (AUDIT_BASE, manifest.version.step)
+
+
+def rebuildable(manifests: Iterable[Manifest], held: DiskUsage, base: Version) -> set[Hash]:
+    """Return the states that are on the disk, or follow from those by deltas on the disk."""
+    states = {base.hash, *held.states}
+    for manifest in sorted(manifests, key=lambda manifest: manifest.version.step):
+        deltas = (content for content in manifest.contents if content.content_hash in held.contents)
+        if any(content.base is not None and content.base.hash in states for content in deltas):
+            states.add(manifest.version.hash)
+    return states
