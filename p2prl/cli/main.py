@@ -97,8 +97,8 @@ COMMANDS = {
     "version": "p2prl.cli.node.about:version",
 }
 MAX_LINE_CHARS = 2000
-REFUSED = 5
-PREFLIGHT = 6
+REFUSED = 5  # this and the next two are exit codes
+PREFLIGHT = 6  # this machine can't run it now
 INTERRUPTED = 130
 
 
@@ -112,6 +112,8 @@ class Invocation:
 
 
 class HelpFormatter(click.HelpFormatter):
+    """Shows commands in help texts as the user types them, such as `bin/p2prl status`."""
+
     def getvalue(self) -> str:
         return with_program_name(super().getvalue())
 

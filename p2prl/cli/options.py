@@ -1,4 +1,4 @@
-"""Shared by several commands: the --json option, the home, its recipe, the daemon, JSON output."""
+"""Shared by commands: the --json option, the home (the node's data directory), its recipe, the daemon, JSON output."""
 
 import json
 from collections.abc import Callable

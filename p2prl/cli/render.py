@@ -17,8 +17,8 @@ from p2prl.runtime.text import escape, truncate
 from p2prl.telemetry.status import PeerRow, Status, role_name
 
 MAX_CELL_CHARS = 64
-USE = {"used": "is used", "unused": "is not used (see below)", "pending": "is not trained on yet"}
-REACH = {"yes": "; others can reach it", "no": "; others reach it through relays alone"}
+WORK_USE_TEXT = {"used": "is used", "unused": "is not used (see below)", "pending": "is not trained on yet"}
+REACHABILITY_TEXT = {"yes": "; others can reach it", "no": "; others reach it through relays alone"}
 
 
 def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
@@ -100,7 +100,7 @@ def status_text(status: Status, now: datetime) -> str:
     """Return the screen of `p2prl status`."""
     node = status.node
     swarm = status.swarm
-    work = status.given
+    work = status.given  # this node's contribution, in rollout groups
     training = status.training
     rates = status.rates
     policy = status.policy
@@ -120,6 +120,7 @@ def status_text(status: Status, now: datetime) -> str:
                (training.eval_average, "held-out with averaged weights"), (training.eval_base, f"held-out {start}"),
                *((now, f"on {name}") for name, (now, _) in training.eval_sets.items()))  # fmt: skip
     rewards += tuple((value, f"from {name}") for name, value in training.reward_functions.items())
+    # Groups that the learner left out in favour of ones whose rewards vary more.
     screened_out = f"{work.screened_out} screened out, " if work.screened_out else ""
     too_old = f"{work.too_old} grew too old, " if work.too_old else ""
     rows = {
@@ -135,12 +136,12 @@ def status_text(status: Status, now: datetime) -> str:
         "you gave": f"{_count(work.groups, 'group')}: {work.admitted} accepted, {work.trained} trained on, "
                     + screened_out + f"{work.waiting} not used yet, "
                     + too_old + f"refused: {refused or 'none'}",
-        "your work": work.use in USE and USE[work.use]
+        "your work": work.use in WORK_USE_TEXT and WORK_USE_TEXT[work.use]
                      + (f": {percent(work.share)} of the recent training data" if work.share else ""),
         "speed": f"generating {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
                    f"receiving {size(rates.down_bytes_per_s)}/s; {size(work.sent_bytes)} sent in all"
-                   + REACH.get(swarm.reachability, ""),
+                   + REACHABILITY_TEXT.get(swarm.reachability, ""),
         "health": _count(len(status.health), "problem") if status.health else "good",
     }  # fmt: skip
     lines = [
@@ -158,7 +159,7 @@ def status_text(status: Status, now: datetime) -> str:
 
 
 def learner_lines(status: Status, names: Mapping[str, str] | None = None) -> list[str]:
-    """Return a line for each learner of a committee, on its work in the last versions."""
+    """Return a line for each learner that computed partial gradients (`parts`) for the last versions."""
     names = names or {status.node.peer_id: "this node"}
     return [
         f"{sanitise(names.get(peer) or short(peer))}: {row.share:.0%} of the groups, {row.tokens_per_s} tokens/s, "

@@ -28,7 +28,10 @@ trust_option = click.option(
 
 
 def require_trust(home: "Home", recipe: "Recipe", name: str, flag: bool | None) -> None:
-    """Raise ConfigError unless this machine may compute the recipe's rewards. `name` is the recipe as it was typed."""
+    """Raise ConfigError unless this machine may compute the recipe's rewards.
+
+    `name` is the recipe as it was typed. `flag` is --trust-code or --no-trust-code; None without either.
+    """
     from p2prl import config as configs
 
     if not recipe.has_reward_code:

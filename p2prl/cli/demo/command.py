@@ -1,5 +1,8 @@
 """`p2prl demo`: a real swarm on this machine, until it has learned.
 
+The leader is the elected node that runs the optimiser, and each election starts a new term. The committee is the learners
+that compute a step's gradient together. The demo can kill the leader or another member, to show the recovery.
+
 It shows a live table, then a summary. The exit code is 1 if the target reward is not reached in time.
 """
 
@@ -58,7 +61,7 @@ def demo(
     size = recipes.parse(text, f"{recipe} with --learners").learner.committee
     if kill_member_at and min(size, nodes) < 2:
         raise click.UsageError("--kill-member-at needs at least two --learners and two --nodes")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # exit by an exception, so that the nodes are cleaned up
     with closing(open_view()) as view, closing(DemoNodes(nodes, text, seed)) as swarm:
         view.say(f"Starting {nodes} nodes; the first one needs some seconds.")
         failover = Failover(swarm, kill_leader_at)
@@ -111,7 +114,7 @@ class Failover:
         self._kill_at = kill_at
         self._killed: DemoNode | None = None
         self._killed_at = 0.0
-        self.last_status = SILENT  # of the leader before it was killed
+        self.last_status = SILENT  # of the leader before it was killed; SILENT is the empty status
         self.seconds: float | None = None  # until another node published a version
         self.notes: list[str] = []
 
@@ -199,28 +202,28 @@ class MemberDeath:
 def summarize(snapshot: Snapshot, failover: Failover, death: MemberDeath) -> dict[str, Any]:
     """Return what `demo --json` prints."""
     statuses = snapshot.statuses
-    head = snapshot.furthest
-    leader = next((status for status in statuses if status.swarm.role == "leader"), head)
+    furthest = snapshot.furthest
+    leader = next((status for status in statuses if status.swarm.role == "leader"), furthest)
     all_statuses = [*statuses, failover.last_status, death.last_status]  # a restarted node counts from 0
     refused: Counter[str] = Counter()
     for status in all_statuses:
-        refused.update(status.given.refused)
+        refused.update(status.given.refused)  # `given`: the rollouts that the node contributed
     return {
         "schema": 1,
-        "reward_first": head.training.reward_first,
-        "reward_last": head.training.reward_last,
-        "versions": head.training.step,
+        "reward_first": furthest.training.reward_first,
+        "reward_last": furthest.training.reward_last,
+        "versions": furthest.training.step,
         "groups": {
             "made": sum(status.given.groups for status in all_statuses),
-            "admitted": head.training.num_groups + leader.training.buffered,
+            "admitted": furthest.training.num_groups + leader.training.buffered,
             "refused": refused,
         },
         "bytes": {
             kind: sum(status.traffic.sent.get(kind, 0) for status in all_statuses)
             for kind in ("announce", "group", "weights")
         },
-        "age": {"p50": leader.policy.staleness_p50, "p95": leader.policy.staleness_p95},
-        "learners": msgspec.to_builtins(head.training.learners),
+        "age": {"p50": leader.policy.staleness_p50, "p95": leader.policy.staleness_p95},  # staleness, in versions
+        "learners": msgspec.to_builtins(furthest.training.learners),
         "member_death_s": death.seconds,
         "failover_s": failover.seconds,
         "terms": sorted({change.term for status in all_statuses for change in status.failover.term_changed_at}),

@@ -1,4 +1,4 @@
-"""The nodes of `p2prl demo`: real `p2prl run` processes over loopback, each with a home of its own.
+"""The nodes of `p2prl demo`: real `p2prl run` processes over loopback, each with its own home (data directory).
 
 The nodes inherit the read end of a pipe. However this process ends, they see the pipe close, stop, and remove their
 homes.
@@ -76,7 +76,7 @@ class DemoNodes:
         self._root = Path(tempfile.mkdtemp(prefix="p2prl-demo-"))
         self._recipe = recipe
         self._read_end, self._write_end = os.pipe()
-        self._fork_server = ForkServer()
+        self._fork_server = ForkServer()  # imports torch once for all nodes' child processes
         self._page = ""
         self._new_login_at = 0.0
         self.nodes = [DemoNode(Home.locate(self._root / f"node{index}")) for index in range(num_nodes)]
@@ -129,7 +129,7 @@ class DemoNodes:
             node.poll()
 
     def are_together(self) -> bool:
-        """Whether all nodes follow the furthest node's chain, at most MAX_BEHIND versions behind."""
+        """Whether every node's newest version is in the furthest node's history, at most MAX_BEHIND steps back."""
         steps = [status.training.step for status in self.statuses]
         if min(steps) == 0 or max(steps) - min(steps) > MAX_BEHIND:
             return False

@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 LINES_EVERY_S = 5.0
-FEW_GROUPS = 64
+FEW_GROUPS = 64  # trained groups below which `Snapshot.reward` is cautious
 BAR_CHARS = 16
-LEFT = ("  node", "state", "version")
-RIGHT = ("groups", "tok/s", "peers", "out", "in")
+LEFT_ALIGNED = ("  node", "state", "version")
+RIGHT_ALIGNED = ("groups", "tok/s", "peers", "out", "in")
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -41,7 +41,11 @@ class Snapshot(msgspec.Struct, frozen=True):
 
     @property
     def reward(self) -> float:
-        """The reward that counts towards the target. Early on, the newer half of the run alone is too noisy."""
+        """The reward that counts towards the target.
+
+        Early on, `reward_first` and `reward_last` are the means of the run's two halves. One half is too noisy then, so
+        the whole run's mean must reach the target too.
+        """
         training = self.furthest.training
         last = training.reward_last or 0.0
         if training.num_groups >= FEW_GROUPS:
@@ -123,8 +127,8 @@ def table_of(snapshot: Snapshot) -> "Table":
     table = Table(
         title=title, caption=caption, title_justify="left", caption_justify="left", title_style="bold", box=None
     )
-    for name in (*LEFT, *RIGHT):
-        table.add_column(name, justify="left" if name in LEFT else "right", no_wrap=True)
+    for name in (*LEFT_ALIGNED, *RIGHT_ALIGNED):
+        table.add_column(name, justify="left" if name in LEFT_ALIGNED else "right", no_wrap=True)
     for index, status in enumerate(snapshot.statuses):
         if status == SILENT:
             table.add_row(f"  node{index}", "no reply yet", style="dim")

@@ -1,4 +1,4 @@
-"""`p2prl answers`: read what the model learned from."""
+"""`p2prl answers`: show completions that the model was trained on, as the running node reports them."""
 
 from datetime import datetime
 
@@ -48,7 +48,7 @@ def answers(
 
         show = printer(ctx.color)
         for group in reply.groups:
-            show(group.shown, title_of(group))
+            show(group.shown, title_of(group))  # `shown`: the group decoded to text
     if reply.note or not reply.groups:
         echo(reply.note or "no such completions yet")
 

@@ -42,6 +42,7 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
 
     home = home_of(ctx)
     versions = read_versions(home)
+    # The last good step is the newest one, unless learners have reported a regression.
     version = versions.version(versions.last_good_step() if step is None else step)
     settings, _ = configs.load(home.config_file, os.environ, [])
     base = prepare_base_weights(versions)  # the engine needs it for any version
@@ -59,8 +60,8 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
                 echo(f"It learns: {title}", err=True)
             runner.run(engine.start(tokenizer.stop_ids, tokenizer.pad_id))
             runner.run(engine.load(weights, version))
-            remembers = not versions.recipe.model.source.startswith("builtin:")
-            _talk(runner, engine, tokenizer, version, remembers, spec_of(versions.recipe.environment, ()).preamble)
+            keeps_history = not versions.recipe.model.source.startswith("builtin:")
+            _talk(runner, engine, tokenizer, version, keeps_history, spec_of(versions.recipe.environment, ()).preamble)
         finally:
             runner.run(engine.stop())
 
@@ -92,10 +93,13 @@ def _talk(
     engine: "EngineClient",
     tokenizer: "Tokenizer",
     version: "Version",
-    remembers: bool = True,
+    keeps_history: bool = True,
     preamble: tuple[dict[str, str], ...] = (),
 ) -> None:
-    """Reply to each input line. Without `remembers` there is no history: the built-in model handles only single sums."""
+    """Reply to each input line. `preamble` is the recipe's system prompt and few-shot turns.
+
+    `keeps_history` is false for the built-in model, which handles only single sums.
+    """
     from p2prl.rollout.messages import Outdated
 
     history: list[int] = []
@@ -123,5 +127,5 @@ def _talk(
             continue
         assert not isinstance(sampled, Outdated), "nobody else changes this engine's version"
         completion = sampled.completions[0][0]
-        history = [*prompt, *completion.token_ids] if remembers else []
+        history = [*prompt, *completion.token_ids] if keeps_history else []
         echo(tokenizer.decode(completion.token_ids) + (" ..." if completion.finish_reason == "length" else ""))

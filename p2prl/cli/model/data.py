@@ -64,9 +64,9 @@ def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
     folder = versions.home.archive
     if not list_steps(folder):
         raise ConfigError(no_archive(versions))
-    chain = {manifest.version.step: manifest.version for manifest in versions.history()}
-    num_steps, num_rows = write_parquet(file, read_steps(folder, chain), versions)
-    num_missing = max(0, versions.head.step - num_steps)
+    version_by_step = {manifest.version.step: manifest.version for manifest in versions.history()}
+    num_steps, num_rows = write_parquet(file, read_steps(folder, version_by_step), versions)
+    num_missing = max(0, versions.head.step - num_steps)  # `head`: the newest version
     if wants_json(ctx, as_json):
         about = {"file": str(file), "steps": num_steps, "answers": num_rows, "num_bytes": file.stat().st_size}
         print_json({"schema": 1, **about, "missing_steps": num_missing})
@@ -169,6 +169,6 @@ def rows_of(version: Version, step: StepInput, tokenizer: "Tokenizer") -> Iterat
 
 
 def _per_token(trajectory: Trajectory, segment_values: list[Any]) -> list[Any]:
-    """Return the value of each token, from that of each segment."""
+    """Return the value of each token, from that of its segment: a run of tokens from one version or environment turn."""
     segments = zip(trajectory.completion.segments, segment_values, strict=True)
     return [value for segment, value in segments for _ in range(segment.num_tokens)]

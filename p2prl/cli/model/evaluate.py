@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 BASE = "base"
 GENERATED_PROMPTS = 256  # test prompts for an environment that generates unlimited ones
-UNSCORED = "not scored"
+UNSCORED = "not scored"  # how a completion's `detail` begins when reward code gave it no reward
 
 
 class Model(NamedTuple):
-    """The base model, an exported `folder`, or a `version` of the swarm with its `state` file."""
+    """The base model, an exported `folder`, or a `version` of the swarm with its weights file, `state`."""
 
     name: str
     folder: Path | None = None
@@ -85,9 +85,10 @@ def evaluate(
     if test:
         chosen = with_test_set(ctx, (chosen, text), test, reward, checked_params(parse_params(params)))
     settings, _ = configs.load(home.config_file, os.environ, [f"rollout.engine={engine}"] if engine else [])
-    require_trust(home, chosen, "" if reward else recipe, trust_code)
+    require_trust(home, chosen, "" if reward else recipe, trust_code)  # consent to run the reward code
     home.create()
     length = max_new_tokens or chosen.sampling.max_new_tokens
+    # Every prompt gets `samples` completions; `top_k` is 1 for greedy decoding, else 0 (off).
     local = with_sampling(chosen, group_size=samples, hard_group_size=0, top_k=int(is_greedy), max_new_tokens=length)
     first = str(weights.absolute()) if weights else str(step or BASE)
     reports = []
@@ -184,6 +185,7 @@ def _counts(groups: "Sequence[DecodedGroup]") -> dict[str, Any]:
 
 
 def _pass_at_ks(samples: int) -> list[int]:
+    """Return the values of k to report: the powers of two up to `samples`, and `samples` itself."""
     return sorted({2**power for power in range(samples.bit_length())} | {samples}) if samples > 1 else []
 
 
@@ -192,6 +194,7 @@ def _write(out: TextIO, model: Model, groups: "Sequence[DecodedGroup]") -> None:
 
     for group in groups:
         for completion in group.answers:
+            # The indices of test prompts start at HELD_OUT_FROM.
             row = {"model": model.name, "index": group.index - HELD_OUT_FROM, "prompt": group.prompt}
             row |= {"completion": "".join(turn.text for turn in completion.turns), "reward": completion.reward}
             row |= {

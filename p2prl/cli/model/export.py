@@ -1,5 +1,7 @@
 """`p2prl export`: write a version as a Hugging Face or PEFT folder, with a model card.
 
+A version is the weights after one training step, and the head is the newest. A state file holds a version's full weights.
+
 The work needs torch, so it runs in a child process (`models/export.py`).
 """
 
@@ -87,13 +89,13 @@ def export(
         if warning := worse_than_start(versions, reward):
             echo(f"! {warning}", err=True)
     elif step is None and (step := versions.last_good_step()) < versions.head.step:
-        echo(f"learners doubt the versions after {step}; export them with --version N if you want to", err=True)
-    versions = versions.swarm_containing(step)
+        echo(f"learners report a regression after version {step}; export a later one with --version N", err=True)
+    versions = versions.swarm_containing(step)  # a run that changed its recipe has a swarm for each recipe
     version = versions.version(step)
     target = folder.absolute()
     with _scratch(target) as scratch:
         state = versions.weights_file(version, scratch, lambda: prepare_base_weights(versions)) if version.step else ""
-        earlier = _earlier(versions, version, average - 1, scratch)
+        earlier = _earlier_weights(versions, version, average - 1, scratch)
         reply = run_child(build_export_request(versions, version, str(state), target, adapter, earlier))
     url = push(target, repository, f"{versions.recipe.name}, version {version}", private) if repository else ""
     if wants_json(ctx, as_json):
@@ -172,7 +174,9 @@ def prepare_base_weights(versions: "StoredVersions") -> Path:
     return asyncio.run(prepare_base(versions.recipe, versions.home)).weights
 
 
-def _earlier(versions: "StoredVersions", version: "Version", number: int, scratch: Path) -> tuple[tuple[str, str], ...]:
+def _earlier_weights(
+    versions: "StoredVersions", version: "Version", number: int, scratch: Path
+) -> tuple[tuple[str, str], ...]:
     """Return paths and hashes of the last versions before this one that are on the disk; fewer if there aren't as many."""
     steps = [step for step in versions.steps_here() if 0 < step < version.step] if number else []
     states = []
@@ -190,6 +194,7 @@ def build_export_request(
     versions: "StoredVersions", version: "Version", state: str, target: Path, adapter: bool,
     earlier: tuple[tuple[str, str], ...] = (),
 ) -> bytes:  # fmt: skip
+    """Return a `models.export.Request` as JSON. `earlier`: paths and hashes of the versions to average with this one."""
     from p2prl.core.lineage import Lineage
     from p2prl.evaluation.curves import recipe_changes
     from p2prl.models.card import training_summary
@@ -208,7 +213,7 @@ def build_export_request(
         objective=describe_objective(recipe),
         source=recipe.model.source,
     )
-    changes = recipe_changes(Lineage(recipe, versions.home))
+    changes = recipe_changes(Lineage(recipe, versions.home))  # the recipe's edits during the run, for the card
     training = msgspec.structs.replace(
         training, changes=tuple((change.step, change.swarm, change.settings) for change in changes)
     )
@@ -240,7 +245,7 @@ def run_child(request: bytes) -> ExportReply:
     try:
         reply = msgspec.json.decode(done.stdout[-MAX_REPLY_BYTES:].strip().splitlines()[-1], type=ExportReply)
     except (IndexError, msgspec.DecodeError):
-        if done.returncode == 130:
+        if done.returncode == 130:  # Ctrl-C
             raise KeyboardInterrupt from None
         raise StoreError(f"the export ended with code {done.returncode}; its output above says why") from None
     if reply.error:

@@ -39,7 +39,7 @@ def with_test_set(
     values = document.unwrap()
     kept = {key: value for key, value in values["environment"].items() if key in ("system", "examples")}
     values["environment"] = {"name": stored.name, "params": stored.params, **kept}
-    values["needs"] = later_of(values.get("needs", ""), "0.3.0")
+    values["needs"] = later_of(values.get("needs", ""), "0.3.0")  # the oldest p2prl release that can run it
     values.pop("eval", None)
     if file is not None:
         file.check_columns(stored.converted.columns)
@@ -47,5 +47,6 @@ def with_test_set(
     elif not has_reward:
         values.pop("reward", None)
     changed = recipes.parse(tomlkit.dumps(values), f"{recipe.name} with {data}")
-    vars(changed)["swarm_id"] = recipe.swarm_id  # files from peers are kept by swarm
+    # Keep the original's swarm id (a cached hash of the recipe), since files from peers are stored under it.
+    vars(changed)["swarm_id"] = recipe.swarm_id
     return changed

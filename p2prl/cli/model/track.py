@@ -117,7 +117,7 @@ def newest_steps(home: Home) -> tuple[list[StepRow], dict[str, float]]:
 def step_metrics(row: StepRow) -> dict[str, float]:
     """Return a step's metrics, prefixed with `train/` or `eval/` so that trackers group them."""
     metrics = {
-        f"eval/{name[5:]}" if name.startswith("eval_") else f"train/{name}": value
+        f"eval/{name.removeprefix('eval_')}" if name.startswith("eval_") else f"train/{name}": value
         for name, value in row.metrics.items()
     }
     reward = {} if row.reward_mean is None else {"train/reward": row.reward_mean}

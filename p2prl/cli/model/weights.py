@@ -1,8 +1,11 @@
 """`p2prl weights`: list the versions on this disk, verify them, delete what is no longer needed.
 
 A version is stored as a state (its full weights), as deltas from earlier versions, or both. `gc` needs a stopped daemon,
-since a running one collects garbage itself. The weights of this home's other swarms are listed and verified, but never
-deleted.
+since a running one collects garbage itself. The weights of other swarms in the home (the node's data directory) are
+listed and verified, but never deleted.
+
+In the store, `contents` are downloadable files (deltas, or full weights) and `parts` are unfinished downloads. The head is
+the newest version, and the chain is the signed records (manifests) of it and its ancestors.
 """
 
 import os
@@ -50,10 +53,10 @@ def list_(ctx: click.Context, as_json: bool) -> None:
 
 def _list(ctx: click.Context, as_json: bool) -> None:
     versions = _versions(ctx)
-    usage = _holdings(versions, _store(versions.home))
+    usage = _disk_report(versions, _store(versions.home))
     other_swarms = _other_swarm_sizes(versions.home)
-    retained = [stored for stored in usage.versions if stored.kept]
-    awaited = usage.awaited
+    retained = [stored for stored in usage.versions if stored.kept]  # `kept`: the reason to keep its files
+    awaited = usage.awaited  # the version that is being downloaded, if any
     if wants_json(ctx, as_json):
         print_json(
             {
@@ -141,7 +144,7 @@ def verify(ctx: click.Context, as_json: bool) -> None:
     faults = []
     for store in map(_store, _homes(home)):
         on_disk = store.held
-        for names, path_of, why_wrong in (
+        for names, path_of, why_invalid in (
             (on_disk.states, store.state_path, why_state_invalid),
             (on_disk.contents, store.content_path, why_content_invalid),
         ):
@@ -149,7 +152,7 @@ def verify(ctx: click.Context, as_json: bool) -> None:
             total = total + sum(names.values())
             for name in sorted(names):
                 path = path_of(name)
-                why = why_wrong(path_of(name), name)
+                why = why_invalid(path_of(name), name)
                 if why and path.exists():  # a running daemon may have deleted it meanwhile
                     aside = "" if is_running else str(path.rename(path.with_name(path.name + CORRUPT)))
                     faults.append({"path": str(path), "why": why, "set_aside": aside})
@@ -186,7 +189,7 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
                 "run the release that made them, or give them up with --unread"
             )
         store = _store(home)
-        garbage = _holdings(versions, store).garbage
+        garbage = _disk_report(versions, store).garbage
         on_disk = store.held
         tables = (
             (on_disk.states, garbage.states),
@@ -197,8 +200,9 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
         aside = [path for folder in (home.states, home.blobs) for path in folder.glob(f"*/*{CORRUPT}")]
         sizes += [path.stat().st_size for path in aside]
         if not dry_run:
-            store.sweep()
+            store.sweep()  # deletes half-written files
             store.collect(garbage)
+            # Keep unfinished downloads for recent versions off the chain, since the node may adopt one next.
             named = {content.content_hash for manifest in versions.side_manifests() for content in manifest.contents}
             store.drop_parts(named - garbage.parts)
             for path in aside:
@@ -229,9 +233,10 @@ def _store(home: Home) -> "WeightStore":
 
 def _homes(home: Home) -> list[Home]:
     """Return this home for each swarm with weights here. The first is for weights of older releases, not sorted by swarm."""
-    above = home.of(b"")
-    names = {path.name for folder in (above.states, above.blobs) for path in folder.glob("?" * 16)}
-    return [above, *(replace(above, swarm=name) for name in sorted(names))]
+    all_swarms = home.of(b"")
+    # A swarm's folder is named by the first 16 hex digits of its id.
+    names = {path.name for folder in (all_swarms.states, all_swarms.blobs) for path in folder.glob("?" * 16)}
+    return [all_swarms, *(replace(all_swarms, swarm=name) for name in sorted(names))]
 
 
 def _other_swarm_sizes(home: Home) -> dict[Path, int]:
@@ -245,7 +250,7 @@ def _other_swarm_sizes(home: Home) -> dict[Path, int]:
     return sizes
 
 
-def _holdings(versions: "StoredVersions", store: "WeightStore") -> "DiskReport":
+def _disk_report(versions: "StoredVersions", store: "WeightStore") -> "DiskReport":
     from p2prl import config
     from p2prl.core.roster import Rosters
     from p2prl.runtime.clock import SystemClock
@@ -253,10 +258,11 @@ def _holdings(versions: "StoredVersions", store: "WeightStore") -> "DiskReport":
     from p2prl.versions.disk_report import make_disk_report
 
     settings, _ = config.load(versions.home.config_file, os.environ)
-    needs = RetentionRules(versions.recipe.learner.max_age, settings.storage.cache)
+    retention = RetentionRules(versions.recipe.learner.max_age, settings.storage.cache)
+    # The signed list of learners, which may order a rollback to an older version.
     roster = Rosters(versions.recipe, versions.home.roster, SystemClock()).newest
     return make_disk_report(
-        tuple(reversed(versions.chain)), store.held, needs, versions.base, versions.side_manifests(), roster
+        tuple(reversed(versions.chain)), store.held, retention, versions.base, versions.side_manifests(), roster
     )
 
 

@@ -16,6 +16,7 @@ from p2prl.runtime import releases
 from p2prl.telemetry.status import PeerRow
 
 PACKAGES = ("torch", "transformers", "hivemind")
+# Shown beside paths. The folder "states" has full weights, and "blobs" has weight deltas.
 NOTES = {"identity": "back this up"} | dict.fromkeys(("states", "blobs", "models", "scratch"), "safe to delete")
 
 

@@ -1,6 +1,7 @@
 """`p2prl credit`: show this node's share of the training data, and sign or check a receipt for it.
 
 The evidence is the manifests: the learners' signed records of versions, which name the workers whose groups were used.
+The chain is the manifests that lead to the head, the newest version. A `Credit` is `groups` out of the swarm's `of_groups`.
 """
 
 import time
@@ -49,10 +50,11 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
     home = home_of(ctx)
     versions = read_versions(home)
     if text is not None:
+        # A receipt's text may be longer than the 255 characters that a file name can have.
         _check(versions, Path(text).read_text() if Path(text[:255]).is_file() else text, proof)
         return
     key, _ = open_identity(home, versions.recipe)
-    swarms = versions.lineage()
+    swarms = versions.lineage()  # one for each recipe that this run has had
     ever = credit_over(swarms, key.peer_id)
     today = credit_over(swarms, key.peer_id, midnight(time.time()))
     if receipt:
@@ -76,7 +78,7 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
         print_json({"schema": 1, "today": today, "ever": ever, "refused": contribution.refused})
         return
     echo(f"today  {_describe_credit(today)}\never   {_describe_credit(ever)}")
-    if any(manifest.group_ids and not manifest.makers for manifest in versions.chain):
+    if any(manifest.group_ids and not manifest.makers for manifest in versions.chain):  # `makers`: the workers
         echo("Versions made by p2prl 0.1.0 name no workers, so your groups in them are not counted.")
     if contribution.refused:
         refused = ", ".join(
@@ -152,6 +154,7 @@ def _verified_manifests(versions: StoredVersions, proof: Path) -> Iterator[codec
     if not proof.is_file():
         raise ConfigError(f"there is no file {proof}. Ask the receipt's owner for it")
     learners = {manifest.learner for manifest in versions.chain}
+    # The roster is the list of authorised learners that the swarm's founder signed.
     learners |= {*Rosters(versions.recipe, versions.home.roster, SystemClock()).learners()}
     for row in Journal(proof).rows():
         try:

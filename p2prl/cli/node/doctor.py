@@ -95,7 +95,7 @@ def check_gpu() -> Check:
 
 
 def assess_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: bool) -> Check:
-    """`has_compiler`: a C compiler and Python's headers, with which vLLM builds parts of itself at its start."""
+    """Judge the GPUs that torch reports. `has_compiler`: a C compiler and Python's headers, which vLLM needs to start."""
 
     def warn(message: str, fix: str) -> Check:
         return Check(level="warn", name="gpu", message=message, fix=fix)
@@ -176,6 +176,7 @@ def _open_files() -> Check:
 
 
 def _confinement() -> Check:
+    """Check whether the kernel can sandbox the processes that handle untrusted input."""
     from p2prl.runtime import confine
 
     if lacks := confine.lacks():

@@ -62,27 +62,29 @@ def limits(ctx: click.Context, as_json: bool, **options: str | None) -> None:
     for row in state.limits:
         if row.note and row.value:
             echo(f"{row.name.replace('_', '-')}: {row.note}")
-    if state.rests:
+    if state.rests:  # why the node is paused; "" if it isn't
         echo(f"The node is paused: {state.rests}.")
 
 
 def _apply(
     ctx: click.Context, path: str, body: dict[str, str] | None, change: Callable[[Limits], Limits]
 ) -> LimitsReport:
-    """Send the change to the running node, or save it in the home if none is running. With `body` None, only read."""
+    """Send the change to the running node, or save it to disk if none is running. With `body` None, only read."""
     try:
         daemon = daemon_of(ctx)
         path = f"/api/v1/{path}"
         return decode(daemon.get(path) if body is None else daemon.post(path, body), LimitsReport)
     except NoDaemon:
         home = home_of(ctx)
-        if home.options and not home.state.is_dir():  # a mistyped --home must not seem to pause a node
+        is_custom_home = bool(home.options)
+        if is_custom_home and not home.state.is_dir():  # a mistyped --home must not seem to pause a node
             raise
         updated = change(read_limits(home.limits_file))
         if body is not None:
             home.create()
             save_limits(home.limits_file, updated)
             echo("No node is running now. This applies from its next start.", err=True)
+        # Without a node there are no sensor readings, so only a manual pause and the working hours count.
         return report(updated, rest=rules.decide(updated, rules.SensorReadings(), clock.time()))
 
 

@@ -3,6 +3,8 @@
 It runs until SIGINT or SIGTERM, and finishes its work first unless a second signal arrives. To move to another swarm or to
 a successor (a changed recipe that continues the run), the process stops one node and starts the next. With `--parent-pipe`
 it also exits when that pipe closes.
+
+A run's lineage is its first recipe, whose id is `root_id`, and all successors. The home is the node's data directory.
 """
 
 import asyncio
@@ -76,6 +78,7 @@ def run(
     from p2prl.node.disk import check_room
     from p2prl.trainer.parallel import cluster
 
+    # Under torchrun, only rank 0 runs a node. The other ranks just serve its trainer.
     rank = cluster.find()
     if rank is not None and rank.number:
         echo(f"this is GPU {rank.gpu} of the learner on {rank.host}", err=True)
@@ -90,13 +93,13 @@ def run(
     offer_vllm(setup.recipe, home, setup.settings, may_ask=not yes)
     _settle_reward_code(home, setup, recipe or "", trust_code)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < NUM_FILES:
+    if 0 <= soft < NUM_FILES:  # a negative limit means unlimited
         resource.setrlimit(resource.RLIMIT_NOFILE, (NUM_FILES if hard < 0 else min(NUM_FILES, hard), hard))
     try:
         _Runner(home, overrides, parent_pipe).run(setup)
     finally:
         if rank is not None:
-            rank.dismiss()
+            rank.dismiss()  # tell the other ranks to exit
 
 
 def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None) -> None:
@@ -105,6 +108,7 @@ def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None
     from p2prl.environments.rewards.consent import may_score
 
     recipe = setup.recipe
+    # Whether this is the reward code of the recipe that the user typed.
     is_named = setup.named is not None and setup.named.reward.hash == recipe.reward.hash
     is_unattended = recipe.is_successor and not is_named
     if is_unattended:  # --trust-code in a script doesn't cover code that a successor added later
@@ -151,6 +155,7 @@ class _Runner:
             setup = self._next(setup, node)
 
     def _next(self, setup: "Setup", node: "Node") -> "Setup":
+        """Return the setup of the next node: for a successor, or for the swarm that the owner chose on the web page."""
         from p2prl.cli.swarm.join import set_up
         from p2prl.node.node import known_addresses
 
@@ -263,6 +268,7 @@ def _introduce(home: Home, node: "Node") -> None:
 
     context = node.stores.context
     recipe = context.recipe
+    # Whether the user joined this run, as opposed to starting it.
     is_guest = any(joined_recipe(home, swarm).exists() for swarm in (recipe.root_id, *context.lineage.links))
     echo(describe_learners(recipe, context.rosters, is_guest=is_guest), err=True)
     if node.plan is not None:

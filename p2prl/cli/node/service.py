@@ -22,7 +22,7 @@ from p2prl.errors import ConfigError, NoDaemon, P2prlError
 from p2prl.runtime.paths import Home
 from p2prl.runtime.wsl import keep_alive_advice, wsl_version
 
-PERMANENT_FAILURES = "2 5 7"  # exit codes after which a new start would fail too
+PERMANENT_FAILURES = "2 5 7"  # exit codes that a restart can't fix: wrong settings, refused, another node is running
 STOP_S = 90  # a node finishes its work within 60 s
 START_S = 60.0  # a slow machine loads libraries for half a minute
 # Environment variables copied into the service, which has no shell: folders, GPU selection, Hub and node settings.
@@ -132,6 +132,7 @@ def kept_variables() -> list[str]:
 
 
 def manager_of(home: Home) -> "Manager":
+    # A node with its own --home (data directory) gets a service name of its own.
     name = "p2prl" if not home.options else f"p2prl-{blake2b(os.fsencode(home.state), digest_size=4).hexdigest()}"
     if sys.platform == "darwin":
         return Launchd(name)

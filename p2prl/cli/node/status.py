@@ -40,7 +40,7 @@ def status(ctx: click.Context, watch: bool, check: bool, as_json: bool) -> None:
                 click.clear()
             show(reply, as_json)
     latest = decode(reply, Status)
-    if check and (latest.health or latest.state.now == "degraded"):
+    if check and (latest.health or latest.state.now == "degraded"):  # `health` lists problems
         ctx.exit(UNHEALTHY)
 
 

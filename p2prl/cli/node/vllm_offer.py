@@ -1,4 +1,4 @@
-"""At a home's first run, offer to install vLLM where the plan would choose it."""
+"""At a node's first run, offer to install vLLM if the memory planner would choose it as the inference engine."""
 
 import os
 import select
@@ -45,6 +45,7 @@ def _would_use_vllm(recipe: Recipe, home: Home, settings: NodeConfig) -> bool:
     gpu = accelerator.first_gpu()
     if not gpu.total_bytes or not accelerator.probe().build.startswith("CUDA") or "vllm" in engines.installed():
         return False
+    # Plan as if all engines were installed. A `Wish` is the requested engine settings.
     machine = Machine("cuda", gpu.free_bytes, frozenset(engines.BUILT_IN), dtypes=gpu.dtypes)
     sampling = recipe.sampling
     wish = Wish(dtype=settings.rollout.dtype, group_size=sampling.group_size, max_new_tokens=sampling.max_new_tokens)

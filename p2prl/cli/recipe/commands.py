@@ -1,4 +1,7 @@
-"""`p2prl recipe`: check and show recipes. `new`, `try` and `continue` have files of their own."""
+"""`p2prl recipe`: check and show recipes. `new`, `try` and `continue` have files of their own.
+
+A recipe is a TOML file with a swarm's model, task and hyperparameters. Its hash is the swarm's id.
+"""
 
 import asyncio
 import os
@@ -90,7 +93,7 @@ def check(ctx: click.Context, name: str, as_json: bool) -> None:
     check_source(loaded.model.source)
     model = asyncio.run(prepare_base(loaded, home, learns=True))
     checked = check_environment(ctx, loaded)
-    for member in loaded.eval.sets:  # a node would go on without one that is gone
+    for member in loaded.eval.sets:  # raises for a missing evaluation set, which a node would only skip
         task_section(ctx, member.name, member.params)
     ready, too_long = asyncio.run(check_prompts(loaded, home))
     probe = _probe(loaded, home, model, ready)
@@ -110,6 +113,7 @@ def check(ctx: click.Context, name: str, as_json: bool) -> None:
 
 
 def _probe(recipe: "Recipe", home: "Home", model: "PreparedModel", ready: "Ready") -> "ModelProbe":
+    """Compare the engine's and the trainer's log-probs with plain transformers. `ready` has the tokenizer's special ids."""
     from p2prl import config as configs
     from p2prl.node.model_probe import probe_model
 
@@ -131,9 +135,10 @@ def _warnings(loaded: "Recipe", home: "Home") -> list[str]:
             "the model is a folder of this machine, which every node needs at the same path. Members get that of a recipe "
             "from `p2prl recipe new --model folder:PATH` from their peers"
         )
+    # With several learners (a committee), each sends only the largest `part_share` of its gradient's entries.
     if loaded.learner.training == "lora" and loaded.learner.committee > 1 and loaded.learner.part_share < 1:
         warnings.append("adapters learn less from sparsified gradients: write part_share = 1.0 into [learner]")
-    for member in loaded.environment.members:
+    for member in loaded.environment.members:  # each environment of a mixture
         kind, colon, rest = member.name.partition(":")
         if not colon and member.name != "addition":
             warnings.append(

@@ -26,7 +26,7 @@ class StoredData(NamedTuple):
 def store_data(
     home: Home, source: str, params: dict[str, Any], test: str = "", *, has_reward: bool = False, num_shots: int = 0
 ) -> StoredData:
-    """Convert `source` and the test set `test` into the home's folder of data sets. One of the two may be empty."""
+    """Convert `source` and the test set `test` into the node's folder of data sets. One of the two may be empty."""
     files = find_files(source) if source else []
     if test:
         files = [*(file for file in files if file.split in ("", TRAIN)), *_test_files(test)]

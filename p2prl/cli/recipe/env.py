@@ -68,7 +68,7 @@ def show(ctx: click.Context, name: str, count: int, assignments: tuple[str, ...]
     echo(f"{reply.name}  {reply.version}  {prompts}")
     if reply.turns:
         echo("it is multi-turn: a recipe sets [environment] max_turns")
-    if reply.unsafe:
+    if reply.unsafe:  # why its prompts differ between machines
         echo(f"not the same everywhere: {reply.unsafe}; a recipe needs same_python")
     if reply.data_hash:
         echo(f'hash = "{reply.data_hash}"')
@@ -80,7 +80,7 @@ def show(ctx: click.Context, name: str, count: int, assignments: tuple[str, ...]
         for turn, answer in enumerate(prompt.answers):
             reward_text = f", reward {prompt.reward}" if turn == len(prompt.answers) - 1 else ""
             echo(f"--- reference answer{reward_text}\n{answer}")
-            if turn < len(prompt.said):
+            if turn < len(prompt.said):  # `said`: the environment's replies
                 echo(f"--- reply\n{prompt.said[turn]}")
     if reply.parameters:
         echo("\nparameters:\n  " + "\n  ".join(map(escape, reply.parameters)))
@@ -140,6 +140,7 @@ def check_environment(ctx: click.Context, recipe: "Recipe") -> "CheckReply":
 
     home = home_of(ctx)
     spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
+    # Only the training environment is checked, not the extra evaluation `sets`.
     question = inspection.CheckQuestion(msgspec.structs.replace(spec, sets=()), recipe.sampling.max_new_tokens)
     return ask_inspector(ctx, question, inspection.CheckReply)
 
@@ -200,7 +201,7 @@ def ask_inspector(ctx: click.Context, question: msgspec.Struct, kind: type[T]) -
 
 
 def reply_of(reply: msgspec.Struct) -> dict[str, Any]:
-    """Return a reply as a command prints it: with the schema's number, without the pipe's tag."""
+    """Return a reply as a command prints it: with the schema's number, without msgspec's type tag."""
     return {"schema": 1} | {name: value for name, value in msgspec.to_builtins(reply).items() if name != "type"}
 
 
@@ -240,7 +241,7 @@ def _spec(ctx: click.Context, name: str, assignments: Sequence[str]) -> "Spec":
     if os.path.isfile(file) or (os.path.isdir(file) and ("/" in file or name != file)):
         name = f"dataset:{os.path.abspath(file)}"
     if name.startswith("dataset:") and "hash" not in params:  # read it as `recipe new` would
-        params = {"revision": 2} | params
+        params = {"revision": 2} | params  # the graders' revision
     return Spec((Member(name, params=params),), folders=_folders(ctx))
 
 

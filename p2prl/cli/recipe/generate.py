@@ -69,7 +69,7 @@ def generate(
     settings, _ = configs.load(home.config_file, os.environ, [f"rollout.engine={engine}"] if engine else [])
     if settings.rollout.engine not in engines.installed():
         raise ConfigError(engines.not_installed(engines.find(settings.rollout.engine)))
-    require_trust(home, chosen, recipe, trust_code)
+    require_trust(home, chosen, recipe, trust_code)  # consent to run the recipe's reward code
     home.create()
 
     def say(text: str) -> None:
@@ -181,6 +181,7 @@ def printer(color: bool | None) -> "Callable[[DecodedGroup, str], None]":
             completion = distinct[key]
             style = "green" if completion.reward >= 1 else "red" if completion.reward <= 0 else "yellow"
             note = "" if completion.finish_reason == "stop" else ", truncated at the length limit"
+            # A turn has `pieces` if the weights changed while the completion was sampled.
             if not completion.readable_text and any(turn.pieces for turn in completion.turns):
                 note += "; [N] ends what version N wrote"
             size = f"{completion.num_tokens} tokens{note}" + (f", {times} times" if times > 1 else "")
@@ -188,11 +189,14 @@ def printer(color: bool | None) -> "Callable[[DecodedGroup, str], None]":
                 f"{completion.reward:6.3f}  {escape(completion.readable_detail or completion.detail)}  ({size})",
                 style=style,
             )
-            if completion.readable_text:
+            if completion.readable_text:  # set for the built-in addition task, whose model writes digits in reverse
                 indented(completion.readable_text)
                 continue
             for turn in completion.turns:
                 text = "".join(f"{piece.text}[{piece.step}]" for piece in turn.pieces) or turn.text or "(nothing)"
-                indented(text) if turn.drawn else indented(f"environment: {text}", "dim")
+                if turn.drawn:  # sampled by the policy
+                    indented(text)
+                else:
+                    indented(f"environment: {text}", "dim")
 
     return show

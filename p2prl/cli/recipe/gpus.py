@@ -19,7 +19,7 @@ MAX_KINDS = 16
 MAX_NUMBER = 1000
 LONGEST_S = 3600.0  # to train one version
 NO_GPU = "cpu"
-RAM_BYTES = 16 * 10**9
+RAM_BYTES = 16 * 10**9  # assumed for a computer without a GPU
 THREADS = 4  # assumed for a computer without a GPU
 GIGABYTES = {  # memory of common GPUs; the smaller of two variants, except for the RTX 3060
     "1660": 6, "1660 ti": 6, "1660 super": 6, "2060": 6, "2060 super": 8, "2070": 8, "2070 super": 8, "2080": 8,
@@ -30,6 +30,7 @@ GIGABYTES = {  # memory of common GPUs; the smaller of two variants, except for 
 }  # fmt: skip
 BRANDS = re.compile(r"nvidia|geforce|tesla|rtx|gtx")
 MEMORY = re.compile(r"(?:^|(?<=[\s(])|(?<=\w-))\d+(?:\.\d+)? ?g(?:i?b)?\b", re.IGNORECASE)
+# A name with an optional count before or after it: "2x RTX 4090", "RTX 4090 x2".
 COUNTED = re.compile(
     r"(?:(?P<before>\d{1,4}(?= ?[x*](?! ?\d{1,3}$))|\d{1,3}(?= (?!g(?:i?b)?\b)))[ x*]+)?"  # not 4090 x2, nor 24 GB
     r"(?P<name>.+?)(?: [x*] ?(?P<after>\d{1,3}))?",
@@ -128,6 +129,7 @@ def _first_fitting_mode(recipe: "Recipe", shape: "Shape", gpus: list[GpuChoice])
             quantised = msgspec.structs.replace(shape, is_rounded=shape.is_rounded or quantises)
             plans.append((gpu, make_plan(candidate, quantised, gpu.hardware)))
         fitted = Fit(changes, is_rounded, plans)
+        # One computer must be able to train, and one to generate. `no_engine` is the reason why it can't, or "".
         if fitted.num_learners and any(not plan.no_engine for _, plan in plans):
             return fitted
     return None
@@ -139,6 +141,7 @@ def fit_text(fitted: Fit) -> str:
     for gpu, plan in fitted.plans:
         ability = "too small for this model" if plan.no_engine else "generates rollouts"
         if learns(plan):
+            # `draw_s` is the time to generate one step's rollouts, and `learn_s` the time to train on them.
             time = f"alone it takes about {rough_duration(max(1.0, plan.draw_s + plan.learn_s))} for a version"
             ability = "can train the model" if plan.no_engine else f"generates rollouts and can train; {time}"
         lines.append(f"  {gpu.number} x {gpu.name}: {ability}")

@@ -35,7 +35,7 @@ def check_source(source: str) -> None:
 
 
 class Task(NamedTuple):
-    """The sections of a new recipe that say what it learns. `is_dataset_source`: the prompts come from a data set."""
+    """The sections of a new recipe that say what it learns. `is_data`: the prompts come from a data set."""
 
     environment: dict[str, Any]
     reward: "RewardFile | None" = None
@@ -59,6 +59,7 @@ def make_task(
     from p2prl.recipe import data_folders
 
     home = home_of(ctx)
+    # Graders of revision 1 read a data file as it is. Later ones need it converted.
     if name.startswith("dataset:") and params.get("revision") != 1:
         file = name.removeprefix("dataset:")
         name = os.path.abspath(file if os.path.exists(file) else find_data(file, data_folders((home.datasets,))))
@@ -111,13 +112,16 @@ def task_section(ctx: click.Context, name: str, params: dict[str, Any]) -> dict[
     # Revision 2 doesn't extract answers from a model's reasoning.
     if shown.name.startswith("reasoning_gym:") and "extract" in params:
         params = {"revision": 2} | params
-    if shown.unsafe:
+    if shown.unsafe:  # its prompts differ between Python versions
         section["same_python"] = f"{sys.version_info[0]}.{sys.version_info[1]}"
     return section | ({"params": params} if params else {})
 
 
 async def check_prompts(recipe: "Recipe", home: "Home") -> "tuple[Ready, tuple[str, ...]]":
-    """Encode some prompts for the model, as a node does. Raises ConfigError when the model can't read them."""
+    """Encode some prompts for the model, as a node does. Raises ConfigError when the model can't read them.
+
+    Returns the environment process's start-up message, and warnings about prompts that are too long.
+    """
     from p2prl.environments.client import EnvironmentClient
     from p2prl.models.shape import find_shape
     from p2prl.runtime.children import open_log

@@ -46,6 +46,7 @@ def set_model(
     section: Any = document.get("model", {})
     if source is None and not options and "model.template_options" not in user_keys:
         return
+    # Arguments of `prepare_process`: check no objective, and hash the model's files so that peers can serve them.
     purpose = () if source is None else ("", "pins")
     prepared = asyncio.run(
         prepare_model(str(section.get("source", "")) if source is None else source, home, None, *purpose)
@@ -57,7 +58,7 @@ def set_model(
         document["model"] = {"source": prepared.source, "hash": prepared.hash} | files
         _set_options(document, kept)
         if prepared.files and not prepared.source.startswith("hf:"):
-            _needs_this_release(document)
+            _require_release_0_3(document)
     folder = None if prepared.source.startswith("builtin:") else prepared.weights.parent
     for note in suit_model(document, folder, options, user_keys):
         echo(note, err=True)
@@ -99,10 +100,11 @@ def _set_options(document: "TOMLDocument", options: Mapping[str, Any]) -> None:
     if options:
         document.setdefault("model", {}).setdefault("template_options", tomlkit.inline_table())
         document.setdefault("model", {})["template_options"].update(options)
-        _needs_this_release(document)
+        _require_release_0_3(document)
 
 
-def _needs_this_release(document: "TOMLDocument") -> None:
+def _require_release_0_3(document: "TOMLDocument") -> None:
+    """Raise `needs`, the oldest p2prl release that can run the recipe."""
     if not str(document.get("needs", "")) or str(document["needs"]).startswith(("0.1.", "0.2.")):
         document["needs"] = "0.3.0"
 
@@ -118,6 +120,7 @@ def _check_options(template: "ChatTemplate | None", options: Mapping[str, Any]) 
 def _fit_thinking(
     document: "TOMLDocument", recipe: "Recipe", template: "ChatTemplate", shape: "Shape", length_is_given: bool
 ) -> str:
+    """If a reasoning model has too few tokens, turn thinking off or else raise the limit. Returns a note for the user."""
     length = recipe.sampling.max_new_tokens
     enough = min(THINKING_TOKENS, shape.max_positions // 2)
     switch = template.thinking_switch
@@ -157,5 +160,5 @@ def _choose_targets(document: "TOMLDocument", recipe: "Recipe", shape: "Shape") 
         return []
     document.setdefault("learner", {}).setdefault("lora", {})
     document.setdefault("learner", {})["lora"]["targets"] = [ALL_LINEAR]
-    _needs_this_release(document)
+    _require_release_0_3(document)
     return [f"LoRA adapts the linear layers {', '.join(sorted(available))}."]

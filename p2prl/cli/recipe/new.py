@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from p2prl.recipe import Recipe
 
 # The starter recipes; they keep older objectives so that their swarm ids don't change.
-STARTING = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)
+STARTER_RECIPES = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE)
 
 
 @click.command()
@@ -137,9 +137,11 @@ def new(
     is_own_data = task is not None and task.is_data
     values = _task_values(ctx, task, path) | {"name": name}
     settings = [f"environment.system={json.dumps(system, ensure_ascii=False)}"] if system is not None else []
-    presets = is_own_data and not names_origin and not (model or recipe_and_text[0].model.source).startswith("builtin:")
+    uses_data_presets = (
+        is_own_data and not names_origin and not (model or recipe_and_text[0].model.source).startswith("builtin:")
+    )
     new_recipe = _write(
-        ctx, path, recipe_and_text, values, model, gpus, (*settings, *overrides), template_options, presets
+        ctx, path, recipe_and_text, values, model, gpus, (*settings, *overrides), template_options, uses_data_presets
     )
     if is_own_data and model is not None:
         _preview(ctx, new_recipe)
@@ -180,7 +182,10 @@ def _write(
     ctx: click.Context, path: Path, recipe_and_text: "tuple[Recipe, str]", values: dict[str, Any], model: str | None,
     gpus: str | None, overrides: Sequence[str], template_options: Sequence[str] = (), is_own_data: bool = False,
 ) -> "Recipe":  # fmt: skip
-    """Make the recipe's text, check it and write it."""
+    """Edit a copy of `recipe_and_text`, check it and write it.
+
+    `values` replace top-level keys, except where they are None. `is_own_data`: apply the presets for a user's data set.
+    """
     import tomlkit
 
     from p2prl import recipe as recipes
@@ -201,19 +206,22 @@ def _write(
         document.setdefault("sampling", {})["max_new_tokens"] = length
         document.setdefault("eval", {}).update(OWN_DATA_EVAL)
     is_new_task = values["environment"] is not None
-    if is_new_task and before.objective.step_unsolved:  # a task may be long, or never give 1
+    # The learning rate is scaled by the effective sample size and by the share of unsolved groups. Choose the variants
+    # of both that also work for a task with long completions, or one that never gives reward 1.
+    if is_new_task and before.objective.step_unsolved:
         for key, value in (("step_size", "segments"), ("solved", "best")):
             document.setdefault("objective", {}).setdefault(key, value)
     set_values(document, overrides)
+    # Screening oversamples groups and trains on those whose rewards vary most. The value 1 turns it off.
     if isinstance(learner := document.get("learner"), dict) and learner.get("screening") == 1:
         del learner["screening"]  # older releases refuse a key that they don't know
-    if _needs_this_release(document):
+    if _uses_keys_of_0_3(document):
         document["needs"] = later_of(str(document.get("needs", "")), "0.3.0")
     if gpus is not None:
         model = _fit(ctx, recipes.parse(tomlkit.dumps(document), str(path)), document, model, gpus)
     learner = document.get("learner")
     if isinstance(learner, dict) and learner.get("training") == "lora" and before.learner.training != "lora":
-        learner.setdefault("part_share", 1.0)  # sparsified adapters learn less
+        learner.setdefault("part_share", 1.0)  # send whole gradients: adapters learn less from sparsified ones
     set_model(document, model, home_of(ctx), template_options, parse_params(overrides))
     text = tomlkit.dumps(document)
     if model not in (None, before.model.source) or is_new_task:
@@ -230,7 +238,7 @@ def _write(
     return new_recipe
 
 
-def _needs_this_release(document: "TOMLDocument") -> bool:
+def _uses_keys_of_0_3(document: "TOMLDocument") -> bool:
     if isinstance(learner := document.get("learner"), dict) and (
         "screening" in learner or learner.get("compute") == "auto"
     ):
@@ -247,20 +255,20 @@ def _starting_document(
 ) -> "TOMLDocument":
     """Return the origin's text, with an optimiser and a rate that suit the model.
 
-    A starting recipe gets the default objective, unless the user names another.
+    A starter recipe gets the default objective, unless the user names another.
     """
     from p2prl import recipe as recipes
     from p2prl.recipe.presets import COMPUTE, SCREENING, TINY_LEARNER
 
     before = recipe_and_text[0]
     changes_objective = overrides.get("objective.name") not in (None, before.objective.name)
-    is_shipped = any(before == recipes.find(name)[0] for name in STARTING)
-    is_starting = is_shipped and not changes_objective
+    is_shipped = any(before == recipes.find(name)[0] for name in STARTER_RECIPES)
+    gets_default_objective = is_shipped and not changes_objective
     document = editable_copy(recipe_and_text)[1]
     admit_late_workers(before, document)
     if is_shipped:
         document.setdefault("learner", {})["screening"] = SCREENING
-    if is_starting:
+    if gets_default_objective:
         _set_default_objective(document)
     for key in ("clip", "options") if changes_objective else ():  # they belong to the old objective
         document.get("objective", {}).pop(key, None)
@@ -270,8 +278,9 @@ def _starting_document(
     if was_tiny and not is_tiny:
         is_lora = overrides.get("learner.training", before.learner.training) == "lora"
         document.setdefault("learner", {}).update(optimiser="adamw", learning_rate=LORA_RATE if is_lora else SMALL_RATE)
-    elif is_tiny and is_starting and overrides.get("learner.optimiser") != "adamw":
+    elif is_tiny and gets_default_objective and overrides.get("learner.optimiser") != "adamw":
         document.setdefault("learner", {}).update(TINY_LEARNER)
+    # Whether several learners share each step.
     has_committee = overrides.get("learner.committee", before.learner.committee) != 1
     if is_shipped and (model or before.model.source).startswith("hf:") and not has_committee:
         document.setdefault("learner", {}).setdefault("compute", COMPUTE)
@@ -331,7 +340,7 @@ def _fit(ctx: click.Context, recipe: "Recipe", document: "TOMLDocument", model: 
         section[key.partition(".")[2]] = value
         echo(f"{key} = {value}: {why}")
     echo(f"What the computers will do:\n{fit_text(fitting)}")
-    return source + ROUNDED if fitting.is_rounded else model
+    return source + ROUNDED if fitting.is_rounded else model  # ROUNDED is "#nf4"
 
 
 def _try(ctx: click.Context, path: Path) -> None:
@@ -355,7 +364,7 @@ def _try(ctx: click.Context, path: Path) -> None:
 
 
 def editable_copy(recipe_and_text: "tuple[Recipe, str]") -> "tuple[Recipe, TOMLDocument]":
-    """Return the recipe with its text, to be changed: in the newest schema, with its comments, and without a parent."""
+    """Return the recipe with its text, to be changed: in the newest schema, with its comments, continuing no earlier run."""
     import tomlkit
 
     from p2prl import recipe as recipes
@@ -378,7 +387,7 @@ def admit_late_workers(before: "Recipe", document: "TOMLDocument") -> None:
     from p2prl import recipe as recipes
     from p2prl.recipe.presets import MAX_AGE
 
-    if any(before == recipes.find(name)[0] for name in STARTING):
+    if any(before == recipes.find(name)[0] for name in STARTER_RECIPES):
         document.setdefault("learner", {})["max_age"] = MAX_AGE
 
 

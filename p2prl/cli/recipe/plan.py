@@ -47,10 +47,11 @@ def plan(
     if as_table:
         echo(gpus_table(chosen))
         return
-    if model is None and not int(chosen.model.hash, 16):
+    if model is None and not int(chosen.model.hash, 16):  # a template's hash is all zeros
         raise ConfigError(f"{chosen.name} is a template without a model. Name one: --model hf:Qwen/Qwen3-0.6B")
     shape = find_shape(model or chosen.model.source, home.models)
     if gpu_memory is not None:
+        # `splits` allows tensor parallelism.
         machine_plan = make_plan(chosen, shape, hypothetical_hardware(gpu_memory, gpus), Wish(splits=True))
     elif gpus > 1:
         raise ConfigError("--gpus belongs to --gpu-memory SIZE. Write both")
@@ -79,6 +80,7 @@ def hypothetical_hardware(gpu_memory: str, num_gpus: int = 1) -> "Hardware":
 
 
 def plan_text(plan: "MachinePlan") -> str:
+    """Return the plan in full. `no_engine` and `no_learner` are the reasons why the machine can't generate or train."""
     machine = plan.hardware.machine
     engine = plan.engine
     learner = plan.learner_memory
@@ -99,7 +101,7 @@ def plan_text(plan: "MachinePlan") -> str:
     ]
     names = plan.engine_memory.__struct_fields__
     columns = {"engine": plan.engine_memory, "learner": learner}
-    if plan.resting.total:
+    if plan.resting.total:  # trainer state that is offloaded to RAM while the engine has the GPU
         columns["learner, in RAM"] = plan.resting
     rows = [
         (name, *(size(number) if (number := getattr(memory, name)) else "" for memory in columns.values()))
@@ -148,6 +150,7 @@ def gpus_table(recipe: "Recipe") -> str:
     lines = ["| | " + " | ".join(f"{gpu.memory_bytes / 1e9:.0f} GB" for gpu in KNOWN_GPUS) + " |"]
     lines.append("|---|" + "---|" * len(KNOWN_GPUS))
     for name, shape in MODELS.items():
+        # Title, training mode, and whether the base model is quantised.
         modes = (("full", "full", False), ("LoRA", "lora", False), ("LoRA, 4 bits", "lora", True))
         for title, training, is_rounded in modes[: 3 if shape.size > SMALL else 2]:
             learner = recipe.learner.model_copy(update={"training": training})

@@ -16,7 +16,7 @@ MAX_SHOWN_CHARACTERS = 2000
 
 
 def read_preview(recipe: "Recipe", home: "Home") -> "Preview":
-    """Ask a node's own environment process. Raises ConfigError where the model can't read the prompts."""
+    """Get the preview from a new environment process. Raises ConfigError where the model can't read the prompts."""
     from p2prl.environments.client import EnvironmentClient
     from p2prl.models.shape import find_shape
     from p2prl.runtime.children import open_log

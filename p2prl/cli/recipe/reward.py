@@ -13,6 +13,7 @@ from p2prl.environments.rewards.source import Outline, outline, read_source, sou
 from p2prl.errors import ConfigError
 from p2prl.runtime.paths import Home
 
+# What reward functions can get besides the data's columns.
 BUILT_IN_ARGUMENTS = (
     "prompts",
     "completions",
@@ -33,7 +34,7 @@ class RewardFile:
             raise ConfigError(f"--reward takes a Python file, like rewards.py or rewards.py:f,g, and not {choice!r}")
         self.path = Path(parts[1]).expanduser()
         self.source = read_source(self.path)
-        self.outline = outline(self.source, self.path.name)
+        self.outline = outline(self.source, self.path.name)  # its functions, imports and models, from its syntax tree
         self.weights = _chosen(self.outline, parts[2] or "", self.path.name)
         self._models = models
         if weights:
@@ -54,7 +55,7 @@ class RewardFile:
                     )
 
     def section(self, home: Home, folder: Path, is_chat: bool) -> dict[str, Any]:
-        """Keep a copy of the file in the home, and return the section of a recipe in `folder`."""
+        """Keep a copy of the file in the node's data directory, and return the section of a recipe in `folder`."""
         from p2prl.models.hub import pin
 
         stored = consent.store(home, self.source)

@@ -2,6 +2,9 @@
 
 A recipe's hash is its swarm's id, so an edit makes a new swarm. `continue` signs the edited recipe as the successor of the
 old one, starting from one of its versions. `follow` moves this node to a successor.
+
+A run's lineage is its first recipe and all signed successors (`links`). In a public swarm only the founder, the key that
+created it, may sign one. The home is the node's data directory.
 """
 
 import asyncio
@@ -31,7 +34,7 @@ if TYPE_CHECKING:
     from p2prl.recipe import Recipe
     from p2prl.runtime.identity import Identity
 
-MAX_CURVES = 64
+MAX_CURVES = 64  # training metrics whose history a successor carries
 
 
 @click.command("continue")
@@ -78,7 +81,7 @@ def continue_(
     home = home_of(ctx)
     parent, parent_text = _find_run(home, origin)
     lineage = Lineage(parent, home)
-    _refuse_second(home, parent, lineage.newest())
+    _refuse_second_successor(home, parent, lineage.newest())
     document = _edited_document(home, parent, parent_text, edited, overrides, is_dry=dry_run)
     draft = recipes.parse(tomlkit.dumps(document), edited or "the edited recipe")
     differences = changes(parent, draft)
@@ -89,7 +92,7 @@ def continue_(
 
     versions = versions_of(home, parent, parent_text)  # read late, since a running node keeps adding versions
     step = versions.best()[0] if best else versions.last_good_step() if step is None else step
-    holder = versions.swarm_containing(step)  # the versions of the swarm that has this step, which may be an ancestor
+    origin_versions = versions.swarm_containing(step)  # an earlier swarm of the lineage may have trained it
     _check_schedule(draft, step)
     if dry_run:
         versions.version(step)
@@ -98,8 +101,8 @@ def continue_(
         )
         return
     recipe, text = _start_from(home, versions, step, document)
-    optimiser_step = carry_optimiser(holder, recipe)
-    link = _sign(home, signer, versions, holder, recipe, text)
+    optimiser_step = carry_optimiser(origin_versions, recipe)
+    link = _sign(home, signer, versions, origin_versions, recipe, text)
     num_behind = _count_outdated_peers(home)
     lineage.add(link)
     lineage.choose(recipe.swarm_id, by_owner=True)
@@ -115,7 +118,7 @@ def continue_(
         "optimiser_step": optimiser_step,
         "members_too_old": num_behind or 0,
     }
-    _report(ctx, as_json, facts, _consequences(home, holder, recipe, optimiser_step, num_behind))
+    _report(ctx, as_json, facts, _consequences(home, origin_versions, recipe, optimiser_step, num_behind))
 
 
 def _find_run(home: Home, name: str) -> "tuple[Recipe, str]":
@@ -138,7 +141,7 @@ def _find_run(home: Home, name: str) -> "tuple[Recipe, str]":
     return current_recipe(home, *recipes.find(str(matches[0])))
 
 
-def _refuse_second(home: Home, parent: "Recipe", newest: "list[VerifiedSuccessor]") -> None:
+def _refuse_second_successor(home: Home, parent: "Recipe", newest: "list[VerifiedSuccessor]") -> None:
     later = [link for link in newest if link.recipe.parent.generation > parent.parent.generation]
     if later and parent.learner.founder:
         name = later[0].swarm.hex()[:8]
@@ -163,10 +166,11 @@ def _edited_document(
         document["name"] = parent.name
         document.setdefault("learner", {}).pop("learners", None)
         document.setdefault("learner", {})["founder"] = parent.learner.founder
-        document.setdefault("sampling", {})["draws"] = parent.sampling.draws
+        document.setdefault("sampling", {})["draws"] = parent.sampling.draws  # whether sampling is verifiable
     if edited and is_file and before.has_reward_code:
         _renew_reward(home, before, Path(edited).parent, document, is_dry=is_dry)
     set_values(document, overrides)
+    # `needs` is the oldest release that can run the recipe. It must be one that knows successors.
     if not before.needs or is_older(f"p2prl {before.needs}", FIRST_RELEASE):
         document["needs"] = FIRST_RELEASE
     return document
@@ -188,13 +192,14 @@ def _read_edited(path: Path) -> "tuple[Recipe, str]":
     if isinstance(reward, dict) and isinstance(reward.get("file"), str) and "hash" not in reward:
         if not (path.parent / reward["file"]).is_file():
             raise ConfigError(f"{path} names the reward file {reward['file']}, which is not beside it")
-        reward["hash"] = "0" * 64
+        reward["hash"] = "0" * 64  # a placeholder until `_renew_reward`
     document.pop("parent", None)
     text = tomlkit.dumps(document)
     return recipes.parse(text, str(path)), text
 
 
 def _renew_reward(home: Home, recipe: "Recipe", folder: Path, document: "TOMLDocument", *, is_dry: bool) -> None:
+    """Update the document's [reward] if the reward file in `folder` was edited."""
     from p2prl.cli.recipe.reward import RewardFile
     from p2prl.environments.rewards.source import source_hash
 
@@ -212,7 +217,10 @@ def _renew_reward(home: Home, recipe: "Recipe", folder: Path, document: "TOMLDoc
             {name.partition("@")[0]: name for name in reversed(renewed.get("models", ()))}.values()
         )
         for name in ("hash", "format", "packages", "models"):
-            section.update({name: renewed[name]}) if renewed.get(name) else section.pop(name, None)
+            if renewed.get(name):
+                section[name] = renewed[name]
+            else:
+                section.pop(name, None)
 
 
 def _check_edit(home: Home, parent: "Recipe", draft: "Recipe", *, is_unchanged: bool) -> None:
@@ -311,8 +319,14 @@ def _start_from(home: Home, versions: "StoredVersions", step: int, document: "TO
 
 
 def _sign(
-    home: Home, signer: "Identity", versions: "StoredVersions", holder: "StoredVersions", recipe: "Recipe", text: str
+    home: Home,
+    signer: "Identity",
+    versions: "StoredVersions",
+    origin_versions: "StoredVersions",
+    recipe: "Recipe",
+    text: str,
 ) -> "VerifiedSuccessor":
+    """Sign the successor, with the training curves so far and a new roster (the list of authorised learners)."""
     from p2prl.core.lineage import read_successor
     from p2prl.core.roster import Rosters
     from p2prl.evaluation import curves
@@ -328,7 +342,10 @@ def _sign(
         if not learners:
             raise ConfigError(f"the roster has no learner whose time lasts. First: {home.command} swarm roster --renew")
         roster = codec.sign_record(Roster(number=1, learners=learners), signer, recipe.swarm_id)
-    rows = curves.thinned({step: values for step, values in holder.curves().items() if step <= recipe.start.step})
+    rows = curves.thinned(
+        {step: values for step, values in origin_versions.curves().items() if step <= recipe.start.step}
+    )
+    # The column "t" holds the steps, which are stored apart.
     named = [(name, tuple(column)) for name, column in curves.columns(rows).items() if name != "t"]
     record = Successor(
         parent=versions.recipe_text, recipe=text, roster=roster, steps=tuple(rows), curves=dict(named[:MAX_CURVES])
@@ -360,14 +377,18 @@ def _count_outdated_peers(home: Home) -> int | None:
 
 
 def _consequences(
-    home: Home, holder: "StoredVersions", recipe: "Recipe", optimiser_step: int | None, num_outdated: int | None
+    home: Home,
+    origin_versions: "StoredVersions",
+    recipe: "Recipe",
+    optimiser_step: int | None,
+    num_outdated: int | None,
 ) -> list[str]:
     from p2prl.node.inheritance import optimiser_change
 
     step = recipe.start.step
     if optimiser_step is not None:
         optimiser = f"goes on from its checkpoint at version {optimiser_step}"
-    elif setting := optimiser_change(holder.recipe, recipe):
+    elif setting := optimiser_change(origin_versions.recipe, recipe):
         optimiser = f"starts anew, since {setting} changed"
     else:
         optimiser = f"starts anew: this home has no checkpoint at or shortly before version {step}"

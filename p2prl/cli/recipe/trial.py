@@ -53,6 +53,7 @@ class Trial(NamedTuple):
 
     @property
     def teaches(self) -> bool:
+        """Whether enough groups have nonzero advantages for the model to learn."""
         return max(self.shares.values()) >= WEAK
 
 
@@ -74,7 +75,7 @@ def try_(ctx: click.Context, name: str, prompts: int, write: bool, trust_code: b
     recipe, _ = recipes.find(name, (home_of(ctx).recipes,))
     if write and not Path(name).is_file():
         raise ConfigError(f"{name} is no file, so nothing can be written into it: make one with p2prl recipe new")
-    require_trust(home_of(ctx), recipe, name, trust_code)
+    require_trust(home_of(ctx), recipe, name, trust_code)  # consent to run the recipe's reward code
     trial = try_recipe(ctx, recipe, prompts)
     new = changes(recipe, trial.proposals)
     if write:
@@ -223,7 +224,7 @@ def propose(
 
 
 def rate_for(recipe: "Recipe", num_parameters: int) -> Proposal:
-    """Return the recipe's learning rate, or a rule of thumb that is far from it."""
+    """Propose a learning rate by model size. The recipe's own is kept if it is within a factor of 4 of that."""
     key = "learner.learning_rate"
     rate = recipe.learner.learning_rate
     if recipe.model.source.startswith("builtin:"):

@@ -1,5 +1,8 @@
 """The questions of `p2prl recipe new`: model, task, computers, name.
 
+The answers also choose the origin, the shipped recipe that the new one is copied from: FOR_BUILTIN, FOR_HUB, SMALL or
+LARGE.
+
 Bad input is explained, and the question is asked again.
 """
 
@@ -23,7 +26,7 @@ MODELS = (
     ("Qwen/Qwen3-1.7B", "wants a GPU with 16 GB"),
     ("builtin:addition", "the tiny model of the demo, which only adds: to try all this in a minute"),
 )
-FEW = 3e8  # parameter count below which the recipe SMALL suits a model better
+SMALL_MODEL_PARAMETERS = 3e8  # parameter count below which the recipe SMALL suits a model better
 TASKS = (  # description, the recipe that has the task, and its index in that recipe's mixture
     ("to add two one-digit numbers: the smallest models can learn this", FOR_HUB, 0),
     ("school mathematics", SMALL, 0),
@@ -59,10 +62,10 @@ def run_wizard(ctx: click.Context, name: str | None, out: Path | None) -> Choice
     try:
         model = _ask_model(ctx)
         origin, task = (FOR_BUILTIN, None) if model.startswith("builtin:") else _ask_task(ctx)
-        if origin == LARGE and find_shape(model, home_of(ctx).models).size < FEW:
+        if origin == LARGE and find_shape(model, home_of(ctx).models).size < SMALL_MODEL_PARAMETERS:
             origin = SMALL
         gpus = _ask_gpus(ctx, model, origin)
-        default = _usual_name(task) if task else origin
+        default = _default_name(task) if task else origin
         name = name or _ask("Name of the swarm", default.lower(), lambda typed: _check_name(typed, out))
     except click.Abort:
         echo("\nStopped. Nothing was written.", err=True)
@@ -70,9 +73,9 @@ def run_wizard(ctx: click.Context, name: str | None, out: Path | None) -> Choice
     return Choices(name=name, origin=origin, model=model, task=task, gpus=gpus)
 
 
-def _usual_name(task: Task) -> str:
+def _default_name(task: Task) -> str:
     stem = Path(str(task.environment["name"]).partition(":")[2]).stem
-    return re.sub(r"-[0-9a-f]{8}$", "", stem).replace("_", "-")
+    return re.sub(r"-[0-9a-f]{8}$", "", stem).replace("_", "-")  # without a data file's hash suffix
 
 
 def _ask(text: str, default: str, check: Callable[[str], T]) -> T:
@@ -129,6 +132,7 @@ def _ask_task(ctx: click.Context) -> tuple[str, Task]:
         params = checked_params(parse_params(assignments))
         task = make_task(ctx, name, params)
         is_plain = task.environment["name"].partition(":")[0] in ("reasoning_gym", "dataset") and not task.is_chat
+        # Unless the user chose an answer format, ask for <answer> tags, and use the graders of revision 2.
         if is_plain and not params.keys() & {"template", "extract", "score"}:
             task_params = task.environment.get("params", {})
             template = TAGGED["template"].replace("{question}", task_params.get("template", "{question}"))

@@ -2,6 +2,7 @@
 
 The founder (the swarm's administrator) signs the roster, which lists those learners. A new roster is saved in the home,
 where a running node finds it. It can also be exported as text, so that the founder's key can stay offline.
+The home is the node's data directory.
 """
 
 import re
@@ -43,7 +44,7 @@ from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity, friendly_name, is_peer_id
 from p2prl.runtime.paths import Home
 
-NUM_VERSIONS = 256
+NUM_VERSIONS = 256  # the newest ones, which `roster --json` lists
 step_option = click.option(
     "--go-on-from", "step", metavar="STEP", help="Give up all versions after this one: a bad one was published."
 )
@@ -86,9 +87,10 @@ def create(
     """
     home = home_of(ctx)
     before, document = editable_copy(recipes.find(recipe, (home.recipes,)))
-    admit_late_workers(before, document)
+    admit_late_workers(before, document)  # raises a starter recipe's staleness limit
     _check_peers(learners)
     key = key or home.founder
+    # Peers that can test whether this machine's port is reachable.
     outside = peers_outside(home, through) if through or not learners else ()
     if not learners or key == home.founder:
         create_home(home)
@@ -148,6 +150,7 @@ def roster(
             outcome = rosters.take(from_text(Path(text).read_text() if Path(text[:255]).is_file() else text))
         except PeerError as error:
             raise ConfigError(f"this roster is not of the founder of {recipe.name}: {error}") from None
+        # A twin is a different roster with the same serial number.
         text = "Took" if outcome in (RosterOutcome.NEW, RosterOutcome.TWIN) else "This roster is not newer than"
         echo(f"{text} roster {rosters.number}.", err=True)
         if outcome is RosterOutcome.TWIN:
@@ -227,7 +230,10 @@ def _write(rosters: Rosters, out: Path) -> None:
 
 
 def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
-    """Return the manifest id for `step`: a step number, or a hex id as `p2prl swarm roster --json` prints it."""
+    """Return the id of a version's manifest (its signed record), to roll back to.
+
+    `step` is a step number, or a hex id as `p2prl swarm roster --json` prints it.
+    """
     if re.fullmatch(r"[0-9a-f]{64}", step):
         return bytes.fromhex(step)
     versions = read_versions(home)

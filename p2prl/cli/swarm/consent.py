@@ -54,7 +54,7 @@ def describe_use(recipe: Recipe, home: Home, settings: NodeConfig, current: Limi
         role = apply_plan(plan, settings).node.role
         memory = size(plan.engine_memory.total if role in ("full", "rollout") else 0)
         rows["memory"] = f"about {memory} of {'GPU memory' if gpu.total_bytes else 'RAM'} to generate"
-        if role in ("full", "learner") and not plan.no_learner:
+        if role in ("full", "learner") and not plan.no_learner:  # `no_learner`: why this machine can't train
             rows["memory"] += f"; {size(plan.learner_memory.total)} to train, if the founder names this node"
         rows["disk"] = f"about {size(plan.disk_bytes)}, and {size(plan.daily_write_bytes)} written a day"
         rows["traffic"] = (
@@ -81,6 +81,7 @@ def is_interactive() -> bool:
 
 def ask(current: Limits) -> Limits:
     """Return the limits that the user chooses, on top of those that are set."""
+    # In WSL the node can't tell whether Windows is idle.
     choices = {key: choice for key, choice in CHOICES.items() if key != "i" or not wsl.wsl_version()}
     lines = [f"  {key}      {words}" for key, (words, _) in choices.items()]
     echo("\n".join(["When may it work?", "  Enter  as above", *lines, "  q      not at all: don't join"]), err=True)

@@ -41,7 +41,7 @@ def find_public_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:
 
 
 def founder_key(home: Home, recipe: Recipe, key: Path | None) -> Identity:
-    """Load the founder's private key from `key` or the home. Raises ConfigError if it is missing or is another key."""
+    """Load the founder's private key from `key` or its default path. Raises ConfigError if it is missing or wrong."""
     path = key or home.founder
     if not path.exists():
         raise ConfigError(f"the founder's key is not at {path}. Say where it is with --key FILE")
@@ -53,6 +53,7 @@ def founder_key(home: Home, recipe: Recipe, key: Path | None) -> Identity:
 
 def open_committee_clause(recipe: Recipe) -> str:
     """Return a clause for "only learners can change the model" if any member may contribute gradients too, else ""."""
+    # The committee is the peers that compute a step's gradient together.
     is_open = recipe.learner.committee > 1 and recipe.learner.members == "any"
     return ", and any member that computes gradients for them" if is_open else ""
 
@@ -85,7 +86,7 @@ def describe_learners(recipe: Recipe, rosters: Rosters, *, is_guest: bool = Fals
             "two can stop one that publishes them."
         )
     text += (
-        f" There is one, until {expiry}, with no successor: while that machine is off, nobody trains. "
+        f" There is one, until {expiry}, with no standby: while that machine is off, nobody trains. "
         "And nobody cross-checks its versions."
     )
     return text if is_guest else f"{text} The founder names another one with: p2prl swarm roster --add PEER"

@@ -1,7 +1,8 @@
 """Finds the swarm that `p2prl run` joins: by an invite, by its name, or from a list of those online.
 
 Public swarms are known by their cards, which are listings signed by the swarm's founder. If the run has moved on to a
-successor (a changed recipe that continues it), the node joins that.
+successor (a changed recipe that continues it), the node joins that. A run's lineage is its first recipe, whose id is
+`root_id`, and the signed successors (`links`). The home is the node's data directory.
 """
 
 import asyncio
@@ -48,7 +49,7 @@ class JoinTarget(msgspec.Struct, frozen=True):
 
 
 class Setup(NamedTuple):
-    """Settings and recipe of a node at its start. `origins` are those of the settings, `text` is the recipe's.
+    """Settings and recipe of a node at its start. `origins`: where each setting came from. `text`: the recipe's TOML.
 
     `named` is the recipe that the user named, of which `recipe` may be a successor; None if the user named none.
     """
@@ -77,7 +78,7 @@ def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool =
         recipe, text = _same_successor(home, recipe) or (recipe, text)
         warn_of_restart(home, name, recipe, may_ask=may_ask)
     lineage = Lineage(recipe, home)
-    chosen = lineage.chosen()
+    chosen = lineage.chosen()  # the recipe of this lineage that the home has moved on to, if any
     recipe, text = current_recipe(home, recipe, text) if name else chosen or (recipe, text)
     create_home(home)  # not before: a mistyped recipe must leave no home behind
     if (chosen or recipe.is_successor) and (chosen is None or chosen[0].swarm_id != recipe.swarm_id):
@@ -85,7 +86,8 @@ def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool =
     before = last_run(home)
     if before is not None and not home.of(before[0].swarm_id).recipe_file.exists():  # an earlier release ran it
         remember_run(home, *before)
-    if before is None or before[0].root_id != recipe.root_id:  # else only when it has started: see `run`
+    # Within a lineage, `p2prl run` records the recipe only once it has started, so that it can fall back to the last one.
+    if before is None or before[0].root_id != recipe.root_id:
         remember_run(home, recipe, text)
     return Setup(settings=settings, origins=origins, recipe=recipe, text=text, named=named)
 
@@ -130,6 +132,7 @@ def warn_of_restart(home: Home, name: str, recipe: Recipe, *, may_ask: bool) -> 
         return
     try:
         step = versions_of(home, *before).head.step
+        # The old recipe trained nothing, or the new one has versions here already.
         if not step or versions_of(home, recipe, "").chain:
             return
     except StoreError:  # the node repairs its store when it starts
@@ -294,7 +297,7 @@ async def _fetch(
 
 
 def peers_outside(home: Home, through: str | None) -> tuple[str, ...]:
-    """Return the addresses of an invite, or one address, or by default some public ones of known swarms."""
+    """Return peers for `check_reach`: those of `through`, an invite or an address, or else some of known public swarms."""
     from p2prl.cli.swarm.swarms import known_cards
 
     if through:
@@ -328,7 +331,7 @@ def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
 
 
 async def check_learners(transport: Transport, peer: str, target: JoinTarget) -> None:
-    """Raise ConfigError where nobody may train the swarm's model any more."""
+    """Raise ConfigError if all learners on the swarm's roster (the founder's signed list of them) have expired."""
     from p2prl.node.swarm_news import METHOD, News
 
     swarm = target.invite.swarm_id

@@ -63,10 +63,11 @@ def card(
         expires_at=int(now + days * DAY_S),
     )
     try:
+        # Signed for the id of the run's first recipe, so that the card outlasts recipe changes.
         listed = read_card(codec.sign_record(record, founder, recipe.root_id), now)
     except PeerError as error:
         raise ConfigError(f"no such card can be made: {error}") from None
-    Cards(home.passed_cards).add(listed)
+    Cards(home.passed_cards).add(listed)  # the cards that the node shares with its peers
     if wants_json(ctx, as_json):
         print_json({"schema": 1, "card": listed.text, "name": listed.name, "addresses": record.addresses})
         return
@@ -104,6 +105,7 @@ def _memory(home: Home, recipe: Recipe) -> int:
     from p2prl.planning.machine import CPU_OVERHEAD
 
     try:
+        # Weights in float32, plus twice the overhead of a process with torch.
         return 4 * find_shape(recipe.model.source, home.models).size + 2 * CPU_OVERHEAD
     except ConfigError:
         return 0

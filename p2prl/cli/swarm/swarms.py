@@ -61,7 +61,7 @@ def add(ctx: click.Context, source: str) -> None:
 
 def read_source(source: str) -> str:
     """Return the text at a source. Raises ConfigError."""
-    if source.strip().startswith(HEAD):
+    if source.strip().startswith(HEAD):  # the prefix of a card's text
         return source
     try:
         if source.startswith(("http://", "https://")):
@@ -136,10 +136,11 @@ def swarms_text(results: list[SwarmReply], known: frozenset[str], now: float) ->
 
 def state(swarm: SwarmReply) -> str:
     """Say what is wrong with a swarm, "" where nothing is."""
-    if swarm.why:
+    if swarm.why:  # why it gave no valid reply
         return swarm.why
     if not swarm.num_learners:
         return "nobody may train its model now: the time of its learners is over"
+    # `is_led`: a learner has been elected to run the optimiser.
     return "" if swarm.is_led else "nobody trains the model now: its learners are away, or only starting"
 
 

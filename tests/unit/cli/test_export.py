@@ -104,7 +104,7 @@ def test_versions_that_learners_doubt_are_not_the_default(home: Home, tmp_path: 
     database.run("INSERT INTO marks VALUES (?, 3)", (swarm_key(GOOD_STEP, RECIPE.swarm_id),))
     database.close()
     result = p2prl(home, "export", str(tmp_path / "out"))
-    assert result.exit_code == 0 and "learners doubt the versions after 2" in result.stderr, result.output
+    assert result.exit_code == 0 and "a regression after version 2" in result.stderr, result.output
     assert weights_hash(tmp_path / "out") == chain[1].version.hash
 
 
