@@ -36,14 +36,15 @@ async def prepare_base(
 ) -> PreparedModel:
     """Raise ConfigError when the model can't be prepared or is not the recipe's.
 
-    `learns`: this node may lead, so the recipe's objective is tried too. `runs`: the disk must have room for versions.
+    `learns`: this node may train, so the recipe's objective is tried too. `runs`: a node will run, so the disk must have
+    room for trained versions too. `progress`: a file descriptor for the child's stderr.
     """
     objective = recipe.objective
     wanted = recipe.model
     is_default = all(getattr(objective, key) == value for key, value in DEFAULT_OBJECTIVE.items())
     is_known_to_work = (
         is_default or (objective.name in _BUILTIN_OBJECTIVES and not objective.options)
-    ) and objective.prox == "none"
+    ) and objective.prox == "none"  # no proximal policy
     recipe_to_check = "" if is_known_to_work or not learns else recipe.model_dump_json(by_alias=True)
     model = await prepare_model(wanted.source, home, progress, recipe_to_check, "runs" if runs else "")
     if model.source != wanted.source:

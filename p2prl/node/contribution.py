@@ -1,4 +1,8 @@
-"""Tell a node's owner when its work is not used, why, and what helps. "Health good" means that none of this applies."""
+"""Tell a node's owner when its work is not used, why, and what helps. "Health good" means that none of this applies.
+
+The work is rollout groups. The leader (the elected learner) admits a group once it has validated it, and may then train on
+it. Each training step makes a version; the head is this node's newest.
+"""
 
 import asyncio
 from collections import Counter
@@ -72,6 +76,7 @@ def find(facts: Facts) -> dict[str, Problem]:
             "it generates none until it has caught up"
         )
         return {"behind": Problem(text, f"wait for the download; if it never catches up, {SLOW_CONNECTION}")}
+    # A screened-out group is no loss: it competed with others for a batch, and their rewards varied more.
     losses = Counter({reason: num for reason, num in facts.recent.items() if reason not in (TRAINED, SCREENED_OUT)})
     is_mostly_lost = 2 * losses.total() > facts.recent.total()
     if facts.num_lost_in_a_row and (is_mostly_lost or facts.untrained_s > facts.patience_s):
@@ -112,7 +117,7 @@ class Standstill:
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self._learned_at = context.now() - STANDSTILL_S + START_S
+        self._learned_at = context.now() - STANDSTILL_S + START_S  # backdated, so that it is due after START_S
         self._num_equal = 0
 
     def on_version(self, metrics: Mapping[str, float], num_groups: int) -> None:
@@ -155,6 +160,7 @@ class Contribution:
     def update(self) -> None:
         context = self._stores.context
         self._read_new_versions()
+        # A pause, or a notice that the swarm has no learner, already says why no work is used.
         is_explained = context.pause.reason or {NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys()
         if is_explained or not context.generates:
             self._paused_at = self._caught_up_at = context.now()
@@ -179,7 +185,7 @@ class Contribution:
         stores = self._stores
         now = stores.context.now()
         outcomes = stores.groups.outcomes
-        if not stores.leadership.is_far_ahead():
+        if not stores.leadership.is_far_ahead():  # the leader is within `max_age` versions of our head
             self._caught_up_at = now
         if not stores.groups.num_own_waiting():
             self._idle_at = now
@@ -189,7 +195,7 @@ class Contribution:
             patience_s=self._patience_s(),
             behind=stores.leadership.newest.step - stores.versions.head.step,
             too_far_s=now - self._caught_up_at,
-            is_quarantined=outcomes.quarantined_by == stores.leadership.leader != "",
+            is_quarantined=bool(outcomes.quarantined_by) and outcomes.quarantined_by == stores.leadership.leader,
             recent=outcomes.recent(),
             num_lost_in_a_row=outcomes.num_lost_in_a_row,
             untrained_s=now - trained_at,

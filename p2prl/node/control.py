@@ -1,4 +1,4 @@
-"""Serves the requests of the page and the command line to a node."""
+"""Serves the requests of the web page and the command line to a node."""
 
 import asyncio
 from collections import deque
@@ -39,12 +39,13 @@ class Control:
             stores.versions, stores.context.me, stores.context.home.own_manifests, self._earlier_swarms
         )
         self._curve = Curve(stores.versions, stores.context.lineage, stores.evaluation.results)
-        self._heads = deque[tuple[float, int]](maxlen=MAX_HEADS)  # time, newest step
+        self._heads = deque[tuple[float, int]](maxlen=MAX_HEADS)  # when this node first saw each step, and the step
         self._usage = UsageMeter()
+        # The attributes from here on are placeholders, which `Node` and `p2prl run` fill in.
         self.logs_source: Logs | None = None
         self.find_samples: Callable[[], SampleReader | None] = lambda: None
         self.child_pids: Callable[[], list[int]] = list
-        self.origins: dict[str, str] = {}
+        self.origins: dict[str, str] = {}  # where each setting came from
         self.title = ""  # of the recipe, for people
         self.list_swarms: Callable[[], list[status.SwarmRow]] = list
         self.check_swarm: Callable[[str], object] = str  # raises ConfigError for one that nobody could join
@@ -105,6 +106,7 @@ class Control:
         return await samples.read(order, step, peer, task, limit) if samples else Reading(note="the node is starting")
 
     async def credit(self) -> dict[str, Credit]:
+        """Return how much of the training data this node contributed, "today" and "ever"."""
         return await asyncio.to_thread(self._credits.read, self._context.unix())
 
     def limits(self) -> status.LimitsReport:

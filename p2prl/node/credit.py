@@ -1,4 +1,8 @@
-"""Count each node's credit: how much of the training data and steps it contributed, according to the versions' manifests."""
+"""Count each node's credit: how much of the training data and steps it contributed, according to the versions' manifests.
+
+A manifest is a version's signed record, whose `makers` are the workers of its groups. Manifests link to their parents, in a
+chain that ends at the head. Old ones are pruned, but those that name this node stay in the file `own_manifests`.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -62,7 +66,7 @@ class Credits:
         head = self._versions.head_id
         new, end = self._walk_back(head, counted_head, {})
         periods = {"today": today, "ever": 0.0}
-        if (end, day) == (counted_head, today):
+        if (end, day) == (counted_head, today):  # the chain only grew since the last count
             credits = {name: before[name] + credit_of(new, self._peer, since) for name, since in periods.items()}
         else:  # another day, a gap, or another branch has won
             new, end = self._walk_back(head, b"", self._versions.table.after())

@@ -1,6 +1,7 @@
 """The training curves of the whole run for a running node, however late it joined.
 
-Invariant: at most MAX_POINTS versions and the head are looked at, and each is read once.
+Invariant: at most MAX_POINTS versions and the head (the newest) are looked at, and each one's manifest (its signed record,
+with the step's metrics) is read once.
 """
 
 import asyncio
@@ -22,11 +23,12 @@ class Curve:
         self._cached_rows: dict[bytes, curves.Rows] = {}  # by manifest
 
     async def columns(self) -> curves.Columns:
+        """Return each metric's values, and their steps as "t". They include the run's earlier recipes, its lineage."""
         versions = self._versions
         cached = self._cached_rows
         start = versions.base.step
         num_steps = versions.head.step - start
-        stride = 1 << (num_steps // MAX_POINTS).bit_length()  # doubles seldom, so the same versions are chosen
+        stride = 1 << (num_steps // MAX_POINTS).bit_length()  # a power of two: it rarely changes, so the cache hits
         links = [link for link in versions.tree.chain(versions.head_id) if link.version.step > start]
         # The first version of each stride, and the head.
         chosen = [*{link.version.step // stride: link for link in reversed(links)}.values()][::-1] + links[-1:]
@@ -35,7 +37,7 @@ class Curve:
         )
         newest = curves.held_out(self._results, versions.head.step, start)
         columns = curves.columns(curves.merged([curves.inherited(self._lineage), *self._cached_rows.values(), newest]))
-        base = self._results.base
+        base = self._results.base  # scores of the version that this recipe starts from, drawn as flat lines
         empty: list[float | None] = [None] * len(columns["t"])
         baselines = {"eval_base": base.reward if base else None}
         baselines |= {f"eval_set_{number}_base": each for number, each in enumerate(base.sets if base else (), 1)}

@@ -18,7 +18,7 @@ SLACK = 1.25
 
 
 class DiskSpace(msgspec.Struct, frozen=True):
-    """`min_free_bytes` must stay free."""
+    """Free space, and the `floor_bytes` of it that must stay free."""
 
     free_bytes: int
     floor_bytes: int
@@ -35,7 +35,7 @@ def assess(free_bytes: int, version_bytes: int, was_full: bool = False) -> DiskS
 
 
 def free_bytes(home: Home) -> int:
-    """Return the free space on the fullest disk of the home."""
+    """Return the free space on the fullest disk that holds the node's folders."""
     return min(shutil.disk_usage(_existing(folder)).free for folder in (home.state, home.cache))
 
 

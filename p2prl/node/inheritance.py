@@ -32,6 +32,7 @@ def inherit(recipe: Recipe, home: Home) -> None:
     """Link the initial files of a successor into its folders, as far as they are here. Raises StoreError for a full disk."""
     swarm_home = home.of(recipe.swarm_id)
     earlier = _earlier(recipe, home)
+    # `start`: the weights that the successor's training starts from.
     if swarm_home.start.exists() and why_state_invalid(swarm_home.start, recipe.start.hash):
         shutil.rmtree(swarm_home.start.parent)
     if recipe.start.step and not swarm_home.start.exists():
@@ -40,6 +41,7 @@ def inherit(recipe: Recipe, home: Home) -> None:
                 if versions.version(recipe.start.step).hash == recipe.start.hash:
                     link_weights(versions, recipe.start.step, swarm_home.start)
                     break
+    # The swarm that trained those weights.
     origin = next((each for each in earlier if each.recipe.swarm_id.hex() == recipe.parent.origin), None)
     if origin is not None and not any(swarm_home.checkpoints.glob("*.json")):
         carry_optimiser(origin, recipe)
@@ -50,7 +52,7 @@ def inherit(recipe: Recipe, home: Home) -> None:
 
 
 def _earlier(recipe: Recipe, home: Home) -> list[StoredVersions]:
-    """Return the other swarms of the lineage that have files here, the newest first."""
+    """Return the swarms of this run's other recipes that have files here, the newest first."""
     lineage = Lineage(recipe, home)
     swarms = []
     for swarm in {recipe.root_id, *lineage.links} - {recipe.swarm_id}:
@@ -104,7 +106,7 @@ def carry_optimiser(origin: StoredVersions, recipe: Recipe) -> int | None:
     checkpoint = None if optimiser_change(origin.recipe, recipe) else find_checkpoint(origin, recipe.start.step)
     if checkpoint is None:
         return None
-    version = msgspec.structs.replace(checkpoint.version, term=0)  # as in `Recipe.start`
+    version = msgspec.structs.replace(checkpoint.version, term=0)  # election terms restart at 0 in a new swarm
     data, manifest = protocol.checkpoint_paths(origin.home.of(recipe.swarm_id).checkpoints, version)
     try:
         link(origin.home.checkpoints / Path(checkpoint.data).name, data)
@@ -120,6 +122,7 @@ def delete_earlier_weights(recipe: Recipe, home: Home, peer: str) -> None:
     The founder and the learners keep theirs, and so does every member of a private swarm, which has no founder.
     """
     rosters = Rosters(recipe, home.of(recipe.swarm_id).roster, SystemClock())
+    # The roster is the founder's signed list of learners, and `home.founder` is the founder's key file.
     if not rosters.founder or rosters.newest is None or rosters.names(peer) or home.founder.exists():
         return
     for successor in Lineage(recipe, home).path_to(recipe.swarm_id):

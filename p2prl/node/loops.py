@@ -1,5 +1,8 @@
 """Create, start and stop the background loops of one node.
 
+The leader is the elected learner that runs the optimiser, and the standby is next in line. The committee is the learners
+that share a step's gradient computation. The head is the newest model version.
+
 No process and no socket is created here. The engine, trainer and environment come as `Ports` (interfaces), so that the
 simulator runs the same loops with scripted ones.
 """
@@ -60,16 +63,18 @@ class Loops:
         self._vocab_size = vocab_size
         context = stores.context
         versions = stores.versions
+        # `offers_to_learn`: it may become the leader. `offers_to_help`: it may join the committee.
         self._gpu_lock = GpuLock(has_gpu and context.generates and (context.offers_to_learn or context.offers_to_help))
         self.supervisor = Supervisor(context.clock, context.log)
         records = RecordExchange(context, stores.peers, lambda: versions.head, probe, on_fatal)
         self.peers = PeersLoop(context, stores.peers, records, on_fatal)
-        self.follower = Follower(context, stores.peers, versions)
+        self.follower = Follower(context, stores.peers, versions)  # downloads new versions
         self.follower.manifests.chain_check.validators = stores.leadership.validators
         self.follower.committee = lambda: stores.leadership.members
+        # Tells workers whether their groups were accepted.
         self.verdicts = Verdicts(context, stores.peers, stores.leadership, stores.groups)
-        self.succession = Succession(stores)
-        self.admission: AdmissionLoop | None = None
+        self.succession = Succession(stores)  # moves the node to a successor, a changed recipe that continues the run
+        self.admission: AdmissionLoop | None = None  # validates peers' groups
         self.exchange: GroupExchange | None = None
         self.samples: SampleReader | None = None
         self.rollout: RolloutLoop | None = None
@@ -86,7 +91,7 @@ class Loops:
         supervisor = self.supervisor
         verdicts = self.verdicts
         ready = await ports.environment.start()
-        groups.period = ready.period
+        groups.period = ready.period  # after how many indices the prompts repeat
         rules = admission.rules_of(
             context.recipe, ready.tokenizer_hash, ready.stop_ids, ready.num_prompts, self._vocab_size
         )
@@ -128,12 +133,12 @@ class Loops:
             )
             supervisor.start("rollout", partial(self._run_unless_paused, self.rollout.run, ports.engine))
         serve_reach(context.transport)
-        supervisor.start("reach", partial(watch_reach, context, peers))
+        supervisor.start("reach", partial(watch_reach, context, peers))  # whether peers can reach our port
         if context.rosters.founder:  # strangers may find this swarm, and others through it
-            serve_news(self._stores)
+            serve_news(self._stores)  # progress reports for non-members
             supervisor.start("heads", partial(ask_for_heads, self._stores))
-            supervisor.start("opinions", self._stores.cross_check.run)
-            supervisor.start("cards", CardExchange(context, peers).run)
+            supervisor.start("opinions", self._stores.cross_check.run)  # learners check each other's versions
+            supervisor.start("cards", CardExchange(context, peers).run)  # signed listings of public swarms
         supervisor.start("lag", self._watch_lag)
         supervisor.start("prune", self._prune)
 
@@ -155,6 +160,7 @@ class Loops:
         leadership = self._stores.leadership
         groups = self._stores.groups
         member = CommitteeMember(context, leadership, groups, exchange, self._gpu_lock)
+        # `WorkerSuspicion` keeps a committee member from framing a worker.
         committee = Committee(context, peers, versions, leadership, member, WorkerSuspicion(context.me, self.verdicts))
         standby = Standby(context, versions, leadership, groups, member)
         process = self._ports.learner
@@ -175,6 +181,7 @@ class Loops:
         self.supervisor.start("train", partial(self._run_unless_paused, self.learner.run, process))
         self.supervisor.start("standby", standby.run)
         if context.recipe.sampling.is_verifiable:
+            # Audits check that a group was sampled from the version that it names.
             self.supervisor.start("audits", self.learner.audit_queue.run)
         if context.offers_to_help:
             self.supervisor.start("committee", committee.run)

@@ -71,6 +71,7 @@ async def probe_model(
                 await engine.stop()
         result.engine = engine.ready.name
         result.engine_gap = engine.probe.gap if engine.probe else None
+    # Experts count twice, since the trainer holds them in float32.
     if TRAINER_BYTES * (shape.size + shape.num_in_experts) > free_memory():
         result.notes.append("the trainer was not probed: this machine has too little memory for it")
         return result

@@ -1,5 +1,8 @@
 """The daemon: opens the home (the node's data directory), creates the stores of a node, runs and drains them.
 
+The stores hold the node's state: peers, versions, leadership and rollout groups. A successor is a changed recipe that
+continues the run; the first recipe (whose id is `root_id`) and its successors are the run's lineage.
+
 Order: lock, identity, database, web page (so that progress is seen), network, loops. The end is the reverse.
 """
 
@@ -103,9 +106,9 @@ def open_identity(home: Home, recipe: Recipe) -> tuple[Identity, Path]:
     """
     own = Identity.load(home.identity)
     swarm_home = home.of(recipe.swarm_id)
-    if not recipe.learner.founder:
+    if not recipe.learner.founder:  # a private swarm
         return own, home.identity
-    roster = Rosters(recipe, swarm_home.roster, SystemClock()).newest
+    roster = Rosters(recipe, swarm_home.roster, SystemClock()).newest  # the founder's signed list of learners
     if roster is not None and own.peer_id in (learner.peer_id for learner in roster.learners):
         return own, home.identity  # the roster names the home's own key
     key = own.for_swarm(recipe.root_id)
@@ -128,7 +131,7 @@ class Node:
         child_log: IO[bytes],
         plan: MachinePlan | None,
     ) -> None:
-        """`plan`: None for a model of an unusual shape."""
+        """`plan`: this machine's roles and memory budget; None for a model of an unusual shape."""
         self.stores = stores
         self._context = stores.context
         self._database = database
@@ -151,7 +154,7 @@ class Node:
         self.control.find_samples = lambda: self.loops.samples
         self._server: Server | None = None
         self.on_started: Callable[[], None] = lambda: None
-        self.is_switching = False  # it stops in order to restart with a successor recipe, `Lineage.chosen`
+        self.is_switching = False  # it stops in order to restart with a successor
         self.ports = (0, 0)  # TCP ports of the page and for peers, which the restart keeps
         self.loops.succession.on_switch = self._switch
         self.loops.succession.needs_consent = partial(extra_resources, self._context.config, self._context.home)
@@ -321,11 +324,13 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         )
         if unused := why_gpu_unused(probe(), hinted_vendor()):
             context.log.defer_notice("gpu_unused", *unused)
+        # A successor may start from trained weights.
         start = context.home.start if recipe.start.step else model.weights
         stores = open_stores(context, database, start)
         web_socket = listen(config.web.host, config.web.port)
         node = Node(stores, model.vocab_size, database, lock, web_socket, open_log(home), plan)
         serve_data(context.transport, recipe, home)
+        # Serve the base model and the start weights to newcomers, if their files have the hashes that the recipe names.
         hash_by_folder = {
             model.weights.parent: recipe.model.files,
             start.parent: recipe.parent.files or recipe.model.files,

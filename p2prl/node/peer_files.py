@@ -39,14 +39,14 @@ MAX_TOTAL_BYTES = 2**31
 FAST_BYTES_PER_S = 256e3
 SLOW_BYTES_PER_S = 8e3  # a peer that misses the fast rate is retried at this one, after all others
 GRACE_S = 15.0
-BLOCK_BYTES = 2**16  # at the rate SLOW_BYTES_PER_S, each comes within an item's timeout
+BLOCK_BYTES = 2**16  # small enough to arrive within the stream's per-message timeout at SLOW_BYTES_PER_S
 DATASET_PREFIX = "dataset:"
 SWITCH_S = 45.0  # for which peers are asked again: they restart when a successor begins
 RETRY_S = 2.0
 
 
 def missing_data_files(recipe: Recipe, home: Home) -> dict[str, str]:
-    """Return the hashes of the data files that this home lacks and peers can have, by name."""
+    """Return the hashes of the data files that this node lacks and peers can have, by name."""
     return {name: expected_hash for name, expected_hash, path in _files(recipe, home) if path is None}
 
 
@@ -95,7 +95,10 @@ async def download_data(
     blame: Callable[[PeerError], None],
     say: Callable[[str], None],
 ) -> None:
-    """Download what is missing from the first peer that has it. The environment says what it lacks after that."""
+    """Download what is missing from the first peer that has it. `blame` reports a peer's failure.
+
+    A file that no peer has is no error here: the environment reports it when it starts.
+    """
     folder = home.of(recipe.swarm_id).data
     budget_bytes = MAX_TOTAL_BYTES
     for name, expected_hash in missing_data_files(recipe, home).items():
@@ -151,8 +154,9 @@ Blame = Callable[[PeerError], None]
 
 def lacks_model(recipe: Recipe, home: Home) -> bool:
     """Whether peers can have a model that is not here yet."""
-    if not recipe.model.files:
+    if not recipe.model.files:  # without a hash of the model's file list, a download can't be verified
         return False
+    # The receipt marks a complete model in the cache.
     return not (model_folder(recipe.model.source, home.models) / RECEIPT_NAME).exists()
 
 

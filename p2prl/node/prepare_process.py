@@ -37,6 +37,7 @@ def main(source: str, cache: str, recipe: str = "", purpose: str = "") -> int:
 
 def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, object]:
     def check_room(needs: Sequence[hub.Need]) -> None:
+        # Each need is (folder, bytes). The last one has the size of the model's weights.
         require_disk_space([*needs, space_for_versions(cache, needs[-1][1])] if runs else needs)
 
     kind, _, target = source.partition(":")
@@ -44,6 +45,7 @@ def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, o
         source = f"hf:{hub.pin(target)}"
     files = prepare(source, cache, lambda text: print(text, file=sys.stderr, flush=True), check_room)
     files_hash = ""
+    # The built-in model has no folder. A pinned folder is a source with a hash, folder:PATH@HASH.
     if files.folder is not None and (kind == "hf" or is_pinned_folder(source) or pins):
         from p2prl.versions.sync.model_files import list_files
 

@@ -1,4 +1,7 @@
-"""Writes a public swarm's web page from the founder's home, once or for as long as the node runs."""
+"""Writes a public swarm's static web page on its founder's machine, once or for as long as the node runs.
+
+The page needs the swarm's card: a listing, signed by the founder, with the task and the addresses to join at.
+"""
 
 import asyncio
 import os
@@ -44,7 +47,7 @@ class Site(msgspec.Struct, frozen=True):
 
 
 def site_file(home: Home, recipe: Recipe) -> Path:
-    """The `Site` that a node keeps up to date, also under the recipe's successors."""
+    """Return the file with the `Site` that a node keeps up to date. It stays the same when the run's recipe changes."""
     return home.state / f"public-page-{recipe.root_id.hex()[:16]}.json"
 
 
@@ -100,7 +103,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) 
         raise ConfigError("this swarm has no card yet, or its card has expired. Sign one: p2prl swarm card")
     card = listed.card
     versions = versions_of(home, recipe, "")
-    chain = versions.chain
+    chain = versions.chain  # the signed record (manifest) of each version, oldest first
     rows = versions.curves()
     shares = Shares(reversed(chain))
     ranked = sorted(((shares.of(node.peer_id) or 0.0, node) for node in nodes), key=lambda each: -each[0])
@@ -141,6 +144,7 @@ def _traffic(recent: Sequence[Manifest]) -> str:
     gaps_s = [newer.published_at - older.published_at for older, newer in pairwise(recent)]
     if not gaps_s or not median(gaps_s) > 0:
         return "The model once, then the changes of each version."
+    # `contents` are a version's downloadable weight files.
     daily_bytes = fmean(each.contents[0].content_bytes for each in recent) * 86400 / median(gaps_s)
     return (
         f"The model once, then about {max(0.1, daily_bytes / 1e9):,.1f} GB a day at the current pace, and as much again "

@@ -36,7 +36,10 @@ THERMOMETERS = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "amdgpu")
 
 
 class CpuTimes(NamedTuple):
-    """Seconds since the machine started; `ours` by process, `ended` of our processes that are gone."""
+    """CPU seconds since boot, over all cores.
+
+    `whole` includes idle time and `busy` doesn't. `ours` is by pid; `ended` is that of our processes that have exited.
+    """
 
     whole: float
     busy: float
@@ -136,7 +139,9 @@ class Sensors:
         if self._context.now() - self._saved_at >= SAVE_S:
             self.save()
         return self._bytes_by_day[today], sum(
-            count for day, count in self._bytes_by_day.items() if day[:7] == today[:7]
+            count
+            for day, count in self._bytes_by_day.items()
+            if day[:7] == today[:7]  # same YYYY-MM
         )
 
     def save(self) -> None:

@@ -67,7 +67,7 @@ class StandaloneRollouts:
     async def start(self, weights: Path | None = None) -> None:
         """Load the recipe's version 0, or the model in the folder `weights`. Raises ConfigError or ChildDied."""
         rollout = self.engine.config.rollout
-        if weights is not None and rollout.adapters == "name":
+        if weights is not None and rollout.adapters == "name":  # "name": vLLM's own LoRA support
             self._say("rollout.adapters is set to merged: vLLM can't load this model's weights as adapters")
             merged = rollout.model_copy(update={"adapters": "merged"})
             self.engine.config = self.engine.config.model_copy(update={"rollout": merged})
@@ -94,6 +94,7 @@ class StandaloneRollouts:
 
     async def sample(self, count: int, seed: int) -> AsyncIterator[DecodedGroup]:
         """Yield `count` groups in order, as they come."""
+        # No batch has been timed, so assume that one takes 1 s.
         batch_size, at_once = batch_limits(self.engine.ready, self._recipe.sampling.group_size, 1.0)
         slots = asyncio.Semaphore(at_once)
 
@@ -104,8 +105,8 @@ class StandaloneRollouts:
         tasks = [asyncio.create_task(batch(first)) for first in range(0, count, batch_size)]
         try:
             for task in tasks:
-                for shown in await task:
-                    yield shown
+                for decoded in await task:
+                    yield decoded
         finally:
             await end_tasks(tasks)
 
@@ -127,7 +128,7 @@ class StandaloneRollouts:
             if not self.engine.alive or isinstance(error, RewardCodeRefused):
                 raise
             if len(counters) > 1:
-                return [shown for counter in counters for shown in await self._sample([counter], worker)]
+                return [decoded for counter in counters for decoded in await self._sample([counter], worker)]
             (choice,) = choose(base, counters)
             text = ""
             with contextlib.suppress(P2prlError):
@@ -137,10 +138,10 @@ class StandaloneRollouts:
     async def _scored(self, batches: Sequence[Batch]) -> list[DecodedGroup]:
         """Return the groups with their rewards, then the prompts that were skipped meanwhile."""
         scored = [await self._sampler.scored(batch) for batch in batches]
-        shown = [await self._shown(*pair) for batch in scored for pair in batch.groups]
-        shown += self._skipped
+        decoded = [await self._decoded(*pair) for batch in scored for pair in batch.groups]
+        decoded += self._skipped
         self._skipped = []
-        return shown
+        return decoded
 
     @property
     def num_held_out(self) -> int | None:
@@ -151,6 +152,7 @@ class StandaloneRollouts:
         """Yield scored completions to the first `count` test prompts, in batches of similar length."""
         prompts = await self._environment.prompts(range(HELD_OUT_FROM, HELD_OUT_FROM + count))
         indices = [prompt.index for prompt in sorted(prompts, key=lambda prompt: len(prompt.token_ids))]
+        # `num_answers`: how many completions the engine generates at once.
         size = max(1, max(EVAL_BATCH, self.engine.ready.num_answers) // num_samples)
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
@@ -162,11 +164,12 @@ class StandaloneRollouts:
             )
             yield await self._scored([batch async for batch in sampled])
 
-    async def _shown(self, group: SampledGroup, result: ScoringResult) -> DecodedGroup:
+    async def _decoded(self, group: SampledGroup, result: ScoringResult) -> DecodedGroup:
         prompt = group.prompt
         if not result.prompt_ok:
             return DecodedGroup(prompt.index, prompt.text, error=result.details[0] if result.details else "")
         trajectories = list(trajectories_of(group.completions, result))
+        # The first completion with a wrong finish reason, and the first with wrong environment turns; -1 for none.
         for index in {result.bad_finish, result.bad_turns} - {-1}:
             detail = f"{trajectories[index].detail} (other peers would refuse this completion)"
             trajectories[index] = msgspec.structs.replace(trajectories[index], detail=detail)

@@ -1,5 +1,8 @@
 """Reads the state of a node for the page and the command line.
 
+The leader is the elected learner, and a term is one leader's time in office. The head is this node's newest model version,
+and a peer's `held` is that peer's. A manifest is a version's signed record, which lists its weight files (`contents`).
+
 Metrics, plots and the page are all made from these records.
 """
 
@@ -49,7 +52,7 @@ def _other_activity(stores: Stores, code: str) -> str:
         return "evaluates a version"
     if leadership.leads:
         return "trains the model"
-    if leadership.is_in_committee(stores.context.me):
+    if leadership.is_in_committee(stores.context.me):  # computes a share of the leader's gradient
         return "helps to train the model"
     return "checks rollouts and stands by to train" if leadership.stands_by() else ""
 
@@ -153,6 +156,7 @@ def _rates(stores: Stores, rates: Rates) -> status.RateStatus:
 
 
 def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
+    # Screened-out groups count as used: they competed for a batch with groups whose rewards varied more.
     num_used = stores.groups.outcomes.num_trained + stores.groups.outcomes.num_screened_out
     return status.GivenStatus(
         groups=stores.groups.counts.groups,
@@ -178,6 +182,7 @@ def _rollout_use(stores: Stores) -> str:
     context = stores.context
     if not context.generates or context.pause.reason:
         return ""
+    # Any notice that our groups are lost or delayed, or that the swarm has no learner.
     if {*contribution.CODES, NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys():
         return "unused"
     return "used" if stores.groups.outcomes.num_trained else "pending"
@@ -322,7 +327,7 @@ def weights_report(stores: Stores) -> status.WeightsReport:
     """Report which versions are on this disk, as full weights or deltas, and which peers have them."""
     context = stores.context
     versions = stores.versions
-    needs = RetentionRules(
+    retention = RetentionRules(
         context.recipe.learner.max_age,
         context.config.storage.cache,
         states=frozenset(versions.in_use),
@@ -332,10 +337,11 @@ def weights_report(stores: Stores) -> status.WeightsReport:
     manifests = [manifest for _, manifest in versions.history()]
     held = versions.files.held
     base_path = versions.state_path(versions.base)
+    # Bytes so far of each unfinished download.
     arriving = dict(held.parts) | {name: progress.num_bytes for name, progress in versions.transfers.items()}
     files = msgspec.structs.replace(held, parts=arriving)
     on_disk = make_disk_report(
-        manifests, files, needs, versions.base, versions.side_manifests(), context.rosters.newest
+        manifests, files, retention, versions.base, versions.side_manifests(), context.rosters.newest
     )
     peers = {peer: info.held for peer, info in stores.peers.infos().items()}
     scores = scores_by_step(reversed(manifests))  # later versions know the scores of more nodes
@@ -354,11 +360,14 @@ def weights_report(stores: Stores) -> status.WeightsReport:
     )
 
 
-def best_on_disk(rows: Iterable[status.VersionRow], start_step: int, kept: Best | None) -> tuple[str, float] | None:
+def best_on_disk(
+    rows: Iterable[status.VersionRow], start_step: int, saved_best: Best | None
+) -> tuple[str, float] | None:
     """Return the best version that is on this disk or can be rebuilt from it, as `export --best` chooses."""
     available = {start_step}
-    scored = [(kept.reward, kept.version.step, str(kept.version))] if kept else []
+    scored = [(saved_best.reward, saved_best.version.step, str(saved_best.version))] if saved_best else []
     for row in sorted(rows, key=lambda row: row.step):
+        # Its full weights are here, or a delta from an available version is.
         if row.state_bytes or any(way.held and way.base_step in available for way in row.ways):
             available.add(row.step)
             if row.reward is not None:
@@ -379,18 +388,18 @@ def _awaited_row(awaited: PendingDownload | None) -> status.AwaitedRow | None:
     )
 
 
-def _version_row(holding: VersionFiles, peers: dict[str, Version], reward: float | None) -> status.VersionRow:
+def _version_row(files: VersionFiles, peers: dict[str, Version], reward: float | None) -> status.VersionRow:
     return status.VersionRow(
-        step=holding.version.step,
-        version=str(holding.version),
-        published_at=holding.published_at,
+        step=files.version.step,
+        version=str(files.version),
+        published_at=files.published_at,
         ways=tuple(
             status.WayRow(kind=part.kind, base_step=part.base_step, num_bytes=part.num_bytes, held=part.is_held)
-            for part in holding.parts
+            for part in files.parts
         ),
-        state_bytes=holding.state_bytes,
-        held_bytes=holding.held_bytes,
-        kept=holding.kept,
+        state_bytes=files.state_bytes,
+        held_bytes=files.held_bytes,
+        kept=files.kept,
         reward=reward,
-        holders=tuple(sorted(peer for peer, held in peers.items() if held == holding.version)),
+        holders=tuple(sorted(peer for peer, held in peers.items() if held == files.version)),
     )

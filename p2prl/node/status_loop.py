@@ -1,4 +1,4 @@
-"""Update the status, the figures for plots and Prometheus, and the free disk space, once a second."""
+"""Update the status, the metrics for plots and Prometheus, and the free disk space, once a second."""
 
 import asyncio
 import math
@@ -34,21 +34,21 @@ class StatusLoop:
 
     async def run(self, control: Control) -> None:
         context = self._stores.context
-        before = (0, 0)
+        previous_bytes = (0, 0)
         alive = frozenset[str]()
         token_counts = [0]  # tokens by the end of each of the last RATE_S rounds
         while True:
             traffic = context.transport.traffic()
             rollout = self._loops.rollout
-            moved = (sum(traffic.sent.values()), sum(traffic.received.values()))
+            traffic_bytes = (sum(traffic.sent.values()), sum(traffic.received.values()))
             token_counts = [*token_counts[-RATE_S:], rollout.num_tokens if rollout is not None else 0]
             self._rates = Rates(
                 started_at=self._rates.started_at,
                 tokens_per_s=(token_counts[-1] - token_counts[0]) / (STATUS_S * max(1, len(token_counts) - 1)),
-                up_bytes_per_s=(moved[0] - before[0]) / STATUS_S,
-                down_bytes_per_s=(moved[1] - before[1]) / STATUS_S,
+                up_bytes_per_s=(traffic_bytes[0] - previous_bytes[0]) / STATUS_S,
+                down_bytes_per_s=(traffic_bytes[1] - previous_bytes[1]) / STATUS_S,
             )
-            before = moved
+            previous_bytes = traffic_bytes
             snapshot = self.status()
             control.record(snapshot)
             capacity = context.recipe.learner.groups_per_step
@@ -71,6 +71,7 @@ class StatusLoop:
         infos = peers.infos()
         live = peers.others()
         leader = self._stores.leadership.leader
+        # `offers_to_learn`: able and willing to train. `can_learn`: also authorised by the swarm's founder.
         is_learner = context.can_learn if context.recipe.has_reward_code else context.offers_to_learn
         if is_learner or leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
             context.log.clear(NONE_IS_ABLE)
@@ -81,6 +82,7 @@ class StatusLoop:
         elif context.now() >= self._warn_from:
             size = f"{math.ceil(self._plan.needed_bytes / 1e9)} GB" if self._plan else "more"
             fix = f"invite one with {size} of free memory, on a GPU or slower in RAM"
+            # `no_learner`: why this machine is too small to train, or "".
             if self._plan and not self._plan.no_learner and context.recipe.may_learn(context.me):
                 fix = f"this machine could: start its node with --role full, or {fix}"
             context.log.notice(NONE_IS_ABLE, "no machine in this swarm can train its model, so it stays as it is", fix)

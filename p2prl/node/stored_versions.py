@@ -40,11 +40,12 @@ class StoredVersions:
     home: Home  # of the recipe's swarm
     recipe: Recipe
     recipe_text: str
-    chain: tuple[Manifest, ...]  # the head's, oldest first; old versions are pruned to a few milestones
+    chain: tuple[Manifest, ...]  # the head and its ancestors, oldest first; most old ones are pruned
     ids: Mapping[int, Hash] = field(default_factory=dict)  # of the chain's manifests, by step
 
     @property
     def base(self) -> Version:
+        """The version that this swarm starts from: the base model, or weights from an earlier swarm of the lineage."""
         return self.recipe.start
 
     def of(self, swarm: str) -> "StoredVersions | None":
@@ -64,13 +65,16 @@ class StoredVersions:
         manifests = self.history()
         versions = self
         last = self.base.step
-        while versions := versions.of(versions.recipe.parent.origin):
+        while versions := versions.of(versions.recipe.parent.origin):  # `origin`: the swarm that trained its `base`
             manifests = [each for each in versions.history() if each.version.step <= last] + manifests
             last = min(last, versions.base.step)
         return manifests
 
     def swarm_containing(self, step: int) -> "StoredVersions":
-        """Return the swarm of the lineage that has this step: of the head's ancestors, else an abandoned one."""
+        """Return the swarm of the lineage that trained this step.
+
+        A rollback makes steps ambiguous. Then the head's ancestor is preferred to the version that was abandoned.
+        """
         if self.base.step <= step <= self.head.step:
             return self
         if step < self.base.step and (origin := self.of(self.recipe.parent.origin)):
@@ -117,6 +121,7 @@ class StoredVersions:
         floor = self.head.step - self.recipe.learner.max_age
         on_chain = {manifest.version for manifest in self.chain}
         with _reading(self.home.database) as connection:
+            # The column `sealed` has the signed bytes.
             rows = connection.execute("SELECT sealed FROM manifests WHERE step >= ?", (floor,)).fetchall()
         verified = (_verify_record(data, self.recipe.swarm_id) for (data,) in rows)
         return tuple(each for each in verified if isinstance(each, Manifest) and each.version not in on_chain)
@@ -237,7 +242,7 @@ class StoredVersions:
             row = connection.execute(
                 "SELECT value FROM marks WHERE name = ?", (swarm_key(GOOD_STEP, self.recipe.swarm_id),)
             )
-            (good,) = row.fetchone() or (-1,)
+            (good,) = row.fetchone() or (-1,)  # saved by `evaluation.cross_check`
         here = self.steps_here() if 0 <= good < self.head.step else []
         return max((step for step in here if 0 < step <= good), default=self.head.step)
 
@@ -343,7 +348,7 @@ def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.SignedRecord[Man
                 if signed.id != manifest_id:
                     raise StoreError(f"the store {database} has a version under a wrong id; check the disk")
                 yield signed
-                manifest_id = row[1] or signed.record.parent_id
+                manifest_id = row[1] or signed.record.parent_id  # the column `parent` skips pruned manifests
     except PeerError as error:
         raise StoreError(
             f"the store {database} has a version that can't be read ({error}); another release may have made it"

@@ -1,4 +1,4 @@
-"""The owners of a node's state, restored from its home: peers, versions, leadership, groups, evaluations."""
+"""The objects that hold a node's mutable state, restored from its database at the start."""
 
 import secrets
 from dataclasses import dataclass
@@ -21,21 +21,22 @@ class Stores:
 
     context: NodeContext
     peers: Peers
-    versions: Versions
-    leadership: Leadership
-    groups: Groups
+    versions: Versions  # of the model
+    leadership: Leadership  # the election of the learner that runs the optimiser
+    groups: Groups  # of rollouts
     evaluation: EvaluationStore
-    cross_check: CrossCheck
+    cross_check: CrossCheck  # learners' checks of each other's versions
 
 
 def open_stores(context: NodeContext, database: Database, base_path: Path, boot_id: bytes = b"") -> Stores:
-    """Restore the state of earlier runs. Raises StoreError."""
+    """Restore the state of earlier runs. `base_path`: the weights that training starts from. Raises StoreError."""
     peers = Peers(context, database, boot_id or secrets.token_bytes(8))
     versions = Versions(context, database, base_path)
     restore(context, versions)
     leadership = Leadership(context, database, peers, versions)
     groups = Groups(context, database, versions)
     evaluation = EvaluationStore(context, versions)
+    # Whenever the newest version changes, credit the workers whose groups it was trained on.
     versions.subscribe(lambda move: peers.trained(move.workers, move.is_reset))
     if database.notice:
         context.log.defer_notice("store_corrupt", database.notice, "check the disk")

@@ -1,5 +1,8 @@
 """Move a node into its swarm's successor, a changed recipe that continues the run, or tell its owner why it stays.
 
+The lineage is the run's first recipe and its signed successors (`links`). A node follows by itself only in a swarm with a
+founder, the administrator whose key signs them.
+
 `decide` is the rule. The loop only saves the choice and calls `on_switch`: whoever runs the node then stops it, and starts
 one for `Lineage.chosen` (see `node/inheritance.py` for the files that carry over).
 """
@@ -23,7 +26,7 @@ NUM_ASKED = 3
 RETRY_S = 60.0  # after a successor failed to start; doubled with each failure
 MAX_RETRY_S = 3600.0
 LINGER_S = 20.0  # at most, for transfers of the version that the successor starts from
-QUIET_S = 2.0
+QUIET_S = 2.0  # without an upload, after which peers count as served
 NOTICE = "successor"
 CODE_NOTICE = "successor_code"
 
@@ -48,7 +51,11 @@ class Decision(NamedTuple):
 def decide(
     recipe: Recipe, newest: Sequence[VerifiedSuccessor], follows: bool, obstacle: Callable[[Recipe], str], command: str
 ) -> Decision:
-    """Decide for a node that runs `recipe`. `obstacle` returns why this machine can't follow a recipe unasked, or ""."""
+    """Decide for a node that runs `recipe`.
+
+    `newest` has several successors if the lineage forked. `follows` is the setting swarm.follow. `obstacle` returns why
+    this machine can't follow a recipe unasked, or "". `command` is how the user calls p2prl.
+    """
     others = [link for link in newest if link.swarm != recipe.swarm_id]
     if not others:
         return Decision()
@@ -126,6 +133,7 @@ class Succession:
         chosen = lineage.chosen()
         if chosen and chosen[0].swarm_id != context.swarm:
             return chosen[0]
+        # The owner's consent to the reward code has changed, which takes a restart.
         if context.recipe.is_successor and may_score(context.recipe, context.home) != context.may_score:
             return context.recipe
         newest = lineage.newest()
@@ -138,7 +146,7 @@ class Succession:
         if outcome.follow:
             lineage.choose(outcome.follow.swarm, by_owner=False)
             return outcome.follow.recipe
-        if self.exchange.unreadable and not outcome.message:
+        if self.exchange.unreadable and not outcome.message:  # a successor that this release can't parse
             message = f"this run was continued, but {self.exchange.unreadable}"
             outcome = Decision(
                 message=message, fix=UPDATE, pauses=bool(context.rosters.founder and context.config.swarm.follow)
@@ -176,6 +184,7 @@ class Succession:
         began = context.now()
         while context.now() - began < LINGER_S and self._stores.peers.others():
             await asyncio.sleep(QUIET_S)
+            # `head` is our newest version, and `held` a peer's.
             is_behind = versions.head.step < target.start.step and (versions.transfers or versions.is_applying)
             is_needed = any(info.held.step < target.start.step for info in self._stores.peers.infos().values())
             if not (is_behind or (is_needed and context.now() - versions.uploads.last_at < QUIET_S)):

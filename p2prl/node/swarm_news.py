@@ -3,6 +3,9 @@
 A swarm card (its listing) is not trusted. The recipe, whose hash is the swarm's id, names the founder, and that key must
 have signed the card and the roster of learners. One of these learners must have signed the newest version and its time.
 Only the number of nodes is unverified.
+
+A manifest is the signed record of a version. A lease is the signed heartbeat of the leader (the elected learner), and names
+the head, its newest version.
 """
 
 import asyncio
@@ -133,7 +136,7 @@ async def _ask(transport: Transport, listed: VerifiedCard, address: str, now: fl
         )
         recipe_text = text.decode("utf-8", "replace")
         current = None
-        if text and not body:  # it may be in a successor
+        if text and not body:  # the run may have moved to a successor, a changed recipe with a new swarm id
             current, _ = await fetch_lineage(transport, report.peer, recipes.parse(recipe_text, "its recipe"))
             body = await transport.call(report.peer, METHOD, current.swarm_id, timeout_s=TIMEOUT_S)
         if not text or not body:

@@ -1,4 +1,4 @@
-"""Throttle engine and trainer to the limit `share`, by stopping and continuing them twice a second.
+"""Limit engine and trainer to the owner's `share` of the time, by stopping and continuing them twice a second.
 
 Invariant: no process stays stopped. When the daemon dies, the system continues its children (`pipes.BlockingPipe`).
 """

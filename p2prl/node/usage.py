@@ -30,9 +30,10 @@ class UsageMeter:
         time.sleep(max(0.0, began + MIN_WINDOW_S - time.monotonic()))
         after = measure_cpu(child_pids)
         self._last = time.monotonic(), after
+        # Share of all CPU time, by any program.
         busy = (after.busy - before.busy) / max(after.whole - before.whole, 1e-3)
         memory_bytes = 0
-        for pid in after.ours:
+        for pid in after.ours:  # the daemon and its children
             with contextlib.suppress(psutil.Error):
                 memory_bytes += psutil.Process(pid).memory_info().rss
         return Usage(
