@@ -1,1 +1,1 @@
-"""What every loop of a node shares: its context, the roster, pausing, supervision and the ports to child processes."""
+"""What every loop of a node shares: its context, who may train, pausing, supervision and interfaces to child processes."""

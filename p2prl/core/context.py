@@ -36,11 +36,11 @@ class NodeContext:
     log: NodeLog
     config: NodeConfig
     recipe: Recipe
-    rosters: Rosters
-    lineage: Lineage
+    rosters: Rosters  # which peers may train: the roster is a list signed by the swarm's founder
+    lineage: Lineage  # the recipes that this run has had
     home: Home
     pause: Pause
-    measures: Measures
+    measures: Measures  # updates the Prometheus metrics
     may_score: bool = True  # false where the recipe has reward code that the owner has not agreed to run
 
     @property
@@ -58,6 +58,7 @@ class NodeContext:
     @property
     def offers_to_learn(self) -> bool:
         """Whether this node is able and willing to be a learner. The founder's roster may authorise it at any time."""
+        # `lead`: the owner lets it run the optimiser.
         is_willing = self._has_learner and self.config.learner.lead and self.may_score
         return is_willing and self.recipe.may_learn(self.me)
 
@@ -104,6 +105,7 @@ def make_context(
     write: Write = write_line,
     cpu: Callable[[], float] = lambda: 0.0,
 ) -> NodeContext:
+    """Build the context. `write` outputs a log line, and `cpu` returns the CPU seconds used so far."""
     log = NodeLog(clock, events or EventBuffer(), write)
     pause = Pause(log, clock, home.limits_file)
     inner = make_transport(log, pause)

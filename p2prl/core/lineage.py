@@ -6,6 +6,9 @@ section [parent] names the swarm before it and the version that it starts from.
 In a lineage with a founder, only that key's successors count. A successor has the model, the trained parameters
 and the founder of its parent. The recipe that a home runs is named by one file, which is replaced atomically: after a crash
 the node is in the old swarm or in the new one.
+
+The founder is the key that administers a public swarm, and a home is one node's data directory. `root_id` is the id of the
+first swarm, and a recipe's generation is the number of recipes before it.
 """
 
 import contextlib
@@ -111,8 +114,12 @@ def read_successor(data: bytes, member: Recipe) -> VerifiedSuccessor:
         recipe = recipes.parse(signed.record.recipe, "its recipe")
     except ConfigError as error:
         raise UnreadableSuccessor(str(error)) from None
-    named = recipe.parent
-    if (named.swarm, recipe.root_id, named.generation) != (swarm.hex(), parent.root_id, parent.parent.generation + 1):
+    parent_section = recipe.parent
+    if (parent_section.swarm, recipe.root_id, parent_section.generation) != (
+        swarm.hex(),
+        parent.root_id,
+        parent.parent.generation + 1,
+    ):
         raise BadRecord("a successor whose section [parent] does not name its parent")
     if why := incompatibility(member, recipe) or incompatibility(member, parent):
         raise BadRecord(f"a successor that can't continue this run: {why}")
@@ -197,7 +204,7 @@ class Lineage:
     def choose(self, swarm: bytes, *, by_owner: bool) -> None:
         """Make a swarm the one that this home runs. Raises StoreError."""
         link = self.links.get(swarm)
-        roster = self._home.of(swarm).roster
+        roster = self._home.of(swarm).roster  # the file with the signed list of learners
         if link and link.record.roster and not roster.exists():  # it decides which key the node has there
             replace_file(roster, link.record.roster)
         if by_owner or not (self._folder / "agreed").exists():

@@ -77,7 +77,7 @@ class Pause:
         self.disk_full = full
 
     def hold(self, why: str) -> None:
-        """Pause because the swarm moved to a successor recipe that this node can't run. "" lifts the pause."""
+        """Pause because the swarm moved to a changed recipe that this node can't run. "" lifts the pause."""
         self._successor_pause = PauseReason("successor", why) if why else None
         self._update()
 
@@ -131,7 +131,7 @@ class Pause:
 def report(
     user_limits: Limits, facts: SensorReadings = SensorReadings(), rest: PauseReason | None = None
 ) -> LimitsReport:
-    """Describe the limits for the page and the command line."""
+    """Describe the limits for the web page and the command line. `rest` is the current pause, if any."""
     notes = {"hours": f"the node works {describe_hours(parse_hours(user_limits.hours))}"} if user_limits.hours else {}
     if user_limits.idle and wsl.wsl_version():
         notes["idle"] = with_program_name(wsl.IDLE)

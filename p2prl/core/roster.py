@@ -8,7 +8,7 @@ founder signs from a backup or a second machine, so both are intended and they a
 before it is used, so a restart never reverts to an older one.
 
 A roster can also roll the run back: `go_on_from` is the manifest id of the version to resume from, and `since` is the
-number of the roster that ordered it.
+number of the roster that ordered it. A manifest is the signed record of a version.
 """
 
 import contextlib
@@ -48,7 +48,7 @@ class Rosters:
         self.swarm = recipe.swarm_id
         self.newest: Roster | None = None
         self.signed = b""
-        self.mark = b""  # see `mark_of`
+        self.mark = b""  # the newest roster's sort key: see `mark_of`
         # Rosters with the newest number and their signed bytes, by `mark_of`.
         self._twins: dict[bytes, tuple[Roster, bytes]] = {}
         self._twins_path = path.with_name(f"{path.name}.twins")
@@ -97,7 +97,7 @@ class Rosters:
         newest = self.newest
         if newest is None or not is_vouched or learner not in self._expires_at:
             self.check(learner, "published a version")
-        if newest is not None and manifest.roster < newest.since:
+        if newest is not None and manifest.roster < newest.since:  # published under a roster from before the rollback
             raise Stale(f"version {manifest.version} is of a branch that the founder gave up", peer=learner)
 
     def resumes_from(self, manifest_id: bytes) -> bool:
@@ -225,7 +225,7 @@ def merged(twins: Sequence[Roster]) -> Roster:
         for peer in list(expiries_by_peer):
             if peer in twin_expiries:
                 expiries_by_peer[peer].append(twin_expiries[peer])
-            elif twin.since == twin.number:
+            elif twin.since == twin.number:  # this twin itself orders a rollback
                 del expiries_by_peer[peer]
     learners = tuple(
         RosterLearner(peer, max(expiries) if all(expiries) else 0) for peer, expiries in expiries_by_peer.items()

@@ -17,7 +17,7 @@ from p2prl.telemetry.node_log import NodeLog
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 60.0
 STEADY_S = 120.0  # a loop that ran this long resets its backoff
-RECOVERY_S = 2.0
+RECOVERY_S = 2.0  # how much longer than last time a restarted loop must run to count as healthy
 LAG_PERIOD_S = 0.1
 CANCEL_AGAIN_S = 1.0
 LAG_WINDOW = 300  # samples kept: half a minute
