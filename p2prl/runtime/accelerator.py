@@ -112,7 +112,7 @@ def cpu_dtypes() -> tuple[str, ...]:
 
 
 def hide_unusable_gpus() -> None:
-    """Keep child processes off the GPUs that the probe could not use, so that they work where the plan says."""
+    """Keep child processes off the GPUs that the probe could not use, so that they work on the device that was planned."""
     named = _named_gpus()
     if probe().error or named != gpus():
         os.environ[VISIBLE] = ",".join(gpus())

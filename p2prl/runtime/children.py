@@ -54,11 +54,11 @@ NAMES = {  # for messages
     "p2prl.environments.rewards.process": "the reward process",
     "p2prl.trainer.process": "the learner process",
 }
-NOTICES = ("Beat", "Planned")  # message types that aren't replies
+NOTICES = ("Beat", "Planned")  # message types that aren't replies: a heartbeat, and the engine's memory plan
 MAX_LOG_BYTES = 8 * 2**20
 MAX_LATE = 10  # a child that is starved of CPU may take this many times its timeout
 BLOCKED_CPU_SHARE = 0.01  # below this CPU share, a child counts as blocked
-START = -1  # the id of the first reply
+START = -1  # the request id of a child's first reply, which says that it is ready
 START_PATIENCE_S = 0.5  # grace period during startup, when a child has no work to lose and may not read its pipe yet
 
 
@@ -205,7 +205,7 @@ class Child:
 
     def _cpu_s(self) -> float:
         try:
-            return sum(psutil.Process(self.pid).cpu_times()[:2]) if self.pid else 0.0
+            return sum(psutil.Process(self.pid).cpu_times()[:2]) if self.pid else 0.0  # user and system time
         except psutil.Error:  # it has just ended
             return 0.0
 

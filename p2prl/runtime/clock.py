@@ -39,4 +39,4 @@ class LoopClock:
 
 def utc_date(unix: float) -> str:
     """Return the date of a time in UTC, like 2026-12-17."""
-    return datetime.fromtimestamp(min(unix, 2.5e11), UTC).strftime("%Y-%m-%d")
+    return datetime.fromtimestamp(min(unix, 2.5e11), UTC).strftime("%Y-%m-%d")  # datetime ends with the year 9999

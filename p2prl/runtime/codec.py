@@ -94,7 +94,7 @@ def sign_record(record: records.Wire, key: Identity, swarm: bytes) -> bytes:
 
 def signed_id(data: bytes) -> bytes:
     """Return the id of a record that this node signed itself."""
-    return content_hash(decode(data, Envelope, limit=2**26).payload)
+    return content_hash(decode(data, Envelope, limit=2**26).payload)  # above the limit of every kind
 
 
 def verify_record(

@@ -54,6 +54,7 @@ def system_files() -> dict[str, int]:
     """Return the rights that most programs need: settings, time zones, facts about the machine."""
     settings = ["/etc"]
     if os.geteuid() == 0:  # root could read the secrets in /etc
+        # World-readable files.
         public = [entry.path for entry in os.scandir("/etc") if entry.is_file() and entry.stat().st_mode & 0o004]
         settings = [
             *public,
@@ -73,7 +74,8 @@ def system_files() -> dict[str, int]:
 def restrict(rights: Mapping[str, int], refused: Iterable[str], path_at: int = 0) -> None:
     """Limit this process to `rights` (access bits by path, applied recursively), and deny the `refused` system calls.
 
-    Call it while the process has one thread. Paths that don't exist are skipped. `path_at` is that of `filter_program`.
+    Call it while the process has one thread. Paths that don't exist are skipped. With `path_at`, execve is allowed only
+    if its path argument is at that memory address.
     """
     if not sys.platform.startswith("linux"):
         return
@@ -112,7 +114,8 @@ def _drop_capabilities() -> None:
 
 def _restrict_files(rights: Mapping[str, int]) -> None:
     version = _landlock_version()
-    handled = (1 << _NUM_RIGHTS[min(version, len(_NUM_RIGHTS) - 1)]) - 1
+    handled = (1 << _NUM_RIGHTS[min(version, len(_NUM_RIGHTS) - 1)]) - 1  # all rights that this kernel knows
+    # A struct landlock_ruleset_attr: file rights, network rights, scopes. Scopes exist from version 6 on.
     attributes = struct.pack("=QQQ", handled, 0, _SCOPE_FLAGS)[: 24 if version >= 6 else 8]
     rules = _call(_CREATE_RULESET, attributes, len(attributes), 0)
     for path, wanted in rights.items():
@@ -121,7 +124,7 @@ def _restrict_files(rights: Mapping[str, int]) -> None:
         except OSError:
             continue
         allowed = wanted & handled & (handled if os.path.isdir(path) else _FILE_RIGHTS)
-        _call(_ADD_RULE, rules, 1, struct.pack("=Qi", allowed, file), 0)
+        _call(_ADD_RULE, rules, 1, struct.pack("=Qi", allowed, file), 0)  # 1: LANDLOCK_RULE_PATH_BENEATH
         os.close(file)
     _call(_RESTRICT_SELF, rules, 0)
     os.close(rules)
@@ -130,7 +133,7 @@ def _restrict_files(rights: Mapping[str, int]) -> None:
 def _landlock_version() -> int:
     """Return 0 where the kernel, or the container around us, has no Landlock."""
     try:
-        return _call(_CREATE_RULESET, None, 0, 1)
+        return _call(_CREATE_RULESET, None, 0, 1)  # 1: LANDLOCK_CREATE_RULESET_VERSION
     except OSError:
         return 0
 
@@ -163,6 +166,7 @@ def launch() -> None:
     """Confine this process and exec the program in its arguments, with only the GO* environment variables."""
     rights = json.loads(sys.argv[1])
     program = [os.fsencode(arg) for arg in sys.argv[2:]]
+    # Settings of the Go runtime, for libp2p's daemon.
     environ = [os.fsencode(f"{name}={value}") for name, value in os.environ.items() if name.startswith("GO")]
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the program would inherit that
     half_of_ram = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2

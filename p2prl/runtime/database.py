@@ -23,6 +23,8 @@ QUICK_CHECK_BYTES = 64 * 2**20  # a larger file isn't routinely checked, since t
 BROKEN = ("malformed", "not a database", "disk I/O error")  # SQLite's messages for a corrupt file
 SALVAGED = (("manifests", 5), ("addresses", 3))  # table, columns
 
+# Tables: `groups` has rollout groups (`maker`: the worker; `teaches`: has nonzero advantages), `manifests` the records of
+# model versions, `marks` key-value pairs, and `standings` peers' reputations. `sealed` is a record's signed bytes.
 MIGRATIONS: tuple[str, ...] = (
     """
     CREATE TABLE groups (

@@ -60,12 +60,12 @@ class ForkServer:
         self._folder: TempFolder | None = None
         if not sys.platform.startswith("linux") or SOCKET in os.environ or gpus():
             return
-        self._folder = TempFolder()
+        self._folder = TempFolder()  # for the socket
         path = f"{self._folder.name}/socket"
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(path)
             listener.listen(128)  # requests queue here while the server imports torch
-            ours, self._keepalive_fd = os.pipe()
+            ours, self._keepalive_fd = os.pipe()  # the server exits when this pipe closes
             command = [sys.executable, "-P", "-m", __name__, str(listener.fileno()), str(ours)]
             self._process = subprocess.Popen(
                 command, pass_fds=(listener.fileno(), ours), stdin=subprocess.DEVNULL, start_new_session=True
@@ -135,7 +135,7 @@ async def fork(path: str, module: str, args: Sequence[str], environ: Mapping[str
 def serve(listener: socket.socket, owner: int) -> tuple[ForkRequest, list[int]] | None:
     """Fork a child for each request.
 
-    Returns the request and its descriptors in the child, and None in the server when its owner has exited.
+    Returns the request and its descriptors in the child, and None in the server when the pipe `owner` closes.
     """
     children: dict[int, tuple[int, socket.socket]] = {}  # pid and connection, by pidfd
     with selectors.DefaultSelector() as selector:

@@ -1,6 +1,6 @@
 """The node's Ed25519 key: its file, its peer id, its friendly name; signing and verifying.
 
-The key file is libp2p's protobuf private key (68 bytes), the one that p2pd reads. An Ed25519 peer id contains its
+The key file is libp2p's protobuf private key (68 bytes), as libp2p's daemon reads it. An Ed25519 peer id contains its
 public key, so the peer id alone is enough to check a signature. The private key stays in this file and in the process
 that reads it.
 """
@@ -72,7 +72,7 @@ class Identity:
                 f"the identity {path} is corrupt ({len(data)} bytes instead of 68). Restore the file from your backup, "
                 "or move it away to start with a new identity, which other peers don't know yet"
             )
-        identity = cls(Ed25519PrivateKey.from_private_bytes(data[4:36]))
+        identity = cls(Ed25519PrivateKey.from_private_bytes(data[4:36]))  # after the prefix: the 32-byte seed
         if identity.public_key != data[36:]:
             raise ConfigError(f"the identity {path} is corrupt: its two keys don't match. Restore it from your backup")
         if path.stat().st_mode & 0o077:

@@ -34,7 +34,7 @@ ROCM_INDEX = "https://download.pytorch.org/whl/rocm7.2"
 GYM = "reasoning-gym"
 COMPILED = "pycosat"  # PyPI has it as source only. reasoning-gym requires it, but uses it for one puzzle
 PIP_SOURCES = re.compile(r"\.(index-url|extra-index-url|find-links|no-index)=")
-BASE_CHECK = "import p2prl.network.libp2p.transport, torch, transformers"  # all of hivemind fails beside newer torch
+BASE_CHECK = "import p2prl.network.libp2p.transport, torch, transformers"  # `import hivemind` fails with newer torch
 VLLM_CHECK = (
     "import torch; from vllm.v1.engine.async_llm import AsyncLLM; from vllm.platforms import current_platform; "
     "current_platform.import_kernels(); torch.ops._C.init_cpu_memory_env"
@@ -146,6 +146,7 @@ def install(extras: Sequence[str]) -> None:
             deps_flags = [] if build == "rocm" else ["--no-deps"]  # only its own index has what ROCm's torch needs
             installer.install(*deps_flags, *source, _pin("torch"), replace=bool(_version("torch")))
             requirements.append("torch")
+        # Install reasoning-gym's dependencies ourselves, to leave out the one that needs a compiler.
         if gym := next((spec for spec in requirements if _name(spec) == GYM), None):
             installer.install("--no-deps", gym)
             requirements.remove(gym)

@@ -100,7 +100,7 @@ class Home:
 
     @property
     def lineage(self) -> Path:
-        """The signed successors that descend from this swarm, and which of them the node runs."""
+        """This swarm's successors (signed, changed recipes that continue its run), and which of them the node runs."""
         return self.state / "lineages" / self.swarm
 
     @property
@@ -114,12 +114,12 @@ class Home:
 
     @property
     def founder(self) -> Path:
-        """The key that signs rosters, where this home founded a swarm."""
+        """The administrator's key, if a public swarm was created here."""
         return self.state / "founder.key"
 
     @property
     def roster(self) -> Path:
-        """The newest roster of the swarm's learners."""
+        """The newest list of the swarm's authorised learners, signed with the `founder` key."""
         return self.state / "rosters" / self.swarm
 
     @property
@@ -161,7 +161,7 @@ class Home:
 
     @property
     def own_manifests(self) -> Path:
-        """Old manifests that name this node's work, as evidence of its credit."""
+        """Signed records of old versions that were trained on this node's rollouts, as evidence of its contribution."""
         return self.state / f"credit-{self.swarm}.manifests"
 
     @property
@@ -199,12 +199,12 @@ class Home:
 
     @property
     def states(self) -> Path:
-        """Full weights of versions, named by state hash."""
+        """Full weights of versions, named by the hash of their tensors."""
         return self.cache / "states" / self.swarm
 
     @property
     def start(self) -> Path:
-        """The state file of the version that a successor starts from, alone in its folder."""
+        """The weights file of the version that a successor starts from, alone in its folder."""
         return self.cache / "starts" / self.swarm / "model.safetensors"
 
     @property

@@ -32,7 +32,7 @@ NOTICES = {
 
 
 def outdated(wire_schemas: Iterable[int]) -> Outdated | None:
-    """Return None for a peer that shares a wire schema with this release."""
+    """Return None for a peer that shares a wire schema (a version of the network protocol) with this release."""
     theirs = set(wire_schemas)
     if not theirs.isdisjoint(WIRE_SCHEMAS):
         return None
@@ -51,7 +51,7 @@ def later_of(*releases: str) -> str:
 
 def is_older(software: str, release: str) -> bool:
     """Whether a peer's `software` string names a release before `release`, written like 0.3.0."""
-    return () < _release(software) < _release(f"p2prl {release}")
+    return () < _release(software) < _release(f"p2prl {release}")  # (): a string that can't be parsed
 
 
 def newer(software: Iterable[str]) -> tuple[str, int]:
@@ -59,6 +59,7 @@ def newer(software: Iterable[str]) -> tuple[str, int]:
     peer_counts = Counter(
         release for text in software if (release := _release(text)) > _release(f"p2prl {__version__}")
     )
+    # By count, then by release.
     release, num_peers = max(peer_counts.items(), key=lambda item: item[::-1], default=((), 0))
     return ".".join(map(str, release)), num_peers
 

@@ -64,16 +64,17 @@ def filter_program(machine: str, refused: Iterable[str], path_at: int = 0) -> by
     numbers = sorted(filter(None, (number_of(call, machine) for call in refused)))
     allow = (_RETURN, 0, 0, _ALLOW)
     refuse = (_RETURN, 0, 0, _ERRNO | errno.EPERM)
-    # A jump counts from the next instruction.
+    # An instruction is (opcode, jump if true, jump if false, operand). A jump counts from the next instruction.
     program = [(_LOAD, 0, 0, _ARCHITECTURE_AT), (_EQUAL, 1, 0, _ARCHITECTURES[machine]), refuse]
     program.append((_LOAD, 0, 0, _NUMBER_AT))
     for number in numbers:
         program += [(_EQUAL, 0, 1, number), refuse]
     program += [(_AT_LEAST, 0, 1, _NEWER_FROM), (_RETURN, 0, 0, _ERRNO | errno.ENOSYS)]
-    if path_at:
+    if path_at:  # compare the 64-bit address in two halves
         program += [(_EQUAL, 0, 6, number_of("execve", machine))]
         program += [(_LOAD, 0, 0, _ARGUMENT_AT), (_EQUAL, 0, 3, path_at & 0xFFFFFFFF)]
         program += [(_LOAD, 0, 0, _ARGUMENT_AT + 4), (_EQUAL, 0, 1, path_at >> 32), allow, refuse]
+    # Refuse a clone that creates a namespace.
     program += [(_EQUAL, 0, 3, number_of("clone", machine)), (_LOAD, 0, 0, _ARGUMENT_AT)]
     program += [(_ANY_BIT, 0, 1, _NEW_NAMESPACES), refuse, allow]
     return b"".join(struct.pack("=HBBI", *instruction) for instruction in program)
