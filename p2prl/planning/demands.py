@@ -32,5 +32,6 @@ def _demands(plan: MachinePlan) -> dict[str, int]:
 
 
 def runs_completions(recipe: Recipe) -> bool:
+    """Whether any of the recipe's environments or evaluation sets executes completions as programs."""
     members = (*recipe.environment.members, *recipe.eval.sets)
     return any(member.params.get("grader") == CODE_GRADER for member in members)

@@ -1,4 +1,8 @@
-"""Choose the engine, its device and precision, and the memory for its cache."""
+"""Choose the engine, its device and precision, and the memory for its cache.
+
+`EngineKind.on` has an engine's needs by device, and is empty for one that loads no model. `PRECISIONS` has the bytes per
+weight of each precision, and `WIDE` names the unquantised ones.
+"""
 
 from typing import Literal
 
@@ -167,7 +171,7 @@ def _obstacle(kind: EngineKind, dtype: str, wish: Wish, machine: Machine, model:
     """Return the reason why the engine can't run here, apart from memory; "" when it can."""
     if kind.name not in machine.engines:
         return not_installed(kind)
-    if wish.dictated and not kind.takes_numbers:
+    if wish.dictated and not kind.takes_numbers:  # it can't sample by given random numbers
         return without_numbers(kind)
     if kind.on and machine.device not in kind.on:
         return f"{kind.name} does not run on this GPU ({machine.device}); set rollout.engine = transformers"
@@ -188,20 +192,21 @@ def _fit(
     """Size the KV cache for the free memory; None if not even one group fits."""
     needs = kind.on[machine.device]
     device = machine.device
-    copied = model.num_shared if kind.copies_shared else 0
+    copied = model.num_shared if kind.copies_shared else 0  # it stores tied embeddings twice
     weights_bytes = (model.weights_bytes(dtype) + int(copied * PRECISIONS[dtype])) // num_gpus
     share_bytes = int(SHARE[device] * machine.free_bytes)
     usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes
     position_bytes = model.position_bytes(dtype) // num_gpus
     device_limit = MAX_BATCH_TOKENS[device]
     batch_tokens = min(device_limit, wish.max_batch_tokens or device_limit, usable // max(1, position_bytes))
+    # An engine with a paged cache keeps one block for itself.
     num_blocks = max(0, batch_tokens // needs.block - (needs.block > 1))
     context = min(model.max_positions, num_blocks // wish.group_size * needs.block)
     if context < min(model.max_positions, wish.max_new_tokens + MIN_PROMPT):
         return None
     if needs.compiles and context < model.max_positions:
         # The context is in the key of compiled code, so it must not follow small changes of the free memory.
-        step = 2 ** max(0, context.bit_length() - 3)
+        step = 2 ** max(0, context.bit_length() - 3)  # round down to three significant bits
         context = max(context // step * step, wish.max_new_tokens + MIN_PROMPT)
     cache_bytes = batch_tokens * position_bytes
     needed_bytes = weights_bytes + cache_bytes + needs.overhead_bytes
@@ -231,5 +236,6 @@ def after_kill(plan: Plan, wish: Wish) -> int | None:
         return None
     block = find(plan.engine).on[plan.device].block
     needed = min(plan.context, wish.max_new_tokens + MIN_PROMPT)
+    # One group in whole blocks, plus the engine's own block.
     min_tokens = (wish.group_size * -(-needed // block) + (block > 1)) * block
     return max(min_tokens, plan.batch_tokens // 2) if plan.batch_tokens > min_tokens else None

@@ -56,6 +56,7 @@ def free_memory(cgroup: Path = CGROUP) -> int:
 def describe(files: ModelFiles) -> Model:
     if files.folder is not None:
         return model_of(prepared_shape(files.folder, f"the model in {files.folder}"))
+    # Only the built-in model has no folder. Its weights are bf16, 2 bytes each.
     with open_state(files.weights) as (entries, _):
         num_parameters = sum((entry.end - entry.begin) // 2 for entry in entries)
     return Model(
@@ -77,5 +78,5 @@ def model_of(shape: Shape) -> Model:
         max_positions=shape.max_positions,
         is_folder=shape != BUILTIN,
         num_shared=shape.num_embedded if shape.is_tied else 0,
-        num_embedded=shape.num_outside + shape.num_in_experts,
+        num_embedded=shape.num_outside + shape.num_in_experts,  # never quantised: embeddings, output layer, experts
     )

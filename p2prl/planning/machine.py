@@ -2,7 +2,8 @@
 
 On a GPU, engine and learner alternate, so each may fill it; the learner's state is offloaded to RAM in between. On a CPU
 both are in memory at once. Times are estimated from a GPU's published peak figures, so trust only their order of magnitude.
-A version is the weights after one training step.
+A version is the weights after one training step. Several learners (a committee) may share a step's gradient; only their
+leader holds the optimiser.
 """
 
 from importlib.util import find_spec
@@ -38,7 +39,7 @@ CHECKPOINT_BYTES = 12  # per trained parameter: its float32 master weight and Ad
 KEPT_CHECKPOINTS = 3
 BUS_BYTES = 10e9  # per second, between RAM and GPU
 PUBLISH_S = 4.0  # for each GB of a version: hashes and a delta, with two threads
-USUAL_LEARNER_BYTES = 24 * 10**9
+USUAL_LEARNER_BYTES = 24 * 10**9  # an RTX 4090, whose pace the daily figures assume
 MIN_VERSION_S = 5.0
 Fitted = tuple[int, MemoryUse, MemoryUse, str]  # the result of `_fit_learner`
 
@@ -79,6 +80,7 @@ class Hardware(msgspec.Struct, frozen=True):
     def speed(self) -> Speed:
         if self.machine.device == "cpu":
             return Speed(THREAD.name, 0, self.threads * THREAD.flops, self.threads * THREAD.bytes_per_s)
+        # Guess the GPU from its memory: the largest known one that fits, with 5% slack.
         return [KNOWN_GPUS[0], *(gpu for gpu in KNOWN_GPUS if gpu.memory_bytes <= 1.05 * self.machine.free_bytes)][-1]
 
 
@@ -110,7 +112,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     model_bytes: int = 0
     version_s: float = 0.0  # between versions, as the daily figures assume it: the pace of one RTX 4090 that learns
     daily_download_bytes: int = 0
-    daily_write_bytes: int = 0  # by a follower: each version's delta and its state
+    daily_write_bytes: int = 0  # by a node that downloads versions: each one's delta and its full weights
 
     @property
     def role(self) -> str:
@@ -150,6 +152,7 @@ def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
     engine = config.rollout
     hardware = measure_machine(config)
     wish = Wish(engine=engine.engine, dtype=engine.dtype, splits=engine.gpus == "all", max_bytes=engine.memory)
+    # A model whose weights are rounded to 4 bits (`is_rounded`) saves memory only where they can stay quantised.
     supports_nf4 = hardware.machine.device == "cuda" and find_spec("bitsandbytes") is not None
     return make_plan(
         recipe, msgspec.structs.replace(shape, is_rounded=shape.is_rounded and supports_nf4), hardware, wish
@@ -175,6 +178,7 @@ def apply_plan(plan: MachinePlan, config: NodeConfig) -> NodeConfig:
 
 
 def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | None = None) -> MachinePlan:
+    """Plan for any hardware. `wish`: the engine settings that the node's config asks for."""
     wish = msgspec.structs.replace(
         wish or Wish(),
         group_size=recipe.sampling.max_group_size,
@@ -193,12 +197,15 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         limit = max(1, hardware.ram_bytes - needed - 2 * overhead(hardware))
         smaller, too_small = _fit_engine(msgspec.structs.replace(wish, max_bytes=limit), model, hardware)
         fitted = _fit_learner(recipe, shape, hardware, smaller)
-        if not too_small and not fitted[3]:
+        still_no_learner = fitted[3]
+        if not too_small and not still_no_learner:
             engine = smaller
             engine_limit = limit
             (pass_tokens, learner_memory, offloaded, no_learner) = fitted
     as_member = _fit_learner(recipe, shape, hardware, engine, leads=False)
-    if only_helps := bool(no_learner) and recipe.learner.committee > 1 and not as_member[3]:
+    why_not_member = as_member[3]
+    only_helps = bool(no_learner) and recipe.learner.committee > 1 and not why_not_member
+    if only_helps:
         pass_tokens, learner_memory, offloaded, no_learner = as_member
     trained = num_trained(shape, recipe.learner)
     version_bytes = WEIGHT_BYTES * trained
@@ -311,6 +318,7 @@ def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) 
     num_completions = recipe.learner.groups_per_step * recipe.sampling.group_size
     concurrency = max(1, min(num_completions, engine.batch_tokens // length))
     cache_bytes = engine.cache_bytes / max(1, engine.batch_tokens) * concurrency * length / 2  # half full on average
+    # `WIDE` precisions are the unquantised ones.
     dequantised_bytes = 0 if engine.dtype in WIDE else 2 * WEIGHT_BYTES * shape.size  # written and read for each token
     memory_bound_s = (engine.weights_bytes + dequantised_bytes + cache_bytes) / speed.bytes_per_s
     compute_bound_s = 2 * shape.num_active * concurrency / engine.num_gpus / speed.flops
@@ -320,6 +328,7 @@ def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) 
 def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int) -> float:
     """Estimate the time of one training step, including writing the new version."""
     learner = recipe.learner
+    # In forward passes, of 2 FLOPs per parameter and token. Backward costs two, or one with LoRA; checkpointing adds one.
     passes = 3 + learner.gradient_checkpointing - (learner.training == "lora")
     flops = hardware.num_gpus * LEARN_SHARE * hardware.speed.flops
     training_s = 2 * passes * shape.num_active * _num_tokens(recipe) / flops

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from p2prl.config import NodeConfig
 
 MARGIN_BYTES = 16 * 2**20  # database, logs
-VERSIONS = 3  # space for a new state, a delta and a cumulative delta, which may be as large as a state
-DELTA_SHARE = {"full": 0.013, "lora": 0.3}  # of a version's size, as measured with SmolLM2
+VERSIONS = 3  # space for a new version's full weights, a delta and a cumulative delta, which may be as large
+DELTA_SHARE = {"full": 0.013, "lora": 0.3}  # a weight delta's size relative to the version's, as measured with SmolLM2
 
 
 def child_threads(config: NodeConfig) -> int:

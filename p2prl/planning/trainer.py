@@ -97,8 +97,8 @@ def learner_memory_use(
     retained, transient = _activation_bytes(shape, learner, norms)
     logits = _logit_bytes(shape, learner, num_sampled or num_tokens)
     weights = WEIGHT_BYTES * shape.size
-    in_layers = shape.size - shape.num_outside - shape.num_in_experts
-    if learner.training == "lora" and shape.is_rounded:
+    in_layers = shape.size - shape.num_outside - shape.num_in_experts  # `num_outside`: embeddings, output layer
+    if learner.training == "lora" and shape.is_rounded:  # the base model is in 4 bits
         weights -= int((WEIGHT_BYTES - PRECISIONS["nf4"]) * in_layers)
     elif num_gpus > 1:
         unsharded = shape.num_outside + 2 * in_layers // shape.num_layers + shape.num_in_experts
@@ -141,7 +141,7 @@ def _activation_bytes(shape: Shape, learner: LearnerSection, norms: bool) -> tup
     )
     transient = in_layer(TRANSIENT_BYTES[compute])
     retained = saved
-    if learner.gradient_checkpointing:
+    if learner.gradient_checkpointing:  # only each layer's float32 input is kept
         transient = transient + saved - 4 * shape.hidden
         retained = 4 * shape.hidden
     if norms:  # tensors kept for score norms reuse the memory that the backward pass frees
@@ -157,7 +157,7 @@ def _logit_bytes(shape: Shape, learner: LearnerSection, num_sampled: int) -> int
     """Return the memory of a slice of logits with a tile of the output layer, or else of that layer's gradients."""
     at_once = max(shape.vocab_size, min(num_sampled * shape.vocab_size, MAX_LOGITS))
     backward = at_once + 2 * shape.num_embedded if learner.training == "full" else 0
-    return 4 * max(2 * at_once + min(shape.num_embedded, GPU_TILE), backward)
+    return 4 * max(2 * at_once + min(shape.num_embedded, GPU_TILE), backward)  # float32
 
 
 NAME = "pass-size"  # the file in which `MicroBatchSize` is saved
@@ -170,6 +170,7 @@ def saturating_tokens(device: str, num_parameters: int, needs_norms: bool = Fals
 
     It doubles with score norms, because all but one of the micro-batches of a split group then run twice.
     """
+    # Forward and backward take 6 FLOPs per parameter and token.
     return max(MIN_TOKENS, (1 + needs_norms) * FLOPS.get(device, 2**46) // (6 * num_parameters))
 
 
