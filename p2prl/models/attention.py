@@ -1,4 +1,4 @@
-"""Keep attention on a fused kernel, whose memory grows linearly with the length, as the plan assumes.
+"""Keep attention on a fused kernel, whose memory grows linearly with the length, as the memory planner assumes.
 
 Without a mask, transformers asks torch for grouped-query attention. On a GPU only the flash kernel has that, and it needs 16
 bits and a GPU with bfloat16. Else torch falls back to plain attention, which keeps every attention weight for the backward

@@ -18,7 +18,7 @@ _SLICE = 2**16  # values at once
 
 
 def write_average(states: Sequence[Path], target: Path) -> bytes:
-    """Write the mean and return its state hash. Raises BadRecord for files of different models."""
+    """Write the mean of these weights files, and return its hash. Raises BadRecord for files of different models."""
     with ExitStack() as stack:
         files = [stack.enter_context(open_state(path)) for path in states]
         entries = files[0][0]
@@ -45,7 +45,8 @@ def write_average(states: Sequence[Path], target: Path) -> bytes:
 
 def _mean(contents: Iterable[bytes]) -> numpy.ndarray:
     """Return the bits of the mean of bf16 arrays, rounded to the nearest even."""
+    # Numpy has no bf16, which is the upper 16 bits of a float32.
     values = [(numpy.frombuffer(content, "<u2").astype("<u4") << 16).view("<f4") for content in contents]
     with numpy.errstate(invalid="ignore"):  # NaN weights will show up in the evaluation
         bits = numpy.mean(values, 0, dtype=numpy.float64).astype("<f4").view("<u4")
-    return (bits + 0x7FFF + (bits >> 16 & 1)) >> 16
+    return (bits + 0x7FFF + (bits >> 16 & 1)) >> 16  # add just under half a unit, plus 1 if the kept part is odd

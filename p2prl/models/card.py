@@ -42,7 +42,7 @@ class Training(msgspec.Struct, frozen=True):
 
     swarm: str  # hex
     version: str
-    term: int
+    term: int  # the election term of the learner that published it
     step: int
     state_hash: str  # hex
     recipe_name: str
@@ -57,7 +57,7 @@ class Training(msgspec.Struct, frozen=True):
     spans: tuple[Span, ...]
     eval_reward: float | None = None  # of this very version, on held-out tasks
     eval_base: float | None = None  # of the model before any training
-    changes: tuple[tuple[int, str, tuple[str, ...]], ...] = ()  # of each successor: first step, swarm, changed settings
+    changes: tuple[tuple[int, str, tuple[str, ...]], ...] = ()  # per recipe change: first step, swarm, changed settings
 
 
 class ExportInfo(msgspec.Struct, frozen=True):
@@ -74,12 +74,12 @@ class ExportInfo(msgspec.Struct, frozen=True):
 def training_summary(
     version: Version, chain: Sequence[Manifest], scores: Mapping[int, float], **recipe: str
 ) -> Training:
-    """`chain`: from the first step to the version, as far as known. `scores`: rewards on held-out tasks by step.
+    """`chain`: the known manifests from the first step to the version. `scores`: held-out rewards by step.
 
     `recipe`: fields that come from the recipe.
     """
     steps = Counter(manifest.learner for manifest in chain)
-    workers = Counter(tag for manifest in chain for tag in manifest.makers)
+    workers = Counter(tag for manifest in chain for tag in manifest.makers)  # short hashes of peer ids
     size = max(1, math.ceil(len(chain) / NUM_SPANS))
     return Training(
         version=str(version),

@@ -17,7 +17,7 @@ VOCAB_SIZE = 2 + len(ALPHABET)
 PAD_ID = 0
 END_ID = 1
 
-_RULE = b"p2prl char tokenizer 1\0"
+_RULE = b"p2prl char tokenizer 1\0"  # domain separator of the hash
 
 
 class CharTokenizer:

@@ -19,7 +19,7 @@ TemplateOptions = Mapping[str, Any]  # variables of the template, such as enable
 
 TEMPLATE_DATE = datetime(2026, 1, 1)  # changing it changes the prompts of running swarms
 _DATE_WORDS = {"%a": "Thu", "%A": "Thursday", "%b": "Jan", "%B": "January", "%p": "AM"}  # whatever the locale
-_SYSTEM_MARK = "p2prl-system"
+_SYSTEM_MARK = "p2prl-system"  # a test message, looked for in the rendered text
 _SWITCHES = ("enable_thinking", "thinking")
 _OPEN_THOUGHT = re.compile(r"(<think>|\[THINK\])(?!\s*(</think>|\[/THINK\]))")  # an empty thought turns thinking off
 

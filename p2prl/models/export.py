@@ -1,5 +1,8 @@
 """Exports a version as a Hugging Face folder, or its adapters as a PEFT folder; in a child, since it needs torch.
 
+A state is a weights file, and a `Payload` is a tensor that is read only when it is written. A skeleton is a model without
+weights. `files.folder` is None for the built-in model.
+
 It reads a `Request` as JSON from stdin and prints one JSON line, `Written` or {"error", "exit_code"}. Progress is on stderr.
 
     python -m p2prl.models.export < REQUEST
@@ -140,6 +143,7 @@ def _write_model(
             payloads = [copy_of(entry, data) for entry in entries]
         multimodal = None
         config_folder = origin["config.json"].parent if origin else files.folder
+        # Only the text part of a multimodal model was trained: put its image and audio towers back.
         if config_folder is not None and left_towers_out(skeleton, config_folder):
             multimodal = with_towers(skeleton, payloads, origin) if origin else None
             if multimodal is None:
@@ -150,6 +154,7 @@ def _write_model(
         _write_tokenizer(request, files, staged, skeleton.config)
         progress("writing the weights")
         digest = write_payloads(staged / WEIGHTS_NAME, written, _FORMAT)
+        # The hash is that of our own layout, where the published one differs.
         if {(tensor.name, tensor.shape) for tensor in written} != {(tensor.name, tensor.shape) for tensor in payloads}:
             digest = hash_payloads(payloads)
     return "merged" if is_merged else "whole", digest.hex()
@@ -271,7 +276,7 @@ def main() -> int:
         request = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
         written = export(request, lambda text: print(text, file=sys.stderr, flush=True))
     except KeyboardInterrupt:
-        return 130
+        return 130  # the exit code for Ctrl-C
     except P2prlError as error:
         print(msgspec.json.encode({"error": str(error), "exit_code": error.exit_code}).decode())
         return 1

@@ -143,7 +143,7 @@ def _weight_names(repository: Repository, index: Path, sizes: dict[str, int]) ->
         try:
             named = set(json.loads(index.read_text("utf-8"))["weight_map"].values())
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-            named = {""}
+            named = {""}  # matches no file, so a damaged index is refused below
     if not all(name in sizes and _WEIGHTS.fullmatch(name) for name in named):
         raise ConfigError(f"the index of {repository} names files that it does not have; use another revision")
     if SINGLE in sizes:
@@ -191,7 +191,7 @@ def _fetch_blob(repository: Repository, name: str) -> None:
     is_too_large = (metadata.size or 0) > MAX_HTTP_DOWNLOAD_SIZE
     if is_too_large or metadata.etag is None or not _ETAG.fullmatch(metadata.etag):
         return  # huggingface_hub fetches the file in its own way
-    blob = Path(local_path).parents[2] / "blobs" / metadata.etag
+    blob = Path(local_path).parents[2] / "blobs" / metadata.etag  # from REPO/snapshots/COMMIT/NAME
     part = blob.with_name(f"{metadata.etag}.p2prl")
     blob.parent.mkdir(parents=True, exist_ok=True)
     with _explained(repository), FileLock(f"{part}.lock"):

@@ -11,6 +11,7 @@ from torch import Tensor
 
 def uniform(data: bytes) -> Tensor:
     """Return float32 numbers in [0, 1), each from 4 little-endian bytes."""
+    # The top 24 bits, which float32 holds exactly.
     return torch.from_numpy((numpy.frombuffer(data, "<u4") >> 8).astype(numpy.float32)) / 2**24
 
 

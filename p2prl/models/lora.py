@@ -60,11 +60,13 @@ def find_targets(module: nn.Module, names: Sequence[str]) -> dict[str, Target]:
     uses = Counter(id(parameter) for _, parameter in module.named_parameters(remove_duplicate=False))
     text_modules = text_layers(module)
     linear = {name: layer for name, layer in module.named_modules() if type(layer) is nn.Linear or is_conv1d(layer)}
+    # Short names that would also select a layer that is not linear, or not in the text part.
     ambiguous_names = {
         _last(name) for name, layer in module.named_modules() if layer not in text_modules or name not in linear
     }
     linear = {name: layer for name, layer in linear.items() if layer in text_modules}
     output = getattr(module, "get_output_embeddings", lambda: None)()
+    # `_last`: "q_proj" of "model.layers.0.self_attn.q_proj".
     inner = {_last(name) for name, layer in linear.items() if layer is not output}
     wanted = target_names(
         names, inner, all_linear(inner, {name: tensor.shape for name, tensor in module.named_parameters()})
@@ -79,7 +81,7 @@ def find_targets(module: nn.Module, names: Sequence[str]) -> dict[str, Target]:
         if _last(name) not in wanted:
             continue
         target = Target(layer, is_conv1d(layer), name if _last(name) in ambiguous_names else _last(name))
-        if uses[id(target.weight)] == 1:
+        if uses[id(target.weight)] == 1:  # not tied to another layer
             targets[f"{name}.weight"] = target
         elif _last(name) in names:
             raise ConfigError(f"{name} shares its weight with another layer; take it out of learner.lora.targets")

@@ -30,7 +30,7 @@ def all_linear(linear_names: Collection[str], shapes: Mapping[str, Sequence[int]
     left_out = {"gate", "router"}
     if any(is_stack_of_experts(name, shape) for name, shape in shapes.items()):
         left_out |= FEED_FORWARD
-    if any(name.endswith(".D") for name in shapes):
+    if any(name.endswith(".D") for name in shapes):  # Mamba's skip parameter
         left_out.add("out_proj")
     return set(linear_names) - left_out
 

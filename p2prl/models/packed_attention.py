@@ -2,7 +2,7 @@
 
 Apart from attention, a transformer treats each token alone. So the trainer can pack a micro-batch into a prefix tree, and the
 engine can keep its own KV cache, both on the model's unchanged code. transformers' attention interface is the hook. A model
-that mixes tokens in any other way fails the probes, and runs on padded batches.
+that mixes tokens in any other way fails the probes (comparisons with plain transformers), and runs on padded batches.
 """
 
 import inspect

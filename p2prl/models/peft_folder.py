@@ -11,6 +11,7 @@ from p2prl.models.tensors import payload_of
 
 
 def write_peft(folder: Path, lora: Lora, targets: Mapping[str, Target], pairs: Mapping[str, Pair]) -> None:
+    """Write a PEFT folder. `targets` are the adapted layers and `pairs` their LoRA factors (A, B), both by weight name."""
     payloads = []
     for name, (a, b) in pairs.items():
         layer = f"base_model.model.{name.removesuffix('.weight')}"

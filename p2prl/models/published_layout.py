@@ -2,7 +2,7 @@
 
 A version names tensors as transformers' modules do. Checkpoints may differ: they store each expert by itself, use older
 names, or hold an image tower that the causal language model leaves out. transformers knows these conversions, and here
-they are reversed one layer at a time.
+they are reversed one layer at a time. A skeleton is a model on the meta device, and a `Payload` is a lazily read tensor.
 """
 
 import re
@@ -38,6 +38,7 @@ def in_published_layout(skeleton: Any, payloads: Sequence[Payload]) -> list[Payl
 
     result = []
     for layer, members in layers.items():
+        # A dry run on the meta device gives the new names and shapes without reading weights.
         empty = {
             member.name: torch.empty(member.shape, dtype=DTYPES[member.dtype], device="meta") for member in members
         }

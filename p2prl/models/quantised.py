@@ -36,7 +36,7 @@ class QuantisedWeight(nn.Module):
         self.shape = weight.shape
         self._precision = precision
         for name, value in zip(("codes", "scales"), _quantise(weight, precision), strict=True):
-            self.register_buffer(name, value, persistent=False)  # no part of a version
+            self.register_buffer(name, value, persistent=False)  # not saved with the weights
 
     def copy_(self, weight: Tensor) -> None:
         """Quantise another matrix of the same shape, on the device of this one."""

@@ -1,7 +1,7 @@
 """The model as plain transformers runs it, to check engines and the trainer against.
 
-The reference makes one float32 pass over one unpadded row, without a cache. Its weights stay in the mapped state file and
-are upcast one tensor at a time, so a probe of a large model needs little memory beside the engine's.
+The reference makes one float32 pass over one unpadded row, without a cache. Its weights stay in the memory-mapped file and
+are upcast one tensor at a time, so such a check (a probe) of a large model needs little memory beside the engine's.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -38,13 +38,13 @@ def probe_prompts(folder: Path) -> list[list[int]]:
             ids = tokenizer.encode_text(text)
         except Exception:  # noqa: BLE001  # what tokenizers raises for a vocabulary without these letters
             ids = []
-        prompts.append([*ids, *(index % 8 for index in range(length))][:length])
+        prompts.append([*ids, *(index % 8 for index in range(length))][:length])  # padded with low ids if too short
     return prompts
 
 
 class PlainModel:
     def __init__(self, files: ModelFiles, weights: Path | None = None, lora: Lora | None = None) -> None:
-        """`weights`: a version's state file, default version 0. With `lora` that file holds adapters."""
+        """`weights`: a version's weights file, default version 0. With `lora` that file holds adapters."""
         assert files.folder is not None, "the built-in policy is not probed"
         config = read_config(files.folder, f"the model in {files.folder}")
         with _parameters_on_meta():

@@ -1,6 +1,6 @@
 """The shape of a model, for planning memory and time, without loading its weights.
 
-The tensors of a prepared model are in its state file's header, so a node needs no torch for this. For a model that is not
+The tensors of a prepared model are in its weights file's header, so a node needs no torch for this. For a model that is not
 here yet, the shape of a plain decoder follows from its config; any other is built on torch's meta device.
 """
 
@@ -23,7 +23,7 @@ from p2prl.models.state import open_state
 from p2prl.recipe.sections import LINEAR_LAYERS
 from p2prl.runtime.text import quote
 
-HEAD_NORMS = ("qwen3", "gemma3_text", "olmo2", "olmo3")
+HEAD_NORMS = ("qwen3", "gemma3_text", "olmo2", "olmo3")  # families that normalise queries and keys
 _ALIASES = {  # other families' keys for the same thing
     "num_hidden_layers": ("n_layer", "n_layers", "num_layers", "decoder_layers"),
     "num_attention_heads": ("n_head", "n_heads", "num_heads", "decoder_attention_heads"),
@@ -176,6 +176,7 @@ def _with_tensors(shape: Shape, tensors: Mapping[str, Sequence[int]], experts_pe
     num_routed = sum(prod(sizes[1:]) * min(sizes[0], experts_per_token or sizes[0]) for sizes in experts)
     return msgspec.structs.replace(
         shape,
+        # The experts that a token is routed to count as one gated MLP, which has three matrices.
         intermediate=max(shape.intermediate, num_routed // (3 * shape.hidden * shape.num_layers)),
         is_tied=list(text_tensors.values()).count((shape.vocab_size, shape.hidden)) < 2,
         num_parameters=sum(map(prod, tensors.values())),

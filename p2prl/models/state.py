@@ -32,7 +32,7 @@ BF16 = "BF16"
 _DTYPE_BYTES = {"BOOL": 1, "U8": 1, "I8": 1, "F8_E4M3": 1, "F8_E5M2": 1, "I16": 2, "U16": 2, "F16": 2, BF16: 2}
 _DTYPE_BYTES |= {"I32": 4, "U32": 4, "F32": 4, "I64": 8, "U64": 8, "F64": 8}
 _CHUNK_BYTES = 4 * 2**20
-_DOMAIN = b"p2prl state 1\0"
+_DOMAIN = b"p2prl state 1\0"  # domain separator of the hash
 _METADATA = "__metadata__"
 _Size = Annotated[int, Meta(ge=0, le=2**62)]
 
@@ -99,7 +99,7 @@ def _locate(name: str, entry: _Entry, data_begin: int) -> TensorLocation:
 
 def parse_header(header: bytes, file_bytes: int) -> list[TensorLocation]:
     """Return the tensors of a file of `file_bytes` bytes with this JSON header, sorted by name. Raises BadRecord."""
-    data_begin = 8 + len(header)
+    data_begin = 8 + len(header)  # the file starts with the header's length, in 8 bytes
     try:
         tree = msgspec.convert(json.loads(header, object_pairs_hook=_refuse_duplicates), dict[str, Any])
         msgspec.convert(tree.pop(_METADATA, {}), dict[str, str])

@@ -1,4 +1,4 @@
-"""Ends completions at the recipe's stop strings: the same rule for samplers, scorers and admission.
+"""Ends completions at the recipe's stop strings: the same rule for sampling, scoring and validating peers' rollouts.
 
 The token that completes a stop string is the completion's last: it was sampled, so it is trained on. The text that rewards
 see ends with that stop string, since a grader may look for it (`</answer>`); the rest of the token's text is cut off.
@@ -26,7 +26,7 @@ class StopStrings:
         self._decode = decode
         self._stop_ids = frozenset(stop_ids)
         self._longest = max(map(len, self.strings), default=0)
-        self._last = frozenset(string[-1] for string in self.strings)
+        self._last_characters = frozenset(string[-1] for string in self.strings)
         self._text_lengths: dict[int, int] = {}  # by token; 0: it can't complete a stop string
 
     def text(self, token_ids: Sequence[int]) -> str:
@@ -68,7 +68,7 @@ class StopStrings:
         if length is None:
             text = self._decode((token,))
             # A leading space may be missing in the text of a single token.
-            may_complete = " " in self._last or PARTIAL in text or not self._last.isdisjoint(text)
+            may_complete = " " in self._last_characters or PARTIAL in text or not self._last_characters.isdisjoint(text)
             length = self._text_lengths[token] = max(1, len(text)) if may_complete else 0
         return length
 

@@ -1,5 +1,7 @@
 """The state of a torch module, written to and read from state files exactly.
 
+A state file is a safetensors file. A `Payload` is a tensor to write, whose bytes are read on demand.
+
 A state is the whole model: the parameters (a tied one once, under the name that `named_parameters` gives it) and the buffers
 that checkpoints store. Parameters are rounded to bf16, to nearest even, on the way out and never on the way in. Buffers are
 never rounded. `load_into` applies all of a file or none of it.

@@ -14,6 +14,7 @@ from blake3 import blake3
 from p2prl.errors import ConfigError
 from p2prl.models.chat_template import ChatTemplate, Prompt, TemplateOptions, TemplateRefused, as_messages, as_text
 
+# These two texts are hashed to identify the encoding rules, so their wording can't change.
 _RULE = "p2prl chat prompt 1: one user message, then the generation prompt"
 _TURN_RULE = "p2prl chat turn 1: the answer as it was drawn, its end, one user message, the generation prompt"
 _COMPLETION = "p2prl-answer"  # placeholder for a completion in the chat template
@@ -83,12 +84,11 @@ class FolderTokenizer:
             return self._plain(f"\n{text}\n")
         after = _after_completion(self.template, text)
         if last in self.stop_ids:  # the completion has its end token already
-            head = _after_completion(self.template, _USER_MESSAGE).partition(_USER_MESSAGE)[
-                0
-            ]  # `text` may look like an end token
-            first = min((end for end in self._ends if end in head), key=head.find, default="")
-            if first == self._ends[self.stop_ids.index(last)]:  # after another end token the template's own follows
-                after = after[head.find(first) + len(first) :]
+            # Look for the template's end token before a placeholder message, since `text` may look like an end token.
+            separator = _after_completion(self.template, _USER_MESSAGE).partition(_USER_MESSAGE)[0]
+            template_end = min((end for end in self._ends if end in separator), key=separator.find, default="")
+            if template_end == self._ends[self.stop_ids.index(last)]:  # drop it only if it repeats `last`
+                after = after[separator.find(template_end) + len(template_end) :]
         return self._plain(after)
 
     def encode_text(self, text: str) -> list[int]:
