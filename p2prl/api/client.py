@@ -1,4 +1,4 @@
-"""The client of a daemon's HTTP API, which it finds by the home's node.json and api.token.
+"""The client of a daemon's HTTP API, which it finds by node.json and api.token in the node's data directory (its home).
 
 Proxies of the environment are never used: the daemon is on this machine, and its token must stay here.
 """
@@ -74,9 +74,9 @@ class Daemon:
                 for raw in reply:
                     line = raw.rstrip(b"\r\n")
                     if line.startswith(b"event: "):
-                        kind = line[7:].decode()
+                        kind = line.removeprefix(b"event: ").decode()
                     elif line.startswith(b"data: "):
-                        data += line[6:]
+                        data += line.removeprefix(b"data: ")
                     elif not line and kind:
                         yield kind, data
                         kind = ""

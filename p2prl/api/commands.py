@@ -26,6 +26,7 @@ _ERROR_PREFIXES = ("error: ", "Error: ")  # ours, and click's
 
 
 def command_line(home: Home, *args: object) -> list[str]:
+    """Return the arguments that run `p2prl` for the node whose data directory is `home`."""
     return [sys.executable, "-P", "-m", "p2prl", *home.options, *map(str, args)]
 
 

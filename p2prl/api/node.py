@@ -57,7 +57,10 @@ class Export(msgspec.Struct, frozen=True):
 
 
 class Successor(msgspec.Struct, frozen=True):
-    """The swarm that goes on from version `step`. `optimiser_step` is None where the optimiser starts anew."""
+    """The swarm of a changed recipe, which continues the run from version `step`.
+
+    `optimiser_step` is the step of the optimiser checkpoint that it inherits; None where the optimiser starts anew.
+    """
 
     swarm: str
     step: int
@@ -66,7 +69,7 @@ class Successor(msgspec.Struct, frozen=True):
 
 
 class Node:
-    """The node of one home. `start` and `attach` return one that runs.
+    """The node of one home (data directory). `start` and `attach` return one that runs.
 
     `evaluate`, `export` and `continue_with` read the home's files, so they also work after `stop`, and on `Node(home)`.
     Leaving a `with` block stops a node that `start` began; otherwise it outlives the script.
@@ -177,7 +180,7 @@ class Node:
             for item in status.health:
                 if status.swarm.id != successor.swarm and item.code == "successor" and "can't start" in item.message:
                     raise P2prlError(item.message)
-            return status.swarm.id == successor.swarm and "status" in status.state.loops
+            return status.swarm.id == successor.swarm and _has_started(status)
 
         if is_running:
             self._wait(has_switched, "the successor", None)
@@ -265,6 +268,11 @@ class Node:
         return self.home.run_log.read_text("utf-8", "replace")
 
 
+def _has_started(status: Status) -> bool:
+    """Whether the node is up: its status loop starts after the network and the training loops."""
+    return "status" in status.state.loops
+
+
 def start(
     recipe: str | PathLike[str] | None = None,
     *,
@@ -288,14 +296,14 @@ def start(
     positional = ["--", fspath(recipe)] if recipe else []
     node._launch("run", "--yes", *trust_option(trust_code), *assignments("--set", config), *positional)
     try:
-        node._wait(lambda status: "status" in status.state.loops, "start", timeout_s)
+        node._wait(_has_started, "start", timeout_s)
     except BaseException:  # a timeout or an interrupt: the caller has no object to stop it with
         if node._is_alive():
             node.stop(0.0)
         raise
     lines = node._output().splitlines()
     for line, following in zip(lines, [*lines[1:], ""], strict=True):
-        if line.startswith("! "):
+        if line.startswith("! "):  # how the command line marks a warning
             continuation = following if following.startswith("  ") else ""
             warnings.warn(line[2:] + continuation, stacklevel=2)
     return node

@@ -66,6 +66,7 @@ class _Module:
 
     def _import_module(self, name: str, module: ModuleType, scope: Mapping[str, Any]) -> None:
         file = getattr(module, "__file__", None)
+        # Without a script, as in a notebook, this gives the current folder.
         script_folder = Path(scope.get("__file__") or "x").absolute().parent
         if file and Path(file).parent == script_folder:
             raise ConfigError(
@@ -124,7 +125,7 @@ def _literal(value: object) -> str | None:
     if type(value) in (bool, int, str, bytes, type(None)):
         return repr(value)
     if type(value) is float:
-        return repr(value) if value - value == 0 else f'float("{value}")'
+        return repr(value) if value - value == 0 else f'float("{value}")'  # inf and nan have no literal
     if type(value) is dict:
         pairs = [(_literal(key), _literal(inner)) for key, inner in value.items()]
         return None if any(None in pair for pair in pairs) else "{" + ", ".join(f"{a}: {b}" for a, b in pairs) + "}"
@@ -140,6 +141,7 @@ def _literal(value: object) -> str | None:
 def _assignment(name: str, value: object, scope: Mapping[str, Any]) -> str:
     """Return the one top-level statement of a script or notebook that makes an object, such as a reward model."""
     file = scope.get("__file__")
+    # `In` is IPython's list of the cells that have run.
     texts = [Path(file).read_text("utf-8")] if file and Path(file).is_file() else scope.get("In", ())
     statements: list[str] = []
     for text in texts:
