@@ -1,4 +1,4 @@
-"""The page and the control API as one ASGI app, for the local user alone.
+"""A node's web page and its control API as one ASGI app, for the local user alone.
 
 Invariants: a test freezes the routes; what lies under /api/ needs a login; errors are
 {"error": {"code", "message", "hint"}}; bodies are capped while they are read.
@@ -69,15 +69,17 @@ class Commands(Protocol):
     def stop(self, timeout_s: float, /) -> None: ...  # begins to drain and returns at once
     async def peers(self) -> list[PeerRow]: ...
     def weights(self) -> WeightsReport: ...
+    # Metrics by time, whereas `curve` has them by training step.
     def series(self, names: tuple[str, ...], since_s: float, points: int) -> dict[str, list[float | None]]: ...
     async def curve(self) -> dict[str, list[float | None]]: ...
-    def changes(self) -> tuple[Change, ...]: ...
+    def changes(self) -> tuple[Change, ...]: ...  # of the recipe, during the run
     async def usage(self) -> Usage: ...
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]: ...
+    # Completions that were trained on. `beside` is a version to compare that of `step` with.
     async def answers(
         self, order: str, step: int | None, peer: str, task: str, limit: int, beside: int | None
     ) -> Reading: ...
-    async def credit(self) -> dict[str, Credit]: ...  # of "today" and "ever"
+    async def credit(self) -> dict[str, Credit]: ...  # this node's share of the training data, "today" and "ever"
     def limits(self) -> LimitsReport: ...
     def limit(self, changes: dict[str, str], /) -> None: ...  # raises P2prlError, as `pause` and `resume`
     def pause(self, time: str, /) -> None: ...
@@ -121,7 +123,7 @@ def make_app(
         Route("/api/v1/status", reply(status)),
         Route("/api/v1/peers", reply(lambda: commands.peers())),
         Route("/api/v1/weights", reply(lambda: commands.weights())),
-        Route("/api/v1/figures", reply(lambda: figures.figures_of(status()))),
+        Route("/api/v1/figures", reply(lambda: figures.figures_of(status()))),  # the definitions of the plots
         Route("/api/v1/series", reply(api.series, SeriesQuery)),
         Route("/api/v1/curve", reply(lambda: commands.curve())),
         Route("/api/v1/changes", reply(lambda: commands.changes())),
@@ -168,7 +170,7 @@ class Counted:
 
 
 class Streams:
-    """Events to the page and to `p2prl logs -f`, as server-sent events. Closing the ring ends them all."""
+    """Events to the page and to `p2prl logs -f`, as server-sent events. Closing the event buffer ends them all."""
 
     def __init__(self, ring: EventBuffer) -> None:
         self._ring = ring

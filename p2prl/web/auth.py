@@ -88,7 +88,7 @@ def refusal(request: Request, rules: Rules, logins: Logins, now: float) -> ApiEr
     cookie = cookie_parser("; ".join(request.headers.getlist("cookie"))).get(rules.cookie)
     if cookie is None or not logins.is_session(cookie, now):
         return ApiError(403 if writes else 401, "not_logged_in", "this needs the token or a login", HINT)
-    if same_origin or (not writes and site in ("", "none")):
+    if same_origin or (not writes and site in ("", "none")):  # "none": from the address bar
         return None
     return ApiError(403, "cross_site", "the request comes from another site")
 
@@ -96,7 +96,7 @@ def refusal(request: Request, rules: Rules, logins: Logins, now: float) -> ApiEr
 def _header(request: Request, name: str) -> str:
     """Return a header, "" when it is absent. One that comes twice counts as wrong."""
     values = request.headers.getlist(name) or [""]
-    return values[0] if len(values) == 1 else "\0"
+    return values[0] if len(values) == 1 else "\0"  # equals no valid value
 
 
 class Guard:

@@ -41,7 +41,7 @@ class SamplesQuery(msgspec.Struct):
     order: Literal["newest", "best", "worst"] = "newest"
     step: Annotated[int, Meta(ge=0, le=2**53)] | None = None
     peer: Annotated[str, Meta(max_length=128)] = ""
-    task: Annotated[str, Meta(max_length=1000)] = ""
+    task: Annotated[str, Meta(max_length=1000)] = ""  # text to search for in prompts and completions
     limit: Annotated[int, Meta(ge=1, le=64)] = 8
     beside: Annotated[int, Meta(ge=0, le=2**53)] | None = None  # a version to compare that of `step` with
 

@@ -72,7 +72,7 @@ class Server:
         self._task = asyncio.create_task(self._uvicorn.main_loop(), name="web")
 
     async def stop(self) -> None:
-        """Stop serving. Close the event `EventBuffer` first, so that open event streams end immediately."""
+        """Stop serving. Close the `EventBuffer` first, so that open event streams end immediately."""
         self._uvicorn.should_exit = True
         if self._task is not None:
             await self._task

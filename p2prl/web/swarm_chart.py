@@ -57,6 +57,7 @@ class Chart:
         for x in map(self._x, self._marks):
             shapes.append(f'<line class="mark" x1="{x:.1f}" x2="{x:.1f}" y2="100"/>')
         for name, points in self._lines.items():
+            # The first point is doubled, so that a single point still makes a line.
             coordinates = " ".join(
                 f"{self._x(step):.1f},{self._y(value):.1f}" for step, value in (*points[:1], *points)
             )
@@ -70,7 +71,7 @@ class Chart:
         width, height = PREVIEW_SIZE
         rows = [bytearray(width) for _ in range(height)]
 
-        def pixel(point: Point) -> complex:
+        def pixel(point: Point) -> complex:  # x + yj, for vector arithmetic
             x = self._x(point[0]) / 100 * (width - 2 * PREVIEW_MARGIN)
             y = self._y(point[1]) / 100 * (height - 2 * PREVIEW_MARGIN)
             return complex(PREVIEW_MARGIN + x, PREVIEW_MARGIN + y)
@@ -91,7 +92,7 @@ class Chart:
         chunks = (
             b"IHDR" + struct.pack(">IIBBBBB", width, height, 8, 3, 0, 0, 0),  # 8 bits a pixel, from a palette
             b"PLTE" + PALETTE,
-            b"IDAT" + zlib.compress(b"".join(b"\0" + row for row in rows)),
+            b"IDAT" + zlib.compress(b"".join(b"\0" + row for row in rows)),  # each row starts with filter type 0
             b"IEND",
         )
         framed = ((len(chunk) - 4).to_bytes(4) + chunk + zlib.crc32(chunk).to_bytes(4) for chunk in chunks)

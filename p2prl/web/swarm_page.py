@@ -21,20 +21,20 @@ class Swarm(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     task: str
-    founder: str
+    founder: str  # the name of the swarm's administrator
     invite: str
-    card: str
+    card: str  # the swarm's signed listing, as text for `p2prl swarms add`
     full_name: str = ""  # NAME@FOUNDER
     url: str = ""  # of this page
     source: str = ""  # of the repository that p2prl is cloned from
     facts: dict[str, str] = {}
     costs: dict[str, str] = {}
-    runs_completions: bool = False
+    runs_completions: bool = False  # whether nodes execute the model's code to grade it
     members: Sequence[Sequence[str]] = ()  # name, role, share of the training data
     steps: Sequence[Point] = ()  # training reward
     held_out: Sequence[Point] = ()
-    first_last: tuple[float, float] | None = None  # training reward under the current recipe
-    changes: Sequence[Change] = ()
+    first_last: tuple[float, float] | None = None  # training reward at the current recipe's start, and now
+    changes: Sequence[Change] = ()  # of the recipe
 
 
 def make_page(swarm: Swarm, now: float) -> str:
